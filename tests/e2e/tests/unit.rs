@@ -183,7 +183,7 @@ fn the_unit_waits_for_an_address_rotates_keys_reloads_and_stops() -> Result<()> 
     node.run(["ip", "address", "flush", "dev", "eth0", "scope", "global"])?;
     let machine = Booted::with_unit(&cluster, 0, "")?;
 
-    machine.wait("StatusText", "waiting for an address")?;
+    machine.wait("StatusText", "waiting for an IPv4 address")?;
     let give = ["ip", "address", "add", "10.77.0.11/24", "dev", "eth0"];
     node.run(give)?;
     machine.wait("ActiveState", "=active")?;
