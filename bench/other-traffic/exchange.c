@@ -1,89 +1,91 @@
-// Measures exchanges between a client and a server, one after the other, and prints their mean duration.
+// Measures exchanges with a server on port 80, one after the other.
 //
-//     exchange serve PORT
-//     exchange datagram|request|connection ADDRESS PORT COUNT
+//     exchange echo
+//     exchange datagram|request|connection|download SLICES ADDRESS [CONTROL]
 //
-// A request uses an open connection. A connection carries one request.
+// `echo` answers datagrams. The other kinds ask a web server. A request uses an open connection, and a connection carries
+// one request. The result is the median rate of short slices of time. With a CONTROL, the slices alternate between the two
+// servers, and the result is the ratio of their rates. That cancels out changes of the machine's speed.
+#define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <err.h>
-#include <netinet/tcp.h>
-#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <time.h>
 #include <unistd.h>
 
-static int open_socket(int type) {
-    int fd = socket(AF_INET, type, 0), on = 1;
-    if (fd < 0)
-        err(1, "socket");
-    if (type == SOCK_STREAM)
-        setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-    setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+#define SLICE_SECONDS 0.003
+
+static enum { DATAGRAM, REQUEST, CONNECTION, DOWNLOAD } kind;
+static char data[1 << 17];
+
+static int open_socket(const char *address, typeof(connect) *call) {
+    struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons(80), .sin_addr = {inet_addr(address)}};
+    int fd = socket(AF_INET, kind == DATAGRAM ? SOCK_DGRAM : SOCK_STREAM, 0);
+    if (fd < 0 || call(fd, &at, sizeof at))
+        err(1, "%s", address);
     return fd;
 }
 
-static void serve(struct sockaddr_in at) {
-    char data[64];
-    struct pollfd fds[3] = {{open_socket(SOCK_DGRAM), POLLIN}, {open_socket(SOCK_STREAM), POLLIN}, {-1, POLLIN}};
-    for (int i = 0; i < 2; i++)
-        if (bind(fds[i].fd, (struct sockaddr *)&at, sizeof at))
-            err(1, "bind");
-    listen(fds[1].fd, 8);
-    for (;;) {
-        poll(fds, 3, -1);
-        if (fds[0].revents) {
-            struct sockaddr_in from;
-            socklen_t size = sizeof from;
-            ssize_t got = recvfrom(fds[0].fd, data, sizeof data, 0, (struct sockaddr *)&from, &size);
-            sendto(fds[0].fd, data, got, 0, (struct sockaddr *)&from, size);
-        }
-        if (fds[2].revents) {
-            ssize_t got = read(fds[2].fd, data, sizeof data);
-            if (got > 0 && write(fds[2].fd, data, got) == got)
-                continue;
-            close(fds[2].fd);
-            fds[2].fd = -1;
-        } else if (fds[1].revents && fds[2].fd < 0) {
-            fds[2].fd = accept(fds[1].fd, NULL, NULL);
-        }
+static void echo(void) {
+    for (int fd = open_socket("0.0.0.0", bind);;) {
+        struct sockaddr_in from;
+        socklen_t size = sizeof from;
+        ssize_t got = recvfrom(fd, data, sizeof data, 0, &from, &size);
+        sendto(fd, data, got, 0, &from, size);
     }
 }
 
+// Sends a request, and reads the answer. Each answer ends with its only `!`.
 static void exchange(int fd) {
-    char data[64] = {0};
-    if (write(fd, data, sizeof data) != sizeof data || read(fd, data, sizeof data) != sizeof data)
-        err(1, "exchange");
+    const char *request = kind == DATAGRAM   ? "hello!"
+                          : kind == DOWNLOAD ? "GET /large HTTP/1.1\r\nHost: bench\r\n\r\n"
+                                             : "GET / HTTP/1.1\r\nHost: bench\r\n\r\n";
+    if (write(fd, request, strlen(request)) < 0)
+        err(1, "write");
+    for (ssize_t got = 0; !got || data[got - 1] != '!';)
+        if ((got = read(fd, data, sizeof data)) <= 0)
+            errx(1, "the answer is incomplete");
 }
 
-static int connected(int type, struct sockaddr_in to) {
-    int fd = open_socket(type);
-    if (connect(fd, (struct sockaddr *)&to, sizeof to))
-        err(1, "connect");
-    return fd;
+static double now(void) {
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + time.tv_nsec / 1e9;
+}
+
+// Returns the exchanges per second in one slice.
+static double slice(const char *address, int kept) {
+    double begin = now(), spent = 0;
+    int count = 0;
+    for (; spent < SLICE_SECONDS; spent = now() - begin, count++) {
+        int fd = kind == CONNECTION ? open_socket(address, connect) : kept;
+        exchange(fd);
+        if (fd != kept)
+            close(fd);
+    }
+    return count / spent;
+}
+
+static int compare(const void *a, const void *b) {
+    return (*(double *)a > *(double *)b) - (*(double *)a < *(double *)b);
 }
 
 int main(int argc, char **argv) {
-    if (argc == 3 && !strcmp(argv[1], "serve"))
-        serve((struct sockaddr_in){.sin_family = AF_INET, .sin_port = htons(atoi(argv[2]))});
-    if (argc != 5)
-        errx(2, "usage: exchange serve PORT, or exchange datagram|request|connection ADDRESS PORT COUNT");
-    struct sockaddr_in to = {.sin_family = AF_INET, .sin_port = htons(atoi(argv[3]))};
-    inet_pton(AF_INET, argv[2], &to.sin_addr);
-    int each = !strcmp(argv[1], "connection"), count = atoi(argv[4]);
-    int fd = each ? -1 : connected(strcmp(argv[1], "datagram") ? SOCK_STREAM : SOCK_DGRAM, to);
-    struct timespec begin, end;
-    // The first tenth fills caches.
-    for (int i = -count / 10; i < count; i++) {
-        if (i == 0)
-            clock_gettime(CLOCK_MONOTONIC, &begin);
-        if (each)
-            fd = connected(SOCK_STREAM, to);
-        exchange(fd);
-        if (each)
-            close(fd);
-    }
-    clock_gettime(CLOCK_MONOTONIC, &end);
-    printf("%.2f\n", ((end.tv_sec - begin.tv_sec) * 1e6 + (end.tv_nsec - begin.tv_nsec) / 1e3) / count);
+    if (argc == 2 && !strcmp(argv[1], "echo"))
+        echo();
+    const char *kinds[] = {"datagram", "request", "connection", "download"};
+    int slices = argc > 3 ? atoi(argv[2]) : 0;
+    while (slices > 0 && kind <= DOWNLOAD && strcmp(argv[1], kinds[kind]))
+        kind++;
+    if (slices <= 0 || kind > DOWNLOAD)
+        errx(2, "usage: exchange echo, or exchange datagram|request|connection|download SLICES ADDRESS [CONTROL]");
+    const char *server = argv[3], *control = argv[4];
+    int to_server = open_socket(server, connect), to_control = control ? open_socket(control, connect) : -1;
+    double rates[slices];
+    for (int i = 0; i < slices; i++)
+        rates[i] = slice(server, to_server) / (control ? slice(control, to_control) : 1);
+    qsort(rates, slices, sizeof *rates, compare);
+    printf("%f\n", rates[slices / 2]);
 }

@@ -12,7 +12,6 @@ mod changes;
 mod choices;
 mod collisions;
 mod compilers;
-mod cost;
 mod direct;
 mod floods;
 mod fragments;

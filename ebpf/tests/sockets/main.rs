@@ -12,6 +12,5 @@
 #[allow(dead_code, reason = "the tests of packets need all of it")]
 mod cluster;
 mod life;
-mod measure;
 mod processes;
 mod reach;
