@@ -85,8 +85,7 @@ impl Maps {
 pub(crate) fn load(mut loader: EbpfLoader<'_>, object: &[u8]) -> Result<Ebpf, EbpfError> {
     let loaded = loader.load(object).map_err(EbpfError::Load);
     // The loader has read all types of the kernel, some 20 MiB.
-    drop(loader);
-    syscall::release_memory();
+    syscall::release(loader);
     loaded
 }
 

@@ -161,12 +161,18 @@ pub(crate) fn types(id: u32) -> io::Result<Vec<u8>> {
     Ok(types)
 }
 
-/// Returns freed memory to the kernel. glibc would keep it for the thread that used it.
-pub(crate) fn release_memory() {
-    // SAFETY: the function has no requirements.
+/// Drops a large value, and returns its memory to the kernel. glibc would keep it for the thread that used it.
+///
+/// Also fixes two limits of glibc for the whole process (mallopt(3)). They would grow with the largest block that was ever
+/// freed, and `malloc_trim` does not release the end of a thread's heap.
+pub(crate) fn release<T>(large: T) {
+    // SAFETY: the functions have no requirements.
     #[cfg(target_env = "gnu")]
-    #[expect(unsafe_code, reason = "no crate here wraps malloc_trim(3)")]
+    #[expect(unsafe_code, reason = "no crate here wraps these functions")]
     unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 1 << 20);
+        drop(large);
         libc::malloc_trim(0);
     }
 }
