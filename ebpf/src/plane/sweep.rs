@@ -32,8 +32,9 @@ use crate::{
 const BUDGET: Duration = Duration::from_millis(10);
 /// The time from a whole sweep to the next one.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// If there seem to be no flows, only one of so many sweeps looks.
-const SKIPPED: u32 = 30;
+/// The longest time between two readings of the table, in ns. The programs do not count flows that began at another node,
+/// whose address has moved here.
+const UNREAD: u64 = 30_000 * MS;
 /// The time until the rest of a sweep is due. With the budget, sweeps take at most a tenth of one processor.
 const REST: Duration = Duration::from_millis(90);
 /// The time for which a closed connection is remembered, in ns. Packets of it may still come, and its task may refuse
@@ -67,8 +68,8 @@ pub(super) struct Sweep {
     pub(super) entries: [usize; MAPS.len()],
     /// The number of new flows before the current or last sweep.
     new_flows: Option<u64>,
-    /// The number of consecutive sweeps that found no flow.
-    skipped: u32,
+    /// The time from which one of the entries that were read needs another look, in ns.
+    due: u64,
 }
 
 /// The number of live flows of each backend, by its index and generation.
@@ -103,26 +104,26 @@ impl EbpfPlane {
             // Even an empty table takes a millisecond to read.
             let new_flows = Some(self.new_flows()?);
             let before = std::mem::replace(&mut self.sweep.new_flows, new_flows);
-            let is_empty = before == new_flows && self.sweep.entries == [0; MAPS.len()];
-            self.sweep.skipped = if is_empty { self.sweep.skipped + 1 } else { 0 };
-            // The programs do not count flows that began at another node, whose address has moved here.
-            if is_empty && !self.sweep.skipped.is_multiple_of(SKIPPED) {
+            if before == new_flows && now < self.sweep.due {
                 self.write_load()?;
                 swept.next = INTERVAL;
                 return Ok(swept);
             }
+            self.sweep.due = now + UNREAD;
         }
         let mut known = Known::default();
         loop {
             let from = self.sweep.from.take().unwrap_or_default();
-            let Slice { entries, next } = self
-                .table
-                .slice(from)
-                .map_err(|source| OpError::Kernel { operation: "read the flows".into(), source })?;
+            let Slice { entries, next } = self.table.slice(from).map_err(|source| {
+                self.sweep.due = 0;
+                OpError::Kernel { operation: "read the flows".into(), source }
+            })?;
             if let Some(count) = self.sweep.counting_entries.get_mut(from.map) {
                 *count += entries.len();
             }
             for (tuple, flow) in entries {
+                let due = if flow.state & CLOSED == 0 { 0 } else { flow.seen + LINGER };
+                self.sweep.due = self.sweep.due.min(due);
                 if flow.kind == FLOW_ENTRY {
                     self.look_after(&mut known, &mut swept, &tuple, &flow, now);
                 } else if self.is_over(&tuple, &flow, now) {

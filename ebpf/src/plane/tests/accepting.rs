@@ -60,3 +60,24 @@ fn sweeps_notice_the_first_flow_after_a_quiet_time() {
         }
     });
 }
+
+#[test]
+fn a_table_of_closed_connections_is_not_read_every_second() {
+    on_rig(|rig| {
+        rig.serve(Protocol::Tcp, &[REMOTE]);
+        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        for flags in [SYN | ACK, RST] {
+            rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, flags, &[], b""));
+        }
+        let closed = sweep::now();
+        let seen_after = |rig: &mut Rig, seconds: u64| {
+            while rig.plane.sweep_at(closed + seconds * 1000 * MS).unwrap().next.as_secs() == 0 {}
+            rig.plane.flow_table()[0].1
+        };
+        assert_eq!(seen_after(rig, 40), 2);
+        rig.forget(CLIENT, FRONTEND, 6);
+        assert_eq!(seen_after(rig, 41), 2, "the table was not read");
+        assert_eq!(seen_after(rig, 61), 1);
+        assert_eq!(seen_after(rig, 62), 0, "the last entry has expired");
+    });
+}
