@@ -117,7 +117,7 @@ static __always_inline int may_be_ours(struct __sk_buff *skb)
 	const void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	__u8 proto;
 	__be16 port;
-	if (skb->protocol == htons(ETH_P_IP)) {
+	if (__builtin_expect(skb->protocol == htons(ETH_P_IP), 1)) {
 		const struct iphdr *ip = data + ETH_HLEN;
 		if (data + L4 + 4 > end)
 			return 1;
@@ -134,11 +134,7 @@ static __always_inline int may_be_ours(struct __sk_buff *skb)
 	} else {
 		return 0;
 	}
-	if (proto != IPPROTO_TCP && proto != IPPROTO_UDP)
-		return 1;
-	__u32 number = ntohs(port), word = number / 64 + (proto == IPPROTO_UDP ? PORT_WORDS : 0);
-	__u64 *ports = bpf_map_lookup_elem(&published, &word);
-	return !ports || *ports >> (number & 63) & 1;
+	return (proto != IPPROTO_TCP && proto != IPPROTO_UDP) || is_published(proto, port);
 }
 
 __noinline int handle_from_outside(struct __sk_buff *skb, const struct packet *p)
@@ -277,6 +273,18 @@ __noinline int handle_from_task(struct __sk_buff *skb, const struct packet *p)
 	return drop(DROP_NO_BACK);
 }
 
+/* Gives a task's IPv4 packet to the kernel as if it had already crossed the bridge. The module `br_netfilter` then does not
+ * see it, and the packet filter needs no hook against that module (mesh/overlay/src/packet_filter/rules.rs). A packet with
+ * a forged source goes on to the filter on the task's link, which counts and drops it. */
+__noinline int skip_bridging(struct __sk_buff *skb)
+{
+	struct address from = mapped(0);
+	if (skb->protocol != htons(ETH_P_IP) || skb->vlan_present || bpf_skb_load_bytes(skb, ETH_HLEN + offsetof(struct iphdr, saddr), from.word + 3, 4))
+		return TCX_NEXT;
+	struct task *task = bpf_map_lookup_elem(&tasks, &from);
+	return task && task->ifindex == skb->ifindex && task->bridge ? bpf_redirect(task->bridge, BPF_F_INGRESS) : TCX_NEXT;
+}
+
 /* Takes a packet of another node's fast path out of the tunnel. Otherwise the kernel would do it later, after its packet
  * filters and a route lookup, which takes a fifth of the time of a request. Returns false if the packet is not such a
  * packet, or if the kernel has to unpack it. */
@@ -355,12 +363,17 @@ static __always_inline int handle(struct __sk_buff *skb, enum program program)
 	return conclude(skb, &p, program, verdict);
 }
 
+/* Handles a packet that may be ours. It is a function of its own, so that other packets pass only a few instructions in one
+ * place, and the program saves no registers for them. */
+__noinline int examine(struct __sk_buff *skb)
+{
+	return handover_step() == HANDOVER_PREPARED ? TCX_NEXT : handle(skb, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
+}
+
 SEC("classifier")
 int from_outside(struct __sk_buff *skb)
 {
-	if ((!traced.until && !may_be_ours(skb)) || handover_step() == HANDOVER_PREPARED)
-		return TCX_NEXT;
-	return handle(skb, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
+	return may_be_ours(skb) || traced.until ? examine(skb) : TCX_NEXT;
 }
 
 SEC("classifier")
@@ -376,7 +389,11 @@ int from_mesh(struct __sk_buff *skb)
 SEC("classifier")
 int from_task(struct __sk_buff *skb)
 {
-	return handover_step() == HANDOVER_PREPARED ? TCX_NEXT : handle(skb, FROM_TASK);
+	__u32 step = handover_step();
+	if (step == HANDOVER_PREPARED)
+		return TCX_NEXT;
+	int verdict = handle(skb, FROM_TASK);
+	return verdict == TCX_NEXT && step == HANDOVER_DONE ? skip_bridging(skb) : verdict;
 }
 
 /* Forwards a packet of the agent as if a flow's client had sent it. The agent runs this program with

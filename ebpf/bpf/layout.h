@@ -159,6 +159,7 @@ struct task {
 	__u32 ifindex; /* the node's end of its veth pair */
 	__u8 macs[12]; /* of the task and of the gateway */
 	__u32 network;
+	__u32 bridge; /* the link of which `ifindex` is a port; 0 is unknown */
 };
 
 /* Labels, which only the agent reads. After a restart it learns from them what is served. Text ends at the first
@@ -293,6 +294,14 @@ SPARSE(BPF_MAP_TYPE_LPM_TRIE, allowed, struct allow_key, __u32, 4194304);
 SPARSE(BPF_MAP_TYPE_LPM_TRIE, ranges, struct range_key, __u32, 262144);
 SPARSE(BPF_MAP_TYPE_HASH, backend_labels, __u32, struct backend_label, MAX_BACKENDS);
 SPARSE(BPF_MAP_TYPE_HASH, frontend_labels, __u32, struct frontend_label, MAX_FRONTENDS);
+
+/* Returns true if a TCP or UDP port is in the map `published`. */
+static __always_inline int is_published(__u8 proto, __be16 port)
+{
+	__u32 number = ntohs(port), word = number / 64 + (proto == IPPROTO_UDP ? PORT_WORDS : 0);
+	__u64 *ports = bpf_map_lookup_elem(&published, &word);
+	return !ports || *ports >> (number & 63) & 1;
+}
 
 static __always_inline void count(enum counter which)
 {

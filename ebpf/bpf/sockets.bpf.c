@@ -6,8 +6,8 @@
  *
  * A connected socket cannot move to another backend. If no backend is likely to answer, the programs therefore leave
  * the connection to the relay, which can try several. The relay also serves connected datagram sockets: when their
- * backend goes away, it sends their datagrams to another one at once. For datagrams of unconnected sockets, the
- * programs choose the backend. */
+ * backend goes away, it sends their datagrams to another one at once. For datagrams of unconnected sockets to a
+ * published port, the programs choose the backend. */
 #include "sockets.h"
 
 #define MS 1000000ull
@@ -69,12 +69,12 @@ static __always_inline struct frontend *dialled_frontend(const struct dialled *d
 {
 	const struct address *ip = &dialled->ip;
 	__be16 port = dialled->port;
-	/* A virtual address serves every port. */
+	/* A virtual address serves every port. The relay carries its datagrams. */
 	struct frontend_key key = {.ip = *ip, .proto = proto};
-	struct frontend *frontend = bpf_map_lookup_elem(&frontends, &key);
+	struct frontend *frontend = proto == IPPROTO_TCP ? bpf_map_lookup_elem(&frontends, &key) : 0;
 	if (frontend)
 		return frontend;
-	if (!port || !is_of_node(ip, port))
+	if (!is_published(proto, port) || !is_of_node(ip, port))
 		return 0;
 	key.port = port;
 	frontend = bpf_map_lookup_elem(&frontends, &key);

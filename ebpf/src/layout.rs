@@ -164,6 +164,7 @@ layouts! {
         ifindex: u32,
         macs: [u8; 12],
         network: u32,
+        bridge: u32,
     }
     /// The properties of a backend that only the agent needs.
     BackendLabel = "backend_label" {

@@ -65,6 +65,6 @@ pub(crate) static DOCKER_VIPS: &[u8] = aya::include_bytes_aligned!(env!("DOCKER_
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(env!("FAST_PATH_ABSENT"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v9";
+pub(crate) const ABI: &str = "v10";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

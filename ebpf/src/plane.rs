@@ -24,7 +24,6 @@ use std::{
 
 use aya::Ebpf;
 use ipnetwork::Ipv4Network;
-use portolan_model::Protocol;
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
     PlaneKind, PlaneStats, Unavailable,
@@ -141,7 +140,7 @@ impl EbpfPlane {
         self.sockets.settle(
             &self.node_config,
             &sources(&self.served, &self.node_config, &self.places),
-            self.served.keys().any(|frontend| frontend.protocol == Protocol::Udp),
+            self.served.keys().any(sockets::needs_udp_hooks),
             &self.pins,
             self.predecessor.pins(),
             &mut self.detached,

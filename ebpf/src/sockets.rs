@@ -12,7 +12,8 @@ use std::{
 };
 
 use aya::{Ebpf, EbpfLoader};
-use portolan_model::with_causes;
+use portolan_model::{Protocol, with_causes};
+use portolan_plane::{Frontend, FrontendAddress};
 
 use crate::{
     EbpfError, SOCKETS, inherit, layout,
@@ -25,6 +26,11 @@ pub use cgroup::cgroup2_root;
 pub(crate) use links::{attach, is_link, load, pins};
 
 const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
+
+/// Returns true for a published UDP port. Virtual addresses do not count, because every service has one for UDP.
+pub(crate) fn needs_udp_hooks(frontend: &Frontend) -> bool {
+    frontend.protocol == Protocol::Udp && !matches!(frontend.address, FrontendAddress::Vip(..))
+}
 
 /// The programs on sockets, and their state.
 #[derive(Default)]

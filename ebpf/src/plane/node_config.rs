@@ -180,6 +180,7 @@ impl EbpfPlane {
         Ok(TaskValue {
             ifindex,
             macs: macs(task),
+            bridge: task.bridge,
             network: network.ok_or_else(|| EbpfError::NoNetwork {
                 link: task.link.clone(),
                 network: task.network.to_string(),

@@ -21,6 +21,7 @@ use crate::{
         SOURCE, address, number, text,
     },
     maps::read,
+    sockets,
 };
 
 /// `PORT_WORDS` of `bpf/layout.h`.
@@ -106,7 +107,7 @@ impl EbpfPlane {
         match self.write_new(spec, key, old, &mut changes) {
             Ok(new) => {
                 self.stands(new.clone());
-                if spec.frontend.protocol == Protocol::Udp && !self.sockets.serves_udp() {
+                if sockets::needs_udp_hooks(&spec.frontend) && !self.sockets.serves_udp() {
                     self.settle_sockets();
                 }
                 self.drop_old(old, &new)

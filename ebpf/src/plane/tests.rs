@@ -139,6 +139,7 @@ impl Rig {
                         link: "lo".into(),
                         mac: mac(1),
                         gateway_mac: mac(2),
+                        bridge: 0,
                     };
                     (ip.into(), link)
                 })

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_ebpf::{EbpfPlane, NodeConfig, OpenOptions};
 use portolan_model::{
     MacAddress, NetworkLink, NetworkView, Node as NodeRecord, NodeId, NodeState, Protocol, Slice,
-    Snapshot, TaskLink, claims, ipv6_of,
+    Snapshot, claims, ipv6_of,
 };
 use portolan_overlay::{
     AttachEndpoint, Attachment, Config, DEFAULT_PORT, NetnsRef, Overlay, PortRange,
@@ -263,25 +263,8 @@ impl Cluster {
             "table",
             "100",
         ])?;
-        let links = self.nodes[n - 1].run(["ip", "-o", "link"])?.stdout;
-        let alias = format!("portolan:{name}:");
-        let link =
-            links.lines().find(|line| line.contains(&alias)).context("no link of the task")?;
-        let link = link.split([':', '@']).nth(1).context("no name")?.trim().to_owned();
-        let bridge = format!(" ptbr{}: ", network.vni);
-        let bridge = links.lines().find(|line| line.contains(&bridge)).context("no bridge")?;
-        let ether = bridge.split("link/ether ").nth(1).context("no address")?;
-        let mut octets = [0; 6];
-        for (to, hex) in octets.iter_mut().zip(ether.split([':', ' '])) {
-            *to = u8::from_str_radix(hex, 16)?;
-        }
-        let entry = TaskLink {
-            task: name.parse()?,
-            network: network.name,
-            link,
-            mac: MacAddress::of_address(ip),
-            gateway_mac: MacAddress(octets),
-        };
+        let mut node = self.threads[n - 1].run(|inside| inside.overlay.node_network())?;
+        let entry = node.tasks.remove(&ip).context("no link of the task")?;
         self.threads[n - 1].run(move |inside| {
             inside.node_config.tasks.insert(ip, entry);
             inside.configure();

@@ -21,6 +21,7 @@ fn the_fast_path_keeps_the_contract() -> Result<()> {
             link: "lo".into(),
             mac,
             gateway_mac: mac,
+            bridge: 0,
         };
         inside.node_config.tasks.insert(Ipv4Addr::LOCALHOST, task);
         inside.configure();

@@ -247,7 +247,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         "the flow history",
         history::follow(plane.clone(), snapshots.clone(), history_sender, ends.clone()),
     );
-    parts.add("the planes", plane_thread::follow(plane.clone(), snapshots, overlay.status()));
+    parts.add("the planes", plane_thread::follow(plane.clone(), snapshots, overlay.clone()));
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));
     let ended = parts.run_until_told(shared, leave_inbox).await;
     drop((overlay, plane));

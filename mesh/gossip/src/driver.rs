@@ -1,5 +1,6 @@
 //! Runs the core on real sockets: UDP and TCP on one port.
 
+mod alarm;
 mod command;
 mod limiter;
 mod sockets;
@@ -19,7 +20,7 @@ use portolan_model::NodeId;
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::{mpsc, oneshot, watch},
-    time::{Instant, sleep_until},
+    time::Instant,
 };
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +35,7 @@ use crate::{
     stats::Stats,
     view::View,
 };
+use alarm::Alarm;
 pub(crate) use command::{Command, KeyChange, Shared};
 use limiter::Limiter;
 pub use streams::StreamError;
@@ -77,6 +79,9 @@ pub enum DriverError {
     /// The socket failed.
     #[error("the gossip socket failed")]
     Socket(#[source] io::Error),
+    /// The kernel refused a timer.
+    #[error("cannot set a timer for gossip")]
+    Timer(#[source] io::Error),
 }
 
 /// The driver of a core. It works while [`Driver::run`] is awaited.
@@ -182,6 +187,7 @@ impl Driver {
 
     /// Runs until `shutdown` is cancelled, the node has left, or the node must stop.
     pub async fn run(mut self, shutdown: CancellationToken) -> Result<(), DriverError> {
+        let alarm = Alarm::new().map_err(DriverError::Timer)?;
         loop {
             let wake = self.wake().map(|wake| self.start + wake);
             let mut left = false;
@@ -198,7 +204,7 @@ impl Driver {
                 event = self.streams.next() => left = self.stream_event(event)?,
                 accepted = self.tcp.accept() => self.accept(accepted),
                 ready = self.udp.readable() => ready.map_err(DriverError::Socket)?,
-                () = due(wake) => {}
+                due = alarm.until(wake) => due.map_err(DriverError::Timer)?,
             }
             // Read all datagrams that have arrived before timers fire. Otherwise a process that was
             // stalled would suspect all members.
@@ -455,13 +461,5 @@ impl Driver {
             self.published = now;
             self.view.send_replace(Arc::new(view));
         }
-    }
-}
-
-/// Waits until a time, or for ever.
-async fn due(at: Option<Instant>) {
-    match at {
-        Some(at) => sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }

@@ -33,6 +33,8 @@ pub struct TaskLink {
     pub network: NetworkName,
     /// The node's end of the veth pair.
     pub link: String,
+    /// The index of the network's bridge, of which the link is a port.
+    pub bridge: u32,
     /// The Ethernet address of the task's end.
     pub mac: MacAddress,
     /// The Ethernet address of the node's gateway on the network.

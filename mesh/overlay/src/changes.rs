@@ -60,8 +60,8 @@ impl AsFd for Changes {
 #[derive(Debug)]
 pub struct Looks {
     changes: Changes,
-    /// The last generation of nftables, if its changes count. Notifications would slow down each change of the rules.
-    filters: Option<Vec<u8>>,
+    /// The last fingerprint of the rules, if their changes count. Notifications would slow down each change of the rules.
+    filters: Option<u64>,
     last_change: Instant,
     last_look: Instant,
 }
@@ -82,7 +82,7 @@ impl Looks {
         Ok(Self { changes: Changes::listen()?, filters: None, last_change: now, last_look: now })
     }
 
-    /// Does the same as [`Self::new`], and also follows the rules of nftables.
+    /// Does the same as [`Self::new`], and also follows the rules of nftables and iptables.
     ///
     /// # Errors
     /// Fails if the kernel refuses the socket.
@@ -97,7 +97,7 @@ impl Looks {
         let now = Instant::now();
         let filters_changed = self.filters.as_mut().is_some_and(|last| {
             let now = filters();
-            std::mem::replace(last, now.clone()) != now
+            std::mem::replace(last, now) != now
         });
         if self.changes.clear() || filters_changed {
             self.last_change = now;
@@ -111,7 +111,7 @@ impl Looks {
     }
 }
 
-/// Returns the generation of nftables. It is empty if the kernel has no nftables.
-fn filters() -> Vec<u8> {
-    nft::generation().unwrap_or_default()
+/// Returns the fingerprint of the packet filters, or 0 if they cannot be read.
+fn filters() -> u64 {
+    nft::fingerprint().unwrap_or_default()
 }

@@ -27,6 +27,7 @@ mod desired;
 mod error;
 mod inside;
 mod ipsec;
+mod legacy_tables;
 mod links;
 mod mtu;
 mod names;
@@ -76,28 +77,16 @@ pub use crate::{
     error::{Failure, OverlayError},
     netlink::NetlinkError,
     netns::{NetnsRef, processes},
-    nft::{generation as nft_generation, run as run_filter_program},
+    nft::{fingerprint as filter_fingerprint, run as run_filter_program},
     node_address::outside_addresses,
     node_network::NodeNetwork,
+    packet_filter::Counters,
     plug::Plug,
     sandboxes::{DOCKER_SANDBOXES, on_docker_overlays},
 };
 
 /// The minimum MTU of a link that has IPv6 (RFC 8200, section 5).
 const IPV6_MIN_MTU: u32 = 1280;
-
-/// The packets that the packet filter has dropped since its table was created.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counters {
-    /// VXLAN packets from addresses that belong to no member, and from containers of this node.
-    pub non_member_packets: u64,
-    /// Packets to an address of a network through a link of another network, packets from tasks to addresses on none of
-    /// their networks, and packets to the node address that do not come from a container.
-    pub misdirected_packets: u64,
-    /// Packets of tasks whose source address is not the task's, and packets on a network whose source address does
-    /// not belong to the network.
-    pub forged_source_packets: u64,
-}
 
 /// The overlay of this node.
 #[derive(Debug)]
@@ -240,6 +229,12 @@ impl Overlay {
             failures.extend(self.update_task_routes());
         }
         failures
+    }
+
+    /// Tells the overlay whether the fast path's programs handle all packets of tasks. From the next pass on, the packet
+    /// filter then needs one hook less.
+    pub const fn set_fast_path(&mut self, is_complete: bool) {
+        self.filter.has_fast_path = is_complete;
     }
 
     /// Returns the differences between the kernel and what the snapshot requests, worded for the user. Changes nothing.
@@ -550,11 +545,9 @@ impl Overlay {
     fn upsert(&mut self, links: &[Link], desired: &Desired) -> Vec<Failure> {
         let settings = self.settings();
         let mut failures = program::upsert(&mut self.netlink, links, settings, desired);
-        let is_bridge = |link: &Link| link.kind == netlink::Kind::Bridge;
-        if !desired.networks.is_empty() || links.iter().any(is_bridge) {
-            let followed = self.filter.follow_bridge_filters();
-            failures.extend(followed.err().map(|error| failure("packet filter", error)));
-        }
+        self.filter.has_bridge |= !desired.networks.is_empty();
+        let followed = self.filter.follow_bridge_filters();
+        failures.extend(followed.err().map(|error| failure("packet filter", error)));
         failures
     }
 
@@ -576,6 +569,7 @@ impl Overlay {
         self.mtu = seen.mtu.unwrap_or(self.mtu);
         self.problems.clone_from(&seen.problems);
         self.port_taken = seen.port_taken;
+        self.filter.has_bridge |= links.iter().any(|link| link.kind == netlink::Kind::Bridge);
         seen
     }
 }

@@ -2,13 +2,14 @@
 
 use std::{
     cell::Cell,
+    hash::{DefaultHasher, Hasher},
     io::{self, Write as _},
     process::{Command, Stdio},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use crate::netlink::Asker;
+use crate::{legacy_tables, netlink::Asker};
 
 /// The name of the program.
 pub(crate) const PROGRAM: &str = "nft";
@@ -46,6 +47,18 @@ pub fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Returns a value that changes with the rules of nftables and of legacy iptables. A thread has to call this always in the
+/// same network namespace.
+///
+/// # Errors
+/// The kernel has no nftables, or does not answer.
+pub fn fingerprint() -> io::Result<u64> {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&generation()?);
+    legacy_tables::hash(&mut hasher)?;
+    Ok(hasher.finish())
+}
+
 thread_local! {
     /// The socket of [`generation`], which is called every second.
     static ASKER: Cell<Option<Asker>> = const { Cell::new(None) };
@@ -56,7 +69,7 @@ thread_local! {
 ///
 /// # Errors
 /// The kernel has no nftables, or the socket fails.
-pub fn generation() -> io::Result<Vec<u8>> {
+fn generation() -> io::Result<Vec<u8>> {
     let asker = ASKER.take().map_or_else(|| Asker::open(NETLINK_NETFILTER), Ok)?;
     let answer = asker.ask(GET_GENERATION)?;
     ASKER.set(Some(asker));

@@ -130,6 +130,7 @@ fn task(link: &Link, by_index: &BTreeMap<u32, &Link>) -> Option<(Ipv4Addr, TaskL
         task: alias.task,
         network: alias.network,
         link: link.name.clone(),
+        bridge: bridge.index,
         mac: end.mac,
         gateway_mac: bridge.mac?,
     };

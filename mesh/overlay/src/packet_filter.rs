@@ -4,6 +4,7 @@
 //! link they come through. The `nft` program changes it in one transaction, and only if the rules differ.
 
 mod exceptions;
+mod mask;
 pub(crate) mod rules;
 pub(crate) mod senders;
 
@@ -16,7 +17,7 @@ use std::{
 };
 
 use crate::{
-    Counters, OverlayError, nft,
+    OverlayError, nft,
     packet_filter::{
         rules::Rules,
         senders::{SenderFilter, Senders},
@@ -32,6 +33,19 @@ const FORGED_SOURCE: &str = "forged_source";
 
 /// The shortest interval between two looks at what other programs have changed.
 const FRESH: Duration = Duration::from_secs(2);
+
+/// The packets that the packet filter has dropped since its table was created.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// VXLAN packets from addresses that belong to no member, and from containers of this node.
+    pub non_member_packets: u64,
+    /// Packets to an address of a network through a link of another network, packets from tasks to addresses on none of
+    /// their networks, and packets to the node address that do not come from a container.
+    pub misdirected_packets: u64,
+    /// Packets of tasks whose source address is not the task's, and packets on a network whose source address does
+    /// not belong to the network.
+    pub forged_source_packets: u64,
+}
 
 /// The packet filter, as it was last programmed.
 #[derive(Debug)]
@@ -49,11 +63,14 @@ pub(crate) struct PacketFilter {
     counters: Counters,
     /// Chains of other programs that drop the overlay's packets and refuse an exception, with the error.
     blocking_chains: Vec<(String, String)>,
-    /// The generation of nftables at the last look that found nothing wrong.
-    generation: Option<Vec<u8>>,
+    /// The fingerprint of all rules at the last look that found nothing wrong.
+    fingerprint: Option<u64>,
     /// The error of the attempt to create the overlay's table again after another program removed it.
     restore_error: Option<String>,
-    has_bridge: bool,
+    /// True once the node has had a bridge.
+    pub(crate) has_bridge: bool,
+    /// True if the fast path's programs are on the tasks' links. They lead packets past `br_netfilter`.
+    pub(crate) has_fast_path: bool,
     /// The error of the kernel if it has no TPROXY.
     no_tproxy: Option<String>,
 }
@@ -70,9 +87,10 @@ impl PacketFilter {
             last_look: None,
             counters: Counters::default(),
             blocking_chains: Vec::new(),
-            generation: None,
+            fingerprint: None,
             restore_error: None,
             has_bridge: false,
+            has_fast_path: false,
             no_tproxy: None,
         }
     }
@@ -84,10 +102,12 @@ impl PacketFilter {
             rules.vip_sockets = None;
         }
         let Err(error) = self.program(rules.clone(), complete) else { return Ok(()) };
-        if rules.vip_sockets.take().is_none() || self.program(rules, complete).is_err() {
+        let without = Rules { vip_sockets: None, ..rules.clone() };
+        if rules.vip_sockets.is_none() || self.program(without, complete).is_err() {
             return Err(error);
         }
-        self.no_tproxy = Some(error.to_string());
+        // The first error may have had another reason, which has passed.
+        self.no_tproxy = self.program(rules, complete).err().map(|error| error.to_string());
         Ok(())
     }
 
@@ -149,18 +169,17 @@ impl PacketFilter {
         self.apply(rules.sparing(elsewhere), complete)
     }
 
-    /// Makes virtual addresses work for tasks if `br_netfilter` is loaded. Call this once the node has a bridge.
+    /// Makes virtual addresses work for tasks if `br_netfilter` is loaded.
     pub(crate) fn follow_bridge_filters(&mut self) -> Result<(), OverlayError> {
         let Some((rules, complete)) = self.applied.clone() else {
             return Ok(());
         };
-        self.has_bridge = true;
         self.apply(Rules { bridge_filters: self.has_bridge_filters(), ..rules }, complete)
     }
 
-    /// Returns true if `br_netfilter` handles packets from bridges. It does so from the node's first bridge on.
+    /// Returns true if `br_netfilter` handles the packets of tasks. It does so from the node's first bridge on.
     pub(crate) fn has_bridge_filters(&self) -> bool {
-        self.has_bridge && Path::new("/proc/sys/net/bridge").exists()
+        self.has_bridge && !self.has_fast_path && Path::new("/proc/sys/net/bridge").exists()
     }
 
     /// Returns the counters. If they cannot be read, returns the last ones.
@@ -182,11 +201,9 @@ impl PacketFilter {
             return;
         }
         // Docker may load `br_netfilter` at any time. The next pass reports an error.
-        if self.has_bridge {
-            let _ = self.follow_bridge_filters();
-        }
-        let generation = nft::generation().ok();
-        if generation.is_some() && self.generation == generation {
+        let _ = self.follow_bridge_filters();
+        let fingerprint = nft::fingerprint().ok();
+        if fingerprint.is_some() && self.fingerprint == fingerprint {
             return;
         }
         self.last_look = Some(Instant::now());
@@ -206,11 +223,10 @@ impl PacketFilter {
         let networks = self.applied.iter().flat_map(|(rules, _)| rules.networks.values());
         let ranges: Vec<_> = networks.flatten().copied().collect();
         if let Ok(blocking_chains) = exceptions::add(self.program, self.node_address, &ranges) {
-            // Legacy iptables does not count its changes, so look again each time.
-            let is_well = blocking_chains.is_empty()
-                && self.restore_error.is_none()
-                && !exceptions::legacy::is_used();
-            self.generation = generation.filter(|_| is_well);
+            let is_well = blocking_chains.is_empty() && self.restore_error.is_none();
+            // A reload that removes new exceptions from legacy iptables would bring back the earlier fingerprint.
+            self.fingerprint =
+                fingerprint.filter(|_| is_well && nft::fingerprint().ok() == fingerprint);
             self.blocking_chains = blocking_chains;
         }
     }

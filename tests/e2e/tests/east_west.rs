@@ -4,6 +4,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::Path,
     time::Duration,
 };
 
@@ -124,6 +125,7 @@ on_both_planes! {
     names_lead_to_tasks_on_shared_networks_only,
     external_names_are_forwarded_but_not_from_internal_networks,
     a_hit_counter_finds_redis_by_name,
+    the_relay_serves_a_virtual_address_without_a_hook_that_the_node_does_not_need,
     a_name_is_known_again_at_once_after_the_agent_was_away,
     a_service_is_reached_by_name_on_a_node_with_rules_of_docker_and_ufw,
 }
@@ -254,6 +256,26 @@ fn a_hit_counter_finds_redis_by_name(plane: Plane) -> Result<()> {
     let expected = if plane == Plane::Ebpf { 10.0 } else { 0.0 };
     ensure!((begun - expected).abs() < 0.5, "the fast path began {begun} connections");
     Ok(())
+}
+
+/// All packets of the node pass the chain `bridged`. Only nodes with `br_netfilter` and without the fast path need it.
+fn the_relay_serves_a_virtual_address_without_a_hook_that_the_node_does_not_need(
+    plane: Plane,
+) -> Result<()> {
+    let mut cluster = Cluster::start("hook", Options::nodes(1).plane(plane))?;
+    cluster.apply(
+        0,
+        "{services: {web: {networks: [app], x-portolan: {plane: relay}}}, networks: {app: {}}}",
+    )?;
+    let _task = cluster.whoami("web1", 0, "web")?;
+    cluster.wait_healthy_everywhere("web", 1)?;
+    let guest = guest(&cluster, "guest", 0, "app")?;
+    let is_needed = plane == Plane::Relay && Path::new("/proc/sys/net/bridge").exists();
+    portolan_testbed::wait_until(portolan_e2e::PATIENCE, "the relay answers", || {
+        let chains = cluster.node(0).run(["nft", "list", "chains"])?.stdout;
+        ensure!(chains.contains("chain bridged") == is_needed, "{chains}");
+        Ok(who(&curl(&guest, "http://web/")?).contains("web1").then_some(()))
+    })
 }
 
 fn a_name_is_known_again_at_once_after_the_agent_was_away(plane: Plane) -> Result<()> {

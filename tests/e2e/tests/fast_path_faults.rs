@@ -208,7 +208,7 @@ fn detached(program: &str, node: usize) -> Result<()> {
     answered(&load, 50)?;
     let mut rounds = Vec::new();
     for (round, by) in [By::Pin, By::Detaching].into_iter().enumerate() {
-        // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every five.
+        // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every ten.
         let change = format!("ip address add 198.51.100.{round}/32 dev lo");
         cluster.node(node).run(change.split(' '))?;
         let metric = match by {

@@ -27,6 +27,7 @@ fn with_callers(rig: &mut Rig) {
             link: link.into(),
             mac: MacAddress([2, 0, 0, 0, 1, last]),
             gateway_mac: MacAddress([2, 0, 0, 0, 0, 2]),
+            bridge: 0,
         };
         node_config.tasks.insert(task.0.into(), entry);
     }
@@ -124,6 +125,20 @@ fn a_task_that_can_only_call_itself_is_left_to_the_relay() {
         for port in 1..5 {
             let syn = tcp((CALLER.0, port), HTTP, SYN, &[], b"");
             assert_eq!(ends(&rig.redirected_by("caller", &syn)).1, LOCAL);
+        }
+    });
+}
+
+/// A forged packet must not skip the filter on the task's link.
+#[test]
+fn only_packets_with_the_tasks_own_address_skip_bridging() {
+    on_rig(|rig| {
+        with_callers(rig);
+        rig.plane.node_config.tasks.values_mut().for_each(|task| task.bridge = 1);
+        rig.plane.write_node_config().unwrap();
+        for (from, verdict) in [(CALLER, REDIRECT), (LOCAL, NEXT), (CLIENT, NEXT)] {
+            let syn = tcp(from, HTTP, SYN, &[], b"");
+            assert_eq!(rig.run_by("caller", FROM_TASK, &syn), (verdict, syn));
         }
     });
 }

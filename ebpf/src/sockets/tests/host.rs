@@ -91,6 +91,7 @@ impl Host {
             link: "pt0".into(),
             mac,
             gateway_mac: mac,
+            bridge: 0,
         };
         let node_config = NodeConfig {
             networks: BTreeMap::from([(

@@ -127,7 +127,7 @@ fn another_namespace_is_left_alone() {
 }
 
 /// Returns the frontend of the service's virtual address.
-fn virtual_address(protocol: Protocol) -> FrontendSpec {
+pub(super) fn virtual_address(protocol: Protocol) -> FrontendSpec {
     let mut spec = contract::spec(PORT, protocol, &TASKS);
     let network = INGRESS_NETWORK.parse().unwrap();
     spec.frontend.address = FrontendAddress::Vip(network, VIP.into());

@@ -45,9 +45,11 @@ fn ask(client: &UdpSocket, to: &str, servers: &[UdpSocket]) -> (usize, SocketAdd
 
 /// The programs on datagrams slow down all UDP traffic of the node's processes.
 #[test]
-fn only_a_frontend_for_datagrams_brings_programs_on_datagrams() {
+fn only_a_published_udp_port_brings_programs_on_datagrams() {
     on_host(|host| {
         host.serve(Protocol::Tcp, &TASKS);
+        host.upsert(super::tcp::virtual_address(Protocol::Udp));
+        host.configure();
         assert_eq!(host.hooks(), ["connect4", "connect6", "getpeername4", "getpeername6"]);
         host.serve(Protocol::Udp, &TASKS);
         assert_eq!(host.hooks().len(), 7);

@@ -91,6 +91,7 @@ mod tests {
             link: "ptv0".to_owned(),
             mac: MacAddress([2, 0, 0, 0, 0, 1]),
             gateway_mac: MacAddress([2, 0, 0, 0, 0, 2]),
+            bridge: 0,
         }
     }
 

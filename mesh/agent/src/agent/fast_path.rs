@@ -41,6 +41,8 @@ const UNKNOWN: Duration = Duration::from_secs(5);
 pub(super) struct FastPathStatus {
     /// True if this agent's fast path takes packets.
     pub serves: bool,
+    /// True if its programs are on all links, and have replaced those of other builds.
+    pub is_complete: bool,
     /// The reason why it does not take packets, or its current fault.
     pub reason: Option<String>,
     /// The status of its frontends.
@@ -175,7 +177,7 @@ impl FastPath {
     pub(super) fn is_settled(&self) -> bool {
         match self.state {
             State::Off(_) | State::Absent { .. } => true,
-            State::Serving { .. } => self.errors.is_empty(),
+            State::Serving { .. } => self.alone && self.errors.is_empty(),
             State::New | State::Loading { .. } | State::Waiting { .. } => false,
         }
     }
@@ -314,6 +316,7 @@ impl FastPath {
         let wrong = (!wrong.is_empty()).then(|| wrong.join("; "));
         FastPathStatus {
             serves,
+            is_complete: serves && self.alone && self.failed_looks < PATIENCE,
             reason: wrong.or(reason),
             status: planes.fast_path_status().cloned().unwrap_or_default(),
             sockets: planes

@@ -23,6 +23,7 @@ const RESYNC: Duration = Duration::from_mins(1);
 
 enum Request {
     Reconcile(Arc<Snapshot>),
+    FastPath(bool),
     Attach(Attachment, oneshot::Sender<Result<(), String>>),
     Plug(Plug, oneshot::Sender<Result<String, String>>),
     Detach(TaskId, oneshot::Sender<Result<(), String>>),
@@ -98,6 +99,11 @@ impl OverlayHandle {
     /// Programs a snapshot. If several wait, only the last one is programmed.
     pub(super) fn reconcile(&self, snapshot: Arc<Snapshot>) {
         self.send(Request::Reconcile(snapshot));
+    }
+
+    /// Does the same as [`Overlay::set_fast_path`], and makes a pass.
+    pub(super) fn set_fast_path(&self, is_complete: bool) {
+        self.send(Request::FastPath(is_complete));
     }
 
     /// Attaches a namespace, after the snapshots that were sent before.
@@ -186,6 +192,10 @@ impl Worker {
                         self.snapshot = Some(snapshot);
                         dirty = true;
                     }
+                    Request::FastPath(is_complete) => {
+                        self.overlay.set_fast_path(is_complete);
+                        dirty = true;
+                    }
                     other => {
                         if std::mem::take(&mut dirty) {
                             self.reconcile();
@@ -210,7 +220,7 @@ impl Worker {
 
     fn answer(&mut self, request: Request) {
         match request {
-            Request::Reconcile(_) => {}
+            Request::Reconcile(_) | Request::FastPath(_) => {}
             Request::Compare(reply) => drop(reply.send(self.differences())),
             Request::Count(reply) => drop(reply.send(self.overlay.counters())),
             // Update the status before the answer. Otherwise the caller could read an older status

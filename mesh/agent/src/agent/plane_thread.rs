@@ -25,7 +25,7 @@ use tokio::sync::{oneshot, watch};
 use super::{
     fast_path::{FastPath, FastPathStatus},
     firewall,
-    overlay_thread::OverlayStatus,
+    overlay_thread::{OverlayHandle, OverlayStatus},
 };
 use crate::config::Config;
 pub(super) use log::summary;
@@ -196,15 +196,15 @@ impl PlaneHandle {
     }
 }
 
-/// Passes every snapshot to the planes, and configures the fast path when the node's network changes. Ends
-/// when the snapshots or the planes end.
+/// Passes every snapshot to the planes, and configures the fast path when the node's network changes. Tells the
+/// overlay whether the fast path is complete. Ends when the snapshots or the planes end.
 pub(super) async fn follow(
     plane: PlaneHandle,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
-    mut overlay: watch::Receiver<OverlayStatus>,
+    overlay: OverlayHandle,
 ) -> anyhow::Result<()> {
-    let mut status = plane.status();
-    let mut node_network = None;
+    let (mut status, mut overlay_status) = (plane.status(), overlay.status());
+    let (mut node_network, mut is_complete) = (None, false);
     snapshots.mark_changed();
     loop {
         tokio::select! {
@@ -212,15 +212,22 @@ pub(super) async fn follow(
                 Ok(()) => plane.reconcile(Arc::clone(&snapshots.borrow_and_update())),
                 Err(_) => return Ok(()),
             },
-            changed = overlay.changed() => {
+            changed = overlay_status.changed() => {
                 changed.map_err(|_| anyhow::anyhow!("the overlay's thread has ended"))?;
-                let now = overlay.borrow_and_update().node_network.clone();
+                let now = overlay_status.borrow_and_update().node_network.clone();
                 if now != node_network {
                     node_network = now;
                     plane.configure();
                 }
             }
-            changed = status.changed() => changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?,
+            changed = status.changed() => {
+                changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
+                let now = status.borrow_and_update().as_ref().is_some_and(|now| now.fast.is_complete);
+                if now != is_complete {
+                    is_complete = now;
+                    overlay.set_fast_path(now);
+                }
+            }
         }
     }
 }
@@ -272,7 +279,9 @@ impl Worker {
             let mut step = retry_at.is_some_and(|at| at <= Instant::now());
             // Configure the fast path before writing the frontends, which may lead to new nodes and tasks.
             look |= fresh;
+            let mut early = Duration::ZERO;
             if look_at <= Instant::now() + TOGETHER {
+                early = TOGETHER;
                 look_at = Instant::now() + LOOK;
                 look |= self.looks.are_due() || self.firewall.has_news() || !self.fast.is_settled();
             }
@@ -310,7 +319,7 @@ impl Worker {
             if self.fast.is_loading() {
                 look_at = look_at.min(Instant::now() + LOADING);
             }
-            sweep_at = self.fast.sweep(&mut self.planes, Instant::now() + TOGETHER);
+            sweep_at = self.fast.sweep(&mut self.planes, Instant::now() + early);
             let begun = fresh || self.status.borrow().is_some();
             if begun && (look || step) {
                 self.tell();

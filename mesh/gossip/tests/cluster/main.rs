@@ -231,7 +231,7 @@ async fn the_later_of_two_nodes_with_one_name_stops() {
         DriverError::NameTaken { name, ours, theirs } => {
             assert_eq!((name.as_str(), *ours, *theirs), ("two", addr, two.addr));
         }
-        DriverError::Socket(_) => panic!("{error}"),
+        DriverError::Socket(_) | DriverError::Timer(_) => panic!("{error}"),
     }
     assert!(error.to_string().contains("--name"), "{error}");
     assert_eq!(one.view().members[&two.id].addr, two.addr);

@@ -167,6 +167,7 @@ fn a_task_is_read_from_its_link() {
             link: link.to_owned(),
             mac: MacAddress::of_address(ip.into()),
             gateway_mac: MacAddress([2, 0, 0, 0, 0, 2]),
+            bridge: 2,
         };
         (Ipv4Addr::from(ip), end)
     };

@@ -8,7 +8,7 @@
 //! The rules match only link names and addresses, because older versions of `iptables` cannot list other matches.
 
 mod chains;
-pub(super) mod legacy;
+mod legacy;
 
 use std::{io, net::Ipv4Addr};
 

@@ -1,6 +1,6 @@
 //! The rules of the table `inet portolan_overlay`.
 //!
-//! Packets that do not concern the overlay pass only a few rules, and these begin with the cheapest comparison. Numbers
+//! Most packets that do not concern the overlay pass three rules in each hook, and fail their first comparison. Numbers
 //! are cheap, names of links cost more, and sets of addresses cost most. `@th,16,16` is the destination port of any
 //! protocol, which costs half as much as `udp dport`. All links of the overlay are in one group, because a group is a
 //! number. Each hook costs more than its rules. So packets that the node forwards pass only the hook `prerouting`, where
@@ -34,7 +34,8 @@
 //! forgets the socket when such a packet reaches the IP layer, and a hook with the first priority (`ip_sabotage_in`) skips
 //! the second pass. The chain `bridged` has the same priority, and has to run before that hook. So it is created later: the
 //! module adds its hooks when the node gets its first bridge. Without the module, there is no such chain, because it would
-//! see fragments before the kernel puts them together.
+//! see fragments before the kernel puts them together. A node with the fast path needs none either, because its programs
+//! lead tasks' packets past the module. That saves all other packets a hook.
 //!
 //! **NAT rules of other programs** do not apply to connections from tasks to virtual addresses, because connection
 //! tracking ignores these. Docker redirects a port that a container publishes at all addresses of the node, including
@@ -55,14 +56,21 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 
-/// The priority of the hooks that run first (`NF_IP_PRI_FIRST`).
-const FIRST: i32 = i32::MIN;
-
-use super::{FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, remove};
+use super::{
+    FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, mask::AddressMask, remove,
+};
 use crate::{
     VipSockets,
     names::{self, LINK_GROUP},
 };
+
+/// The priority of the hooks that run first (`NF_IP_PRI_FIRST`).
+const FIRST: i32 = i32::MIN;
+
+/// The chains without a hook whose rules each transaction replaces.
+const CHAINS: &str = "others to_vip to_relay from_network to_other_network into_network to_own vxlan_packets \
+    from_container outer marks from_task to_task to_self to_resolver to_node_address to_overlay from_overlay queries \
+    answers listened";
 
 /// The maximum number of UDP flows in the set `asked`. It has room for 4,000 new flows per second.
 const FLOWS: u32 = 1 << 18;
@@ -78,7 +86,7 @@ pub(crate) struct Rules {
     pub(crate) resolver_port: Option<u16>,
     /// The sockets that serve virtual addresses.
     pub(crate) vip_sockets: Option<VipSockets>,
-    /// True if the module `br_netfilter` handles packets from bridges.
+    /// True if the module `br_netfilter` handles the packets of tasks.
     pub(crate) bridge_filters: bool,
     /// The underlay addresses from which VXLAN packets are accepted.
     pub(crate) members: BTreeSet<IpAddr>,
@@ -132,9 +140,10 @@ impl Rules {
         let Dns { untracked, queries, answers, to_server, from_server } =
             self.resolver_port.map(Dns::at).unwrap_or_default();
         let Vips { from_node, to_relay } = self.vip_sockets.map(Vips::at).unwrap_or_default();
-        // One comparison spares most packets the chain `others`. The chain may have more entries than these rules.
-        let ranges = self.networks.values().flatten().filter(|_| complete);
-        let to_overlay = common_prefix(&disjoint(ranges));
+        // Incomplete rules do not know all addresses that the kernel's sets contain.
+        let mask = AddressMask::of(self.addresses()).filter(|_| complete);
+        let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
+        let from_overlay = mask.map(AddressMask::source).unwrap_or_default();
         let mut script = format!("add table {TABLE}\n");
         if complete {
             let _ = writeln!(script, "flush table {TABLE}");
@@ -164,51 +173,14 @@ table {TABLE} {{
   # After all others, so that no other program changes the mark.
   chain to_node {{ type filter hook input priority 400; }}
   chain output {{ type filter hook output priority raw; }}
-  chain others {{ }}
   chain strangers {{ }}
-  chain to_vip {{ }}
-  chain to_relay {{ }}
-  chain from_network {{ }}
-  chain to_other_network {{ }}
-  chain into_network {{ }}
-  chain to_own {{ }}
-  chain vxlan_packets {{ }}
-  chain from_container {{ }}
-  chain outer {{ }}
-  chain marks {{ }}
-  chain from_task {{ }}
-  chain to_task {{ }}
-  chain to_self {{ }}
-  chain to_node_address {{ }}
-  chain queries {{ }}
-  chain answers {{ }}
-  chain listened {{ }}
 }}
 "
         );
-        for chain in [
-            "prerouting",
-            "to_node",
-            "output",
-            "others",
-            "to_vip",
-            "to_relay",
-            "from_network",
-            "to_other_network",
-            "into_network",
-            "to_own",
-            "vxlan_packets",
-            "from_container",
-            "outer",
-            "marks",
-            "from_task",
-            "to_task",
-            "to_self",
-            "to_node_address",
-            "queries",
-            "answers",
-            "listened",
-        ] {
+        for chain in CHAINS.split_whitespace() {
+            let _ = writeln!(script, "add chain {TABLE} {chain}\nflush chain {TABLE} {chain}");
+        }
+        for chain in ["prerouting", "to_node", "output"] {
             let _ = writeln!(script, "flush chain {TABLE} {chain}");
         }
         if complete {
@@ -234,12 +206,12 @@ table {TABLE} {{
             script,
             r#"table {TABLE} {{
   chain prerouting {{
-    {untracked}
     @th,16,16 {port} meta l4proto udp jump vxlan_packets
     iifgroup {LINK_GROUP} goto from_network
     {to_overlay}goto others
   }}
   chain others {{
+    {untracked}
     {from_node}
     iif != lo goto strangers
   }}
@@ -254,6 +226,7 @@ table {TABLE} {{
   chain from_network {{
     # Only the fast path carries IPv6, and its packets do not come here.
     meta nfproto ipv6 drop
+    {untracked}
     iifname != ptvx meta mark set iifname map @bridges
     meta mark . ip saddr != @ranges counter name {FORGED_SOURCE} drop
     meta mark . ip daddr != @ranges goto to_other_network
@@ -296,9 +269,12 @@ table {TABLE} {{
   }}
   chain to_node {{
     @th,16,16 {port} meta l4proto udp goto outer
+    {to_overlay}jump to_resolver
+    iifgroup {LINK_GROUP} goto from_task
+  }}
+  chain to_resolver {{
     {node_address}
     {queries}
-    iifgroup {LINK_GROUP} goto from_task
   }}
   chain outer {{
     # Members send to the node's underlay address, and to no other one.
@@ -345,13 +321,19 @@ table {TABLE} {{
   }}
   chain output {{
     @th,16,16 {port} meta l4proto udp ip daddr @members4 notrack accept
+    {to_overlay}jump to_overlay
+    {from_overlay}goto from_overlay
+  }}
+  chain to_overlay {{
     oifgroup {LINK_GROUP} goto to_task
-    oif lo jump to_self
+    oif lo goto to_self
+  }}
+  chain from_overlay {{
+    oif lo ip saddr @vips notrack accept
     {answers}
   }}
   chain to_self {{
     ip daddr @vips notrack accept
-    ip saddr @vips notrack accept
     {untracked}
   }}
   chain to_task {{
@@ -360,7 +342,7 @@ table {TABLE} {{
     meta l4proto tcp accept
     # Tasks of one bridge reach one another by the gateway, and are to go on doing so.
     icmp type redirect drop
-    update @asked {{ {to} }}
+    update @asked {{ {to} }} accept
   }}
 }}
 "#
@@ -393,6 +375,12 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
             }
         }
         script + &self.networks()
+    }
+
+    /// Returns all addresses of the overlay, including those of its servers on the node.
+    fn addresses(&self) -> impl Iterator<Item = Ipv4Network> {
+        let servers = self.open.resolvers.iter().chain(&self.open.vips).chain(&self.node_address);
+        self.networks.values().flatten().copied().chain(servers.map(|ip| (*ip).into()))
     }
 
     /// Returns the commands that add the networks.
@@ -480,19 +468,6 @@ fn disjoint<'a>(ranges: impl Iterator<Item = &'a Ipv4Network> + Clone) -> BTreeS
     };
     let others = ranges.clone();
     ranges.filter(|range| !others.clone().any(|other| within(range, other))).copied().collect()
-}
-
-/// Returns a condition for the bits with which the destination addresses in all these ranges begin. It reads them from
-/// the packet's header (`@nh`), which costs less than `ip daddr`, and may also hold for some IPv6 packets.
-fn common_prefix(ranges: &BTreeSet<Ipv4Network>) -> String {
-    let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else {
-        return String::new();
-    };
-    let (first, last) = (first.network().to_bits(), last.broadcast().to_bits());
-    match (first ^ last).leading_zeros() {
-        0 => String::new(),
-        bits => format!("@nh,128,{bits} {} ", first >> (32 - bits)),
-    }
 }
 
 /// Returns the elements in the syntax of an `nft` set, or `None` if there are none.

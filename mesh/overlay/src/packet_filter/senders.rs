@@ -4,7 +4,7 @@
 //!
 //! Each task's link has a chain of its own in a table of the family `netdev`, so the filter costs other traffic nothing.
 //! A chain exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
-//! neither IP nor ARP.
+//! neither IP nor ARP. The fast path's program runs before this filter, and checks the packets that it takes itself.
 
 use std::{collections::BTreeMap, io, net::Ipv4Addr, path::Path};
 

@@ -39,9 +39,9 @@ pub(crate) fn state(node: &Namespace) -> Result<String> {
 /// Removes the parts of a line that change by themselves: timers, carriers, link-local IPv6
 /// addresses.
 fn lasting(line: &str) -> String {
-    // Only a complete filter compares addresses before this jump, to spare most packets the jump.
-    let line = line.find("goto others").map_or(line, |at| &line[at..]);
-    let mut words = line.split_whitespace();
+    // Only a complete filter compares addresses before some jumps, to spare most packets these jumps.
+    let comparison = if line.trim_start().starts_with("@nh,") { 5 } else { 0 };
+    let mut words = line.split_whitespace().skip(comparison);
     let mut kept = String::new();
     if line.contains("fe80::") {
         return kept;

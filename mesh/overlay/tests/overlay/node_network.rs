@@ -115,6 +115,7 @@ fn networks_and_tasks_are_reported_after_a_restart() -> Result<()> {
         task: "t1".parse()?,
         network: "ingress".parse()?,
         link: end.link.clone(),
+        bridge: bridge.stdout.split(':').next().unwrap_or_default().parse()?,
         mac: MacAddress::of_address(ip("10.208.1.2")),
         gateway_mac: MacAddress::of_address(ip("10.208.1.0")),
     };

@@ -316,6 +316,27 @@ fn chains_of_legacy_iptables_get_exceptions() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn the_fingerprint_follows_legacy_rules_and_ignores_their_counters() -> Result<()> {
+    let cluster = Cluster::new("ov", 1)?;
+    let node = &cluster.nodes[0];
+    let fingerprint = || cluster.overlays[0].run(|_| portolan_overlay::filter_fingerprint());
+    for (program, own) in [("iptables-legacy", "127.0.0.1"), ("ip6tables-legacy", "::1")] {
+        // The last two changes leave the table's size as it is.
+        for change in
+            ["-A INPUT -p udp --dport 8", "-R INPUT 1 -p udp --dport 9", "-P FORWARD DROP"]
+        {
+            let before = fingerprint()?;
+            node.run([program].into_iter().chain(change.split(' ')))?;
+            let after = fingerprint()?;
+            ensure!(after != before, "{program} {change}");
+            node.enter(|| Ok(UdpSocket::bind((own, 0))?.send_to(b"counted", (own, 9))?))?;
+            ensure!(fingerprint()? == after, "a packet after {program} {change}");
+        }
+    }
+    Ok(())
+}
+
 /// firewalld can own its table. Then no other program may change it.
 #[test]
 fn a_firewall_that_refuses_an_exception_is_named() -> Result<()> {

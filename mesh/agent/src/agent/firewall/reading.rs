@@ -9,7 +9,7 @@ use std::{
 };
 
 use portolan_firewall::{Family, Rules};
-use portolan_overlay::{nft_generation, run_filter_program};
+use portolan_overlay::{filter_fingerprint, run_filter_program};
 
 use super::Port;
 use crate::agent::swarm_mesh;
@@ -76,9 +76,9 @@ pub(super) struct Reading {
     pub(super) swarm_mesh: BTreeSet<Port>,
     /// True if the table with the clients of Docker's ports exists.
     pub(super) lists: bool,
-    generation: Option<Vec<u8>>,
-    /// The time at which an element of a set expires, such as the ban of a client. The kernel does not count this as a
-    /// change of nftables.
+    fingerprint: Option<u64>,
+    /// The time at which the rules have to be read again although their fingerprint is the same. For example, the ban
+    /// of a client may expire, which the kernel does not count as a change.
     expires: Option<Instant>,
 }
 
@@ -95,18 +95,15 @@ impl Reading {
     /// changed since `before`.
     pub(super) fn new(before: Option<&Self>) -> Option<Self> {
         let begun = Instant::now();
-        let generation = nft_generation().ok();
-        let legacy = BACK_ENDS.iter().any(BackEnd::has_legacy_tables);
-        // Only nftables counts its changes.
-        if !legacy
-            && generation.is_some()
+        let fingerprint = filter_fingerprint().ok();
+        if fingerprint.is_some()
             && before.is_some_and(|last| {
-                last.generation == generation && last.expires.is_none_or(|at| begun < at)
+                last.fingerprint == fingerprint && last.expires.is_none_or(|at| begun < at)
             })
         {
             return None;
         }
-        let mut reading = Self { generation, ..Self::default() };
+        let mut reading = Self { fingerprint, ..Self::default() };
         for (number, back_end) in BACK_ENDS.iter().enumerate() {
             // The legacy programs would load their kernel modules, which would start to filter.
             if back_end.tables.is_some() && !back_end.has_legacy_tables() {
@@ -135,6 +132,14 @@ impl Reading {
                 reading.problems.push(unread("nft", &error.into()));
             }
         }
+        // Rules of legacy iptables that change during a reading, and then change back, have their old fingerprint again. So a
+        // reading counts only if the rules stood still since the previous one.
+        if BACK_ENDS.iter().any(BackEnd::has_legacy_tables)
+            && (before.is_none_or(|last| last.fingerprint != fingerprint)
+                || filter_fingerprint().ok() != fingerprint)
+        {
+            reading.expires = Some(begun);
+        }
         Some(reading)
     }
 
@@ -154,7 +159,7 @@ impl Reading {
                 self.problems.push(unread(program, &error));
                 // Try again soon, unless the program is not installed.
                 if error.kind() != ErrorKind::NotFound {
-                    self.generation = None;
+                    self.fingerprint = None;
                 }
                 Arc::clone(before?.outputs.get(program)?)
             }
@@ -211,16 +216,16 @@ mod tests {
 
     #[test]
     fn a_program_that_fails_leaves_its_last_rules_in_force_and_is_asked_again() {
-        let new = || Reading { generation: Some(vec![1]), ..Reading::default() };
+        let new = || Reading { fingerprint: Some(1), ..Reading::default() };
         let mut first = new();
         let rules = first.output("echo", &["rules"], false, None).unwrap();
         assert_eq!(&*rules, "rules\n");
-        assert!(first.problems.is_empty() && first.generation.is_some());
+        assert!(first.problems.is_empty() && first.fingerprint.is_some());
         // `false` stands for the same program, which fails now.
         first.outputs.insert("false", rules);
         let mut second = new();
         assert_eq!(second.output("false", &[], false, Some(&first)).as_deref(), Some("rules\n"));
-        assert_eq!((second.problems.len(), &second.generation), (1, &None));
+        assert_eq!((second.problems.len(), &second.fingerprint), (1, &None));
         assert_eq!(new().output("false", &[], false, Some(&second)).as_deref(), Some("rules\n"));
         assert_eq!(new().output("false", &[], false, None), None);
     }

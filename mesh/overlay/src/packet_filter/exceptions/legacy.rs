@@ -13,7 +13,7 @@ use crate::nft;
 
 /// Returns true if legacy iptables filters packets here. Its program would otherwise load the kernel's modules, which
 /// would start to filter.
-pub(in super::super) fn is_used() -> bool {
+fn is_used() -> bool {
     let tables = fs::read_to_string("/proc/thread-self/net/ip_tables_names");
     tables.is_ok_and(|tables| tables.lines().any(|table| table != "nat"))
 }
