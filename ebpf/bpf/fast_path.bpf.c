@@ -117,7 +117,7 @@ static __always_inline int may_be_ours(struct __sk_buff *skb)
 	const void *data = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
 	__u8 proto;
 	__be16 port;
-	if (__builtin_expect(skb->protocol == htons(ETH_P_IP), 1)) {
+	if (skb->protocol == htons(ETH_P_IP)) {
 		const struct iphdr *ip = data + ETH_HLEN;
 		if (data + L4 + 4 > end)
 			return 1;
@@ -363,17 +363,14 @@ static __always_inline int handle(struct __sk_buff *skb, enum program program)
 	return conclude(skb, &p, program, verdict);
 }
 
-/* Handles a packet that may be ours. It is a function of its own, so that other packets pass only a few instructions in one
- * place, and the program saves no registers for them. */
-__noinline int examine(struct __sk_buff *skb)
-{
-	return handover_step() == HANDOVER_PREPARED ? TCX_NEXT : handle(skb, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
-}
-
+/* The deepest calls of this program fill the stack on Linux 6.1, which rounds each frame up to 32 bytes. Newer kernels
+ * accept one more call, so try a change with `make test-kernels`. */
 SEC("classifier")
 int from_outside(struct __sk_buff *skb)
 {
-	return may_be_ours(skb) || traced.until ? examine(skb) : TCX_NEXT;
+	if ((!traced.until && !may_be_ours(skb)) || handover_step() == HANDOVER_PREPARED)
+		return TCX_NEXT;
+	return handle(skb, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
 }
 
 SEC("classifier")
