@@ -251,10 +251,14 @@ __noinline int ask(struct __sk_buff *skb, const struct packet *p, __u32 start, _
 /* Finds the task of a connection that this node does not know, because its packets came through another node before, or
  * because it began in a flood. An address may have moved between nodes, or a load balancer may have changed its mind. The
  * packet goes to one backend after the other, and their nodes return it if they do not know the connection. Takes the
- * frontend from `scratch`. `asked` backends have already returned the packet; ONLY_ONE asks no more than the first one.
- * Returns READY or a verdict. */
-__noinline int search(struct __sk_buff *skb, const struct packet *p, __u32 start, __u32 asked)
+ * frontend from `scratch`. `search_asked` backends have already returned the packet; ONLY_ONE asks no more than the first
+ * one. Returns READY or a verdict. */
+__noinline int search(struct __sk_buff *skb, const struct packet *p)
 {
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return drop(DROP_FAILED);
+	__u32 start = scratch->search_start, asked = scratch->search_asked;
 	int verdict = ask(skb, p, start, asked);
 	for (__u32 i = 1; i <= SEARCHED + 1 && verdict == NOT_KNOWN && asked != ONLY_ONE; i++)
 		verdict = ask(skb, p, start, asked + i);

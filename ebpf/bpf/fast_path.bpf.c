@@ -12,6 +12,16 @@
 
 /* Not a verdict: the packet is no reply. */
 #define NO_REPLY 0x7ffffffe
+/* Not a verdict: `search` has to go on with the packet. */
+#define SEARCH 0x7ffffffc
+
+/* Leaves a search to `handle`, because it needs more stack than a deeper function has left. */
+static __always_inline int to_search(struct scratch *scratch, __u32 start, __u32 asked)
+{
+	scratch->search_start = start;
+	scratch->search_asked = asked;
+	return SEARCH;
+}
 
 /* Returns the link by which a reply leaves directly to the client (direct server return), or 0 if the reply has to pass
  * the client's node. That node follows a connection by the segments that open or close it, and by those without data.
@@ -168,7 +178,7 @@ __noinline int handle_from_outside(struct __sk_buff *skb, const struct packet *p
 		/* A task's node may be down. So the slots are asked from another one on when the client repeats its packet, and
 		 * one packet in four skips the first backend. */
 		__u32 start = bpf_get_prandom_u32() & 0xffff;
-		return search(skb, p, start, may_search(&scratch->frontend) ? start < 0x4000 : ONLY_ONE);
+		return to_search(scratch, start, may_search(&scratch->frontend) ? start < 0x4000 : ONLY_ONE);
 	}
 	return reason == STALE ? leave(ENDED) : TCX_NEXT;
 }
@@ -194,7 +204,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb, const struct packet *p)
 		if (!frontend)
 			return drop(DROP_NO_FLOW);
 		scratch->frontend = *frontend;
-		return search(skb, p, ntohs(label.idle), label.asked);
+		return to_search(scratch, ntohs(label.idle), label.asked);
 	}
 	struct delivery *to = &scratch->delivery;
 	struct address task = mapped(label.task);
@@ -288,7 +298,7 @@ __noinline int skip_bridging(struct __sk_buff *skb)
 /* Takes a packet of another node's fast path out of the tunnel. Otherwise the kernel would do it later, after its packet
  * filters and a route lookup, which takes a fifth of the time of a request. Returns false if the packet is not such a
  * packet, or if the kernel has to unpack it. */
-static __always_inline int unpack(struct __sk_buff *skb)
+__noinline int unpack(struct __sk_buff *skb)
 {
 	__u32 key = 0;
 	struct host *node = bpf_map_lookup_elem(&host, &key);
@@ -354,6 +364,8 @@ static __always_inline int handle(struct __sk_buff *skb, enum program program)
 		verdict = handle_from_mesh(skb, &p);
 	else
 		verdict = handle_from_task(skb, &p);
+	if (program != FROM_TASK && verdict == SEARCH)
+		verdict = search(skb, &p);
 	verdict = leave_if_ready(skb, check_size(skb, &p, verdict));
 	if (__builtin_expect(p.first, 0) && verdict == TCX_REDIRECT)
 		remember(&p);
@@ -363,8 +375,6 @@ static __always_inline int handle(struct __sk_buff *skb, enum program program)
 	return conclude(skb, &p, program, verdict);
 }
 
-/* The deepest calls of this program fill the stack on Linux 6.1, which rounds each frame up to 32 bytes. Newer kernels
- * accept one more call, so try a change with `make test-kernels`. */
 SEC("classifier")
 int from_outside(struct __sk_buff *skb)
 {

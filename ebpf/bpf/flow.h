@@ -34,7 +34,7 @@ struct scratch {
 	__u32 link, exit;
 	__u32 avoided; /* the node of a backend that did not answer the client; 0 is none */
 	struct origin origin; /* of a packet from the tunnel */
-	__u32 pad;
+	__u16 search_start, search_asked; /* the arguments of `search` */
 };
 
 struct {
