@@ -20,8 +20,11 @@ struct Query {
     attach_flags: u32,
     prog_ids: u64,
     prog_cnt: u32,
-    pad: u32,
+    /// Linux 6.18.15 writes the field `revision` at offset 56, whatever size the caller has named.
+    rest: [u32; 9],
 }
+
+const _: () = assert!(size_of::<Query>() >= 64);
 
 /// Returns the ids of the programs at one hook of a cgroup.
 pub(super) fn attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<Vec<u32>> {
