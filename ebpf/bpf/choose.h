@@ -159,7 +159,7 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 {
 	if (!p || !frontend || !caller)
 		return -TO_RELAY_NO_BACKEND;
-	__u64 now = bpf_ktime_get_coarse_ns();
+	__u64 now = p->now;
 	int why = -TO_RELAY_NO_BACKEND;
 	for (__u32 try = 0; try < TRIES; try++) {
 		__u32 index = 0;
@@ -190,15 +190,21 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 	return why;
 }
 
+/* Returns false if a packet came by a link that leads only to containers. */
+static __always_inline int is_uplink(struct __sk_buff *skb)
+{
+	__u32 key = 0;
+	struct host *node = bpf_map_lookup_elem(&host, &key);
+	return node && node->uplinks >> (skb->ifindex & 63) & 1;
+}
+
 /* Returns true if the kernel knows the destination in `tuple` of `scratch` as an address of this node. The agent learns of
  * a new address up to a second later. Only TCP is looked up, because broadcasts look the same to the kernel, and only at
  * links to other machines, so that containers' traffic stays fast. */
 __noinline int is_new_address(struct __sk_buff *skb)
 {
-	__u32 key = 0;
-	struct host *node = bpf_map_lookup_elem(&host, &key);
 	struct scratch *scratch = get_scratch();
-	if (!node || !scratch || !(node->uplinks >> (skb->ifindex & 63) & 1) || skb->pkt_type != PACKET_HOST || scratch->tuple.proto != IPPROTO_TCP)
+	if (!scratch || !is_uplink(skb) || skb->pkt_type != PACKET_HOST || scratch->tuple.proto != IPPROTO_TCP)
 		return 0;
 	const struct tuple *t = &scratch->tuple;
 	struct bpf_fib_lookup *route = &scratch->route;

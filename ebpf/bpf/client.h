@@ -11,14 +11,15 @@ static __always_inline __be16 seconds(__u32 idle_ms)
 }
 
 /* Sends a client's packet to the task that `delivery` in `scratch` names. Returns READY, NOT_KNOWN or a verdict. */
-__noinline int forward(struct __sk_buff *skb, const struct packet *p)
+__noinline int forward(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	struct delivery *to = &scratch->delivery;
 	if (!to->node)
-		return deliver(skb, p);
+		return deliver(skb);
 	__u32 id = to->network;
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
 	if (!network)
@@ -51,7 +52,7 @@ enum reason {
  * (syslog, statsd) therefore keeps its flows, and so does a client that a healthy backend ignores. */
 static __always_inline int seems_dead(const struct flow *f, const struct backend *backend, __u64 now)
 {
-	if (f->packets_out || now - f->created < UNANSWERED || backend->answered >= f->created)
+	if (f->packets_out || now < f->created + UNANSWERED || backend->answered >= f->created)
 		return 0;
 	__u32 frontend = f->frontend;
 	__u64 *last = bpf_map_lookup_elem(&answers, &frontend);
@@ -69,7 +70,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 		return 0;
 	if (p->tuple.proto == IPPROTO_TCP && !is_syn(p))
 		return is_of_other(f, p) ? NEW : 0;
-	__u64 now = bpf_ktime_get_coarse_ns();
+	__u64 now = p->now;
 	if (f->state & REFUSED) {
 		count(RETRIED);
 		return AGAIN;
@@ -77,7 +78,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 	if (p->tuple.proto == IPPROTO_TCP) {
 		if (f->state & CLOSED)
 			return NEW;
-		if (f->packets_out || now - f->created < UNANSWERED)
+		if (f->packets_out || now < f->created + UNANSWERED)
 			return 0;
 	} else if (is_idle(f, now)) {
 		return NEW;
@@ -104,7 +105,7 @@ __noinline int make_entry(__u32 index)
 	 * changing then gets the old generation, and is not valid. */
 	f->generation = *(const volatile __u32 *)&backend->generation;
 	asm volatile("" ::: "memory");
-	f->created = f->seen = bpf_ktime_get_coarse_ns();
+	f->created = f->seen = scratch->packet.now;
 	f->kind = FLOW_ENTRY;
 	f->ip = scratch->tuple.saddr.word[0] || scratch->tuple.saddr.word[2] != MAPPED ? backend->ip6 : backend->ip;
 	f->port = backend->port ? backend->port : scratch->tuple.dport;
@@ -150,11 +151,12 @@ static __always_inline __u32 exceeded_mtu(struct __sk_buff *skb, const struct pa
 
 /* Handles a packet to a frontend that belongs to no live flow. `link` is the calling task's link, and 0 for a client
  * outside. Returns READY or a verdict, or NOT_KNOWN if the caller has to search for the connection. */
-__noinline int begin_flow(struct __sk_buff *skb, const struct packet *p, const struct frontend *found, __u32 link, int reason)
+__noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, __u32 link, int reason)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !found || !scratch)
+	if (!found || !scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	/* Copy the frontend. If the agent replaces the value, the kernel may reuse its memory for another frontend at
 	 * any time. */
 	scratch->frontend = *found;
@@ -198,7 +200,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct packet *p, const s
 		return send_too_big(skb, p, mtu, &p->tuple.daddr, 0);
 	if (midway) {
 		count(MAGLEV);
-		return forward(skb, p);
+		return forward(skb);
 	}
 	count_bytes(index, p->data, CLIENT);
 	/* Without an entry, a UDP client seems new with each datagram. That alone would keep up a flood. */
@@ -210,7 +212,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct packet *p, const s
 	}
 	/* Count after the entry exists, because the agent looks for entries when the count has changed. */
 	count_flow(index);
-	return forward(skb, p);
+	return forward(skb);
 }
 
 /* Sends a packet to one backend of the frontend in `scratch`, which is the next one after `asked` others. The first is the
@@ -218,11 +220,12 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct packet *p, const s
  * follow, and behind the slots those that get no new flows. Only a task that knows the connection gets the packet. If there
  * is no other backend, the packet goes to the first one in any case, so that the client learns that its connection is gone.
  * Returns READY, NOT_KNOWN or a verdict. */
-__noinline int ask(struct __sk_buff *skb, const struct packet *p, __u32 start, __u32 asked)
+__noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	const struct frontend *frontend = &scratch->frontend;
 	__u32 turns = frontend->slots < SEARCHED ? frontend->slots : SEARCHED, index = 0;
 	int by_table = !asked || asked > SEARCHED;
@@ -245,23 +248,19 @@ __noinline int ask(struct __sk_buff *skb, const struct packet *p, __u32 start, _
 	set_delivery(scratch, p, &scratch->flow);
 	if (!is_last)
 		scratch->delivery.asked = (start & 0xffff) << 8 | (asked == ONLY_ONE ? ONLY_ONE : asked + 1);
-	return forward(skb, p);
+	return forward(skb);
 }
 
 /* Finds the task of a connection that this node does not know, because its packets came through another node before, or
  * because it began in a flood. An address may have moved between nodes, or a load balancer may have changed its mind. The
  * packet goes to one backend after the other, and their nodes return it if they do not know the connection. Takes the
- * frontend from `scratch`. `search_asked` backends have already returned the packet; ONLY_ONE asks no more than the first
+ * frontend from `scratch`. `asked` backends have already returned the packet; ONLY_ONE asks no more than the first
  * one. Returns READY or a verdict. */
-__noinline int search(struct __sk_buff *skb, const struct packet *p)
+__noinline int search(struct __sk_buff *skb, __u32 start, __u32 asked)
 {
-	struct scratch *scratch = get_scratch();
-	if (!scratch)
-		return drop(DROP_FAILED);
-	__u32 start = scratch->search_start, asked = scratch->search_asked;
-	int verdict = ask(skb, p, start, asked);
+	int verdict = ask(skb, start, asked);
 	for (__u32 i = 1; i <= SEARCHED + 1 && verdict == NOT_KNOWN && asked != ONLY_ONE; i++)
-		verdict = ask(skb, p, start, asked + i);
+		verdict = ask(skb, start, asked + i);
 	return verdict == NOT_KNOWN ? drop(DROP_NO_FLOW) : verdict;
 }
 
@@ -279,7 +278,7 @@ static __always_inline int continue_flow(struct __sk_buff *skb, const struct pac
 	set_delivery(scratch, p, f);
 	if (is_to_move(f))
 		move(&scratch->tuple, f);
-	return forward(skb, p);
+	return forward(skb);
 }
 
 /* Returns the index of the backend with this address and node (0 is the local one) that serves the client in `scratch`,
@@ -340,12 +339,13 @@ __noinline int count_accepted(__u64 ns)
 /* Sends a task's packet to its client. `tuple` in `scratch` is that of the client's packets. The packet comes from the
  * task with this IPv4 address, on this node (0) or another one, and already has the source address that the client
  * dialled. Returns READY or a verdict. */
-__noinline int answer_client(struct __sk_buff *skb, const struct packet *p, __be32 task, __u32 node)
+__noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
-	struct flow *f = find(&scratch->tuple);
+	const struct packet *p = &scratch->packet;
+	struct flow *f = find_for_reply(&scratch->tuple, p);
 	if (!f) {
 		if (node && may_be_known_elsewhere(p))
 			return TCX_NEXT;
@@ -371,7 +371,7 @@ __noinline int answer_client(struct __sk_buff *skb, const struct packet *p, __be
 	}
 	if (backend->node != node || backend->ip.word[3] != task)
 		return drop(DROP_MISDIRECTED);
-	__u64 now = bpf_ktime_get_coarse_ns();
+	__u64 now = p->now;
 	if (p->tuple.proto == IPPROTO_UDP && is_idle(f, now))
 		return drop(DROP_IDLE);
 	if (refuses(p, f, backend)) {
@@ -391,17 +391,17 @@ __noinline int answer_client(struct __sk_buff *skb, const struct packet *p, __be
 		backend->ejected = 0;
 		/* If the entry was lost, the start of the flow is unknown. */
 		if (p->tcp & TCP_SYN && f != &scratch->flow)
-			count_accepted(now - f->created);
+			count_accepted(now > f->created ? now - f->created : 0);
 	}
 	__u64 direct = direct_bytes(f, p);
 	f->bytes_out += direct;
 	track(f, p, TASK);
 	count_bytes(index, direct + p->data, TASK);
 	int to_task = has_task_as_client(f);
-	__u8 macs[12];
-	__builtin_memcpy(macs, f->macs, sizeof(macs));
+	if (to_task && put(skb, 0, f->macs))
+		return drop(DROP_FAILED);
 	set_exit(scratch, f->ifindex, to_task ? INTO_TASK : TO_NEIGHBOUR);
 	if (is_to_move(f))
 		move(&scratch->tuple, f);
-	return to_task && bpf_skb_store_bytes(skb, 0, macs, sizeof(macs), 0) ? drop(DROP_FAILED) : READY;
+	return READY;
 }

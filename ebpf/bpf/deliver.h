@@ -22,10 +22,9 @@ static __always_inline int set_exit(struct scratch *scratch, __u32 link, enum ex
 }
 
 /* Sends a packet on its way if it is READY. Returns the final verdict. */
-static __always_inline int leave_if_ready(struct __sk_buff *skb, int verdict)
+static __always_inline int leave_if_ready(struct __sk_buff *skb, const struct scratch *scratch, int verdict)
 {
-	struct scratch *scratch = get_scratch();
-	if (verdict != READY || !scratch)
+	if (verdict != READY)
 		return verdict;
 	if (scratch->exit == BY_LINK)
 		return bpf_redirect(scratch->link, 0);
@@ -46,30 +45,30 @@ static __always_inline int is_flow_of(const struct flow *f, const struct packet 
 /* The number of other source ports that are tried for a client. */
 #define PORTS 4
 
+enum port { PORT_NONE, PORT_KNOWN, PORT_FREE };
+
 /* Finds the source port under which a task sees a client, and writes it to the key of the delivery. It is the client's
  * own port, unless the task already has a connection from there that came through another published port or another
- * node. All packets of a client get the same port. Returns 0 if no port is free. */
-__noinline int find_port(const struct packet *p)
+ * node. All packets of a client get the same port. The caller has looked at the client's own port, and passes it as
+ * `vacant` if it is free. Returns an `enum port`. */
+__noinline int find_port(__u32 vacant)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
-		return 0;
-	__u64 now = bpf_ktime_get_coarse_ns();
+	if (!scratch)
+		return PORT_NONE;
+	const struct packet *p = &scratch->packet;
 	__u32 hash = mix(digest(&p->tuple.daddr)) ^ ((__u32)p->tuple.dport << 16 | p->tuple.sport);
-	__u32 vacant = 0;
-	for (__u32 i = 0; i <= PORTS; i++) {
-		if (i) {
-			hash = mix(hash + i);
-			scratch->delivery.key.dport = htons(1024 + hash % 64512);
-		}
+	for (__u32 i = 1; i <= PORTS; i++) {
+		hash = mix(hash + i);
+		scratch->delivery.key.dport = htons(1024 + hash % 64512);
 		struct flow *f = find(&scratch->delivery.key);
 		if (f && is_flow_of(f, p))
-			return 1;
-		if (!vacant && (!f || is_over(f, now)))
+			return PORT_KNOWN;
+		if (!vacant && (!f || is_over(f, p->now)))
 			vacant = scratch->delivery.key.dport;
 	}
 	scratch->delivery.key.dport = vacant;
-	return vacant != 0;
+	return vacant ? PORT_FREE : PORT_NONE;
 }
 
 /* Creates the entry of a new flow at the task's node. */
@@ -85,7 +84,7 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 		return drop(DROP_NOT_MEMBER);
 	struct flow *f = &scratch->flow;
 	__builtin_memset(f, 0, sizeof(*f));
-	f->created = f->seen = bpf_ktime_get_coarse_ns();
+	f->created = f->seen = p->now;
 	f->kind = FLOW_TASK;
 	f->ip = p->tuple.daddr;
 	f->port = p->tuple.dport;
@@ -103,20 +102,22 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 
 /* Gives a client's packet the address of the task that `delivery` in `scratch` names. Returns READY, NOT_KNOWN or a
  * verdict. The function is global, so the kernel verifies it once and not for every call. */
-__noinline int deliver(struct __sk_buff *skb, const struct packet *p)
+__noinline int deliver(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	struct delivery *to = &scratch->delivery;
 	struct flow *f = find(&to->key);
 	if (!f || !is_flow_of(f, p)) {
-		if (!find_port(p))
+		int port = find_port(!f || is_over(f, p->now) ? to->key.dport : 0);
+		if (port == PORT_NONE)
 			return drop(DROP_COLLISION);
-		f = find(&to->key);
+		f = port == PORT_KNOWN ? find(&to->key) : 0;
 	}
 	/* Another connection from the same port may have left its entry. */
-	int is_here = f && is_flow_of(f, p) && !(to->asked && (f->state & CLOSED || !f->packets_out || is_of_other(f, p)));
+	int is_here = f && !(to->asked && (f->state & CLOSED || !f->packets_out || is_of_other(f, p)));
 	if (!is_here || (f->state & CLOSED && is_syn(p))) {
 		if (p->what != SEGMENT)
 			return drop(DROP_NO_FLOW);
@@ -149,8 +150,8 @@ __noinline int deliver(struct __sk_buff *skb, const struct packet *p)
 	}
 	track(f, p, CLIENT);
 	struct nat nat = {.ip = to->key.saddr, .port = to->key.sport, .ip_delta = f->ip_delta, .port_delta = f->port_delta};
-	__u8 macs[12];
-	__builtin_memcpy(macs, f->macs, sizeof(macs));
+	if (put(skb, 0, f->macs))
+		return drop(DROP_FAILED);
 	set_exit(scratch, f->ifindex, INTO_TASK);
 	if (is_to_move(f))
 		move(&to->key, f);
@@ -161,5 +162,5 @@ __noinline int deliver(struct __sk_buff *skb, const struct packet *p)
 		if (rewrite(skb, p, &nat, SOURCE))
 			return drop(DROP_FAILED);
 	}
-	return bpf_skb_store_bytes(skb, 0, macs, sizeof(macs), 0) ? drop(DROP_FAILED) : READY;
+	return READY;
 }

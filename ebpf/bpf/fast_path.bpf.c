@@ -12,16 +12,6 @@
 
 /* Not a verdict: the packet is no reply. */
 #define NO_REPLY 0x7ffffffe
-/* Not a verdict: `search` has to go on with the packet. */
-#define SEARCH 0x7ffffffc
-
-/* Leaves a search to `handle`, because it needs more stack than a deeper function has left. */
-static __always_inline int to_search(struct scratch *scratch, __u32 start, __u32 asked)
-{
-	scratch->search_start = start;
-	scratch->search_asked = asked;
-	return SEARCH;
-}
 
 /* Returns the link by which a reply leaves directly to the client (direct server return), or 0 if the reply has to pass
  * the client's node. That node follows a connection by the segments that open or close it, and by those without data.
@@ -56,11 +46,11 @@ static __always_inline __u32 direct_link(struct __sk_buff *skb, const struct pac
 /* Returns the link to a client whose node does not answer any more, or 0. The client's address may have moved to another
  * node, which learns the connection from the client's answer. Only every second repetition leaves directly, because the
  * node may still forward packets. */
-static __always_inline __u32 link_past_node(struct __sk_buff *skb, const struct packet *p, struct flow *f, const struct network *network)
+static __always_inline __u32 link_past_node(struct __sk_buff *skb, struct scratch *scratch, struct flow *f, const struct network *network)
 {
-	__u32 silence = (__u32)(bpf_ktime_get_coarse_ns() / MS) - f->waits_ms;
-	struct scratch *scratch = get_scratch();
-	if (!f->waits_ms || silence < SILENCE / MS || !scratch || is_on(network, &p->tuple.daddr) || is_on(network, &f->ip))
+	const struct packet *p = &scratch->packet;
+	__s32 silence = (__u32)(p->now / MS) - f->waits_ms;
+	if (!f->waits_ms || silence < (__s32)(SILENCE / MS) || is_on(network, &p->tuple.daddr) || is_on(network, &f->ip))
 		return 0;
 	__u32 node = f->node;
 	__u32 *peer = bpf_map_lookup_elem(&peers, &node);
@@ -74,14 +64,15 @@ static __always_inline __u32 link_past_node(struct __sk_buff *skb, const struct 
 	return link_to_client(skb, client, 0);
 }
 
-/* Sends the reply of a task of this node to its client. `tuple` in `scratch` is the packet's. Returns NO_REPLY
- * if the packet is no reply, and READY or a verdict otherwise. */
-__noinline int reply(struct __sk_buff *skb, const struct packet *p)
+/* Sends the reply of a task of this node to its client. Returns NO_REPLY if the packet is no reply, and READY or a
+ * verdict otherwise. */
+__noinline int reply(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
-	struct flow *f = find(&scratch->tuple);
+	const struct packet *p = &scratch->packet;
+	struct flow *f = find_for_reply(&p->tuple, p);
 	if (!f || f->kind != FLOW_TASK)
 		return NO_REPLY;
 	__u32 id = f->network, node = f->node;
@@ -95,12 +86,12 @@ __noinline int reply(struct __sk_buff *skb, const struct packet *p)
 	int after_silence = track(f, p, TASK);
 	__u32 direct = node ? direct_link(skb, p, f, network, after_silence) : 0;
 	if (node && !direct)
-		direct = link_past_node(skb, p, f, network);
+		direct = link_past_node(skb, scratch, f, network);
 	/* The complement of a checksum change reverses it. */
 	struct nat nat = {.ip = f->ip, .port = f->port, .ip_delta = ~f->ip_delta, .port_delta = f->port_delta ? ~f->port_delta : 0};
 	__be16 client_port = f->client_port;
 	if (is_to_move(f))
-		move(&scratch->tuple, f);
+		move(&p->tuple, f);
 	set_tuple(&scratch->tuple, &p->tuple.daddr, &nat.ip, client_port, nat.port, p->tuple.proto);
 	if (rewrite(skb, p, &nat, SOURCE))
 		return drop(DROP_FAILED);
@@ -110,7 +101,7 @@ __noinline int reply(struct __sk_buff *skb, const struct packet *p)
 			return drop(DROP_FAILED);
 	}
 	if (!node)
-		return answer_client(skb, p, p->tuple.saddr.word[3], 0);
+		return answer_client(skb, p->tuple.saddr.word[3], 0);
 	if (direct) {
 		count(DIRECT);
 		return set_exit(scratch, direct, TO_NEIGHBOUR);
@@ -144,19 +135,23 @@ static __always_inline int may_be_ours(struct __sk_buff *skb)
 	} else {
 		return 0;
 	}
-	return (proto != IPPROTO_TCP && proto != IPPROTO_UDP) || is_published(proto, port);
+	if (proto == IPPROTO_TCP)
+		return is_published(IPPROTO_TCP, port);
+	return proto != IPPROTO_UDP || is_published(IPPROTO_UDP, port);
 }
 
-__noinline int handle_from_outside(struct __sk_buff *skb, const struct packet *p)
+__noinline int handle_from_outside(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	if (p->what == OPTIONS)
 		return leave(TO_RELAY_OPTIONS);
 	if (p->what == FRAGMENT)
 		return leave(TO_RELAY_FRAGMENT);
-	if (p->what == NOT_OURS)
+	/* Containers often send to other hosts at a port that is published too, such as 443. */
+	if (p->what == NOT_OURS || (!is_uplink(skb) && !bpf_map_lookup_elem(&own, &p->tuple.daddr)))
 		return TCX_NEXT;
 	scratch->tuple = p->tuple;
 	struct flow *f = find(&scratch->tuple);
@@ -172,23 +167,25 @@ __noinline int handle_from_outside(struct __sk_buff *skb, const struct packet *p
 		return TCX_NEXT;
 	struct frontend *frontend = addressed(skb, &scratch->tuple);
 	if (frontend) {
-		int verdict = begin_flow(skb, p, frontend, 0, reason);
+		int verdict = begin_flow(skb, frontend, 0, reason);
 		if (verdict != NOT_KNOWN)
 			return verdict;
 		/* A task's node may be down. So the slots are asked from another one on when the client repeats its packet, and
 		 * one packet in four skips the first backend. */
 		__u32 start = bpf_get_prandom_u32() & 0xffff;
-		return to_search(scratch, start, may_search(&scratch->frontend) ? start < 0x4000 : ONLY_ONE);
+		return search(skb, start, may_search(&scratch->frontend) ? start < 0x4000 : ONLY_ONE);
 	}
 	return reason == STALE ? leave(ENDED) : TCX_NEXT;
 }
 
-__noinline int handle_from_mesh(struct __sk_buff *skb, const struct packet *p)
+__noinline int handle_from_mesh(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	struct label label;
-	if (!p || !scratch || bpf_skb_load_bytes(skb, 0, &label, sizeof(label)) || !is_labelled(&label))
+	const struct label *header = (void *)(long)skb->data;
+	if (!scratch || (const void *)(header + 1) > (void *)(long)skb->data_end || !is_labelled(header))
 		return TCX_NEXT;
+	struct label label = *header;
+	const struct packet *p = &scratch->packet;
 	struct origin from = scratch->origin;
 	__u32 id = from.network;
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
@@ -196,7 +193,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb, const struct packet *p)
 		return drop(DROP_MISDIRECTED);
 	if (label.kind == TO_CLIENT) {
 		set_tuple(&scratch->tuple, &p->tuple.daddr, &p->tuple.saddr, p->tuple.dport, p->tuple.sport, p->tuple.proto);
-		return answer_client(skb, p, label.task, from.node);
+		return answer_client(skb, label.task, from.node);
 	}
 	if (label.kind == NOT_HERE) {
 		scratch->tuple = p->tuple;
@@ -204,7 +201,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb, const struct packet *p)
 		if (!frontend)
 			return drop(DROP_NO_FLOW);
 		scratch->frontend = *frontend;
-		return to_search(scratch, ntohs(label.idle), label.asked);
+		return search(skb, ntohs(label.idle), label.asked);
 	}
 	struct delivery *to = &scratch->delivery;
 	struct address task = mapped(label.task);
@@ -215,7 +212,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb, const struct packet *p)
 	to->network = id;
 	to->idle_ms = ntohs(label.idle) * 1000;
 	to->asked = label.kind == ASK_TASK ? label.asked : 0;
-	int verdict = deliver(skb, p);
+	int verdict = deliver(skb);
 	if (verdict != NOT_KNOWN)
 		return verdict;
 	if (label.asked == ONLY_ONE)
@@ -241,19 +238,20 @@ __noinline int keep_inside(struct __sk_buff *skb, const struct packet *p)
 	return is_on(network, &to) || bpf_map_lookup_elem(&own, &to) ? TCX_NEXT : drop(DROP_NOT_CARRIED);
 }
 
-__noinline int handle_from_task(struct __sk_buff *skb, const struct packet *p)
+__noinline int handle_from_task(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
-	if (!p || !scratch)
+	if (!scratch)
 		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
 	if (p->what == FRAGMENT || p->what == OPTIONS)
 		return keep_inside(skb, p);
 	if (!is_of_flow(p))
 		return TCX_NEXT;
-	scratch->tuple = p->tuple;
-	int replied = reply(skb, p);
+	int replied = reply(skb);
 	if (replied != NO_REPLY)
 		return replied;
+	scratch->tuple = p->tuple;
 	struct flow *f = find(&scratch->tuple);
 	int reason = UNKNOWN;
 	if (f) {
@@ -273,7 +271,7 @@ __noinline int handle_from_task(struct __sk_buff *skb, const struct packet *p)
 		struct task *client = bpf_map_lookup_elem(&tasks, &scratch->tuple.saddr);
 		if (!client || client->ifindex != skb->ifindex)
 			return leave(TO_RELAY_SOURCE);
-		return begin_flow(skb, p, frontend, skb->ifindex, reason);
+		return begin_flow(skb, frontend, skb->ifindex, reason);
 	}
 	if (reason == STALE)
 		return leave(ENDED);
@@ -341,46 +339,51 @@ __noinline int unpack(struct __sk_buff *skb)
 
 /* Tells the task if its datagram does not fit the link to the client, also if the datagram may be fragmented: the task's
  * node then does that. TCP segments fit, because the client has told the task its MSS. Returns the new verdict. */
-static __always_inline int check_size(struct __sk_buff *skb, const struct packet *p, int verdict)
+static __always_inline int check_size(struct __sk_buff *skb, const struct scratch *scratch, int verdict)
 {
-	struct scratch *scratch = get_scratch();
+	const struct packet *p = &scratch->packet;
 	if (__builtin_expect(skb->len <= IPV6_MIN_MTU + ETH_HLEN || p->tuple.proto != IPPROTO_UDP, 1))
 		return verdict;
 	__u32 mtu = 0;
-	if (verdict != READY || !scratch || scratch->exit != TO_NEIGHBOUR || bpf_check_mtu(skb, scratch->link, &mtu, 0, 0) < 0)
+	if (verdict != READY || scratch->exit != TO_NEIGHBOUR || bpf_check_mtu(skb, scratch->link, &mtu, 0, 0) < 0)
 		return verdict;
 	return exceeds(skb, p, mtu) ? send_too_big(skb, p, mtu, &p->tuple.daddr, scratch->link) : verdict;
 }
 
 /* Handles a packet, and sends it on its way. */
-static __always_inline int handle(struct __sk_buff *skb, enum program program)
+static __always_inline int handle(struct __sk_buff *skb, struct scratch *scratch, enum program program)
 {
-	struct packet p;
-	parse(skb, &p);
+	struct packet *p = &scratch->packet;
+	parse(skb, p);
 	int verdict;
 	if (program == FROM_OUTSIDE)
-		verdict = handle_from_outside(skb, &p);
+		verdict = handle_from_outside(skb);
 	else if (program == FROM_MESH)
-		verdict = handle_from_mesh(skb, &p);
+		verdict = handle_from_mesh(skb);
 	else
-		verdict = handle_from_task(skb, &p);
-	if (program != FROM_TASK && verdict == SEARCH)
-		verdict = search(skb, &p);
-	verdict = leave_if_ready(skb, check_size(skb, &p, verdict));
-	if (__builtin_expect(p.first, 0) && verdict == TCX_REDIRECT)
-		remember(&p);
+		verdict = handle_from_task(skb);
+	verdict = leave_if_ready(skb, scratch, check_size(skb, scratch, verdict));
+	if (__builtin_expect(p->first, 0) && verdict == TCX_REDIRECT)
+		remember(p);
 	/* The mark is the VNI. Only the overlay's packet filter needs it. */
 	if (program == FROM_MESH && verdict == TCX_REDIRECT)
 		skb->mark = 0;
-	return conclude(skb, &p, program, verdict);
+	return conclude(skb, p, program, verdict);
+}
+
+/* A function of its own, so that `from_outside` has few registers to save for other traffic. */
+__noinline int examine(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch || handover_step() == HANDOVER_PREPARED)
+		return TCX_NEXT;
+	return handle(skb, scratch, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
 }
 
 SEC("classifier")
 int from_outside(struct __sk_buff *skb)
 {
-	if ((!traced.until && !may_be_ours(skb)) || handover_step() == HANDOVER_PREPARED)
-		return TCX_NEXT;
-	return handle(skb, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
+	return traced.until || may_be_ours(skb) ? examine(skb) : TCX_NEXT;
 }
 
 SEC("classifier")
@@ -390,16 +393,17 @@ int from_mesh(struct __sk_buff *skb)
 	if (!scratch || handover_step() == HANDOVER_PREPARED)
 		return TCX_NEXT;
 	scratch->origin = origin_of(skb);
-	return handle(skb, FROM_MESH);
+	return handle(skb, scratch, FROM_MESH);
 }
 
 SEC("classifier")
 int from_task(struct __sk_buff *skb)
 {
 	__u32 step = handover_step();
-	if (step == HANDOVER_PREPARED)
+	struct scratch *scratch = get_scratch();
+	if (!scratch || step == HANDOVER_PREPARED)
 		return TCX_NEXT;
-	int verdict = handle(skb, FROM_TASK);
+	int verdict = handle(skb, scratch, FROM_TASK);
 	return verdict == TCX_NEXT && step == HANDOVER_DONE ? skip_bridging(skb) : verdict;
 }
 
@@ -408,14 +412,16 @@ int from_task(struct __sk_buff *skb)
 SEC("classifier")
 int from_agent(struct __sk_buff *skb)
 {
-	struct packet p;
-	parse(skb, &p);
 	struct scratch *scratch = get_scratch();
-	struct flow *f = find(&p.tuple);
-	if (p.what != SEGMENT || !scratch || !f || f->kind != FLOW_ENTRY)
+	if (!scratch)
 		return TCX_DROP;
-	set_delivery(scratch, &p, f);
-	if (forward(skb, &p) != READY)
+	struct packet *p = &scratch->packet;
+	parse(skb, p);
+	struct flow *f = find(&p->tuple);
+	if (p->what != SEGMENT || !f || f->kind != FLOW_ENTRY)
+		return TCX_DROP;
+	set_delivery(scratch, p, f);
+	if (forward(skb) != READY)
 		return TCX_DROP;
 	return bpf_clone_redirect(skb, scratch->link, 0) ? TCX_DROP : TCX_PASS;
 }

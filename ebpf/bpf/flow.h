@@ -22,9 +22,10 @@ struct delivery {
 	__u32 asked; /* 0 unless this is a question: the `asked` of its label, and 256 times the slot where the search began */
 };
 
-/* Buffers that do not fit the stack, which has 512 bytes for a program and all functions that it calls. No program
- * interrupts another one on its CPU. */
+/* The packet that a CPU is handling, and buffers that do not fit the stack, which has 512 bytes for a program and all
+ * functions that it calls. No program interrupts another one on its CPU. */
 struct scratch {
+	struct packet packet;
 	struct flow flow;
 	struct delivery delivery;
 	struct tuple tuple; /* of the client's packets */
@@ -34,7 +35,6 @@ struct scratch {
 	__u32 link, exit;
 	__u32 avoided; /* the node of a backend that did not answer the client; 0 is none */
 	struct origin origin; /* of a packet from the tunnel */
-	__u16 search_start, search_asked; /* the arguments of `search` */
 };
 
 struct {
@@ -44,6 +44,7 @@ struct {
 	__type(value, struct scratch);
 } scratches SEC(".maps");
 
+/* Each global function calls this itself, because Linux 6.1 accepts no part of an argument as the key of a map. */
 static __always_inline struct scratch *get_scratch(void)
 {
 	__u32 key = 0;
@@ -54,6 +55,13 @@ static __always_inline struct flow *find(const struct tuple *key)
 {
 	struct flow *f = bpf_map_lookup_elem(&flows, key);
 	return f ? f : bpf_map_lookup_elem(&opening, key);
+}
+
+/* Does the same for a task's packet, with one lookup less if the task accepts a connection. */
+static __always_inline struct flow *find_for_reply(const struct tuple *key, const struct packet *p)
+{
+	struct flow *f = p->tcp & TCP_SYN ? bpf_map_lookup_elem(&opening, key) : 0;
+	return f ? f : find(key);
 }
 
 /* Returns true if replies may leave directly to the client (direct server return). */
@@ -145,21 +153,21 @@ static __always_inline int track(struct flow *f, const struct packet *p, enum si
 		f->bytes_in += p->data;
 		/* If replies leave directly, the entry node may not know the sequence number that the task expects,
 		 * and cannot check a RST. It forgets the flow if the client sends nothing more. */
-		f->waits_ms = p->tcp & TCP_RST && f->kind == FLOW_ENTRY && has_direct_return() ? bpf_ktime_get_coarse_ns() / MS : 0;
+		f->waits_ms = p->tcp & TCP_RST && f->kind == FLOW_ENTRY && has_direct_return() ? p->now / MS : 0;
 	} else {
 		f->packets_out += 1;
 		f->bytes_out += p->data;
 		/* Nobody answers a segment that only acknowledges. */
 		if (!f->waits_ms && p->tuple.proto == IPPROTO_TCP && (p->data || p->tcp & (TCP_SYN | TCP_FIN)))
-			f->waits_ms = bpf_ktime_get_coarse_ns() / MS;
+			f->waits_ms = p->now / MS;
 	}
 	/* A keepalive does not restart an idle timeout. Without a timeout, it keeps the agent from forgetting the
 	 * connection. */
 	if (f->idle_ms && !p->data && p->tuple.proto == IPPROTO_TCP && !(p->tcp & (TCP_SYN | TCP_FIN | TCP_RST)))
 		return 0;
 	__u64 before = f->seen;
-	f->seen = bpf_ktime_get_coarse_ns();
-	return f->seen - before > SILENCE;
+	f->seen = p->now;
+	return p->now > before + SILENCE;
 }
 
 /* Returns true if a client's segment belongs to another connection, because it does not acknowledge the SYN of this one.
@@ -199,18 +207,18 @@ static __noinline int move(const struct tuple *key, struct flow *f)
 	return 0;
 }
 
-/* Returns true if no data has moved for the idle timeout of the flow. */
+/* Returns true if no data has moved for the idle timeout of the flow. Another CPU may have written a time after `now`. */
 static __always_inline int is_idle(const struct flow *f, __u64 now)
 {
-	return f->idle_ms && now - f->seen > f->idle_ms * MS;
+	return f->idle_ms && now > f->seen + f->idle_ms * MS;
 }
 
 /* Returns true if another flow may take the place of this one. */
 static __always_inline int is_over(const struct flow *f, __u64 now)
 {
 	if (f->state & CLOSED)
-		return !(f->state & TASK_WAITS) || now - f->seen > TIME_WAIT;
-	return is_idle(f, now) || (!f->packets_out && now - f->created > UNANSWERED);
+		return !(f->state & TASK_WAITS) || now > f->seen + TIME_WAIT;
+	return is_idle(f, now) || (!f->packets_out && now > f->created + UNANSWERED);
 }
 
 /* Ejects a backend: new flows avoid it for a while. */
@@ -240,7 +248,7 @@ static __always_inline __u32 direct_bytes(struct flow *f, const struct packet *p
 
 static __always_inline void count_bytes(__u32 backend, __u64 bytes, enum side from)
 {
-	struct backend_counters *counters = bpf_map_lookup_elem(&backend_stats, &backend);
+	struct backend_counters *counters = bytes ? bpf_map_lookup_elem(&backend_stats, &backend) : 0;
 	if (!counters)
 		return;
 	if (from == CLIENT)

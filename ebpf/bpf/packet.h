@@ -53,6 +53,7 @@ struct packet {
 	__be16 id;  /* of a first fragment */
 	__u8 first; /* the first fragment of a packet; others follow */
 	__u8 pad;
+	__u64 now; /* the time of its arrival */
 };
 
 /* Returns true if the flow of a packet can be told. */
@@ -224,7 +225,7 @@ __noinline int remember(const struct packet *p)
 
 static __always_inline void parse(struct __sk_buff *skb, struct packet *p)
 {
-	*p = (struct packet){};
+	*p = (struct packet){.now = bpf_ktime_get_coarse_ns()};
 	/* The kernel has already removed the VLAN tag. The packet is for the VLAN's link, where the program sees it
 	 * again. */
 	if (skb->vlan_present)
@@ -289,8 +290,7 @@ static __always_inline __u32 ip_delta(const struct address *from, const struct a
 
 static __always_inline __u32 port_delta(__be16 from, __be16 to)
 {
-	__be32 words[] = {from, to};
-	return bpf_csum_diff(words, 4, words + 1, 4, 0);
+	return (__u32)(__u16)~from + to;
 }
 
 enum end { SOURCE, DESTINATION };
@@ -541,7 +541,7 @@ struct label {
 	__u8 asked; /* ASK_TASK and NOT_HERE: the number of backends that were asked; see `search` in client.h */
 	__be16 port;	  /* the task's port */
 	__be16 idle;	  /* the idle timeout in seconds; 0 is none. ASK_TASK and NOT_HERE: the slot where the search began. */
-} __attribute__((packed));
+} __attribute__((packed, aligned(2)));
 
 #define TO_TASK 0x71
 #define TO_CLIENT 0x72
@@ -569,6 +569,5 @@ __noinline int encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const st
 		.local_ipv4 = network->underlay,
 		.tunnel_ttl = 64,
 	};
-	struct label copy = *label;
-	return bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) || bpf_skb_store_bytes(skb, 0, &copy, sizeof(copy), 0);
+	return bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) || put(skb, 0, *label);
 }
