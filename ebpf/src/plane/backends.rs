@@ -67,6 +67,7 @@ impl EbpfPlane {
         if was.is_some_and(|was| was != place && was != BackendLocation::default()) {
             // Flows know the old place. They have to end, as the task there has.
             before.generation = before.generation.wrapping_add(1);
+            self.sweep.hurry();
         }
         let mut others = spec.backends.iter();
         let others = others.any(|other| takes_flows(other) && other.task != backend.task);
@@ -109,6 +110,7 @@ impl EbpfPlane {
         let mut value = self.maps.backends.get(&index, 0).doing(what)?;
         value.generation = value.generation.wrapping_add(1);
         self.maps.backends.set(index, value, 0).doing(what)?;
+        self.sweep.hurry();
         // The label and the counters may not exist.
         let _ = self.maps.backend_labels.remove(&index);
         let _ = self.maps.backend_stats.remove(&index);

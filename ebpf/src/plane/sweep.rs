@@ -12,7 +12,7 @@ use aya::{
     programs::{SchedClassifier, TestRun},
 };
 use portolan_model::Balancing;
-use portolan_plane::{Frontend, OpError};
+use portolan_plane::{Frontend, OpError, Policy};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{
@@ -35,6 +35,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two readings of the table, in ns. The programs do not count flows that began at another node,
 /// whose address has moved here.
 const UNREAD: u64 = 30_000 * MS;
+/// The longest time between two sweeps that nothing waits for, in ns.
+const UNHURRIED: u64 = 15_000 * MS;
 /// The time until the rest of a sweep is due. With the budget, sweeps take at most a tenth of one processor.
 const REST: Duration = Duration::from_millis(90);
 /// The time for which a closed connection is remembered, in ns. Packets of it may still come, and its task may refuse
@@ -70,6 +72,18 @@ pub(super) struct Sweep {
     new_flows: Option<u64>,
     /// The time from which one of the entries that were read needs another look, in ns.
     due: u64,
+    /// The time until which the connections have to be checked every second, in ns.
+    urgent_until: u64,
+    /// The time at which the current or last sweep began, in ns.
+    begun: u64,
+}
+
+impl Sweep {
+    /// Asks for sweeps, because connections may have to be reset. A program may still be making such an entry, so a
+    /// single sweep is not enough.
+    pub(super) fn hurry(&mut self) {
+        self.urgent_until = now() + 1000 * MS;
+    }
 }
 
 /// The number of live flows of each backend, by its index and generation.
@@ -83,6 +97,22 @@ struct Known {
 }
 
 impl EbpfPlane {
+    /// Returns false if a sweep that is due may wait, unless the caller wants to know the numbers of flows. On a busy node,
+    /// reading the table every second would cost more than all other work of the agent.
+    pub fn needs_sweep(&self) -> bool {
+        let sweep = &self.sweep;
+        let depends_on_sweeps = |policy: &Policy| {
+            policy.tcp_idle_ms.is_some() || policy.balancing == Balancing::LeastConnections
+        };
+        let added = self.new_flows().ok().zip(sweep.new_flows);
+        sweep.from.is_some()
+            || sweep.begun < sweep.urgent_until
+            || sweep.begun + UNHURRIED < now()
+            || !self.outdated.is_empty()
+            || self.served.values().any(|served| depends_on_sweeps(&served.spec.policy))
+            || added.is_none_or(|(all, before)| self.is_crowded(all.saturating_sub(before)))
+    }
+
     /// Maintains the flows, or some of them if there are many: some 10,000 in 10 ms. Call this on the plane's thread
     /// when it is due. Until then no idle timeout fires, no end of a connection learns that its backend is gone, and
     /// the numbers of active flows stay as they are.
@@ -101,10 +131,12 @@ impl EbpfPlane {
         }
         let mut swept = Swept::default();
         if self.sweep.from.is_none() {
+            self.sweep.begun = now;
             // Even an empty table takes a millisecond to read.
             let new_flows = Some(self.new_flows()?);
             let before = std::mem::replace(&mut self.sweep.new_flows, new_flows);
-            if before == new_flows && now < self.sweep.due {
+            let stays_empty = self.served.is_empty() && self.sweep.entries == [0; MAPS.len()];
+            if before == new_flows && (now < self.sweep.due || stays_empty) {
                 self.write_load()?;
                 swept.next = INTERVAL;
                 return Ok(swept);
@@ -181,7 +213,7 @@ impl EbpfPlane {
     ) {
         let current = self.is_current(known, flow);
         match (Life::of(flow, current, now), tuple.proto) {
-            (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(), now) => {
+            (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(0), now) => {
                 let place = (flow.backend, flow.generation);
                 *self.sweep.counting.entry(place).or_default() += 1;
             }
@@ -261,10 +293,11 @@ impl EbpfPlane {
         }
     }
 
-    /// Returns true if the last whole sweep found the table of established flows nearly full.
-    fn is_crowded(&self) -> bool {
+    /// Returns true if the table of established flows is nearly full, with `added` more entries than the last whole sweep
+    /// found.
+    fn is_crowded(&self, added: u64) -> bool {
         let ([.., established], [.., size]) = (self.sweep.entries, self.table.sizes);
-        established > size as usize / 8 * 7
+        established as u64 + added > u64::from(size) / 8 * 7
     }
 
     /// Returns true if an entry is not needed any more.
@@ -273,7 +306,7 @@ impl EbpfPlane {
         (closed && now.saturating_sub(flow.seen) > LINGER)
             || is_idle(flow, now)
             || has_lost_its_client(flow, now)
-            || is_forgotten(flow, tuple.proto, self.is_crowded(), now)
+            || is_forgotten(flow, tuple.proto, self.is_crowded(0), now)
     }
 
     fn is_current(&self, known: &mut Known, flow: &Flow) -> bool {

@@ -81,3 +81,31 @@ fn a_table_of_closed_connections_is_not_read_every_second() {
         assert_eq!(seen_after(rig, 62), 0, "the last entry has expired");
     });
 }
+
+#[test]
+fn sweeps_wait_unless_something_depends_on_them() {
+    on_rig_with(&[("flows", 64)], |rig| {
+        let needs_sweep_after = |rig: &mut Rig, change: &dyn Fn(&mut Rig)| {
+            rig.serve(Protocol::Tcp, &[REMOTE]);
+            rig.sweep();
+            change(rig);
+            rig.plane.needs_sweep()
+        };
+        let connect = |rig: &mut Rig, ports: std::ops::Range<u16>| {
+            for port in ports {
+                rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &[], b""));
+            }
+        };
+        assert!(!needs_sweep_after(rig, &|rig| connect(rig, 1..5)));
+        assert!(needs_sweep_after(rig, &|rig| connect(rig, 5..40)), "the table may be full");
+        let [mut idle, mut least] = [(); 2].map(|()| spec(Protocol::Tcp, &[REMOTE]));
+        idle.policy.tcp_idle_ms = Some(60_000);
+        least.policy.balancing = portolan_model::Balancing::LeastConnections;
+        let frontend = idle.frontend.clone();
+        for spec in [idle, least].map(Arc::new) {
+            assert!(needs_sweep_after(rig, &|rig| rig.plane.upsert(&spec).unwrap()), "{spec:?}");
+        }
+        assert!(!needs_sweep_after(rig, &|_| ()));
+        assert!(needs_sweep_after(rig, &|rig| rig.plane.remove(&frontend).unwrap()));
+    });
+}

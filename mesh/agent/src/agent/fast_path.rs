@@ -261,15 +261,20 @@ impl FastPath {
         }
     }
 
-    /// Removes idle flows and flows whose backend is gone, if a sweep is due by `until`. Returns
-    /// the time of the next sweep.
+    /// Removes idle flows and flows whose backend is gone, if a sweep is due by `until`. A sweep that nothing waits for
+    /// happens only if the caller `wants_numbers` of flows. Returns the time of the next sweep, if it is known. Call this at
+    /// least every second.
     pub(super) fn sweep<S: DataPlane>(
         &mut self,
         planes: &mut Planes<S, EbpfPlane>,
         until: Instant,
+        wants_numbers: bool,
     ) -> Option<Instant> {
         let plane = planes.fast_path_mut()?;
         if self.sweep_at <= until {
+            if !wants_numbers && self.unswept.is_none() && !plane.needs_sweep() {
+                return None;
+            }
             let swept = plane.sweep();
             let next = swept.as_ref().map_or(RESWEEP, |swept| swept.next);
             self.unswept = swept.err().map(|error| super::with_causes(&error));

@@ -319,7 +319,7 @@ impl Worker {
             if self.fast.is_loading() {
                 look_at = look_at.min(Instant::now() + LOADING);
             }
-            sweep_at = self.fast.sweep(&mut self.planes, Instant::now() + early);
+            sweep_at = self.fast.sweep(&mut self.planes, Instant::now() + early, false);
             let begun = fresh || self.status.borrow().is_some();
             if begun && (look || step) {
                 self.tell();
@@ -349,7 +349,10 @@ impl Worker {
         // If an answer cannot be delivered, nobody waits for it any more.
         match request {
             Request::Reconcile(_) | Request::Configure(_) | Request::TakeDown(_) => {}
-            Request::Stats(reply) => drop(reply.send(self.stats())),
+            Request::Stats(reply) => {
+                self.fast.sweep(&mut self.planes, Instant::now(), true);
+                drop(reply.send(self.stats()));
+            }
             Request::Flows(filter, reply) => drop(reply.send(self.flows(&filter))),
             Request::Compare(reply) => drop(reply.send(self.differences())),
         }
