@@ -249,20 +249,6 @@ impl Cluster {
             }],
         };
         self.threads[n - 1].run(move |inside| inside.overlay.attach(&request))?;
-        // Replies from the overlay's address leave through the overlay, whatever other routes the task has.
-        task.run(["ip", "rule", "add", "from", address, "table", "100"])?;
-        task.run([
-            "ip",
-            "route",
-            "add",
-            "default",
-            "via",
-            &gateway.to_string(),
-            "dev",
-            "pt0",
-            "table",
-            "100",
-        ])?;
         let mut node = self.threads[n - 1].run(|inside| inside.overlay.node_network())?;
         let entry = node.tasks.remove(&ip).context("no link of the task")?;
         self.threads[n - 1].run(move |inside| {

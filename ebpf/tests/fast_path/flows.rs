@@ -9,50 +9,38 @@ use std::{
 
 use anyhow::{Result, ensure};
 use portolan_model::Protocol;
-use portolan_testbed::{Namespace, Node, http_get, udp_ask};
+use portolan_testbed::{Node, http_get, udp_ask};
 use rustix::net::{AddressFamily, SocketType, sockopt::set_socket_reuseaddr};
 
-use crate::{cluster::Cluster, reach::whoami};
-
-/// Answers each datagram with the address that it came from, until a datagram says "end".
-pub(crate) fn echo_clients(task: &Namespace, address: &str) -> Result<thread::JoinHandle<()>> {
-    // Bind to the address, because the route of the replies depends on it.
-    let socket = task.enter(|| Ok(UdpSocket::bind((address, 80))?))?;
-    socket.set_read_timeout(Some(Duration::from_secs(20)))?;
-    Ok(thread::spawn(move || {
-        let mut datagram = [0; 2048];
-        while let Ok((length, from)) = socket.recv_from(&mut datagram) {
-            if &datagram[..length] == b"end" {
-                return;
-            }
-            socket.send_to(from.to_string().as_bytes(), from).unwrap();
-        }
-    }))
-}
+use crate::{
+    cluster::Cluster,
+    ipv6::{TASKS, tasks},
+    reach::whoami,
+};
 
 #[test]
 fn udp_keeps_the_client_too() -> Result<()> {
     let cluster = Cluster::new(2)?;
-    let tasks = [cluster.task(1, "t1", "10.208.1.2")?, cluster.task(2, "t2", "10.208.2.2")?];
-    let servers = [echo_clients(&tasks[0], "10.208.1.2")?, echo_clients(&tasks[1], "10.208.2.2")?];
-    cluster.publish(8080, Protocol::Udp, &[(1, "10.208.1.2"), (2, "10.208.2.2")]);
-    let client = cluster.lab.client("c1")?;
-    for _ in 0..4 {
-        let answer = udp_ask(&client, cluster.nodes[0].at(8080), b"who", Duration::from_secs(2))?;
-        let seen: SocketAddr = String::from_utf8(answer)?.parse()?;
-        assert_eq!(seen.ip(), client.ipv4());
+    let tasks = tasks(&cluster)?;
+    for task in &tasks {
+        let socket = task.enter(|| Ok(UdpSocket::bind("[::]:80")?))?;
+        socket.set_read_timeout(Some(Duration::from_secs(20)))?;
+        thread::spawn(move || {
+            while let Ok((_, from)) = socket.recv_from(&mut [0; 16]) {
+                socket.send_to(from.ip().to_canonical().to_string().as_bytes(), from).unwrap();
+            }
+        });
+    }
+    cluster.publish(8080, Protocol::Udp, &TASKS);
+    let (client, node) = (cluster.lab.client("c1")?, &cluster.nodes[0]);
+    for at in [Node::at, Node::at, Node::at_v6, Node::at_v6] {
+        let answer = udp_ask(&client, at(node, 8080), b"who", Duration::from_secs(5))?;
+        assert_eq!(String::from_utf8(answer)?, at(&client, 0).ip().to_string());
     }
     let stats = cluster.threads[0].run(|inside| portolan_plane::DataPlane::stats(inside.plane()));
-    let backends = &stats.frontends[0].backends;
-    for (_, name, stats) in backends {
+    for (_, name, stats) in &stats.frontends[0].backends {
         assert_eq!(stats.flows, 2, "{name}");
         assert!(stats.bytes_in > 0 && stats.bytes_out > 0, "{name}: {stats:?}");
-    }
-    for (task, address) in tasks.iter().zip(["10.208.1.2:80", "10.208.2.2:80"]) {
-        task.enter(|| Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"end", address)?))?;
-    }
-    for server in servers {
-        server.join().unwrap();
     }
     Ok(())
 }

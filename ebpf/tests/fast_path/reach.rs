@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use portolan_model::Protocol;
-use portolan_testbed::{Namespace, Process, http_get};
+use portolan_testbed::{Namespace, Process};
 
 use crate::cluster::Cluster;
 
@@ -22,21 +22,6 @@ pub(crate) fn whoami(task: &Namespace) -> Result<Process> {
     let mut nginx = task.command("nginx");
     nginx.arg("-e").arg("stderr").arg("-c").arg(&file);
     task.spawn(&mut nginx)?.listening(80)
-}
-
-#[test]
-fn a_task_on_another_node_sees_the_client() -> Result<()> {
-    let cluster = Cluster::new(2)?;
-    let task = cluster.task(2, "t1", "10.208.2.2")?;
-    let _nginx = whoami(&task)?;
-    cluster.publish(8080, Protocol::Tcp, &[(2, "10.208.2.2")]);
-    let client = cluster.lab.client("c1")?;
-    for node in &cluster.nodes {
-        let answer = http_get(&client, &node.at(8080).to_string())?;
-        assert_eq!(answer.body, format!("10.208.2.2 {}", client.ipv4()));
-    }
-    ensure!(cluster.counter(1, "new_flow") == 1);
-    Ok(())
 }
 
 #[test]

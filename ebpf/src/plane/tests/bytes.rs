@@ -1,6 +1,8 @@
 //! Packets as bytes, built and checked without the programs' own code.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::{At, address};
 
 pub(super) const FIN: u8 = 1;
 pub(super) const SYN: u8 = 2;
@@ -27,64 +29,71 @@ pub(super) fn checksum(parts: &[&[u8]]) -> u16 {
     !((folded & 0xffff) + (folded >> 16)) as u16
 }
 
-fn ip(proto: u8, from: [u8; 4], to: [u8; 4], payload: &[u8]) -> Vec<u8> {
-    let length = (20 + payload.len()) as u16;
-    let mut header = vec![0x45, 0, 0, 0, 0, 7, 0x40, 0, 64, proto, 0, 0];
-    header[2..4].copy_from_slice(&length.to_be_bytes());
-    header.extend(from.iter().chain(&to));
-    let check = checksum(&[&header]);
-    header[10..12].copy_from_slice(&check.to_be_bytes());
-    [header, payload.to_vec()].concat()
+/// Returns an Ethernet frame with an IP packet of either family.
+pub(super) fn frame(proto: u8, from: IpAddr, to: IpAddr, payload: &[u8]) -> Vec<u8> {
+    let (kind, header) = if from.is_ipv4() {
+        let [high, low] = (20 + payload.len() as u16).to_be_bytes();
+        let mut header = vec![0x45, 0, high, low, 0, 7, 0x40, 0, 64, proto, 0, 0];
+        header.extend([from, to].iter().flat_map(|ip| address(*ip).into_iter().skip(12)));
+        let check = checksum(&[&header]);
+        header[10..12].copy_from_slice(&check.to_be_bytes());
+        ([8, 0], header)
+    } else {
+        let [high, low] = (payload.len() as u16).to_be_bytes();
+        let fixed = [0x60, 0, 0, 0, high, low, proto, 64];
+        ([0x86, 0xdd], [&fixed[..], &address(from), &address(to)].concat())
+    };
+    [&[2, 0, 0, 0, 0, 0xaa, 2, 0, 0, 0, 0, 0xbb][..], &kind, &header, payload].concat()
 }
 
-fn frame(packet: &[u8]) -> Vec<u8> {
-    let mut frame = vec![2, 0, 0, 0, 0, 0xaa, 2, 0, 0, 0, 0, 0xbb, 8, 0];
-    frame.extend(packet);
+/// Returns the protocol of an IP packet's payload, its offset in the frame, and its [`checksum`].
+fn payload(frame: &[u8]) -> (u8, usize, u16) {
+    let (proto, addresses) = if frame[12] == 8 {
+        (frame[IP + 9], IP + 12..L4)
+    } else {
+        (frame[IP + 6], IP + 8..IP + 40)
+    };
+    let (start, body) = (addresses.end, &frame[addresses.end..]);
+    let pseudo = [&frame[addresses], &[0, proto], &(body.len() as u16).to_be_bytes()].concat();
+    (proto, start, checksum(&[if proto == 1 { &[] } else { &pseudo }, body]))
+}
+
+/// Writes the checksum of a packet's payload, which is at offset `at` of the payload.
+pub(super) fn checked(mut frame: Vec<u8>, at: usize) -> Vec<u8> {
+    let (proto, start, sum) = payload(&frame);
+    let sum = if (proto, sum) == (17, 0) { u16::MAX } else { sum };
+    frame[start + at..][..2].copy_from_slice(&sum.to_be_bytes());
     frame
 }
 
-fn pseudo(proto: u8, from: [u8; 4], to: [u8; 4], length: usize) -> Vec<u8> {
-    let mut header = [from, to].concat();
-    header.extend([0, proto, (length >> 8) as u8, length as u8]);
-    header
+fn with_ports(proto: u8, from: SocketAddr, to: SocketAddr, rest: &[&[u8]]) -> Vec<u8> {
+    let ports = [from, to].map(|end| end.port().to_be_bytes());
+    frame(proto, from.ip(), to.ip(), &[ports.concat(), rest.concat()].concat())
 }
 
 /// Returns a TCP segment. The length of its options has to be a multiple of 4.
-pub(super) fn tcp(from: End, to: End, flags: u8, options: &[u8], payload: &[u8]) -> Vec<u8> {
-    let mut segment = [from.1.to_be_bytes(), to.1.to_be_bytes()].concat();
-    segment.extend([0, 0, 0, 1, 0, 0, 0, 2]);
-    segment.extend([((5 + options.len() / 4) << 4) as u8, flags, 0x20, 0, 0, 0, 0, 0]);
-    segment.extend(options.iter().chain(payload));
-    let check = checksum(&[&pseudo(6, from.0, to.0, segment.len()), &segment]);
-    segment[16..18].copy_from_slice(&check.to_be_bytes());
-    frame(&ip(6, from.0, to.0, &segment))
+pub(super) fn tcp<E: At>(from: E, to: E, flags: u8, options: &[u8], data: &[u8]) -> Vec<u8> {
+    let words = (5 + options.len() / 4) as u8;
+    let header = [0, 0, 0, 1, 0, 0, 0, 2, words << 4, flags, 0x20, 0, 0, 0, 0, 0];
+    checked(with_ports(6, from.into(), to.into(), &[&header, options, data]), 16)
 }
 
 /// Gives a segment another sequence number.
 pub(super) fn set_sequence(frame: &mut [u8], sequence: u32) {
     frame[L4 + 4..L4 + 8].copy_from_slice(&sequence.to_be_bytes());
     frame[L4 + 16..L4 + 18].fill(0);
-    let ((from, _), (to, _)) = ends(frame);
-    let segment = &frame[L4..];
-    let check = checksum(&[&pseudo(6, from, to, segment.len()), segment]);
-    frame[L4 + 16..L4 + 18].copy_from_slice(&check.to_be_bytes());
+    frame.copy_from_slice(&checked(frame.to_vec(), 16));
 }
 
-/// Returns a UDP datagram, with a checksum if `checked` is true.
-pub(super) fn udp(from: End, to: End, payload: &[u8], checked: bool) -> Vec<u8> {
-    let mut datagram = [
-        from.1.to_be_bytes(),
-        to.1.to_be_bytes(),
-        ((8 + payload.len()) as u16).to_be_bytes(),
-        [0; 2],
-    ]
-    .concat();
-    datagram.extend(payload);
-    if checked {
-        let check = checksum(&[&pseudo(17, from.0, to.0, datagram.len()), &datagram]);
-        datagram[6..8].copy_from_slice(&check.to_be_bytes());
-    }
-    frame(&ip(17, from.0, to.0, &datagram))
+/// Returns a UDP datagram.
+pub(super) fn udp<E: At>(from: E, to: E, data: &[u8]) -> Vec<u8> {
+    checked(unchecked_udp(from, to, data), 6)
+}
+
+/// Returns a UDP datagram without a checksum.
+pub(super) fn unchecked_udp<E: At>(from: E, to: E, data: &[u8]) -> Vec<u8> {
+    let length = (8 + data.len() as u16).to_be_bytes();
+    with_ports(17, from.into(), to.into(), &[&length, &[0; 2], data])
 }
 
 /// Returns a router's error about a packet: "too big, the next link takes 1400" (RFC 1191).
@@ -96,10 +105,7 @@ pub(super) fn too_big(router: [u8; 4], about: &[u8]) -> Vec<u8> {
 pub(super) fn unreachable(router: [u8; 4], about: &[u8], code: u8) -> Vec<u8> {
     let mut error = vec![3, code, 0, 0, 0, 0, 0x05, 0x78];
     error.extend(&about[IP..IP + 28]);
-    let check = checksum(&[&error]);
-    error[2..4].copy_from_slice(&check.to_be_bytes());
-    let source = ends(about).0.0;
-    frame(&ip(1, router, source, &error))
+    checked(frame(1, router.into(), ends(about).0.0.into(), &error), 2)
 }
 
 /// Returns the source and the destination of a packet.
@@ -120,23 +126,11 @@ fn at(frame: &[u8], ip: usize) -> (End, End) {
 
 /// Fails unless every checksum in the frame is right.
 pub(super) fn assert_checksums(frame: &[u8]) {
-    if frame[12..14] == [0x86, 0xdd] {
-        return super::ipv6_bytes::assert_checksum(frame);
-    }
-    assert_eq!(checksum(&[&frame[IP..L4]]), 0, "IP checksum");
-    let body = &frame[L4..];
-    let ((from, _), (to, _)) = ends(frame);
-    match frame[IP + 9] {
-        1 => {
-            assert_eq!(checksum(&[body]), 0, "ICMP checksum");
-            assert_eq!(checksum(&[&frame[INNER..INNER + 20]]), 0, "inner IP checksum");
-        }
-        17 if body[6..8] == [0, 0] => {}
-        proto => {
-            let sum = checksum(&[&pseudo(proto, from, to, body.len()), body]);
-            assert_eq!(sum, 0, "checksum of protocol {proto}");
-        }
-    }
+    let ((proto, start, sum), is_ipv4) = (payload(frame), frame[12] == 8);
+    assert!(!is_ipv4 || checksum(&[&frame[IP..L4]]) == 0, "IP checksum");
+    assert!(proto != 1 || checksum(&[&frame[INNER..INNER + 20]]) == 0, "inner IP checksum");
+    let has_none = proto == 17 && frame[start + 6..][..2] == [0, 0];
+    assert!(if has_none { is_ipv4 } else { sum == 0 }, "checksum of protocol {proto}");
 }
 
 pub(super) fn octets(ip: &str) -> [u8; 4] {

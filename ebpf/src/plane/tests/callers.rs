@@ -83,10 +83,10 @@ fn a_virtual_address_leads_to_a_task_of_this_node() {
     on_rig(|rig| {
         with_callers(rig);
         serve_vip(rig, Protocol::Udp, &[LOCAL.0]);
-        let out = rig.redirected_by("caller", &udp(CALLER, HTTP, b"x", true));
+        let out = rig.redirected_by("caller", &udp(CALLER, HTTP, b"x"));
         assert_eq!(ends(&out), (CALLER, LOCAL));
         assert_eq!(out[..6], [2, 0, 0, 0, 0, 1]);
-        let back = rig.redirected(FROM_TASK, &udp(LOCAL, CALLER, b"y", true));
+        let back = rig.redirected(FROM_TASK, &udp(LOCAL, CALLER, b"y"));
         assert_eq!(ends(&back), (HTTP, CALLER));
         assert_eq!(back[..6], [2, 0, 0, 0, 1, 7]);
         let error = too_big(CALLER.0, &back);

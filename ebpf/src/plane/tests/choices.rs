@@ -73,7 +73,7 @@ fn unanswered_clients_go_to_another_node() {
                 let client = (CLIENT.0, port);
                 let packet = match protocol {
                     Protocol::Tcp => tcp(client, FRONTEND, SYN, &[], b""),
-                    Protocol::Udp => udp(client, FRONTEND, b"ask", true),
+                    Protocol::Udp => udp(client, FRONTEND, b"ask"),
                 };
                 ends(&rig.redirected(FROM_OUTSIDE, &packet)).1
             };
@@ -81,7 +81,7 @@ fn unanswered_clients_go_to_another_node() {
             assert_eq!(ask(rig, 1), FAR[0]);
             let answer = match protocol {
                 Protocol::Tcp => tcp(FAR[0], (CLIENT.0, 1), SYN | ACK, &[], b""),
-                Protocol::Udp => udp(FAR[0], (CLIENT.0, 1), b"answer", true),
+                Protocol::Udp => udp(FAR[0], (CLIENT.0, 1), b"answer"),
             };
             rig.redirected(FROM_MESH, &answer);
             assert_eq!(ask(rig, 2), FAR[1]);

@@ -172,10 +172,10 @@ fn ipv6_connections_can_be_made_in_a_flood() {
         // Every new flow is a flood.
         rig.plane.maps.pace.set(0, Pace::default(), 0).unwrap();
         let (client, frontend) = (ipv6::CLIENT6, ipv6::FRONTEND6);
-        rig.redirected(FROM_OUTSIDE, &ipv6_bytes::tcp(client, frontend, SYN, &[], b""));
+        rig.redirected(FROM_OUTSIDE, &tcp(client, frontend, SYN, &[], b""));
         assert!(rig.flow(client, frontend, 6).is_none());
         for flags in [SYN | ACK, ACK] {
-            rig.redirected(FROM_MESH, &ipv6_bytes::tcp(ipv6::of(REMOTE), client, flags, &[], b""));
+            rig.redirected(FROM_MESH, &tcp(ipv6::of(REMOTE), client, flags, &[], b""));
         }
         assert_eq!(rig.flow(client, frontend, 6).unwrap().ifindex, links::index("card").unwrap());
     });

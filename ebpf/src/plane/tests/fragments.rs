@@ -8,7 +8,7 @@ const PLACE: u8 = 185;
 
 /// Returns a fragment of the datagram with this id. Its IP checksum is right.
 fn fragment(from: End, to: End, id: u8, more: u8, place: u8, payload: &[u8]) -> Vec<u8> {
-    let mut packet = udp(from, to, payload, false);
+    let mut packet = bytes::unchecked_udp(from, to, payload);
     packet[IP + 5] = id;
     packet[IP + 6] = more;
     packet[IP + 7] = place;

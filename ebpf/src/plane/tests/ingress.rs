@@ -85,12 +85,13 @@ fn round_robin_is_exact_and_goes_on_through_a_change() {
 fn udp_has_its_checksum_renewed_and_one_without_stays_without() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
-        let out = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"question", true));
+        let out = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"question"));
         assert_eq!(ends(&out), (CLIENT, REMOTE));
-        let bare = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"question", false));
+        let bare =
+            rig.redirected(FROM_OUTSIDE, &bytes::unchecked_udp(CLIENT, FRONTEND, b"question"));
         assert_eq!(bare[bytes::L4 + 6..bytes::L4 + 8], [0, 0]);
         assert_eq!(
-            ends(&rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"answer", true))),
+            ends(&rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"answer"))),
             (FRONTEND, CLIENT)
         );
     });
@@ -116,7 +117,7 @@ fn other_traffic_is_left_alone() {
         }
         let by_itself = tcp(LOCAL, CLIENT, SYN, &[], b"");
         assert_eq!(rig.run(FROM_TASK, &by_itself).0, NEXT);
-        let to_node = udp(LOCAL, (FRONTEND.0, 53), b"name", true);
+        let to_node = udp(LOCAL, (FRONTEND.0, 53), b"name");
         assert_eq!(rig.run(FROM_TASK, &to_node).0, NEXT);
     });
 }
@@ -152,7 +153,7 @@ fn a_tasks_fragments_never_show_it_to_a_client() {
             packet[IP + 7] = offset;
             packet
         };
-        let reply = udp(LOCAL, CLIENT, b"long", true);
+        let reply = udp(LOCAL, CLIENT, b"long");
         let mut options = reply.clone();
         options[IP] = 0x46;
         rig.judged(FROM_TASK, &cut(reply.clone(), 0x20, 0), DROP, "drop_no_back");
@@ -160,7 +161,7 @@ fn a_tasks_fragments_never_show_it_to_a_client() {
             rig.judged(FROM_TASK, &packet, DROP, "drop_not_carried");
         }
         for to in [REMOTE, (FRONTEND.0, 53)] {
-            let packet = cut(udp(LOCAL, to, b"long", true), 0x20, 0);
+            let packet = cut(udp(LOCAL, to, b"long"), 0x20, 0);
             assert_eq!(rig.run(FROM_TASK, &packet), (NEXT, packet.clone()));
         }
     });
@@ -204,12 +205,9 @@ fn a_removed_backend_ends_its_flows() {
         let out = rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
         assert_eq!(ends(&out).1, LOCAL);
         rig.serve(Protocol::Udp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x", true));
+        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
         rig.serve(Protocol::Udp, &[LOCAL]);
-        assert_eq!(
-            ends(&rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x", true))).1,
-            LOCAL
-        );
+        assert_eq!(ends(&rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"))).1, LOCAL);
     });
 }
 
@@ -231,8 +229,8 @@ fn a_port_used_again_is_a_new_connection() {
 fn icmp_errors_are_translated_both_ways() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
-        let forward = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x", true));
-        let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x", true));
+        let forward = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
+        let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x"));
         // A router on the client's side complains about the reply. The task gets this as an error about the packet that
         // it sent.
         let router = octets("10.77.0.1");
@@ -245,7 +243,7 @@ fn icmp_errors_are_translated_both_ways() {
         assert_eq!(inner_ends(&out), (CLIENT, FRONTEND));
         // The task's node translates each of the errors.
         assert_eq!(rig.count("icmp_translated"), 2);
-        let strange = too_big(router, &udp((FRONTEND.0, 9), CLIENT, b"x", true));
+        let strange = too_big(router, &udp((FRONTEND.0, 9), CLIENT, b"x"));
         assert_eq!(rig.run(FROM_OUTSIDE, &strange), (NEXT, strange.clone()));
     });
 }
@@ -315,7 +313,7 @@ fn a_specific_address_goes_before_all_addresses() {
 fn a_task_that_comes_again_elsewhere_ends_the_flows_to_its_old_place() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[LOCAL]);
-        let datagram = udp(CLIENT, FRONTEND, b"x", true);
+        let datagram = udp(CLIENT, FRONTEND, b"x");
         rig.redirected(FROM_OUTSIDE, &datagram);
         let known = rig.flow(LOCAL, CLIENT, 17).unwrap();
         let other = (CLIENT.0, 1);
@@ -326,7 +324,7 @@ fn a_task_that_comes_again_elsewhere_ends_the_flows_to_its_old_place() {
         assert!(rig.plane.write_node_config().unwrap(), "something moved");
         assert!(rig.flow(LOCAL, CLIENT, 17).is_some() && rig.flow(LOCAL, other, 17).is_none());
         rig.serve(Protocol::Udp, &[LOCAL]);
-        let new = udp((CLIENT.0, 2), FRONTEND, b"x", true);
+        let new = udp((CLIENT.0, 2), FRONTEND, b"x");
         assert_eq!(rig.redirected(FROM_OUTSIDE, &new)[..6], [2, 0, 0, 0, 0, 7]);
     });
 }

@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 
 use portolan_model::ipv6_of;
 
-use super::ipv6_bytes::{End as End6, ends, error, extended, inner_ends, message, tcp, udp};
+use super::ipv6_bytes::{End as End6, ends, error, extended, inner_ends, message};
 use super::*;
 use crate::{TraceFilter, Tracer, Verdict};
 
@@ -102,7 +102,7 @@ fn one_round_is_for_both_families() {
         let mut round = Vec::new();
         for port in 1..=6 {
             let to = if port % 2 == 0 {
-                let packet = bytes::tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
+                let packet = tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
                 let to = bytes::ends(&rig.redirected(FROM_OUTSIDE, &packet)).1.0;
                 ipv6_of(4096, to.into())
             } else {
@@ -197,7 +197,7 @@ fn a_frontend_whose_backends_do_not_all_have_ipv6_is_the_relays() {
         some.backends[0].ipv6 = None;
         rig.plane.upsert(&Arc::new(some.clone())).unwrap();
         let turn = |rig: &mut Rig, port| {
-            let packet = bytes::tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
+            let packet = tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
             bytes::ends(&rig.redirected(FROM_OUTSIDE, &packet)).1
         };
         let first = turn(rig, 1);
@@ -222,7 +222,7 @@ fn one_address_of_ipv6_is_published() {
         rig.plane.upsert(&Arc::new(one.clone())).unwrap();
         let out = rig.redirected(FROM_OUTSIDE, &syn(CLIENT6));
         assert_eq!(ends(&out).1, of(LOCAL));
-        let packet = bytes::tcp(CLIENT, FRONTEND, SYN, &[], b"");
+        let packet = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         let out = rig.redirected(FROM_OUTSIDE, &packet);
         assert_eq!(bytes::ends(&out).1, REMOTE);
         rig.plane.served.clear();
@@ -286,7 +286,7 @@ fn only_clients_on_the_list_begin_flows() {
             rig.plane.adopt().unwrap();
             assert_eq!(*rig.plane.dump().unwrap()[&spec.frontend], *spec);
         };
-        let v4 = bytes::tcp(CLIENT, FRONTEND, SYN, &[], b"");
+        let v4 = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         allow(rig, &mut listed, "2001:db8::/32");
         rig.judged(FROM_OUTSIDE, &syn(CLIENT6), NEXT, "to_relay_not_allowed");
         let other = Ipv6Addr::new(0x2001, 0xdb8, 1, 0, 0, 0, 0, 1);

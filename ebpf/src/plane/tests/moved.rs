@@ -177,3 +177,19 @@ fn a_task_answers_directly_if_the_clients_node_is_gone() {
         assert_eq!(direct.iter().filter(|direct| **direct).count(), 2, "{direct:?}");
     });
 }
+
+#[test]
+fn a_containers_packets_follow_an_address_that_has_left_the_node() {
+    on_rig(|rig| {
+        rig.serve(Protocol::Udp, &[REMOTE]);
+        let datagram = udp(CLIENT, FRONTEND, b"x");
+        rig.redirected(FROM_OUTSIDE, &datagram);
+        rig.plane.node_config.own.clear();
+        rig.plane.write_node_config().unwrap();
+        assert_eq!(rig.run(FROM_OUTSIDE, &datagram).0, NEXT);
+        // Other machines may still send here.
+        rig.plane.node_config.uplinks.insert("lo".into());
+        rig.plane.write_node_config().unwrap();
+        rig.redirected(FROM_OUTSIDE, &datagram);
+    });
+}

@@ -20,11 +20,11 @@ fn age(rig: &mut Rig, from: End, to: End, proto: u8, by: Duration) {
 }
 
 fn asks(rig: &mut Rig, client: End) -> End {
-    ends(&rig.redirected(FROM_OUTSIDE, &udp(client, FRONTEND, b"x", true))).1
+    ends(&rig.redirected(FROM_OUTSIDE, &udp(client, FRONTEND, b"x"))).1
 }
 
 fn answers(rig: &mut Rig, task: End, client: End) {
-    rig.redirected(FROM_MESH, &udp(task, client, b"y", true));
+    rig.redirected(FROM_MESH, &udp(task, client, b"y"));
 }
 
 /// Returns the number of failed connections of the present backends.
@@ -202,7 +202,7 @@ fn a_datagram_after_the_idle_time_begins_a_new_flow() {
         age(rig, CLIENT, FRONTEND, UDP, idle * 2 / 3);
         assert_eq!(asks(rig, CLIENT), task, "replies are traffic too");
         age(rig, CLIENT, FRONTEND, UDP, idle * 2);
-        let late = udp(task, CLIENT, b"y", true);
+        let late = udp(task, CLIENT, b"y");
         rig.judged(FROM_MESH, &late, DROP, "drop_idle");
         assert_ne!(asks(rig, CLIENT), task, "the next one's turn");
         assert_eq!(rig.count("new_flow"), 2);
@@ -247,7 +247,7 @@ fn a_client_that_repeats_itself_unanswered_gets_another_backend() {
             assert_eq!(asks(rig, (CLIENT.0, port)), alive, "the other is ejected");
         }
         // The answer is too late, because the client has another backend now.
-        let late = udp(silent, second, b"y", true);
+        let late = udp(silent, second, b"y");
         rig.judged(FROM_MESH, &late, DROP, "drop_misdirected");
     });
 }
@@ -354,7 +354,7 @@ fn a_connection_that_was_answered_may_be_reset_at_any_time() {
 fn a_refused_datagram_is_the_last_to_that_backend() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[REMOTE, OTHER]);
-        let packet = udp(CLIENT, FRONTEND, b"x", true);
+        let packet = udp(CLIENT, FRONTEND, b"x");
         let sent = rig.redirected(FROM_OUTSIDE, &packet);
         let task = ends(&sent).1;
         let refusal = unreachable(task.0, &sent, 3);

@@ -63,9 +63,9 @@ fn a_client_whose_packet_does_not_fit_is_told_the_size_that_does() {
         let data = [7; 3000];
         let fits = |headers: usize| &data[..usize::from(MTU) - headers];
         let over = |headers: usize| &data[..=usize::from(MTU) - headers];
-        let datagram = udp(CLIENT, FRONTEND, fits(28), true);
+        let datagram = udp(CLIENT, FRONTEND, fits(28));
         assert_eq!(task_of(&cut(rig, FROM_OUTSIDE, &datagram, 0)), REMOTE);
-        let datagram = udp(CLIENT, FRONTEND, over(28), true);
+        let datagram = udp(CLIENT, FRONTEND, over(28));
         tells(&cut(rig, FROM_OUTSIDE, &datagram, 0), &datagram, FRONTEND.0);
         assert_eq!(rig.flow(CLIENT, FRONTEND, UDP).unwrap().packets_in, 1);
         let may = without_df(datagram);
@@ -87,7 +87,7 @@ fn a_client_whose_packet_does_not_fit_is_told_the_size_that_does() {
 fn a_task_of_this_node_gets_packets_of_every_size() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[LOCAL]);
-        let datagram = udp(CLIENT, FRONTEND, &[7; 3000], true);
+        let datagram = udp(CLIENT, FRONTEND, &[7; 3000]);
         assert_eq!(ends(&cut(rig, FROM_OUTSIDE, &datagram, 0)).1, LOCAL);
     });
 }
@@ -106,7 +106,7 @@ fn a_task_whose_packet_does_not_fit_is_told_the_size_that_does() {
             ..Flow::default()
         };
         rig.put(LOCAL, CLIENT, UDP, back);
-        let datagram = udp(LOCAL, CLIENT, &[7; 1430], true);
+        let datagram = udp(LOCAL, CLIENT, &[7; 1430]);
         tells(&cut(rig, FROM_TASK, &datagram, 0), &datagram, [10, 208, 0, 1]);
         assert_eq!(rig.flow(LOCAL, CLIENT, UDP).unwrap().packets_out, 0);
     });
@@ -121,8 +121,8 @@ fn a_task_whose_datagram_does_not_fit_the_clients_link_is_told() {
         ip("address add 10.77.0.11/24 dev card");
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").unwrap();
         rig.serve(Protocol::Udp, &[LOCAL]);
-        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"?", true));
-        let answer = |size| udp(LOCAL, CLIENT, &[7; 1400][..size], true);
+        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"?"));
+        let answer = |size| udp(LOCAL, CLIENT, &[7; 1400][..size]);
         let fits = cut(rig, FROM_TASK, &answer(1272), 0);
         assert_eq!(ends(&fits), (FRONTEND, CLIENT));
         let error = cut(rig, FROM_TASK, &answer(1273), 0);
@@ -150,16 +150,16 @@ fn a_sender_of_ipv6_is_told_the_size_that_fits() {
         let data = [7; 3000];
         let fits = |mtu: u16, headers: usize| &data[..usize::from(mtu) - headers];
         let over = |mtu: u16, headers: usize| &data[..=usize::from(mtu) - headers];
-        let datagram = |data| ipv6_bytes::udp(client, frontend, data);
+        let datagram = |data| udp(client, frontend, data);
         let sent = cut(rig, FROM_OUTSIDE, &datagram(fits(MTU, 48)), 0);
         assert_eq!(task_of(&sent), REMOTE);
         let too_big = datagram(over(MTU, 48));
         let answer = cut(rig, FROM_OUTSIDE, &too_big, 0);
         tells_v6(&answer, &too_big, frontend.0, MTU);
 
-        let syn = ipv6_bytes::tcp(client, frontend, SYN, &[], b"");
+        let syn = tcp(client, frontend, SYN, &[], b"");
         rig.redirected(FROM_OUTSIDE, &syn);
-        let many = ipv6_bytes::tcp(client, frontend, ACK, &[1; 12], &data);
+        let many = tcp(client, frontend, ACK, &[1; 12], &data);
         let whole = cut(rig, FROM_OUTSIDE, &many, u32::from(MTU) - 72);
         assert_eq!(task_of(&whole), REMOTE);
         let answer = cut(rig, FROM_OUTSIDE, &many, u32::from(MTU) - 71);
@@ -176,7 +176,7 @@ fn a_sender_of_ipv6_is_told_the_size_that_fits() {
             ..Flow::default()
         };
         rig.put(ipv6::of(LOCAL), client, UDP, back);
-        let reply = ipv6_bytes::udp(ipv6::of(LOCAL), client, &data[..1430]);
+        let reply = udp(ipv6::of(LOCAL), client, &data[..1430]);
         let gateway = ipv6::of(([10, 208, 0, 1], 0)).0;
         tells_v6(&cut(rig, FROM_TASK, &reply, 0), &reply, gateway, MTU);
         assert_eq!(rig.count("too_big"), 3);

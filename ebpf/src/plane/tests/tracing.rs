@@ -108,10 +108,10 @@ fn a_local_task_is_told_without_a_tunnel() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[LOCAL]);
         let mut tracer = listen(rig, all_of_the_client());
-        let event = told(rig, &mut tracer, FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x", true));
+        let event = told(rig, &mut tracer, FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
         assert_eq!((event.protocol, event.tcp_flags), (Some(Protocol::Udp), 0));
         assert!(matches!(event.verdict, Verdict::Forwarded { location: TaskLocation::Here, .. }));
-        let event = told(rig, &mut tracer, FROM_TASK, &udp(LOCAL, CLIENT, b"x", true));
+        let event = told(rig, &mut tracer, FROM_TASK, &udp(LOCAL, CLIENT, b"x"));
         assert_eq!(event.program, Program::FromTask);
         assert_eq!(as_ends(event.after), (FRONTEND, CLIENT));
         assert!(matches!(event.verdict, Verdict::GivenBack { location: TaskLocation::Here, .. }));
@@ -228,8 +228,8 @@ fn drops_are_told_with_the_reason() {
 fn an_icmp_error_is_told_by_the_flow_that_it_is_about() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x", true));
-        let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x", true));
+        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
+        let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x"));
         let mut tracer = listen(rig, all_of_the_client());
         let error = too_big(octets("10.77.0.1"), &back);
         let event = told(rig, &mut tracer, FROM_OUTSIDE, &error);

@@ -12,7 +12,7 @@ fn packed(from: [u8; 4], vni: u32, frame: &[u8]) -> Vec<u8> {
     let mut payload = vec![8, 0, 0, 0];
     payload.extend((vni << 8).to_be_bytes());
     payload.extend(frame);
-    udp((from, 50_000), (FRONTEND.0, TUNNEL_PORT), &payload, false)
+    bytes::unchecked_udp((from, 50_000), (FRONTEND.0, TUNNEL_PORT), &payload)
 }
 
 fn unpack_on_lo(rig: &mut Rig) {

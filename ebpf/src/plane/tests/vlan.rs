@@ -40,8 +40,8 @@ fn a_packet_with_a_tag_is_left_alone() {
         rig.plane.configure(&node_config).unwrap();
         rig.serve(Protocol::Udp, &[REMOTE]);
 
-        let plain = udp(CLIENT, FRONTEND, b"x", true);
-        let mut tagged = udp((CLIENT.0, 1), FRONTEND, b"x", true);
+        let plain = udp(CLIENT, FRONTEND, b"x");
+        let mut tagged = udp((CLIENT.0, 1), FRONTEND, b"x");
         tagged.splice(12..12, [0x81, 0, 0, 5]);
         send("cable", &tagged);
         send("cable", &plain);
