@@ -140,6 +140,7 @@ pub(crate) struct Core {
     table: Table,
     queue: Queue,
     timers: Timers<Timer>,
+    deadline: Option<Duration>,
     pulls: Pulls,
     attempts: Attempts,
     name_conflict: NameConflict,
@@ -175,6 +176,7 @@ impl Core {
             table: Table::new(me.node, me.boot, limits, keep),
             queue: Queue::default(),
             timers: Timers::default(),
+            deadline: Some(Duration::ZERO),
             pulls: Pulls::default(),
             attempts: Attempts::default(),
             name_conflict: NameConflict::default(),
@@ -220,12 +222,27 @@ impl Core {
         }
         self.run_effects(now);
         self.schedule_round(now);
+        self.set_deadline(now);
         std::mem::take(&mut self.outputs)
     }
 
     /// Returns the time at which the next [`Input::Tick`] is due.
     pub(crate) fn deadline(&self) -> Option<Duration> {
-        self.timers.first()
+        self.deadline
+    }
+
+    /// Sets the deadline. Timers that can wait fire together with others, so that an idle node wakes up less often.
+    fn set_deadline(&mut self, now: Duration) {
+        let knows_nobody = self.seeds.is_empty() && self.membership.known().len() == 1;
+        let next = self.timers.deadline(|timer| match timer {
+            Timer::Expire | Timer::Join if knows_nobody => 4 * EXPIRE_INTERVAL,
+            Timer::Expire => self.timing.probe,
+            Timer::Membership(timer) if self.membership.can_wait(timer) => self.timing.probe,
+            _ => Duration::ZERO,
+        });
+        // A timer that has waited, and now cannot, is not late. It would look like a stalled process.
+        let earliest = self.deadline.map_or(now, |before| before.min(now));
+        self.deadline = next.map(|next| next.max(earliest));
     }
 
     pub(crate) fn me(&self) -> Identity {
@@ -278,7 +295,7 @@ impl Core {
     }
 
     fn fire(&mut self, now: Duration) {
-        if let Some(first) = self.timers.first()
+        if let Some(first) = self.deadline
             && now.saturating_sub(first) > STALL
         {
             // This process was stalled, not the other members. They may have answered meanwhile, so

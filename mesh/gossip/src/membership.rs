@@ -218,10 +218,9 @@ impl Membership {
             .collect();
         self.stale |= before > 0;
         match &packet.header.message {
-            Message::Ack(_) => self.acked(src.node, now),
-            Message::ForwardedAck { origin, .. } => {
-                let origin = origin.node;
-                self.acked(origin, now);
+            Message::Ack(number) => self.acked(src.node, *number, now),
+            Message::ForwardedAck { origin, probe_number } => {
+                self.acked(origin.node, *probe_number, now);
             }
             _ => {}
         }
@@ -262,15 +261,25 @@ impl Membership {
         }
     }
 
+    /// Returns true if a timer would have nothing to send.
+    pub(crate) fn can_wait(&self, timer: &MembershipTimer) -> bool {
+        match timer {
+            MembershipTimer::Foca(Timer::SendIndirectProbe { .. }) => {
+                self.probe.as_ref().is_some_and(|probe| probe.answered)
+            }
+            MembershipTimer::Foca(Timer::PeriodicAnnounceDown(_)) => {
+                self.known.len() == self.peers.len() + 1
+            }
+            _ => false,
+        }
+    }
+
     /// Handles a timer that is due.
     pub(crate) fn fire(&mut self, due: MembershipTimer, now: Duration) {
         match due {
             MembershipTimer::Foca(timer) => {
                 match &timer {
-                    Timer::ProbeRandomMember(_) => {
-                        self.close_probe();
-                        self.stale = true;
-                    }
+                    Timer::ProbeRandomMember(_) => self.close_probe(),
                     Timer::SendIndirectProbe { probed_id, .. } => self.repeat_ping(*probed_id),
                     _ => {}
                 }
@@ -406,7 +415,8 @@ impl Membership {
             let (timer, after) = (MembershipTimer::Foca(timer), self.timing.gossip);
             self.effects.push(Effect::Timer { timer, after });
         }
-        self.stale |= changed;
+        // foca does not report a suspicion, but queues it for gossip.
+        self.stale |= changed || self.foca.updates_backlog() > 0;
         if renewed {
             self.refutations += 1;
         }

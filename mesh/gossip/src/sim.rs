@@ -39,6 +39,7 @@ pub struct World {
     history: History,
     version: u64,
     events: u64,
+    wakeups: u64,
     digest: u64,
 }
 
@@ -76,6 +77,7 @@ impl World {
             history: History::default(),
             version: 0,
             events: 0,
+            wakeups: 0,
             digest: seed,
         }
     }
@@ -108,6 +110,11 @@ impl World {
             .chain([usize::from(node == 0)])
             .filter(|seed| *seed != node && *seed < self.hosts.len())
             .collect();
+        self.start_with(node, seeds);
+    }
+
+    /// Starts a node with these seeds.
+    pub fn start_with(&mut self, node: usize, seeds: BTreeSet<usize>) {
         let seeds = seeds.into_iter().map(host::addr).collect();
         let seed = self.rng.random();
         let Some(host) = self.hosts.get_mut(node) else {
@@ -262,6 +269,11 @@ impl World {
         self.digest
     }
 
+    /// Returns how often a node has reached its deadline since the last call.
+    pub fn take_wakeups(&mut self) -> u64 {
+        std::mem::take(&mut self.wakeups)
+    }
+
     /// Returns the number of events so far.
     pub fn events(&self) -> u64 {
         self.events
@@ -309,6 +321,7 @@ impl World {
                     if let Some(wait) = host.frozen(self.now) {
                         self.network.set_tick(node, life, self.now + wait);
                     } else {
+                        self.wakeups += u64::from(host.deadline().is_some_and(|at| at <= self.now));
                         self.step(node, Input::Tick);
                     }
                 }

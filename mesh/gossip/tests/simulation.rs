@@ -276,3 +276,28 @@ fn a_flood_of_records_is_everywhere_soon_and_every_message_is_read() {
         world.check().expect("no message is malformed");
     }
 }
+
+#[test]
+fn an_idle_node_wakes_up_only_to_probe() {
+    let mut world = cluster(3, 1);
+    world.run(5 * SECOND);
+    world.take_wakeups();
+    world.run(60 * SECOND);
+    // Each node sends 200 probes in a minute.
+    let wakeups = world.take_wakeups() / 3;
+    assert!((200..220).contains(&wakeups), "{wakeups}");
+}
+
+/// The timers of a single node wait. That must not look like a stalled process when another node joins.
+#[test]
+fn a_single_node_rests_and_is_healthy_when_another_joins() {
+    for seed in seeds(0..8) {
+        let mut world = World::new(2, seed);
+        world.start_with(0, BTreeSet::new());
+        world.run(Duration::from_millis(60_000 + 600 * seed));
+        assert!(world.take_wakeups() < 25, "{}", world.rerun());
+        world.start(1);
+        let stalled = world.until(5 * SECOND, |world| world.stats()[0].health > 0);
+        assert!(stalled.is_none() && world.is_settled(), "{}", world.rerun());
+    }
+}

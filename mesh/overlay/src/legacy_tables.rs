@@ -5,10 +5,14 @@
 //! from `linux/netfilter_ipv4/ip_tables.h` and `linux/netfilter_ipv6/ip6_tables.h`.
 
 use std::{
-    fs,
+    cell::Cell,
+    fs::File,
     hash::Hasher,
     io::{self, ErrorKind},
-    os::fd::{AsRawFd, OwnedFd},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::FileExt,
+    },
 };
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
@@ -50,15 +54,33 @@ const FAMILIES: [Family; 2] = [
 /// # Errors
 /// A table cannot be read, for example because it has just changed.
 pub(crate) fn hash(hasher: &mut impl Hasher) -> io::Result<()> {
-    for family in &FAMILIES {
-        for table in fs::read_to_string(family.names).unwrap_or_default().lines() {
+    let mut lists = LISTS.take();
+    for (family, list) in FAMILIES.iter().zip(&mut lists) {
+        for table in family.tables(list).unwrap_or_default().lines() {
             family.hash_rules(&family.read(table)?, hasher).ok_or(ErrorKind::InvalidData)?;
         }
     }
+    LISTS.set(lists);
     Ok(())
 }
 
+thread_local! {
+    /// The files `names` of both families. They stay open, because finding them costs more than reading them.
+    static LISTS: Cell<[Option<File>; 2]> = const { Cell::new([None, None]) };
+}
+
 impl Family {
+    /// Returns the names of the tables, one in each line. Fails if the family's module is not loaded.
+    fn tables(&self, list: &mut Option<File>) -> io::Result<String> {
+        let file = list.take().map_or_else(|| File::open(self.names), Ok)?;
+        // Linux has five tables.
+        let mut names = vec![0; 16 * NAME];
+        let length = file.read_at(&mut names, 0)?;
+        names.truncate(length);
+        *list = Some(file);
+        String::from_utf8(names).map_err(io::Error::other)
+    }
+
     /// Returns the rules of a table.
     fn read(&self, table: &str) -> io::Result<Vec<u8>> {
         let socket = socket_with(self.socket, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;

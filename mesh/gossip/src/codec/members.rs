@@ -32,9 +32,12 @@ impl MembershipMessage {
         finish(&buf, Self { header, updates })
     }
 
-    /// Returns true if a message from foca is a ping.
-    pub(crate) fn is_ping(mut message: &[u8]) -> bool {
-        get_header(&mut message).is_ok_and(|header| matches!(header.message, Message::Ping(_)))
+    /// Returns the number of a message from foca, if it is a ping.
+    pub(crate) fn ping_number(mut message: &[u8]) -> Option<foca::ProbeNumber> {
+        match get_header(&mut message).ok()?.message {
+            Message::Ping(number) => Some(number),
+            _ => None,
+        }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {

@@ -21,8 +21,16 @@ impl<T> Timers<T> {
         self.due.insert((at, rank, self.count), timer);
     }
 
-    pub(super) fn first(&self) -> Option<Duration> {
-        self.due.first_key_value().map(|((at, ..), _)| *at)
+    /// Returns the time by which a timer has to fire. `slack` returns how late each one may be.
+    pub(super) fn deadline(&self, slack: impl Fn(&T) -> Duration) -> Option<Duration> {
+        let mut deadline = None;
+        for ((at, ..), timer) in &self.due {
+            if deadline.is_some_and(|deadline| deadline <= *at) {
+                break;
+            }
+            deadline = deadline.into_iter().chain([*at + slack(timer)]).min();
+        }
+        deadline
     }
 
     /// Removes and returns the next timer that is due.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use foca::ProbeNumber;
 use portolan_model::NodeId;
 
 use super::{Effect, Membership};
@@ -20,6 +21,7 @@ const REPEATS: [Duration; 2] = [Duration::ZERO, Duration::from_millis(40)];
 #[derive(Debug, Clone)]
 pub(super) struct Probe {
     pub(super) target: Identity,
+    pub(super) number: ProbeNumber,
     pub(super) ping: Bytes,
     pub(super) sent: Duration,
     /// True if the ping was not answered in time.
@@ -34,9 +36,9 @@ impl Membership {
     }
 
     /// Records that a member answered. The round trip is known only if the ping was not repeated.
-    pub(super) fn acked(&mut self, node: NodeId, now: Duration) {
+    pub(super) fn acked(&mut self, node: NodeId, number: ProbeNumber, now: Duration) {
         if let Some(probe) = &mut self.probe
-            && probe.target.node == node
+            && (probe.target.node, probe.number) == (node, number)
             && !probe.answered
         {
             probe.answered = true;

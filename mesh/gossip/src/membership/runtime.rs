@@ -43,9 +43,10 @@ impl foca::Runtime<Identity> for Runtime<'_> {
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
         let message = Bytes::copy_from_slice(data);
-        if MembershipMessage::is_ping(data) {
+        if let Some(number) = MembershipMessage::ping_number(data) {
             *self.probe = Some(Probe {
                 target: to,
+                number,
                 ping: message.clone(),
                 sent: self.now,
                 overdue: false,
