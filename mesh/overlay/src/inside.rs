@@ -134,7 +134,8 @@ pub(crate) fn route_answers(
     let others =
         links.iter().any(|link| link.up && link.framing != Framing::Loopback && !ours(link));
     let mut answers = Answers::Straight;
-    if others || turned {
+    // The filter's two hooks slow down all packets of the task, and only UDP needs them.
+    if (others && !ingress.udp.is_empty()) || turned {
         match answers::program(netns, &link.name, ingress.address, &addresses) {
             Ok(()) => answers = Answers::Turned,
             Err(reason) => {

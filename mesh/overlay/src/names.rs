@@ -12,7 +12,7 @@
 //! | task's end, until another program moves it | `ptp` and the same digits |
 //! | routing table of a network, used by earlier builds | [`TABLE_BASE`] + vni |
 //! | routing table of a task on `ingress`, in its namespace | [`TASK_TABLE_BASE`] + the lower 24 bits of its address |
-//! | packet filter in tasks that have other links too | `ip portolan_task_…`, `ip6 portolan_task_…`, with the last three numbers of its address |
+//! | packet filter in tasks that have a UDP port and other links | `ip portolan_task_…`, `ip6 portolan_task_…`, with the last three numbers of its address |
 //! | routes and rules | protocol [`crate::netlink::PROTOCOL`] |
 
 use std::net::{IpAddr, Ipv4Addr};

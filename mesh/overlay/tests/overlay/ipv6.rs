@@ -53,6 +53,7 @@ fn attach(cluster: &Cluster, task: &Namespace, ipv6: bool) -> Result<()> {
             last: PORT + 1,
         });
         request.endpoints[0].ipv6.extend(served);
+        request.endpoints[0].udp.insert(served[1]);
     }
     cluster.overlays[0].run(move |overlay| overlay.attach(&request))?;
     let gateway = ipv6_of(4096, ip("10.208.1.0"));

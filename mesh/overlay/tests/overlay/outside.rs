@@ -34,9 +34,12 @@ fn node() -> Result<(Cluster, Namespace)> {
     Ok((cluster, task))
 }
 
+const SERVED: PortRange = PortRange { protocol: Protocol::Udp, first: PORT, last: PORT };
+
 /// Attaches the namespace to the ingress network.
 fn attach(cluster: &Cluster, task: &Namespace) -> Result<()> {
-    let request = cluster.attachment(1, task, "t1", &[("ingress", TASK)]);
+    let mut request = cluster.attachment(1, task, "t1", &[("ingress", TASK)]);
+    request.endpoints[0].udp.insert(SERVED);
     Ok(cluster.overlays[0].run(move |overlay| overlay.attach(&request))?)
 }
 
@@ -234,6 +237,18 @@ fn missing_routes_for_answers_are_restored() -> Result<()> {
 }
 
 #[test]
+fn a_task_gets_its_packet_filter_with_its_first_udp_port() -> Result<()> {
+    let (cluster, task) = node()?;
+    let _host = like_docker(&cluster, &task)?;
+    let request = cluster.attachment(1, &task, "t1", &[("ingress", TASK)]);
+    cluster.overlays[0].run(move |overlay| overlay.attach(&request))?;
+    ensure!(!state(&task)?.contains("portolan_task"));
+    attach(&cluster, &task)?;
+    serve(&task)?;
+    answered(&cluster)
+}
+
+#[test]
 fn detaching_leaves_nothing_in_the_task() -> Result<()> {
     let (mut cluster, task) = node()?;
     let _host = like_docker(&cluster, &task)?;
@@ -268,7 +283,8 @@ fn two_tasks_in_one_namespace_answer_by_their_own_links() -> Result<()> {
     task.run("ip link set lo up".split(' '))?;
     let before = state(&task)?;
     for (name, address) in on {
-        let request = cluster.attachment(1, &task, name, &[("ingress", address)]);
+        let mut request = cluster.attachment(1, &task, name, &[("ingress", address)]);
+        request.endpoints[0].udp.insert(SERVED);
         cluster.overlays[0].run(move |overlay| overlay.attach(&request))?;
     }
     serve(&task)?;
@@ -320,16 +336,12 @@ fn a_task_without_its_packet_filter_answers_by_the_overlay() -> Result<()> {
     task.run(["nft", "add table ip portolan_task_208_1_2"])?;
     task.run(["nft", "add set ip portolan_task_208_1_2 asked { type mark; }"])?;
     let before = state(&task)?;
-    let mut request = cluster.attachment(1, &task, "t1", &[("ingress", TASK)]);
-    let served = PortRange { protocol: Protocol::Udp, first: PORT, last: PORT };
-    request.endpoints[0].udp.insert(served);
-    let again = request.clone();
-    cluster.overlays[0].run(move |overlay| overlay.attach(&request))?;
+    attach(&cluster, &task)?;
     serve(&task)?;
     answered(&cluster)?;
     ensure!(asks_udp(&host, "172.17.0.1", "172.17.0.2", 5)?);
     let attached = state(&task)?;
-    cluster.overlays[0].run(move |overlay| overlay.attach(&again))?;
+    attach(&cluster, &task)?;
     assert_same(&attached, &state(&task)?);
     let id = "t1".parse().unwrap();
     cluster.overlays[0].run(move |overlay| overlay.detach(&id))?;
