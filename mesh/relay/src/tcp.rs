@@ -4,14 +4,17 @@ mod connect;
 mod pump;
 
 use std::{
+    convert::Infallible,
     io::{self, ErrorKind},
     net::SocketAddr,
     os::fd::AsFd,
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
     io::Errno,
     net::{SocketFlags, acceptfrom_with},
 };
@@ -19,6 +22,7 @@ use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     net::TcpStream,
+    time::sleep,
 };
 
 use crate::{
@@ -33,15 +37,18 @@ use crate::{
 const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
 /// The minimum interval between warnings about missing file descriptors or memory.
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
-/// The idle time after which TCP checks if a peer is still there.
-const KEEPALIVE_TIME: Duration = Duration::from_mins(2);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The checks by which TCP finds out that an idle connection's peer is gone.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_mins(2)).with_interval(Duration::from_secs(15));
+/// The age at which a connection to a task gets these checks. Most connections end before, and save three system calls.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// Prepares a listening socket for a worker. The caller must be in the context of the worker's runtime.
 #[expect(unsafe_code, reason = "tokio cannot see that a socket keeps its descriptor")]
 pub(crate) fn listener(socket: Socket) -> io::Result<AsyncFd<Socket>> {
     // Accepted sockets inherit these options. They are not essential, so ignore errors.
-    let _ = prepare(&socket);
+    let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_tcp_keepalive(&KEEPALIVE);
     // SAFETY: a `Socket` owns its descriptor, which stays the same until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)
 }
@@ -56,8 +63,16 @@ pub(crate) async fn accept(
     served: impl Fn(&Socket) -> Option<Arc<Served>>,
 ) {
     let mut warned_at: Option<Instant> = None;
+    // Tokio wakes its thread by a system call for each timer that is earlier than all others. While clients come, this
+    // timer is earlier than those of their connections.
+    let mut earliest = pin!(sleep(Duration::ZERO));
     loop {
-        match listener.async_io(Interest::READABLE, accept_one).await {
+        let accepted = listener.async_io(Interest::READABLE, accept_one).await;
+        let now = Instant::now();
+        if earliest.deadline() <= now.into() {
+            earliest.as_mut().reset((now + engine.config.attempt_delay / 2).into());
+        }
+        match accepted {
             Ok((client, peer)) => match served(&client) {
                 Some(served) => admit(&engine, &worker, &served, client, peer),
                 None => reset(&client),
@@ -65,9 +80,9 @@ pub(crate) async fn accept(
             Err(error) if is_exhaustion(&error) => {
                 if warned_at.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
                     tracing::warn!(%error, "cannot accept connections for now; raise the limit of open files");
-                    warned_at = Some(Instant::now());
+                    warned_at = Some(now);
                 }
-                tokio::time::sleep(EXHAUSTED_WAIT).await;
+                sleep(EXHAUSTED_WAIT).await;
             }
             // The client has closed already. accept(2) lists similar errors.
             Err(_) => tokio::task::yield_now().await,
@@ -76,6 +91,10 @@ pub(crate) async fn accept(
 }
 
 fn accept_one(listener: &Socket) -> io::Result<(Socket, SocketAddr)> {
+    // Ask first, because accept(2) creates a whole socket before it finds that no client waits.
+    if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&Timespec::default()))? == 0 {
+        return Err(ErrorKind::WouldBlock.into());
+    }
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let (client, peer) = acceptfrom_with(listener, flags)?;
     let peer = peer.ok_or(ErrorKind::InvalidData)?.try_into()?;
@@ -101,7 +120,8 @@ fn admit(
         return refuse(served, &client, Refusal::Limit);
     };
     let connection = serve(Arc::clone(engine), Arc::clone(served), client, peer, admitted);
-    let connection = served.tasks.track_future(connection);
+    // The future is large, and each wrapper would copy it.
+    let connection = served.tasks.track_future(Box::pin(connection));
     engine.workers.least_loaded(worker).spawn(connection);
 }
 
@@ -129,7 +149,7 @@ async fn serve(
     };
     let upstream = connected.stream;
     let policy = &connected.route.spec.policy;
-    let _ = prepare(&SockRef::from(&upstream));
+    let _ = upstream.set_nodelay(true);
     if let Some(version) = policy.proxy_protocol {
         let Ok(destination) = client.local_addr() else {
             return reset(&client);
@@ -146,6 +166,7 @@ async fn serve(
     let end = tokio::select! {
         end = pump::both_ways(&engine, &flow, &client, &upstream, idle, &gone) => end,
         () = served.ended.cancelled() => pump::End::Broken,
+        never = keep_alive(&upstream) => match never {},
     };
     if let pump::End::Idle { .. } = end {
         served.counters.idle_timeouts.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
@@ -176,10 +197,10 @@ fn destination_port(served: &Served, client: &TcpStream) -> io::Result<u16> {
     }
 }
 
-fn prepare(socket: &Socket) -> io::Result<()> {
-    socket.set_tcp_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(KEEPALIVE_INTERVAL);
-    socket.set_tcp_keepalive(&keepalive)
+async fn keep_alive(upstream: &TcpStream) -> Infallible {
+    sleep(KEEPALIVE_AFTER).await;
+    let _ = SockRef::from(upstream).set_tcp_keepalive(&KEEPALIVE);
+    std::future::pending().await
 }
 
 fn refuse(served: &Served, client: &impl AsFd, why: Refusal) {

@@ -510,3 +510,15 @@ fn after_the_grace_flows_are_reset() {
     pair.rig.relay.shutdown(Duration::ZERO);
     assert!(is_reset(&client.read(&mut [0])));
 }
+
+#[test]
+fn both_sides_of_a_lasting_connection_are_checked_by_keepalives() {
+    let pair = pair();
+    for end in <[TcpStream; 2]>::from(pair.open()) {
+        let relays = format!("src {} dst {}", end.peer_addr().unwrap(), end.local_addr().unwrap());
+        until("the relay's socket has the timer", || {
+            let shown = std::process::Command::new("ss").args(["-Htno", &relays]).output().unwrap();
+            String::from_utf8_lossy(&shown.stdout).contains("keepalive,1min")
+        });
+    }
+}
