@@ -85,7 +85,7 @@ definitions! {
         "Time that tasks took to accept TCP connections. The fast path measures it in ticks of the kernel's clock, which are 1 to 10 ms long.";
 
     FAST_PATH_FLOW_TABLE = Gauge "portolan_fast_path_flow_table_entries" ["table"]
-        "Entries in the fast path's flow tables. The agent counts them about once a second.";
+        "Entries in the fast path's flow tables. The agent counts them for each scrape. For large tables, the count can be ten seconds old.";
     FAST_PATH_FLOW_TABLE_SIZE = Gauge "portolan_fast_path_flow_table_max_entries" ["table"]
         "The most entries that a flow table can hold.";
     FAST_PATH_PACKETS = Counter "portolan_fast_path_packets_total" ["reason"]
