@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* The maps of docker_vips.bpf.c. src/layout.rs defines the same in Rust, and a test compares the two. Addresses are in
+/* The maps of docker_vips.bpf.c. build.rs translates the structs, enums and numbers to Rust. Addresses are in
  * network order. */
 #pragma once
 #include "sock_addr.h"

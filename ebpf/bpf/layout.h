@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* The maps and their contents. src/layout.rs defines the same in Rust, and a test compares the two. Addresses and ports
+/* The maps and their contents. build.rs translates the structs, enums and numbers to Rust. Addresses and ports
  * are in network order unless a comment says otherwise. Times are in ns of the monotonic clock.
  *
  * After a change here, the next build copies the state from the old maps, matching fields by name (src/inherit.rs).

@@ -9,21 +9,8 @@ pub struct Counter {
     pub meaning: &'static str,
 }
 
-const TABLE: &[(&str, &str)] = include!(env!("FAST_PATH_COUNTERS"));
-
 /// All counters, in the order of `bpf/counters.h`.
-pub const COUNTERS: [Counter; TABLE.len()] = {
-    let mut all = [Counter { name: "", meaning: "" }; TABLE.len()];
-    let mut at = 0;
-    while at < TABLE.len() {
-        #[expect(clippy::indexing_slicing, reason = "evaluated by the compiler")]
-        {
-            all[at] = Counter { name: TABLE[at].0, meaning: TABLE[at].1 };
-        }
-        at += 1;
-    }
-    all
-};
+pub const COUNTERS: &[Counter] = include!(concat!(env!("OUT_DIR"), "/counters.rs"));
 
 #[cfg(test)]
 mod tests {

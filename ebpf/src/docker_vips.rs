@@ -9,8 +9,7 @@ use std::{
     thread,
 };
 
-use aya::{Ebpf, EbpfLoader};
-use portolan_plane::OpError;
+use aya::Ebpf;
 use rustix::{
     io::Errno,
     net::sockopt::socket_cookie,
@@ -18,11 +17,10 @@ use rustix::{
 };
 
 use crate::{
-    ABSENT, DOCKER_VIPS, EbpfError,
-    error::Doing,
-    layout::{ContainerValue, MAX_VIP_TASKS, OverlayIp, VipValue},
+    DOCKER_VIPS, EbpfError,
+    layout::{Container, MAX_TASKS, OverlayIp, Vip, array},
     maps::{self, Hash, fill, read},
-    netns, sizes, sockets,
+    pins, sizes, sockets, syscall,
 };
 
 /// An overlay network of Docker, known by the first 8 characters of its id. Docker names the network's namespace by the
@@ -44,8 +42,8 @@ pub type VipTasks = BTreeMap<(DockerOverlay, Ipv4Addr), BTreeSet<Ipv4Addr>>;
 /// without an agent.
 pub struct DockerVips {
     object: Ebpf,
-    containers: Hash<u64, ContainerValue>,
-    vips: Hash<OverlayIp, VipValue>,
+    containers: Hash<u64, Container>,
+    vips: Hash<OverlayIp, Vip>,
     ready: Hash<OverlayIp, u32>,
     asked: Hash<u64, u64>,
     pins: PathBuf,
@@ -53,25 +51,16 @@ pub struct DockerVips {
 
 impl DockerVips {
     /// The name of the directory of the pins. Its number increases with every change of the maps' layouts.
-    pub const DIR: &str = "docker-v1";
+    const DIR: &str = "docker-v1";
 
     /// Loads the programs, and pins them below a directory. Takes over the maps that an earlier agent left there.
     ///
     /// # Errors
     /// The kernel refuses them, or this build has none.
     pub fn open(pins: &Path) -> Result<Self, EbpfError> {
-        if !ABSENT.is_empty() {
-            return Err(EbpfError::Absent(ABSENT));
-        }
         let pins = pins.join(Self::DIR);
-        fs::create_dir_all(&pins)
-            .map_err(|source| EbpfError::Pins { path: pins.clone(), source })?;
-        let mut loader = EbpfLoader::new();
-        let maps = ["tcp_vips", "udp_vips", "partners"].map(|name| (name, sizes::of_sockets()));
-        sizes::set(&mut loader, &pins, maps)?;
-        loader.default_map_pin_directory(&pins);
-        let mut object = maps::load(loader, DOCKER_VIPS)?;
-        sockets::load(&mut object)?;
+        let sizes = ["tcp_vips", "udp_vips", "partners"].map(|name| (name, sizes::of_sockets()));
+        let mut object = maps::load(DOCKER_VIPS, &pins, &sizes)?;
         Ok(Self {
             containers: maps::take(&mut object, "containers")?,
             vips: maps::take(&mut object, "vips")?,
@@ -96,18 +85,19 @@ impl DockerVips {
     /// A map is full, or cannot be written.
     pub fn serve(&mut self, wanted: &VipTasks) -> Result<(), EbpfError> {
         let ready = wanted.iter().flat_map(|((overlay, _), tasks)| {
-            let tasks = tasks.iter().take(MAX_VIP_TASKS);
+            let tasks = tasks.iter().take(MAX_TASKS as usize);
             tasks.map(|task| (overlay_ip(*overlay, *task), 1))
         });
         fill(&mut self.ready, &ready.collect(), "Docker's tasks")?;
         let present = read(&self.vips, "Docker's VIPs")?;
-        let wanted: BTreeMap<OverlayIp, VipValue> = wanted
+        let wanted: BTreeMap<OverlayIp, Vip> = wanted
             .iter()
             .map(|((overlay, vip), tasks)| {
                 let key = overlay_ip(*overlay, *vip);
                 // Round robin goes on where it was.
                 let turn = present.get(&key).map_or(0, |vip| vip.turn);
-                (key, vip_value(turn, tasks))
+                let (tasks, count) = array(tasks.iter().map(Ipv4Addr::octets));
+                (key, Vip { turn, count, tasks })
             })
             .collect();
         fill(&mut self.vips, &wanted, "Docker's VIPs")?;
@@ -124,12 +114,8 @@ impl DockerVips {
         containers: &BTreeMap<u64, BTreeSet<DockerOverlay>>,
     ) -> Result<(), EbpfError> {
         let values = containers.iter().map(|(netns, overlays)| {
-            let mut value = ContainerValue::default();
-            for (place, overlay) in value.overlays.iter_mut().zip(overlays) {
-                *place = overlay.0;
-                value.count += 1;
-            }
-            (*netns, value)
+            let (overlays, count) = array(overlays.iter().map(|overlay| overlay.0));
+            (*netns, Container { count, pad: 0, overlays })
         });
         fill(&mut self.containers, &values.collect(), "Docker's containers")?;
         Ok(())
@@ -144,7 +130,7 @@ impl DockerVips {
         let file = fs::File::open(netns)?;
         let inside = || {
             move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
-            match netns::cookie() {
+            match syscall::netns_cookie() {
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::NOPROTOOPT) => {
                     self.ask_programs()
                 }
@@ -160,16 +146,10 @@ impl DockerVips {
     fn ask_programs(&mut self) -> io::Result<u64> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         let key = socket_cookie(&socket)?;
-        let failed = |error: OpError| io::Error::other(error);
-        let write = self.asked.insert(key, 0, 0);
-        write.doing(|| "ask for the cookie of a network namespace".into()).map_err(failed)?;
+        self.asked.insert(key, 0, 0).map_err(io::Error::other)?;
         socket.connect("127.0.0.1:0")?;
         let told = self.asked.get(&key, 0);
-        let removed = self.asked.remove(&key);
-        let told =
-            told.doing(|| "read the cookie of a network namespace".into()).map_err(failed)?;
-        removed.doing(|| "remove the cookie of a network namespace".into()).map_err(failed)?;
-        match told {
+        match self.asked.remove(&key).and(told).map_err(io::Error::other)? {
             0 => Err(io::Error::other("the programs are not attached")),
             cookie => Ok(cookie),
         }
@@ -180,37 +160,12 @@ impl DockerVips {
     /// # Errors
     /// The first pin that could not be removed. All others are removed.
     pub fn clean(pins: &Path) -> Result<(), EbpfError> {
-        let dir = pins.join(Self::DIR);
-        if !dir.exists() {
-            return Ok(());
-        }
-        let failed = |path: &Path| {
-            let path = path.to_owned();
-            move |source| EbpfError::Pins { path, source }
-        };
-        let maps = fs::read_dir(&dir).map_err(failed(&dir))?.flatten();
-        // Programs before maps.
-        let mut all = sockets::pins(&dir);
-        all.extend(maps.map(|entry| entry.path()));
-        let mut first = Ok(());
-        for pin in all.iter().filter(|pin| pin.exists()) {
-            first = first.and(fs::remove_file(pin).map_err(failed(pin)));
-        }
-        first.and(fs::remove_dir(&dir).map_err(failed(&dir)))
+        Ok(pins::remove_dir(&pins.join(Self::DIR))?)
     }
 }
 
 fn overlay_ip(overlay: DockerOverlay, ip: Ipv4Addr) -> OverlayIp {
     OverlayIp { overlay: overlay.0, ip: ip.octets(), pad: 0 }
-}
-
-fn vip_value(turn: u32, tasks: &BTreeSet<Ipv4Addr>) -> VipValue {
-    let mut value = VipValue { turn, ..VipValue::default() };
-    for (place, task) in value.tasks.iter_mut().zip(tasks) {
-        *place = task.octets();
-        value.count += 1;
-    }
-    value
 }
 
 #[cfg(test)]

@@ -1,13 +1,8 @@
 //! The errors of the plane.
 
-use std::{io, path::PathBuf};
+use std::{error::Error, fmt::Display, io, path::PathBuf};
 
-use aya::{
-    EbpfError as LoadError,
-    maps::MapError,
-    pin::PinError,
-    programs::{ProgramError, links::LinkError},
-};
+use aya::{maps::MapError, programs::ProgramError};
 use portolan_plane::OpError;
 
 /// An error of the fast path, when it is opened or attached to a link.
@@ -16,18 +11,6 @@ pub enum EbpfError {
     /// This build has no programs.
     #[error("this build has no fast path: {0}")]
     Absent(&'static str),
-    /// The directory of the pins cannot be created or read. Nothing changed.
-    #[error("{}", path.display())]
-    Pins {
-        /// The directory or file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// The kernel does not tell the network namespace of the agent.
-    #[error("cannot read the cookie of the network namespace")]
-    Namespace(#[source] io::Error),
     /// The pins belong to an agent in another network namespace. Nothing changed.
     #[error(
         "{} belongs to the fast path of another network namespace: give this agent its own directory (--bpf-dir)",
@@ -51,18 +34,6 @@ pub enum EbpfError {
         /// The requested size.
         wanted: u32,
     },
-    /// A pinned map cannot be read. Nothing changed.
-    #[error("{}", path.display())]
-    Pinned {
-        /// The pin.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: MapError,
-    },
-    /// The kernel refused the object. Maps that were created stay pinned.
-    #[error("cannot load the programs")]
-    Load(#[source] LoadError),
     /// A program or a map is not in the object, or is of another type.
     #[error("the compiled eBPF programs have no usable {0}")]
     Incomplete(&'static str),
@@ -70,93 +41,25 @@ pub enum EbpfError {
     #[error("the kernel refused program {program}{}{why}", if why.is_empty() { "" } else { ": " })]
     Refused {
         /// The program.
-        program: &'static str,
+        program: String,
         /// The line of the verifier's log that gives the reason; empty if there is none.
         why: String,
         /// The error of the system call.
         #[source]
         source: io::Error,
     },
-    /// A program could not be loaded or attached.
-    #[error("cannot {doing} program {program}")]
-    Program {
-        /// The action that failed.
-        doing: &'static str,
-        /// The program.
-        program: &'static str,
-        /// The cause.
-        #[source]
-        source: ProgramError,
-    },
-    /// A link could not be pinned. The program is not attached.
-    #[error("cannot pin the link of {program} on {link}")]
-    Pin {
-        /// The program.
-        program: &'static str,
-        /// The network link.
-        link: String,
-        /// The cause.
-        #[source]
-        source: PinError,
-    },
-    /// A pinned link of an earlier agent could not be taken over.
-    #[error("cannot take over the link of {program} on {link}")]
-    Adopt {
-        /// The program.
-        program: &'static str,
-        /// The network link.
-        link: String,
-        /// The cause.
-        #[source]
-        source: LinkError,
-    },
-    /// A network link does not exist.
-    #[error("cannot find link {link}")]
-    NoLink {
-        /// The name of the link.
-        link: String,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// A task's link belongs to a network that is not among the given ones.
-    #[error("link {link} belongs to network {network}, but this node is not on that network")]
-    NoNetwork {
-        /// The task's link.
-        link: String,
-        /// The network.
-        network: String,
-    },
-    /// The programs on sockets could not be attached to the cgroup. Those that were attached stay.
-    #[error("cannot use cgroup {}", path.display())]
-    Cgroup {
-        /// The cgroup's directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// A map could not be read or written.
-    #[error("{0}")]
-    Map(#[from] OpError),
+    /// Another operation failed.
+    #[error(transparent)]
+    Failed(#[from] OpError),
 }
 
-impl EbpfError {
-    /// Returns the error for a program that could not be loaded or attached.
-    pub(crate) fn program(
-        doing: &'static str,
-        program: &'static str,
-        source: ProgramError,
-    ) -> Self {
-        match source {
-            ProgramError::LoadError { io_error, verifier_log } => Self::Refused {
-                program,
-                why: why(&verifier_log.to_string()).to_owned(),
-                source: io_error,
-            },
-            source => Self::Program { doing, program, source },
-        }
+/// Converts the result of loading a program. Keeps only the reason of the verifier's long log.
+pub(crate) fn verified(program: &str, loaded: Result<(), ProgramError>) -> Result<(), EbpfError> {
+    if let Err(ProgramError::LoadError { io_error, verifier_log }) = loaded {
+        let why = why(&verifier_log.to_string()).to_owned();
+        return Err(EbpfError::Refused { program: program.to_owned(), why, source: io_error });
     }
+    Ok(loaded.doing(format_args!("load program {program}"))?)
 }
 
 /// Returns the reason in a log of the verifier: the last line before the statistics.
@@ -169,18 +72,22 @@ fn why(log: &str) -> &str {
         .unwrap_or_default()
 }
 
-/// Adds the failed operation to an error of a map.
+/// The error of a step, whose caller names the whole operation with [`Doing`].
+pub(crate) type Cause = Box<dyn Error + Send + Sync>;
+
+/// Adds the failed operation to an error, as words that follow "cannot".
 pub(crate) trait Doing<T> {
-    fn doing(self, operation: impl FnOnce() -> String) -> Result<T, OpError>;
+    fn doing(self, operation: impl Display) -> Result<T, OpError>;
 }
 
-impl<T> Doing<T> for Result<T, MapError> {
-    fn doing(self, operation: impl FnOnce() -> String) -> Result<T, OpError> {
+impl<T, E: Into<Cause>> Doing<T> for Result<T, E> {
+    fn doing(self, operation: impl Display) -> Result<T, OpError> {
         self.map_err(|error| OpError::Kernel {
-            operation: operation(),
-            source: match error {
-                MapError::SyscallError(call) => call.io_error,
-                other => io::Error::other(other),
+            operation: operation.to_string(),
+            source: match error.into().downcast().map(|error| *error) {
+                Ok(MapError::SyscallError(call)) => call.io_error,
+                Ok(other) => io::Error::other(other),
+                Err(other) => io::Error::other(other),
             },
         })
     }

@@ -9,10 +9,10 @@ mod table;
 
 use std::{io, path::Path};
 
-#[cfg(test)]
-pub(crate) use btf::Btf;
 use btf::{Field, Fields};
 use table::Table;
+
+use crate::flow_table::MAPS as FLOWS;
 
 /// The maps that make up what is served. `host` is not among them, nor are maps that the agent writes anew by itself.
 const MAPS: [&str; 16] = [
@@ -33,9 +33,6 @@ const MAPS: [&str; 16] = [
     "backend_labels",
     "frontend_labels",
 ];
-
-/// The maps of flows. Established flows move from the first map to the second one, so a copy in this order misses none.
-const FLOWS: [&str; 2] = ["opening", "flows"];
 
 /// The maps of the node's own sockets. They exist only if programs connect the node's processes.
 pub(crate) const SOCKETS: [&str; 3] = ["tcp_dialled", "udp_dialled", "udp_chosen"];

@@ -36,34 +36,36 @@ mod inherit;
 mod layout;
 mod links;
 mod maps;
-mod netns;
 mod node_config;
+pub mod pins;
 mod plane;
-mod probe;
 mod reset;
 mod sizes;
 mod sockets;
 mod syscall;
+#[cfg(test)]
+mod testing;
 mod trace;
 
 pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
-pub use links::unpin;
 pub use node_config::NodeConfig;
 pub use plane::{EbpfPlane, OpenOptions, Predecessor, Swept};
-pub use probe::probe;
 pub use sockets::cgroup2_root;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
 
 /// The object file with the programs; empty if it could not be compiled.
-pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("FAST_PATH_OBJECT"));
+pub(crate) static OBJECT: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_path.bpf.o"));
 /// The object file with the programs on sockets; empty if [`OBJECT`] is empty.
-pub(crate) static SOCKETS: &[u8] = aya::include_bytes_aligned!(env!("SOCKETS_OBJECT"));
+pub(crate) static SOCKETS: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sockets.bpf.o"));
 /// The object file with the programs for Docker's virtual addresses; empty if [`OBJECT`] is empty.
-pub(crate) static DOCKER_VIPS: &[u8] = aya::include_bytes_aligned!(env!("DOCKER_VIPS_OBJECT"));
+pub(crate) static DOCKER_VIPS: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/docker_vips.bpf.o"));
 /// The reason why the objects are empty.
-pub(crate) const ABSENT: &str = include_str!(env!("FAST_PATH_ABSENT"));
+pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
 pub(crate) const ABI: &str = "v10";
 /// The directory of the pins, below the usual mount point of the BPF file system.

@@ -1,92 +1,103 @@
-//! The maps, each with its types.
+//! Loads objects, and gives each map its types.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs, path::Path};
 
 use aya::{
     Ebpf, EbpfLoader,
     maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie},
+    programs::Program,
 };
 
 use portolan_plane::OpError;
 
 use crate::{
-    EbpfError,
-    error::Doing,
+    ABSENT, EbpfError,
+    error::{Doing, verified},
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, ConnectTimesValue,
-        Flow, FrontendKey, FrontendLabel, FrontendValue, HostValue, Listed, NetworkValue, Pace,
-        Ranged, SlotKey, TaskValue, Tuple,
+        Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace, Ranged,
+        SlotKey, Task, Tuple,
     },
-    syscall,
+    pins, syscall, trace,
 };
 
 pub(crate) type Hash<K, V> = HashMap<MapData, K, V>;
 
-/// All maps of the object.
-pub(crate) struct Maps {
-    pub(crate) host: Array<MapData, HostValue>,
-    pub(crate) networks: Array<MapData, NetworkValue>,
-    pub(crate) links: Hash<u32, u32>,
-    pub(crate) vnis: Hash<u32, u32>,
-    pub(crate) frontends: Hash<FrontendKey, FrontendValue>,
-    pub(crate) answers: Array<MapData, u64>,
-    pub(crate) allowed: LpmTrie<MapData, Listed, u32>,
-    pub(crate) chunks: Hash<ChunkKey, Chunk>,
-    pub(crate) load: Array<MapData, u32>,
-    pub(crate) slots: Hash<SlotKey, u32>,
-    pub(crate) backends: Array<MapData, BackendValue>,
-    pub(crate) backend_stats: PerCpuHashMap<MapData, u32, BackendCounters>,
-    pub(crate) flows: Hash<Tuple, Flow>,
-    pub(crate) opening: Hash<Tuple, Flow>,
-    pub(crate) published: Array<MapData, u64>,
-    pub(crate) pace: Array<MapData, Pace>,
-    pub(crate) own: Hash<Address, u32>,
-    pub(crate) peers: Hash<u32, u32>,
-    pub(crate) tasks: Hash<Address, TaskValue>,
-    pub(crate) counters: PerCpuArray<MapData, u64>,
-    pub(crate) connect_times: PerCpuArray<MapData, ConnectTimesValue>,
-    pub(crate) ranges: LpmTrie<MapData, Ranged, u32>,
-    pub(crate) backend_labels: Hash<u32, BackendLabel>,
-    pub(crate) frontend_labels: Hash<u32, FrontendLabel>,
+macro_rules! maps {
+    ($($name:ident: $type:ty,)*) => {
+        /// The maps of the programs on packets.
+        pub(crate) struct Maps { $(pub(crate) $name: $type,)* }
+
+        impl Maps {
+            pub(crate) fn take(object: &mut Ebpf) -> Result<Self, EbpfError> {
+                Ok(Self { $($name: take(object, stringify!($name))?,)* })
+            }
+        }
+    };
 }
 
-impl Maps {
-    pub(crate) fn take(object: &mut Ebpf) -> Result<Self, EbpfError> {
-        Ok(Self {
-            host: take(object, "host")?,
-            networks: take(object, "networks")?,
-            links: take(object, "links")?,
-            vnis: take(object, "vnis")?,
-            frontends: take(object, "frontends")?,
-            answers: take(object, "answers")?,
-            allowed: take(object, "allowed")?,
-            chunks: take(object, "chunks")?,
-            load: take(object, "load")?,
-            slots: take(object, "slots")?,
-            backends: take(object, "backends")?,
-            backend_stats: take(object, "backend_stats")?,
-            flows: take(object, "flows")?,
-            opening: take(object, "opening")?,
-            published: take(object, "published")?,
-            pace: take(object, "pace")?,
-            own: take(object, "own")?,
-            peers: take(object, "peers")?,
-            tasks: take(object, "tasks")?,
-            counters: take(object, "counters")?,
-            connect_times: take(object, "connect_times")?,
-            ranges: take(object, "ranges")?,
-            backend_labels: take(object, "backend_labels")?,
-            frontend_labels: take(object, "frontend_labels")?,
-        })
+maps! {
+    host: Array<MapData, Host>,
+    networks: Array<MapData, Network>,
+    links: Hash<u32, u32>,
+    vnis: Hash<u32, u32>,
+    frontends: Hash<FrontendKey, FrontendValue>,
+    answers: Array<MapData, u64>,
+    allowed: LpmTrie<MapData, Listed, u32>,
+    chunks: Hash<ChunkKey, Chunk>,
+    load: Array<MapData, u32>,
+    slots: Hash<SlotKey, u32>,
+    backends: Array<MapData, BackendValue>,
+    backend_stats: PerCpuHashMap<MapData, u32, BackendCounters>,
+    flows: Hash<Tuple, Flow>,
+    opening: Hash<Tuple, Flow>,
+    published: Array<MapData, u64>,
+    pace: Array<MapData, Pace>,
+    own: Hash<Address, u32>,
+    peers: Hash<u32, u32>,
+    tasks: Hash<Address, Task>,
+    counters: PerCpuArray<MapData, u64>,
+    connect_times: PerCpuArray<MapData, ConnectTimesValue>,
+    ranges: LpmTrie<MapData, Ranged, u32>,
+    backend_labels: Hash<u32, BackendLabel>,
+    frontend_labels: Hash<u32, FrontendLabel>,
+}
+
+/// Loads all programs of an object. Uses the maps that are pinned in a directory, and pins the others there. `sizes` apply
+/// only to new maps.
+pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<Ebpf, EbpfError> {
+    if !ABSENT.is_empty() {
+        return Err(EbpfError::Absent(ABSENT));
     }
-}
-
-/// Creates the maps of an object, or opens the pinned ones.
-pub(crate) fn load(mut loader: EbpfLoader<'_>, object: &[u8]) -> Result<Ebpf, EbpfError> {
-    let loaded = loader.load(object).map_err(EbpfError::Load);
+    fs::create_dir_all(dir).doing(format_args!("create {}", dir.display()))?;
+    let mut loader = EbpfLoader::new();
+    loader.default_map_pin_directory(dir).map_pin_path(trace::SECTION, dir.join(trace::TRACED));
+    for (name, size) in sizes {
+        loader.map_max_entries(name, pins::map_size(&dir.join(name))?.unwrap_or(*size));
+    }
+    let object = loader.load(object);
     // The loader has read all types of the kernel, some 20 MiB.
     syscall::release(loader);
-    loaded
+    let mut object = object.doing("load the programs")?;
+    // In a fixed order, so that each attempt reports the same error.
+    for (name, program) in object.programs_mut().collect::<BTreeMap<_, _>>() {
+        let result = match program {
+            Program::SchedClassifier(program) => program.load(),
+            Program::CgroupSockAddr(program) => program.load(),
+            _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
+        };
+        verified(name, result)?;
+    }
+    Ok(object)
+}
+
+/// Returns a program of an object.
+pub(crate) fn program<'a, P: TryFrom<&'a mut Program>>(
+    object: &'a mut Ebpf,
+    name: &'static str,
+) -> Result<P, EbpfError> {
+    let program = object.program_mut(name).and_then(|program| program.try_into().ok());
+    program.ok_or(EbpfError::Incomplete(name))
 }
 
 pub(crate) fn take<M: TryFrom<Map>>(object: &mut Ebpf, name: &'static str) -> Result<M, EbpfError> {
@@ -105,12 +116,12 @@ pub(crate) fn fill<K: aya::Pod + Ord, V: aya::Pod + PartialEq>(
     let mut changed = false;
     for (key, value) in wanted {
         if present.get(key) != Some(value) {
-            map.insert(key, value, 0).doing(|| format!("write {what}"))?;
+            map.insert(key, value, 0).doing(format_args!("write {what}"))?;
             changed = true;
         }
     }
     for key in present.keys().filter(|key| !wanted.contains_key(key)) {
-        map.remove(key).doing(|| format!("remove from {what}"))?;
+        map.remove(key).doing(format_args!("remove from {what}"))?;
         changed = true;
     }
     Ok(changed)
@@ -121,5 +132,5 @@ pub(crate) fn read<K: aya::Pod + Ord, V: aya::Pod>(
     map: &Hash<K, V>,
     what: &str,
 ) -> Result<BTreeMap<K, V>, OpError> {
-    map.iter().collect::<Result<_, _>>().doing(|| format!("read {what}"))
+    map.iter().collect::<Result<_, _>>().doing(format_args!("read {what}"))
 }

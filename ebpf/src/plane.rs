@@ -16,9 +16,8 @@ mod views;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
     net::{IpAddr, Ipv4Addr},
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
 };
 
@@ -30,7 +29,7 @@ use portolan_plane::{
 };
 
 use crate::{
-    ABI, COUNTERS, Counter, EbpfError, NodeConfig,
+    COUNTERS, Counter, EbpfError, NodeConfig,
     error::Doing,
     flow_table::{FlowTable, MAPS},
     layout::{Address, BackendValue, address},
@@ -113,7 +112,7 @@ impl EbpfPlane {
             let served = self.served.values();
             let frontends: Vec<_> = served.map(|served| Arc::clone(&served.spec)).collect();
             for spec in frontends {
-                errors.extend(self.upsert(&spec).err().map(EbpfError::Map));
+                errors.extend(self.upsert(&spec).err().map(EbpfError::Failed));
             }
         }
         let tasks = node_config.tasks.values().map(|task| task.link.clone());
@@ -123,13 +122,8 @@ impl EbpfPlane {
             (FROM_MESH, overlay.collect()),
             (FROM_TASK, tasks.collect()),
         ]);
-        errors.extend(links::settle(
-            &mut self.object,
-            links::has_tcx(),
-            &self.pins,
-            &wanted,
-            &mut self.detached,
-        ));
+        let Self { object, pins, detached, .. } = self;
+        errors.extend(links::settle(object, links::has_tcx(), pins, &wanted, detached));
         self.settle_sockets();
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
@@ -181,8 +175,8 @@ impl EbpfPlane {
     ) -> Result<Vec<(Counter, u64)>, OpError> {
         let wanted = (0..).zip(COUNTERS).filter(|(_, counter)| wanted(counter));
         let read = wanted.map(|(at, counter)| {
-            let values = self.maps.counters.get(&at, 0).doing(|| "read the counters".into())?;
-            Ok((counter, values.iter().sum()))
+            let values = self.maps.counters.get(&at, 0).doing("read the counters")?;
+            Ok((*counter, values.iter().sum()))
         });
         read.collect()
     }
@@ -191,48 +185,6 @@ impl EbpfPlane {
     pub fn flow_table(&self) -> Vec<(&'static str, usize, u32)> {
         let entries = MAPS.into_iter().zip(self.sweep.entries);
         entries.zip(self.table.sizes).map(|((map, entries), size)| (map, entries, size)).collect()
-    }
-
-    /// Returns the paths of all pins.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
-    pub fn pins(pins: &Path) -> Result<Vec<PathBuf>, EbpfError> {
-        let dir = pins.join(ABI);
-        let read = || -> io::Result<Vec<PathBuf>> {
-            fs::read_dir(&dir)?.map(|entry| Ok(entry?.path())).collect()
-        };
-        read().map_err(|source| EbpfError::Pins { path: dir.clone(), source })
-    }
-
-    /// Returns true if a pin is that of a link, which attaches a program. Such a pin is named after a network link or a
-    /// call on sockets.
-    pub fn is_link(pin: &Path) -> bool {
-        let name = pin.file_name().unwrap_or_default().to_string_lossy();
-        name.contains('-') || sockets::is_link(&name)
-    }
-
-    /// Detaches all programs and removes all pins. Nothing of the fast path stays.
-    ///
-    /// # Errors
-    /// The first pin that could not be removed. All others are removed.
-    pub fn clean(pins: &Path) -> Result<(), EbpfError> {
-        let dir = pins.join(ABI);
-        if !dir.exists() {
-            return Ok(());
-        }
-        // Remove programs before maps, because an attached program keeps all of its maps.
-        let links = sockets::pins(&dir).into_iter().chain(links::present(&dir));
-        let all = links.chain(Self::pins(pins)?);
-        let mut first = Ok(());
-        for path in all.filter(|path| path.exists()).collect::<Vec<_>>() {
-            if let Err(source) = links::unpin(&path)
-                && path.exists()
-            {
-                first = first.and(Err(EbpfError::Pins { path, source }));
-            }
-        }
-        first.and(fs::remove_dir(&dir).map_err(|source| EbpfError::Pins { path: dir, source }))
     }
 }
 

@@ -1,11 +1,5 @@
 //! The sizes of maps that allocate memory at the start. They are small on small machines.
 
-use std::path::Path;
-
-use aya::{EbpfLoader, maps::MapData};
-
-use crate::EbpfError;
-
 /// Returns the size of a map on this machine, where `size` is its size with 16 GiB of memory or more. With 1 GiB or
 /// less it is a sixteenth.
 pub(crate) fn scaled(size: u32) -> u32 {
@@ -20,38 +14,6 @@ fn scaled_to(size: u32, memory: u64) -> u32 {
 /// Returns the size of a map that remembers what processes dialled. One entry for each socket in use is enough.
 pub(crate) fn of_sockets() -> u32 {
     scaled(65_536).min(16_384)
-}
-
-/// Sets the sizes of new maps. Maps that are already pinned keep theirs.
-pub(crate) fn set<'a>(
-    loader: &mut EbpfLoader<'a>,
-    pins: &Path,
-    sizes: impl IntoIterator<Item = (&'a str, u32)>,
-) -> Result<(), EbpfError> {
-    sizes.into_iter().try_for_each(|(name, size)| {
-        let present = pinned_size(&pins.join(name))?;
-        loader.map_max_entries(name, present.unwrap_or(size));
-        Ok(())
-    })
-}
-
-/// Opens a pinned map. Returns `None` if there is no such pin.
-pub(crate) fn pinned(path: &Path) -> Result<Option<MapData>, EbpfError> {
-    if !path.exists() {
-        return Ok(None);
-    }
-    let map = MapData::from_pin(path);
-    map.map(Some).map_err(|source| EbpfError::Pinned { path: path.to_owned(), source })
-}
-
-/// Returns the size of a pinned map. Returns `None` if there is no such pin.
-pub(crate) fn pinned_size(path: &Path) -> Result<Option<u32>, EbpfError> {
-    let size = |map: MapData| {
-        let info =
-            map.info().map_err(|source| EbpfError::Pinned { path: path.to_owned(), source })?;
-        Ok(info.max_entries())
-    };
-    pinned(path)?.map(size).transpose()
 }
 
 #[cfg(test)]

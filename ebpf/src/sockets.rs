@@ -3,7 +3,6 @@
 
 mod cgroup;
 mod links;
-mod query;
 
 use std::{
     collections::BTreeMap,
@@ -11,19 +10,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use aya::{Ebpf, EbpfLoader};
+use aya::Ebpf;
 use portolan_model::{Protocol, with_causes};
 use portolan_plane::{Frontend, FrontendAddress};
 
 use crate::{
-    EbpfError, SOCKETS, inherit, layout,
+    EbpfError, SOCKETS,
+    error::Doing,
+    inherit, layout,
     maps::{self, Hash, fill},
     node_config::NodeConfig,
-    sizes,
+    pins, sizes,
 };
 
 pub use cgroup::cgroup2_root;
-pub(crate) use links::{attach, is_link, load, pins};
+pub(crate) use links::{attach, rank};
 
 const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
 
@@ -85,7 +86,7 @@ impl Sockets {
 
     fn detach(&mut self, pins: &Path) -> Result<(), EbpfError> {
         self.loaded = None;
-        links::detach(pins)
+        Ok(pins::remove(pins, |pin| rank(pin).is_some())?)
     }
 
     fn attach(
@@ -111,15 +112,10 @@ impl Loaded {
     /// Loads the programs. The maps tell them which network namespace is theirs.
     fn new(pins: &Path, predecessor: Option<&Path>) -> Result<Self, EbpfError> {
         let is_new = !inherit::knows_sockets(pins);
-        let mut loader = EbpfLoader::new();
-        let maps = inherit::SOCKETS.map(|name| (name, sizes::of_sockets()));
-        sizes::set(&mut loader, pins, maps)?;
-        loader.default_map_pin_directory(pins);
-        let mut object = maps::load(loader, SOCKETS)?;
-        load(&mut object)?;
+        let sizes = inherit::SOCKETS.map(|name| (name, sizes::of_sockets()));
+        let mut object = maps::load(SOCKETS, pins, &sizes)?;
         if let Some(from) = predecessor.filter(|_| is_new) {
-            inherit::sockets(from, pins)
-                .map_err(|source| EbpfError::Pins { path: from.to_owned(), source })?;
+            inherit::sockets(from, pins).doing(format_args!("copy from {}", from.display()))?;
         }
         let sources = maps::take(&mut object, "sources")?;
         Ok(Self { object, sources })
@@ -127,13 +123,9 @@ impl Loaded {
 }
 
 fn listed(ips: &[Ipv4Addr]) -> layout::Sources {
-    let mut sources = layout::Sources::default();
-    for (place, ip) in sources.ip.iter_mut().zip(ips) {
-        *place = ip.octets();
-        sources.count += 1;
-    }
-    sources
+    let (ip, count) = layout::array(ips.iter().map(Ipv4Addr::octets));
+    layout::Sources { count, ip }
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

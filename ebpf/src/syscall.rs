@@ -1,5 +1,4 @@
-//! Commands of bpf(2) that aya does not have. They read and write maps in slices, and read the layouts that the kernel
-//! knows. Structs and numbers are those of linux/bpf.h.
+//! System calls that aya and rustix do not have. Structs and numbers are those of linux/bpf.h.
 
 use std::{
     io,
@@ -8,6 +7,7 @@ use std::{
 
 const UPDATE_ELEM: libc::c_int = 2;
 const OBJ_GET_INFO_BY_FD: libc::c_int = 15;
+const PROG_QUERY: libc::c_int = 16;
 const BTF_GET_FD_BY_ID: libc::c_int = 19;
 const LOOKUP_BATCH: libc::c_int = 24;
 const UPDATE_BATCH: libc::c_int = 26;
@@ -47,6 +47,22 @@ struct InfoByFd {
     length: u32,
     info: u64,
 }
+
+/// The part of `union bpf_attr` for a list of attached programs.
+#[repr(C)]
+#[derive(Default)]
+struct Query {
+    target_fd: u32,
+    attach_type: u32,
+    flags: u32,
+    attach_flags: u32,
+    prog_ids: u64,
+    prog_cnt: u32,
+    /// Linux 6.18.15 writes the field `revision` at offset 56, whatever size the caller has named.
+    rest: [u32; 9],
+}
+
+const _: () = assert!(size_of::<Query>() >= 64);
 
 /// The beginning of `struct bpf_map_info`.
 #[repr(C)]
@@ -159,6 +175,36 @@ pub(crate) fn types(id: u32) -> io::Result<Vec<u8>> {
     about.btf = types.as_mut_ptr() as u64;
     info(fd.as_fd(), &mut about)?;
     Ok(types)
+}
+
+/// Returns the ids of the programs at one hook of a cgroup. There are at most 64 (`BPF_CGROUP_MAX_PROGS`).
+pub(crate) fn attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<Vec<u32>> {
+    let mut ids = vec![0_u32; 64];
+    let (target_fd, prog_ids, prog_cnt) =
+        (number(cgroup), ids.as_mut_ptr() as u64, ids.len() as u32);
+    let mut query = Query { target_fd, attach_type, prog_ids, prog_cnt, ..Query::default() };
+    bpf(PROG_QUERY, &mut query)?;
+    ids.truncate(query.prog_cnt as usize);
+    Ok(ids)
+}
+
+/// Returns the cookie of the thread's network namespace (`SO_NETNS_COOKIE`, since Linux 5.14). It is never reused.
+pub(crate) fn netns_cookie() -> io::Result<u64> {
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    let mut cookie = 0_u64;
+    let mut length = size_of::<u64>() as libc::socklen_t;
+    // SAFETY: the kernel writes at most `length` bytes, which is the size of what the pointer points to.
+    #[expect(unsafe_code, reason = "no crate that is used here has this option")]
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_NETNS_COOKIE,
+            (&raw mut cookie).cast(),
+            &raw mut length,
+        )
+    };
+    if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Drops a large value, and returns its memory to the kernel. glibc would keep it for the thread that used it.

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use aya::maps::{Array, HashMap, Map, MapData, PerCpuArray, RingBuf};
+use aya::maps::{Array, MapData, PerCpuArray, RingBuf};
 use portolan_model::Protocol;
 use portolan_plane::OpError;
 use rustix::time::{ClockId, clock_gettime};
@@ -20,6 +20,7 @@ use crate::{
     error::Doing,
     layout::{BackendLabel, Event, FrontendLabel, Traced, address, number},
     maps::Hash,
+    pins,
 };
 pub use event::{Ends, Program, Target, TaskLocation, TraceEvent, Verdict};
 
@@ -87,16 +88,12 @@ impl Tracer {
         let dir = pins.join(ABI);
         let mut tracer = Self {
             filter,
-            traced: Array::try_from(Map::Array(pinned(&dir, TRACED)?)).doing(unusable(TRACED))?,
-            events: RingBuf::try_from(Map::RingBuf(pinned(&dir, "events")?))
-                .doing(unusable("events"))?,
-            counters: PerCpuArray::try_from(Map::PerCpuArray(pinned(&dir, "counters")?))
-                .doing(unusable("counters"))?,
+            traced: pins::map(&dir.join(TRACED))?,
+            events: pins::map(&dir.join("events"))?,
+            counters: pins::map(&dir.join("counters"))?,
             lost_before: 0,
-            backends: HashMap::try_from(Map::HashMap(pinned(&dir, "backend_labels")?))
-                .doing(unusable("backend_labels"))?,
-            frontends: HashMap::try_from(Map::HashMap(pinned(&dir, "frontend_labels")?))
-                .doing(unusable("frontend_labels"))?,
+            backends: pins::map(&dir.join("backend_labels"))?,
+            frontends: pins::map(&dir.join("frontend_labels"))?,
         };
         // Skip the events of an earlier listener.
         while tracer.events.next().is_some() {}
@@ -139,14 +136,12 @@ impl Tracer {
         let counters = self
             .counters
             .get(&(place.unwrap_or_default() as u32), 0)
-            .doing(|| "read the count of lost events".into())?;
+            .doing("read the count of lost events")?;
         Ok(counters.iter().sum())
     }
 
     pub(crate) fn set(&mut self, until: u64) -> Result<(), OpError> {
-        self.traced
-            .set(0, self.filter.traced(until), 0)
-            .doing(|| "set the filter of the trace".into())
+        self.traced.set(0, self.filter.traced(until), 0).doing("set the filter of the trace")
     }
 }
 
@@ -167,13 +162,4 @@ impl AsFd for Tracer {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.events.as_fd()
     }
-}
-
-fn pinned(dir: &Path, name: &str) -> Result<MapData, EbpfError> {
-    let path = dir.join(name);
-    MapData::from_pin(&path).map_err(|source| EbpfError::Pinned { path, source })
-}
-
-fn unusable(name: &'static str) -> impl FnOnce() -> String {
-    move || format!("use map {name}")
 }

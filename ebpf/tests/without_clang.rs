@@ -15,11 +15,11 @@ const MANIFEST: &str =
 /// Prints the total length of the programs, and the reason if there are none.
 const PROGRAM: &str = r#"fn main() {
     let objects: [&[u8]; 2] = [
-        include_bytes!(env!("FAST_PATH_OBJECT")),
-        include_bytes!(env!("SOCKETS_OBJECT")),
+        include_bytes!(concat!(env!("OUT_DIR"), "/fast_path.bpf.o")),
+        include_bytes!(concat!(env!("OUT_DIR"), "/sockets.bpf.o")),
     ];
     println!("{}", objects.concat().len());
-    println!("{}", include_str!(env!("FAST_PATH_ABSENT")));
+    println!("{}", include_str!(concat!(env!("OUT_DIR"), "/absent.txt")));
 }
 "#;
 

@@ -3,11 +3,11 @@
 use std::{
     collections::BTreeSet,
     io::ErrorKind,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
 };
 
 use super::*;
-use crate::sockets::tests::host::{accepted, in_namespaces, ip, isolate, listen, udp};
+use crate::testing::{accepted, ask, in_namespaces, ip, isolate, listen, udp};
 use rustix::thread::UnshareFlags;
 
 const TASKS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 98, 1, 3), Ipv4Addr::new(10, 98, 1, 4)];
@@ -49,30 +49,6 @@ fn join(vips: &mut DockerVips, networks: &[&str]) {
 
 fn dial(to: impl Into<IpAddr>) -> io::Result<TcpStream> {
     TcpStream::connect(SocketAddr::new(to.into(), 80))
-}
-
-/// Sends a datagram, makes the task that gets it reply, and returns the task's index.
-fn ask(client: &UdpSocket, to: &str, tasks: &[UdpSocket]) -> usize {
-    client.send_to(b"question", to).unwrap();
-    answered(client, to, tasks)
-}
-
-fn answered(client: &UdpSocket, to: &str, tasks: &[UdpSocket]) -> usize {
-    let mut datagram = [0; 9];
-    let got = |task: &UdpSocket| match task.recv_from(&mut datagram) {
-        Ok((_, from)) => {
-            task.send_to(b"reply", from).unwrap();
-            true
-        }
-        Err(error) => {
-            assert_eq!(error.kind(), ErrorKind::WouldBlock);
-            false
-        }
-    };
-    let who = tasks.iter().position(got).expect("no task got it");
-    let (_, from) = client.recv_from(&mut datagram).unwrap();
-    assert_eq!(from.to_string(), to, "the reply comes from the VIP");
-    who
 }
 
 #[test]
@@ -135,11 +111,7 @@ fn containers_on_other_networks_get_nothing() {
 #[test]
 fn datagrams_stay_with_a_task_until_it_ends() {
     in_container(&TASKS, |vips| {
-        let tasks = TASKS.map(|task| {
-            let task = udp(&task.to_string(), 53);
-            task.set_nonblocking(true).unwrap();
-            task
-        });
+        let tasks = TASKS.map(|task| udp(&task.to_string(), 53));
         let client = udp("0.0.0.0", 0);
         let first = ask(&client, "10.98.1.2:53", &tasks);
         assert_eq!(ask(&client, "10.98.1.2:53", &tasks), first);
@@ -152,8 +124,7 @@ fn datagrams_stay_with_a_task_until_it_ends() {
         let connected = udp("0.0.0.0", 0);
         connected.connect("10.98.1.2:53").unwrap();
         assert_eq!(connected.peer_addr().unwrap().ip(), VIP);
-        connected.send(b"question").unwrap();
-        answered(&connected, "10.98.1.2:53", &tasks);
+        ask(&connected, "10.98.1.2:53", &tasks);
     });
 }
 
@@ -184,7 +155,7 @@ fn programs_tell_a_namespace_where_sockets_cannot() {
         let path = Path::new("/proc/thread-self/ns/net");
         assert_eq!(vips.cookie(path).unwrap(), own);
         // Sockets tell it since Linux 5.14.
-        if let Ok(told) = netns::cookie() {
+        if let Ok(told) = syscall::netns_cookie() {
             assert_eq!(told, own);
         }
         thread::scope(|scope| {

@@ -72,16 +72,6 @@ impl<'a> Btf<'a> {
         Some(btf)
     }
 
-    /// Returns the structs that have a name, each with its size in bytes and its type.
-    #[cfg(test)]
-    pub(crate) fn structs(&self) -> BTreeMap<String, (usize, u32)> {
-        let structs = (0..).zip(&self.types).filter(|(_, of)| of.kind == STRUCT);
-        structs
-            .map(|(id, of)| (self.text(word(self.body, of.at).unwrap()).unwrap(), (of.size, id)))
-            .filter(|(name, _)| !name.is_empty())
-            .collect()
-    }
-
     /// Returns the fields of a type. Returns `None` if the type cannot be in a map.
     pub(crate) fn fields(&self, of: u32) -> Option<Fields> {
         let mut fields = Fields::new();

@@ -14,8 +14,8 @@ use super::{EbpfPlane, served::Served};
 use crate::{
     error::Doing,
     layout::{
-        Address, BackendLabel, FrontendKey, FrontendLabel, FrontendValue, LEAST, LISTED, SOURCE,
-        protocol, read_address, read_text,
+        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LISTED, FRONTEND_SOURCE, FrontendKey,
+        FrontendLabel, FrontendValue, protocol, read_address, read_text,
     },
     maps::read,
 };
@@ -34,7 +34,7 @@ impl EbpfPlane {
         for (key, value) in read(&self.maps.frontends, "the frontends")? {
             // Earlier builds gave a list the number of its frontend.
             let list = if value.list == 0 { value.id } else { value.list };
-            let list = Some(list).filter(|_| value.flags & LISTED != 0);
+            let list = Some(list).filter(|_| value.flags & FRONTEND_LISTED != 0);
             let allow = list.map_or_else(Clients::all, |list| self.adopt_list(list));
             let Some(served) = self.read_frontend(
                 key,
@@ -44,10 +44,7 @@ impl EbpfPlane {
             )?
             else {
                 // A frontend without a name was only half written.
-                self.maps
-                    .frontends
-                    .remove(&key)
-                    .doing(|| "remove a frontend without a name".into())?;
+                self.maps.frontends.remove(&key).doing("remove a frontend without a name")?;
                 continue;
             };
             self.free_frontends.mark(served.id);
@@ -81,16 +78,16 @@ impl EbpfPlane {
         let current: BTreeSet<_> = served.map(|served| (served.id, served.generation)).collect();
         let is_stray = |frontend, generation| !current.contains(&(frontend, generation));
         let slots = self.maps.slots.keys().collect::<Result<Vec<_>, _>>();
-        let slots = slots.doing(|| "read the slots".into())?;
+        let slots = slots.doing("read the slots")?;
         for slot in slots.iter().filter(|slot| is_stray(slot.frontend, slot.generation)) {
             let removed = self.maps.slots.remove(slot);
-            removed.doing(|| format!("remove a slot of frontend {}", slot.frontend))?;
+            removed.doing(format_args!("remove a slot of frontend {}", slot.frontend))?;
         }
         let chunks = self.maps.chunks.keys().collect::<Result<Vec<_>, _>>();
-        let chunks = chunks.doing(|| "read the tables".into())?;
+        let chunks = chunks.doing("read the tables")?;
         for chunk in chunks.iter().filter(|chunk| is_stray(chunk.frontend, chunk.generation)) {
             let removed = self.maps.chunks.remove(chunk);
-            removed.doing(|| format!("remove a table of frontend {}", chunk.frontend))?;
+            removed.doing(format_args!("remove a table of frontend {}", chunk.frontend))?;
         }
         Ok(())
     }
@@ -114,7 +111,7 @@ impl EbpfPlane {
             let Ok(task) = read_text(&label.task).parse::<TaskId>() else {
                 continue;
             };
-            let at = self.maps.backends.get(&index, 0).doing(|| "read a backend".into())?;
+            let at = self.maps.backends.get(&index, 0).doing("read a backend")?;
             indexes.insert(task.clone(), index);
             backends.push(Backend {
                 task,
@@ -163,8 +160,8 @@ impl EbpfPlane {
 
 fn balancing(flags: u32) -> Balancing {
     match flags {
-        flags if flags & LEAST != 0 => Balancing::LeastConnections,
-        flags if flags & SOURCE != 0 => Balancing::SourceHash,
+        flags if flags & FRONTEND_LEAST != 0 => Balancing::LeastConnections,
+        flags if flags & FRONTEND_SOURCE != 0 => Balancing::SourceHash,
         _ => Balancing::RoundRobin,
     }
 }

@@ -97,7 +97,7 @@ impl EbpfPlane {
     pub(super) fn read_lists(&mut self) -> Result<(), OpError> {
         let mut found: BTreeMap<u32, Entries> = BTreeMap::new();
         for entry in &self.maps.allowed {
-            let (key, value) = entry.doing(|| "read the lists of clients".into())?;
+            let (key, value) = entry.doing("read the lists of clients")?;
             let Listed { frontend: list, ip } = key.data();
             let ip = read_address(ip);
             let before = LIST + if ip.is_ipv4() { MAPPED } else { 0 };
@@ -137,7 +137,7 @@ impl EbpfPlane {
             self.maps
                 .allowed
                 .insert(&key(id, *network), value, 0)
-                .doing(|| format!("add {network} to a list of clients"))?;
+                .doing(format_args!("add {network} to a list of clients"))?;
         }
         Ok(())
     }
@@ -148,7 +148,7 @@ impl EbpfPlane {
         for (network, _) in others.into_iter().chain(refused) {
             match self.maps.allowed.remove(&key(id, *network)) {
                 Err(aya::maps::MapError::KeyNotFound) => {}
-                done => done.doing(|| format!("remove {network} from a list of clients"))?,
+                done => done.doing(format_args!("remove {network} from a list of clients"))?,
             }
         }
         Ok(())

@@ -33,7 +33,7 @@ impl EbpfPlane {
             )));
         };
         let (ip, ip6) = (address(ip), backend.ipv6.map(address).unwrap_or_default());
-        let what = || format!("write backend {} of {}", backend.name, spec.frontend);
+        let what = format_args!("write backend {} of {}", backend.name, spec.frontend);
         let same =
             |value: &BackendValue| (value.ip, value.port) == (ip, backend.port.to_be_bytes());
         let old = match old {
@@ -106,7 +106,7 @@ impl EbpfPlane {
 
     /// Ends all flows of a backend and frees its index.
     pub(super) fn retire(&mut self, index: u32) -> Result<(), OpError> {
-        let what = || format!("remove backend {index}");
+        let what = format_args!("remove backend {index}");
         let mut value = self.maps.backends.get(&index, 0).doing(what)?;
         value.generation = value.generation.wrapping_add(1);
         self.maps.backends.set(index, value, 0).doing(what)?;

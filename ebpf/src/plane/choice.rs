@@ -11,13 +11,11 @@ use portolan_plane::{
 use super::{BackendLocation, EbpfPlane};
 use crate::{
     error::Doing,
-    layout::{Chunk, ChunkKey, FrontendValue, SlotKey},
+    layout::{CHUNK, Chunk, ChunkKey, FrontendValue, SlotKey, array},
 };
 
 /// The maximum number of turns in a round. Weights that need more are scaled down.
 const MAX_SLOTS: u32 = 4096;
-/// `CHUNK` of `bpf/layout.h`.
-const CHUNK: usize = 64;
 
 /// The backends of a frontend, as indexes into the kernel's array.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,15 +72,8 @@ impl Choice {
 
     /// Returns the table in numbered pieces, as the map contains it.
     fn chunks(&self) -> impl Iterator<Item = (u32, Chunk)> {
-        let chunk = |part: &[u32]| {
-            let mut backends = [0; CHUNK];
-            for (to, from) in backends.iter_mut().zip(part) {
-                *to = *from;
-            }
-            Chunk { backends }
-        };
-        let parts = (0..).zip(self.table.chunks(CHUNK));
-        parts.map(move |(number, part)| (number, chunk(part)))
+        let parts = self.table.chunks(CHUNK as usize);
+        (0..).zip(parts.map(|part| Chunk { backends: array(part.iter().copied()).0 }))
     }
 }
 
@@ -99,14 +90,14 @@ impl EbpfPlane {
             self.maps
                 .slots
                 .insert(at, index, 0)
-                .doing(|| format!("write a slot of {}", spec.frontend))?;
+                .doing(format_args!("write a slot of {}", spec.frontend))?;
         }
         for (number, chunk) in choice.chunks() {
             let at = ChunkKey { frontend, generation, number };
             self.maps
                 .chunks
                 .insert(at, chunk, 0)
-                .doing(|| format!("write the table of {}", spec.frontend))?;
+                .doing(format_args!("write the table of {}", spec.frontend))?;
         }
         Ok(())
     }
@@ -123,7 +114,7 @@ impl EbpfPlane {
             let at = ChunkKey { frontend, generation, number };
             self.maps.chunks.get(&at, 0).ok()
         };
-        let chunks = (0..value.table.div_ceil(CHUNK as u32)).filter_map(chunk);
+        let chunks = (0..value.table.div_ceil(CHUNK)).filter_map(chunk);
         let table = chunks.flat_map(|chunk| chunk.backends);
         Choice {
             slots: (0..value.slots).filter_map(slot).collect(),

@@ -14,24 +14,22 @@ use super::{BackendLocation, EbpfPlane, served::port_bit};
 use crate::{
     EbpfError, NodeConfig,
     error::Doing,
-    layout::{Address, FLOW_TASK, HostValue, NetworkValue, Ranged, TaskValue, address, host_order},
+    layout::{
+        Address, FLOW_TASK, Host, MAX_NETWORKS, Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY,
+        Ranged, Task, address, array, host_order,
+    },
     links,
     maps::fill,
 };
-
-/// `bpf/layout.h` defines the same constants.
-const MAX_NETWORKS: u32 = 1024;
-const PEER: u32 = 1;
-const PEER_AWAY: u32 = 2;
 
 impl EbpfPlane {
     /// Writes the configuration. Returns true if backends may have moved.
     pub(super) fn write_node_config(&mut self) -> Result<bool, EbpfError> {
         let node_config = self.node_config.clone();
         let mut errors = Vec::new();
-        let host = self.maps.host.get(&0, 0).doing(|| "read the settings".into())?;
+        let host = self.maps.host.get(&0, 0).doing("read the settings")?;
         let uplinks = node_config.uplinks.iter().filter_map(|link| links::index(link).ok());
-        let mut settings = HostValue {
+        let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
             uplinks: uplinks.fold(0, |bits, index| bits | 1 << (index % 64)),
@@ -43,7 +41,7 @@ impl EbpfPlane {
             self.set_port_bit(port_bit(Protocol::Udp, *port), true)?;
         }
         if settings != host {
-            self.maps.host.set(0, settings, 0).doing(|| "write the settings".into())?;
+            self.maps.host.set(0, settings, 0).doing("write the settings")?;
         }
         self.write_ranges(&node_config)?;
         let mut moved = self.write_networks(&node_config, &mut errors)?;
@@ -51,7 +49,8 @@ impl EbpfPlane {
         let resolvers = gateways.chain(node_config.resolver).map(IpAddr::V4);
         let resolvers: BTreeSet<IpAddr> = resolvers.collect();
         let own = node_config.own.iter();
-        let own = own.map(|ip| (address(*ip), if resolvers.contains(ip) { 2 } else { 1 }));
+        let own =
+            own.map(|ip| (address(*ip), if resolvers.contains(ip) { OWN_RESOLVER } else { OWN }));
         let own = own.collect();
         fill(&mut self.maps.own, &own, "own addresses")?;
         let peers = node_config.peers.values();
@@ -93,7 +92,7 @@ impl EbpfPlane {
         for (vni, place) in
             gone.filter(|(vni, _)| node_config.networks.values().all(|m| m.vni != *vni))
         {
-            self.write_network(place, NetworkValue::default())?;
+            self.write_network(place, Network::default())?;
             self.places.remove(&vni);
             moved = true;
         }
@@ -105,7 +104,7 @@ impl EbpfPlane {
                     continue;
                 }
             };
-            let value = NetworkValue {
+            let value = Network {
                 ifindex,
                 vni: network.vni,
                 subnet: network.subnet.network().octets(),
@@ -113,7 +112,7 @@ impl EbpfPlane {
                 underlay: node_config.underlay.map_or(0, host_order),
                 mtu: network.mtu,
                 gateway: network.gateway.octets(),
-                prefix: prefix(network.vni),
+                prefix: array(ipv6_prefix(network.vni).0.octets().as_chunks().0.iter().copied()).0,
             };
             let free = || (1..MAX_NETWORKS).find(|n| self.places.values().all(|place| place != n));
             let place = self.places.get(&network.vni).copied().or_else(free);
@@ -132,21 +131,21 @@ impl EbpfPlane {
         let wanted: BTreeSet<(u32, Ipv4Network)> = wanted.collect();
         let trie = &mut self.maps.ranges;
         for new in wanted.difference(&self.ranges.clone()) {
-            trie.insert(&range_key(new), 1, 0).doing(|| format!("write range {}", new.1))?;
+            trie.insert(&range_key(new), 1, 0).doing(format_args!("write range {}", new.1))?;
             self.ranges.insert(*new);
         }
         for old in self.ranges.clone().difference(&wanted) {
-            trie.remove(&range_key(old)).doing(|| format!("remove range {}", old.1))?;
+            trie.remove(&range_key(old)).doing(format_args!("remove range {}", old.1))?;
             self.ranges.remove(old);
         }
         Ok(())
     }
 
-    fn write_network(&mut self, place: u32, value: NetworkValue) -> Result<bool, OpError> {
+    fn write_network(&mut self, place: u32, value: Network) -> Result<bool, OpError> {
         let networks = &mut self.maps.networks;
-        let before = networks.get(&place, 0).doing(|| "read a network".into())?;
+        let before = networks.get(&place, 0).doing("read a network")?;
         if before != value {
-            networks.set(place, value, 0).doing(|| format!("write network {}", value.vni))?;
+            networks.set(place, value, 0).doing(format_args!("write network {}", value.vni))?;
         }
         Ok(before != value)
     }
@@ -154,13 +153,13 @@ impl EbpfPlane {
     /// Reads the networks' indexes and ranges that an earlier agent wrote.
     pub(super) fn adopt_networks(&mut self) -> Result<(), OpError> {
         for (place, network) in (0..).zip(self.maps.networks.iter()) {
-            let network = network.doing(|| "read the networks".into())?;
+            let network = network.doing("read the networks")?;
             if network.vni != 0 {
                 self.places.insert(network.vni, place);
             }
         }
         for entry in &self.maps.ranges {
-            let (key, _) = entry.doing(|| "read the networks' ranges".into())?;
+            let (key, _) = entry.doing("read the networks' ranges")?;
             let Ranged { vni, ip } = key.data();
             let prefix = u8::try_from(key.prefix_len().saturating_sub(VNI_BITS));
             let range = prefix.ok().and_then(|prefix| Ipv4Network::new(ip.into(), prefix).ok());
@@ -173,26 +172,24 @@ impl EbpfPlane {
         Some(self.node_config.networks.get(network)?.vni)
     }
 
-    fn task(&self, task: &TaskLink) -> Result<TaskValue, EbpfError> {
+    fn task(&self, task: &TaskLink) -> Result<Task, EbpfError> {
         let ifindex = links::index(&task.link)?;
         let network = self.vni(&task.network);
         let network = network.and_then(|vni| self.places.get(&vni)).copied();
-        Ok(TaskValue {
+        let what = format_args!("use link {} of network {}", task.link, task.network);
+        let network = network.ok_or("this node is not on that network").doing(what)?;
+        Ok(Task {
             ifindex,
-            macs: macs(task),
+            macs: array(task.mac.0.into_iter().chain(task.gateway_mac.0)).0,
             bridge: task.bridge,
-            network: network.ok_or_else(|| EbpfError::NoNetwork {
-                link: task.link.clone(),
-                network: task.network.to_string(),
-            })?,
+            network,
         })
     }
 
     /// Forgets the flows of tasks that are gone, so that a new task with the same address gets none of them.
-    fn forget_deliveries(&mut self, tasks: &BTreeMap<Address, TaskValue>) -> Result<(), OpError> {
+    fn forget_deliveries(&mut self, tasks: &BTreeMap<Address, Task>) -> Result<(), OpError> {
         let flows = self.table.iter().collect::<Result<Vec<_>, _>>();
-        let flows = flows
-            .map_err(|source| OpError::Kernel { operation: "read the flows".into(), source })?;
+        let flows = flows.doing("read the flows")?;
         for (tuple, flow) in flows {
             let task = tasks.get(&tuple.saddr);
             if flow.kind == FLOW_TASK && task.is_none_or(|task| task.ifindex != flow.ifindex) {
@@ -245,20 +242,4 @@ const VNI_BITS: u32 = 32;
 fn range_key((vni, range): &(u32, Ipv4Network)) -> Key<Ranged> {
     let ranged = Ranged { vni: *vni, ip: range.network().octets() };
     Key::new(VNI_BITS + u32::from(range.prefix()), ranged)
-}
-
-/// Returns the part that all IPv6 addresses of a network share.
-fn prefix(vni: u32) -> [u8; 12] {
-    let (prefix, _) = ipv6_prefix(vni);
-    let [shared @ .., _, _, _, _] = prefix.octets();
-    shared
-}
-
-fn macs(task: &TaskLink) -> [u8; 12] {
-    let mut macs = [0; 12];
-    let both = task.mac.0.iter().chain(&task.gateway_mac.0);
-    for (to, byte) in macs.iter_mut().zip(both) {
-        *to = *byte;
-    }
-    macs
 }

@@ -2,32 +2,25 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     path::{Path, PathBuf},
 };
 
-use aya::{
-    EbpfLoader,
-    maps::{Array, Map},
-    programs::SchedClassifier,
-};
-
+use aya::maps::Array;
 use portolan_plane::{Frontends, OpError};
 
 use super::{EbpfPlane, Free, allow::Lists, sweep::Sweep, totals::Totals};
 use crate::{
-    ABI, ABSENT, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
+    ABI, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
     error::Doing,
     flow_table::FlowTable,
     inherit,
-    layout::{HANDOVER_DONE, HANDOVER_PREPARED, HANDOVER_RUNNING, HostValue, Pace},
-    links,
+    layout::{HANDOVER_DONE, HANDOVER_PREPARED, HANDOVER_RUNNING, Host, Pace},
     maps::{self, Maps},
-    netns,
+    pins,
     reset::Resets,
     sizes,
     sockets::Sockets,
-    trace,
+    syscall,
 };
 
 /// The options of the fast path.
@@ -84,42 +77,29 @@ impl EbpfPlane {
 
     /// Opens the fast path with the given sizes of some maps.
     pub(super) fn open_with(pins: &Path, sizes: &[(&'static str, u32)]) -> Result<Self, EbpfError> {
-        if !ABSENT.is_empty() {
-            return Err(EbpfError::Absent(ABSENT));
-        }
-        let others = others(pins);
         let pins = pins.join(ABI);
-        fs::create_dir_all(&pins)
-            .map_err(|source| EbpfError::Pins { path: pins.clone(), source })?;
-        let netns = netns::cookie().map_err(EbpfError::Namespace)?;
-        let host = pinned_host(&pins)?.unwrap_or_default();
+        let netns = syscall::netns_cookie().doing("read the cookie of the network namespace")?;
+        let mut host = Host::default();
+        if pins.join("host").exists() {
+            host = pins::map::<Array<_, _>>(&pins.join("host"))?
+                .get(&0, 0)
+                .doing("read the settings")?;
+        }
         if host.netns != 0 && host.netns != netns {
             return Err(EbpfError::Foreign { path: pins });
         }
         // An agent that ended before the handover left no flows in these maps.
         let new = host.netns == 0 || host.handover == HANDOVER_PREPARED;
-        let mut loader = EbpfLoader::new();
         // The user chose the size of this map. The other sizes follow from the machine, which may have changed.
         if let Some((name, wanted)) = sizes.iter().find(|(name, _)| *name == "flows") {
             let path = pins.join(name);
-            if let Some(present) = sizes::pinned_size(&path)?.filter(|present| present != wanted) {
+            if let Some(present) = pins::map_size(&path)?.filter(|present| present != wanted) {
                 return Err(EbpfError::Size { path, present, wanted: *wanted });
             }
         }
-        sizes::set(&mut loader, &pins, sizes.iter().copied())?;
-        loader
-            .default_map_pin_directory(&pins)
-            .map_pin_path(trace::SECTION, pins.join(trace::TRACED));
-        let mut object = maps::load(loader, OBJECT)?;
-        for program in links::PROGRAMS.into_iter().chain([links::FROM_AGENT]) {
-            let loaded: &mut SchedClassifier = object
-                .program_mut(program)
-                .and_then(|program| program.try_into().ok())
-                .ok_or(EbpfError::Incomplete(program))?;
-            loaded.load().map_err(|source| EbpfError::program("load", program, source))?;
-        }
+        let mut object = maps::load(OBJECT, &pins, sizes)?;
         let mut predecessor = Predecessor::None;
-        for from in others.filter(|_| new) {
+        for from in others(&pins).filter(|dir| new && dir.join("flows").exists()) {
             match inherit::all(&from, &pins) {
                 Ok(()) => {
                     predecessor = Predecessor::Inherited(from);
@@ -130,17 +110,16 @@ impl EbpfPlane {
         }
         let mut maps = Maps::take(&mut object)?;
         let handover = if predecessor.pins().is_some() { HANDOVER_PREPARED } else { HANDOVER_DONE };
-        let host = HostValue { netns, handover, ..HostValue::default() };
-        maps.host.set(0, host, 0).doing(|| "write the network namespace".into())?;
+        let host = Host { netns, handover, ..Host::default() };
+        maps.host.set(0, host, 0).doing("write the network namespace")?;
         // With this limit, `opening` has room for the flows that begin and end in 2 s.
         let calm = Pace {
-            calm: sizes::pinned_size(&pins.join("opening"))?.unwrap_or(0) / 16,
+            calm: pins::map_size(&pins.join("opening"))?.unwrap_or(0) / 16,
             ..Pace::default()
         };
-        maps.pace.set(0, calm, 0).doing(|| "write the flood threshold".into())?;
-        let table = FlowTable::open(&pins).doing(|| "open the flows".into())?;
-        let resets = Resets::open()
-            .map_err(|source| OpError::Kernel { operation: "open a raw socket".into(), source })?;
+        maps.pace.set(0, calm, 0).doing("write the flood threshold")?;
+        let table = FlowTable::open(&pins).doing("open the flows")?;
+        let resets = Resets::open().doing("open a raw socket")?;
         let mut plane = Self {
             pins,
             object,
@@ -171,41 +150,33 @@ impl EbpfPlane {
         &self.predecessor
     }
 
-    /// Takes over all flows from the predecessor's programs, if its state was inherited. Call this when the maps are
-    /// filled and both builds' programs are attached, and remove the others afterwards. No packet is lost: connections now
-    /// begin in the maps of this build, and the predecessor's programs serve each older flow until its entry is copied.
+    /// Takes over the flows of the predecessor, and removes the programs and maps of all other builds. Call this once, when
+    /// the maps are filled and the programs are attached. No packet is lost: connections now begin in the maps of this build,
+    /// and the predecessor's programs serve each older flow until its entry is copied.
     ///
     /// # Errors
-    /// The maps cannot be read or written. The predecessor's remaining flows end with its programs.
+    /// Returns the first step that failed. The other steps are done, so flows that were not copied end.
     pub fn take_over(&mut self) -> Result<(), EbpfError> {
-        let Some(from) = self.predecessor.pins() else {
-            return Ok(());
-        };
-        let from = from.to_owned();
-        self.write_handover(HANDOVER_RUNNING)?;
-        let copied = inherit::flows(&from, &self.pins);
-        self.write_handover(HANDOVER_DONE)?;
-        copied.map_err(|source| EbpfError::Pins { path: from, source })
-    }
-
-    /// Copies the state of the node's own sockets from the predecessor. Call this while its programs are still
-    /// attached, and once more when they are not.
-    ///
-    /// # Errors
-    /// The maps cannot be read or written. The present state is kept.
-    pub fn copy_sockets(&self) -> Result<(), EbpfError> {
-        let Some(from) = self.predecessor.pins() else {
-            return Ok(());
-        };
-        inherit::sockets(from, &self.pins)
-            .map_err(|source| EbpfError::Pins { path: from.to_owned(), source })
+        let mut done = Ok(());
+        if let Some(from) = self.predecessor.pins().map(Path::to_owned) {
+            let what = format_args!("copy the flows from {}", from.display());
+            done = self
+                .write_handover(HANDOVER_RUNNING)
+                .and(inherit::flows(&from, &self.pins).doing(what))
+                .and(self.write_handover(HANDOVER_DONE))
+                .and(inherit::sockets(&from, &self.pins).doing(what))
+                .and(pins::remove(&from, pins::is_link))
+                // The old programs may have served more sockets until they were detached.
+                .and(inherit::sockets(&from, &self.pins).doing(what));
+        }
+        Ok(others(&self.pins).map(|dir| pins::remove_dir(&dir)).fold(done, Result::and)?)
     }
 
     /// Writes the present step of the handover (`HANDOVER_*`).
-    pub(super) fn write_handover(&mut self, handover: u32) -> Result<(), EbpfError> {
-        let doing = || "change the step of the handover".into();
+    pub(super) fn write_handover(&mut self, handover: u32) -> Result<(), OpError> {
+        let doing = "change the step of the handover";
         let host = self.maps.host.get(&0, 0).doing(doing)?;
-        Ok(self.maps.host.set(0, HostValue { handover, ..host }, 0).doing(doing)?)
+        self.maps.host.set(0, Host { handover, ..host }, 0).doing(doing)
     }
 }
 
@@ -224,20 +195,7 @@ const SIZES: [(&str, u32); 11] = [
     ("chunks", 262_144),
 ];
 
-/// Returns the directories of other builds' layouts that have flows.
-fn others(pins: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(pins).into_iter().flatten().flatten();
-    entries
-        .map(|entry| entry.path())
-        .filter(|dir| !dir.ends_with(ABI) && dir.join("flows").exists())
-}
-
-/// Reads the settings of the node that an earlier agent pinned.
-fn pinned_host(pins: &Path) -> Result<Option<HostValue>, EbpfError> {
-    let path = pins.join("host");
-    let Some(map) = sizes::pinned(&path)? else {
-        return Ok(None);
-    };
-    let read = || Array::<_, HostValue>::try_from(Map::Array(map))?.get(&0, 0);
-    read().map(Some).map_err(|source| EbpfError::Pinned { path, source })
+/// Returns the directories of other builds' layouts, which are beside that of this build.
+fn others(own: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    pins::layouts(own.parent().unwrap_or(own)).filter(|dir| !dir.ends_with(ABI))
 }

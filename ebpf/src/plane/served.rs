@@ -17,15 +17,14 @@ use super::{
 use crate::{
     error::Doing,
     layout::{
-        BackendLabel, BackendValue, FrontendKey, FrontendLabel, FrontendValue, IPV6, LEAST, LISTED,
-        SOURCE, address, number, text,
+        BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LISTED,
+        FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS, address, number,
+        text,
     },
     maps::read,
     sockets,
 };
 
-/// `PORT_WORDS` of `bpf/layout.h`.
-pub(super) const PORT_WORDS: u32 = 1024;
 /// The index of no network. If this node is not on a frontend's network, nobody here reaches the frontend.
 const NOWHERE: u32 = u32::MAX;
 
@@ -69,7 +68,7 @@ impl EbpfPlane {
         self.maps
             .answers
             .set(id, 0, 0)
-            .doing(|| format!("reset the state of {}", spec.frontend))?;
+            .doing(format_args!("reset the state of {}", spec.frontend))?;
         let new = Served {
             spec: Arc::new(FrontendSpec {
                 backends: Vec::new(),
@@ -159,7 +158,7 @@ impl EbpfPlane {
             self.maps
                 .frontends
                 .insert(key, value, 0)
-                .doing(|| format!("write {}", spec.frontend))?;
+                .doing(format_args!("write {}", spec.frontend))?;
         }
         Ok(served)
     }
@@ -228,7 +227,7 @@ impl EbpfPlane {
         self.maps
             .frontend_labels
             .insert(id, label, 0)
-            .doing(|| format!("write the label of {}", spec.frontend))
+            .doing(format_args!("write the label of {}", spec.frontend))
     }
 
     /// Removes everything that only the old frontend had.
@@ -279,7 +278,7 @@ impl EbpfPlane {
         let list = served.list;
         let key = key(frontend).ok_or_else(|| OpError::Unsupported(frontend.to_string()))?;
         if self.maps.frontends.get(&key, 0).is_ok() {
-            self.maps.frontends.remove(&key).doing(|| format!("remove {frontend}"))?;
+            self.maps.frontends.remove(&key).doing(format_args!("remove {frontend}"))?;
         }
         let same =
             |other: &Frontend| other != frontend && published_bit(other) == published_bit(frontend);
@@ -305,9 +304,7 @@ impl EbpfPlane {
         self.totals.close(frontend);
         Ok(())
     }
-}
 
-impl EbpfPlane {
     /// Records whether a frontend's port is published, so that packets to it are looked up. Only tasks reach virtual
     /// addresses, and their packets are looked up anyway.
     pub(super) fn publish(
@@ -327,7 +324,7 @@ impl EbpfPlane {
         (word, bit): (u32, u64),
         is_published: bool,
     ) -> Result<(), OpError> {
-        let what = || "write whether a port is published".into();
+        let what = "write whether a port is published";
         let before = self.maps.published.get(&word, 0).doing(what)?;
         let after = if is_published { before | bit } else { before & !bit };
         if after == before {
@@ -385,14 +382,14 @@ fn have_ipv6(spec: &FrontendSpec) -> bool {
 
 /// Returns the flags that tell the programs about the policy and the backends.
 fn flags(spec: &FrontendSpec) -> u32 {
-    let ipv6 = if have_ipv6(spec) { IPV6 } else { 0 };
-    let listed = if spec.policy.allow == Clients::all() { 0 } else { LISTED };
+    let ipv6 = if have_ipv6(spec) { FRONTEND_IPV6 } else { 0 };
+    let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
     listed
         | ipv6
         | match spec.policy.balancing {
             Balancing::RoundRobin => 0,
-            Balancing::LeastConnections => LEAST,
-            Balancing::SourceHash => SOURCE,
+            Balancing::LeastConnections => FRONTEND_LEAST,
+            Balancing::SourceHash => FRONTEND_SOURCE,
         }
 }
 

@@ -192,13 +192,13 @@ impl EbpfPlane {
             .filter(|served| served.spec.policy.balancing == Balancing::LeastConnections);
         for index in least.flat_map(|served| served.indexes.values()) {
             let backend = self.maps.backends.get(index, 0);
-            let generation = backend.doing(|| "read a backend".into())?.generation;
+            let generation = backend.doing("read a backend")?.generation;
             let active = self.sweep.active.get(&(*index, generation));
             let active = active.map_or(0, |active| u32::try_from(*active).unwrap_or(u32::MAX));
             self.maps
                 .load
                 .set(*index, active, 0)
-                .doing(|| format!("write the load of backend {index}"))?;
+                .doing(format_args!("write the load of backend {index}"))?;
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl EbpfPlane {
 
     /// Resets a flow at its task, with a packet like one of the client. Returns true on success.
     fn reset_as_client(&self, client: SocketAddr, frontend: SocketAddr, sequence: u32) -> bool {
-        let frame = reset::frame(client, frontend, sequence);
+        let Ok(frame) = reset::frame(client, frontend, sequence) else { return false };
         let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::new() };
         let program = self.object.program(FROM_AGENT);
         let program = program.and_then(|program| <&SchedClassifier>::try_from(program).ok());

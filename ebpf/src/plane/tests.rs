@@ -17,7 +17,6 @@ mod floods;
 mod fragments;
 mod ingress;
 mod ipv6;
-mod ipv6_bytes;
 mod moved;
 mod networks;
 mod policies;
@@ -27,24 +26,21 @@ mod unpacking;
 mod upgrade;
 mod vlan;
 
-use std::{path::Path, sync::Arc, thread, time::Duration};
+use std::{fs, path::Path, sync::Arc, thread, time::Duration};
 
 use aya::{
     TestRunOptions,
     programs::{SchedClassifier, TestRun},
 };
-use portolan_model::{MacAddress, NetworkLink, NetworkName, NodeId, Protocol, TaskLink};
+use portolan_model::{MacAddress, NetworkName, NodeId, Protocol};
 use portolan_plane::{FrontendAddress, FrontendSpec, contract};
-use rustix::{
-    mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount},
-    thread::{UnshareFlags, unshare_unsafe},
-};
 
-use self::bytes::{
-    ACK, End, FIN, IP, RST, SYN, assert_checksums, ends, inner_ends, octets, tcp, too_big, udp,
-};
+use self::bytes::*;
 use super::*;
-use crate::layout::{FLOW_ENTRY, Flow, Tuple, address, host_order};
+use crate::{
+    layout::{FLOW_ENTRY, Flow, Tuple, address, host_order},
+    testing::{in_namespaces, ingress, ip, network, task_link},
+};
 
 const NEXT: u32 = u32::MAX;
 const DROP: u32 = 2;
@@ -57,8 +53,9 @@ const LOCAL: End = ([10, 208, 1, 2], 80);
 /// More tasks on the other node.
 const OTHER: End = ([10, 208, 2, 3], 80);
 const THIRD: End = ([10, 208, 2, 4], 80);
-/// The segment size of the test's network.
-const MSS: u16 = 1410;
+const FAR: [End; 3] = [REMOTE, OTHER, THIRD];
+const ROUTER: [u8; 4] = [10, 77, 0, 1];
+const VIP: [u8; 4] = [10, 208, 255, 1];
 
 /// A plane and its programs, on a node that has only the loopback as a link. It plays both the client's node and the
 /// task's: [`Rig::run_by`] passes on what one of them sends through the tunnel.
@@ -66,52 +63,28 @@ struct Rig {
     plane: EbpfPlane,
 }
 
-/// Runs a test on a thread with namespaces of its own.
-fn on_rig<T: Send>(test: impl FnOnce(&mut Rig) -> T + Send) -> T {
-    on_rig_with(&[("flows", 4096)], test)
+/// Runs a test with IPv4 packets, and once more with IPv6 packets.
+fn on_rig(test: impl Fn(&mut Rig) + Sync) {
+    on_rig_with(&[("flows", 4096)], test);
 }
 
-/// Runs a test with maps of these sizes.
-fn on_rig_with<T: Send>(
-    sizes: &[(&'static str, u32)],
-    test: impl FnOnce(&mut Rig) -> T + Send,
-) -> T {
-    let inside = || {
-        let dir = tempfile::tempdir().unwrap();
-        // SAFETY: the call is unsafe only if it unshares the file descriptor table, which it does not.
-        #[expect(unsafe_code, reason = "the change is for this thread alone")]
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::NEWNET) }
-            .expect("root is needed");
-        mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).unwrap();
-        mount("bpf", dir.path(), "bpf", MountFlags::empty(), None).unwrap();
-        let result = test(&mut Rig::new(&dir.path().join("portolan"), sizes));
-        unmount(dir.path(), UnmountFlags::DETACH).unwrap();
-        result
-    };
-    thread::scope(|scope| scope.spawn(inside).join().unwrap())
-}
-
-fn ingress() -> NetworkName {
-    portolan_model::INGRESS_NETWORK.parse().unwrap()
-}
-
-fn network(link: &str, vni: u32, subnet: [u8; 4], prefix: u8) -> NetworkLink {
-    let [a, b, c, _] = subnet;
-    let subnet = Ipv4Network::new(subnet.into(), prefix).unwrap();
-    NetworkLink {
-        link: link.into(),
-        vni,
-        subnet,
-        ranges: [subnet].into(),
-        gateway: Ipv4Addr::new(a, b, c, 1),
-        mtu: 1450,
+/// Does the same with maps of these sizes.
+fn on_rig_with(sizes: &[(&'static str, u32)], test: impl Fn(&mut Rig) + Sync) {
+    for family in [V4, V6] {
+        Rig::with(family, sizes, &test);
     }
+}
+
+/// Runs a test with the packets of one family.
+fn only(family: Family, test: impl FnOnce(&mut Rig) + Send) {
+    Rig::with(family, &[("flows", 4096)], test);
 }
 
 fn spec(protocol: Protocol, backends: &[End]) -> FrontendSpec {
     let addresses: Vec<Ipv4Addr> = backends.iter().map(|(ip, _)| Ipv4Addr::from(*ip)).collect();
     let mut spec = contract::spec(FRONTEND.1, protocol, &addresses);
     for backend in &mut spec.backends {
+        backend.ipv6 = by_family(None, Some(as_ipv6(as_ipv4(backend.ip))));
         backend.local = backend.ip == IpAddr::from(LOCAL.0);
         backend.node = NodeId::of_name(if backend.local { "n1" } else { "n2" });
     }
@@ -119,30 +92,26 @@ fn spec(protocol: Protocol, backends: &[End]) -> FrontendSpec {
 }
 
 impl Rig {
+    fn with(family: Family, sizes: &[(&'static str, u32)], test: impl FnOnce(&mut Self) + Send) {
+        println!("{family:?}");
+        in_namespaces(|bpf, _| {
+            FAMILY.set(family);
+            test(&mut Self::new(bpf, sizes));
+        });
+    }
+
     fn new(pins: &Path, sizes: &[(&'static str, u32)]) -> Self {
         let mut plane = EbpfPlane::open_with(pins, sizes).unwrap();
-        let mac = |last| MacAddress([2, 0, 0, 0, 0, last]);
         plane.node_config = NodeConfig {
             networks: BTreeMap::from([(ingress(), network("lo", 4096, [10, 208, 0, 0], 12))]),
             underlay: Some(FRONTEND.0.into()),
-            outside: BTreeSet::new(),
-            own: BTreeSet::from([IpAddr::from(FRONTEND.0)]),
+            own: BTreeSet::from([FRONTEND.0.into(), ip_of(FRONTEND.0)]),
             peers: BTreeMap::from([
                 (NodeId::of_name("n1"), FRONTEND.0.into()),
                 (NodeId::of_name("n2"), Ipv4Addr::new(10, 77, 0, 12)),
             ]),
             tasks: [LOCAL, REMOTE, OTHER, THIRD]
-                .map(|(ip, _)| {
-                    let link = TaskLink {
-                        task: "t1".parse().unwrap(),
-                        network: ingress(),
-                        link: "lo".into(),
-                        mac: mac(1),
-                        gateway_mac: mac(2),
-                        bridge: 0,
-                    };
-                    (ip.into(), link)
-                })
+                .map(|(ip, _)| (ip.into(), task_link(ingress(), "lo", 1)))
                 .into(),
             ..NodeConfig::default()
         };
@@ -150,8 +119,60 @@ impl Rig {
         Self { plane }
     }
 
+    fn configure<T>(&mut self, change: impl FnOnce(&mut NodeConfig) -> T) {
+        change(&mut self.plane.node_config);
+        self.plane.write_node_config().unwrap();
+    }
+
     fn serve(&mut self, protocol: Protocol, backends: &[End]) {
-        self.plane.upsert(&Arc::new(spec(protocol, backends))).unwrap();
+        self.upsert(&spec(protocol, backends));
+    }
+
+    fn upsert(&mut self, spec: &FrontendSpec) {
+        self.plane.upsert(&Arc::new(spec.clone())).unwrap();
+    }
+
+    /// Forgets the frontends, as a new agent has, and checks that the same ones are read from the maps.
+    fn adopt(&mut self) {
+        let before = std::mem::take(&mut self.plane.specs);
+        self.plane.served.clear();
+        self.plane.adopt().unwrap();
+        assert_eq!(self.plane.specs, before);
+    }
+
+    /// Sends a client's segment without data to the frontend, and returns the task that gets it.
+    fn send(&mut self, client: End, flags: u8) -> End {
+        ends(&self.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, flags, &[], b""))).1
+    }
+
+    /// Sends a task's segment, and checks that the client gets it from the frontend.
+    fn reply(&mut self, task: End, client: End, flags: u8, data: &[u8]) {
+        let reply = self.redirected(FROM_MESH, &tcp(task, client, flags, &[], data));
+        assert_eq!(ends(&reply), (FRONTEND, client));
+    }
+
+    /// Begins a connection from this port, up to the task's answer. Returns the task.
+    fn open(&mut self, port: u16) -> End {
+        let task = self.send((CLIENT.0, port), SYN);
+        self.reply(task, (CLIENT.0, port), SYN | ACK, b"");
+        task
+    }
+
+    /// Does the same up to the client's acknowledgement.
+    fn connect(&mut self, port: u16) -> End {
+        self.open(port);
+        self.send((CLIENT.0, port), ACK)
+    }
+
+    /// Moves the start and the last data of a flow into the past.
+    fn age(&mut self, from: End, to: End, proto: u8, by: Duration) {
+        let (flow, by) = (self.flow(from, to, proto).unwrap(), by.as_nanos() as u64);
+        self.put(
+            from,
+            to,
+            proto,
+            Flow { created: flow.created - by, seen: flow.seen - by, ..flow },
+        );
     }
 
     fn program(&mut self, name: &str) -> &mut SchedClassifier {
@@ -173,7 +194,9 @@ impl Rig {
                 Some(TO_TASK | ASK_TASK | NOT_HERE) => host_order(FRONTEND.0.into()),
                 // The node of the task, as the client's node knows it.
                 Some(TO_CLIENT) => {
-                    let Some(node) = self.node_of_reply(&out) else { break };
+                    let (from, to) = ends(&out);
+                    let flow = self.flow(to, from, out[IP + by_family(9, 6)]);
+                    let node = flow.map_or(host_order([10, 77, 0, 12].into()), |flow| flow.node);
                     return self.run_alone("lo", FROM_MESH, &out, node);
                 }
                 _ => break,
@@ -183,25 +206,22 @@ impl Rig {
         (verdict, out)
     }
 
-    fn node_of_reply(&self, frame: &[u8]) -> Option<u32> {
-        let flow = if frame[12] == 8 {
-            let (from, to) = ends(frame);
-            self.flow(to, from, frame[IP + 9])
-        } else {
-            let (from, to) = ipv6_bytes::ends(frame);
-            self.flow(to, from, frame[IP + 6])
-        };
-        flow.map_or(Some(host_order(Ipv4Addr::new(10, 77, 0, 12))), |flow| Some(flow.node))
-    }
-
     /// Runs one program on a packet that came from this node; 0 is none.
     fn run_alone(&mut self, link: &str, program: &str, packet: &[u8], node: u32) -> (u32, Vec<u8>) {
-        let mut out = vec![0; packet.len()];
-        // `struct __sk_buff`. The kernel rejects fields that it does not use.
-        let mut context = [0_u8; 192];
-        let ifindex = links::index(link).unwrap().to_ne_bytes();
-        context[40..44].copy_from_slice(&ifindex);
-        context[8..12].copy_from_slice(&node.to_ne_bytes());
+        self.run_in(program, packet, [(40, links::index(link).unwrap()), (8, node)])
+    }
+
+    /// Runs one program with these fields of `struct __sk_buff`, each with its offset.
+    fn run_in(
+        &mut self,
+        program: &str,
+        packet: &[u8],
+        fields: [(usize, u32); 2],
+    ) -> (u32, Vec<u8>) {
+        let (mut context, mut out) = ([0_u8; 192], vec![0; packet.len()]);
+        for (at, value) in fields {
+            context[at..at + 4].copy_from_slice(&value.to_ne_bytes());
+        }
         let options = TestRunOptions {
             data_in: Some(packet),
             ctx_in: Some(&context),
@@ -209,6 +229,7 @@ impl Rig {
             ..TestRunOptions::new()
         };
         let result = self.program(program).test_run(options).unwrap();
+        out.truncate(result.data_size_out as usize);
         (result.return_value, out)
     }
 
@@ -297,19 +318,16 @@ fn cable(end: &str, other: &str) {
     }
 }
 
-/// Runs `ip` in the test's namespace.
-fn ip(args: &str) {
-    let done = std::process::Command::new("ip").args(args.split(' ')).status();
-    assert!(done.unwrap().success(), "ip {args}");
+/// Gives the node a second link, with the route to the client.
+fn route_to_client() {
+    cable("outside", "far");
+    ip("route add 10.77.0.99/32 dev outside");
+    // The overlay sets this too.
+    fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
 }
 
-/// One end of a flow, of either family.
-trait At: Into<std::net::SocketAddr> {}
-
-impl<E: Into<std::net::SocketAddr>> At for E {}
-
 fn tuple(from: impl At, to: impl At, proto: u8) -> Tuple {
-    let (from, to) = (from.into(), to.into());
+    let (from, to) = (from.at(), to.at());
     Tuple {
         saddr: address(from.ip()),
         daddr: address(to.ip()),
@@ -329,6 +347,6 @@ fn mss_after(before: usize) -> Vec<u8> {
 }
 
 fn mss_in(frame: &[u8], before: usize) -> u16 {
-    let at = bytes::L4 + 20 + before + 2;
+    let at = l4() + 20 + before + 2;
     u16::from_be_bytes([frame[at], frame[at + 1]])
 }

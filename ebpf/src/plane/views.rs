@@ -72,11 +72,10 @@ impl EbpfPlane {
     }
 
     pub(super) fn reset_stats(&mut self, index: u32) -> Result<(), OpError> {
-        let what = || format!("reset the counters of backend {index}");
-        let failed = |source| OpError::Kernel { operation: what(), source };
-        let cpus = aya::util::nr_cpus().map_err(|(_, source)| failed(source))?;
-        let zero = PerCpuValues::try_from(vec![BackendCounters::default(); cpus]);
-        self.maps.backend_stats.insert(index, zero.map_err(failed)?, 0).doing(what)
+        let what = format_args!("reset the counters of backend {index}");
+        let cpus = aya::util::nr_cpus().map_err(|(_, error)| error).doing(what)?;
+        let zero = PerCpuValues::try_from(vec![BackendCounters::default(); cpus]).doing(what)?;
+        self.maps.backend_stats.insert(index, zero, 0).doing(what)
     }
 
     /// Returns at most `limit` live flows.

@@ -11,8 +11,11 @@ use aya::{
     programs::{CgroupAttachMode, CgroupSockAddr, links::FdLink},
 };
 
-use super::query;
-use crate::{EbpfError, links};
+use crate::{
+    EbpfError,
+    error::{Cause, Doing},
+    links, maps, pins, syscall,
+};
 
 /// The programs, named after the calls to which they are attached, with the kernel's numbers of these calls (`enum
 /// bpf_attach_type`). Programs that restore an address are attached before those that change it, so that no process
@@ -33,42 +36,10 @@ const UDP_HOOKS: [&str; 3] = ["recvmsg4", "recvmsg6", "sendmsg4"];
 /// The suffix of a new link's pin, until it replaces the old one.
 const NEW: &str = "-new";
 
-fn program<'a>(
-    object: &'a mut Ebpf,
-    hook: &'static str,
-) -> Result<&'a mut CgroupSockAddr, EbpfError> {
-    object
-        .program_mut(hook)
-        .and_then(|program| program.try_into().ok())
-        .ok_or(EbpfError::Incomplete(hook))
-}
-
-/// Loads the programs of an object, which the kernel then verifies.
-pub(crate) fn load(object: &mut Ebpf) -> Result<(), EbpfError> {
-    HOOKS.iter().try_for_each(|&(hook, _)| {
-        let loaded = program(object, hook)?.load();
-        loaded.map_err(|source| EbpfError::program("load", hook, source))
-    })
-}
-
-/// Returns true if a pin is one of these links.
-pub(crate) fn is_link(pin: &str) -> bool {
-    let hook = pin.strip_suffix(NEW).unwrap_or(pin);
-    HOOKS.iter().any(|(name, _)| *name == hook)
-}
-
-/// Returns the existing pins of links. The programs that change addresses come first.
-pub(crate) fn pins(dir: &Path) -> Vec<PathBuf> {
-    let hooks = HOOKS.iter().rev();
-    hooks
-        .flat_map(|(hook, _)| [dir.join(hook), dir.join(format!("{hook}{NEW}"))])
-        .filter(|pin| pin.exists())
-        .collect()
-}
-
-/// Detaches the programs.
-pub(super) fn detach(dir: &Path) -> Result<(), EbpfError> {
-    pins(dir).into_iter().try_for_each(|pin| unpin(&pin))
+/// Returns the place of a pin in the order in which to detach these programs, or `None` for other pins.
+pub(crate) fn rank(pin: &Path) -> Option<usize> {
+    let name = pin.file_name()?.to_str()?.trim_end_matches(NEW);
+    HOOKS.iter().rev().position(|(hook, _)| *hook == name)
 }
 
 /// Attaches the programs to a cgroup, and to no other. Without `udp`, detaches those that only UDP needs. Adds the pins
@@ -80,57 +51,42 @@ pub(crate) fn attach(
     udp: bool,
     detached: &mut Vec<PathBuf>,
 ) -> Result<(), EbpfError> {
-    let root = File::open(cgroup)
-        .map_err(|source| EbpfError::Cgroup { path: cgroup.to_owned(), source })?;
-    HOOKS.iter().try_for_each(|&(hook, number)| {
-        let pin = dir.join(hook);
-        if !udp && UDP_HOOKS.contains(&hook) {
-            return if pin.exists() { unpin(&pin) } else { Ok(()) };
+    let root = File::open(cgroup).doing(format_args!("use cgroup {}", cgroup.display()))?;
+    for (hook, number) in HOOKS {
+        let (pin, what) = (dir.join(hook), format_args!("attach program {hook} to the cgroup"));
+        if udp || !UDP_HOOKS.contains(&hook) {
+            let was_detached =
+                attach_one(maps::program(object, hook)?, number, &root, &pin).doing(what)?;
+            detached.extend(was_detached.then_some(pin));
+        } else if pin.exists() {
+            pins::remove(dir, |other| other == pin)?;
         }
-        let id = program(object, hook)?
-            .info()
-            .map_err(|source| EbpfError::program("read", hook, source))?
-            .id();
-        let attached = query::attached(root.as_fd(), number)
-            .map_err(|source| EbpfError::Cgroup { path: cgroup.to_owned(), source })?;
-        if pin.exists() && attached.contains(&id) {
-            return Ok(());
-        }
-        let was_detached = links::is_detached(&pin, &attached);
-        attach_one(program(object, hook)?, hook, &root, &pin)?;
-        detached.extend(was_detached.then_some(pin));
-        Ok(())
-    })
+    }
+    Ok(())
 }
 
 /// Attaches a program, and then detaches the one of an earlier agent. For a moment both run, but the second finds
-/// nothing to do: a backend is no frontend, and a restored address is no backend.
+/// nothing to do: a backend is no frontend, and a restored address is no backend. Returns true if there was a pin, but
+/// someone had detached the program.
 fn attach_one(
     program: &mut CgroupSockAddr,
-    hook: &'static str,
+    hook: u32,
     root: &File,
     pin: &Path,
-) -> Result<(), EbpfError> {
-    let new = pin.with_file_name(format!("{hook}{NEW}"));
+) -> Result<bool, Cause> {
+    let attached = syscall::attached(root.as_fd(), hook)?;
+    if pin.exists() && attached.contains(&program.info()?.id()) {
+        return Ok(false);
+    }
+    let was_detached = links::is_detached(pin, &attached);
+    let mut new = pin.to_owned();
+    new.as_mut_os_string().push(NEW);
     if new.exists() {
-        unpin(&new)?;
+        fs::remove_file(&new)?;
     }
     // With a link, this never excludes the programs of others, whatever the mode.
-    let attached = program
-        .attach(root, CgroupAttachMode::Single)
-        .map_err(|source| EbpfError::program("attach", hook, source))?;
-    let owned =
-        program.take_link(attached).map_err(|source| EbpfError::program("attach", hook, source))?;
-    let on = || "the cgroup".to_owned();
-    let fd: FdLink = owned.try_into().map_err(|source| EbpfError::Adopt {
-        program: hook,
-        link: on(),
-        source,
-    })?;
-    fd.pin(&new).map_err(|source| EbpfError::Pin { program: hook, link: on(), source })?;
-    fs::rename(&new, pin).map_err(|source| EbpfError::Pins { path: new, source })
-}
-
-fn unpin(pin: &Path) -> Result<(), EbpfError> {
-    fs::remove_file(pin).map_err(|source| EbpfError::Pins { path: pin.to_owned(), source })
+    let id = program.attach(root, CgroupAttachMode::Single)?;
+    FdLink::try_from(program.take_link(id)?)?.pin(&new)?;
+    fs::rename(&new, pin)?;
+    Ok(was_detached)
 }

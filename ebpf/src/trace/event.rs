@@ -6,11 +6,14 @@ use std::{
 };
 
 use portolan_model::Protocol;
-use rustix::net::{AddressFamily, SocketType, netdevice::index_to_name};
 
 use crate::{
     COUNTERS, Counter,
-    layout::{BackendLabel, Event, FrontendLabel, Tuple, protocol, read_end, read_text},
+    layout::{
+        BackendLabel, DELIVERED, Event, FORWARDED, FROM_MESH, FROM_OUTSIDE, FrontendLabel,
+        GIVEN_BACK, SENT_BACK, Tuple, protocol, read_end, read_text,
+    },
+    links,
     maps::Hash,
 };
 
@@ -18,11 +21,6 @@ const TCX_DROP: u8 = 2;
 const TCX_REDIRECT: u8 = 7;
 /// `enum what` of `bpf/packet.h`.
 const ICMP_ERROR: u8 = 2;
-/// `enum leg` of `bpf/trace.h`.
-const FORWARDED: u8 = 1;
-const DELIVERED: u8 = 2;
-const SENT_BACK: u8 = 3;
-const GIVEN_BACK: u8 = 4;
 
 /// The report of one program about one packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,7 +145,7 @@ impl TraceEvent {
             _ => TaskLocation::Tunnel(node),
         };
         let reason = || COUNTERS.get(usize::from(event.reason).checked_sub(1)?).copied();
-        let verdict = match (event.action, event.leg) {
+        let verdict = match (event.action, event.leg.into()) {
             (TCX_DROP, _) => Verdict::Dropped(reason()),
             (TCX_REDIRECT, FORWARDED) => Verdict::Forwarded { target: target(), location },
             (TCX_REDIRECT, GIVEN_BACK) => Verdict::GivenBack { target: target(), location },
@@ -159,12 +157,12 @@ impl TraceEvent {
         Self {
             at: Duration::from_nanos(event.time),
             cpu: event.cpu,
-            program: match event.program {
-                1 => Program::FromOutside,
-                2 => Program::FromMesh,
+            program: match event.program.into() {
+                FROM_OUTSIDE => Program::FromOutside,
+                FROM_MESH => Program::FromMesh,
                 _ => Program::FromTask,
             },
-            link: link_name(event.ifindex),
+            link: links::name(event.ifindex).unwrap_or_else(|_| event.ifindex.to_string()),
             protocol: protocol(event.before.proto),
             before: ends(&event.before),
             after: ends(&event.after),
@@ -179,12 +177,4 @@ impl TraceEvent {
 
 fn ends(tuple: &Tuple) -> Ends {
     Ends { from: read_end(tuple.saddr, tuple.sport), to: read_end(tuple.daddr, tuple.dport) }
-}
-
-fn link_name(index: u32) -> String {
-    let find = || {
-        let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
-        index_to_name(socket, index)
-    };
-    find().unwrap_or_else(|_| index.to_string())
 }

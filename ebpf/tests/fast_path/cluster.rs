@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::Ipv4Addr,
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -17,12 +18,16 @@ use portolan_model::{
 use portolan_overlay::{
     AttachEndpoint, Attachment, Config, DEFAULT_PORT, NetnsRef, Overlay, PortRange,
 };
-use portolan_plane::{Backend, DataPlane, Frontend, FrontendSpec, Op, Plan, contract};
+use portolan_plane::{Backend, DataPlane, FrontendAddress, FrontendSpec, Op, Plan, contract};
 use portolan_testbed::{Lab, Namespace, Node};
 use rustix::{
     mount::{MountFlags, MountPropagationFlags, mount, mount_change},
-    thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe},
+    thread::{UnshareFlags, unshare_unsafe},
 };
+
+/// A task on each of two nodes.
+pub(crate) const TASKS: [(usize, &str); 2] = [(1, "10.208.1.2"), (2, "10.208.2.2")];
+pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 208, 255, 1);
 
 type Job = Box<dyn FnOnce(&mut Inside) + Send>;
 
@@ -65,42 +70,27 @@ pub(crate) struct NodeThread {
 impl NodeThread {
     fn start(node: &Node) -> Result<Self> {
         let (jobs, todo) = mpsc::channel::<Job>();
-        let (opened, is_open) = mpsc::channel();
-        let (netns, underlay) = (node.path(), node.ipv4());
-        let thread = thread::spawn(move || {
+        let config = Config {
+            underlay: node.ipv4().into(),
+            data_path_port: DEFAULT_PORT,
+            node_address: None,
+            resolver_port: None,
+            vip_sockets: None,
+        };
+        let work = move || {
             let dir = tempfile::tempdir().unwrap();
-            let open = || -> Result<Inside> {
-                let file = std::fs::File::open(netns)?;
-                move_into_link_name_space(
-                    std::os::fd::AsFd::as_fd(&file),
-                    Some(LinkNameSpaceType::Network),
-                )?;
-                private_bpffs(dir.path())?;
-                let overlay = Overlay::open(Config {
-                    underlay: underlay.into(),
-                    data_path_port: DEFAULT_PORT,
-                    node_address: None,
-                    resolver_port: None,
-                    vip_sockets: None,
-                })?;
-                let pins = dir.path().join("portolan");
-                let plane = Some(EbpfPlane::open(&options(&pins))?);
-                Ok(Inside { overlay, plane, pins, node_config: NodeConfig::default() })
-            };
-            match open() {
-                Ok(mut inside) => {
-                    opened.send(Ok(())).unwrap();
-                    for job in todo {
-                        job(&mut inside);
-                    }
-                }
-                Err(error) => opened.send(Err(error)).unwrap(),
+            private_bpffs(dir.path()).unwrap();
+            let (overlay, pins) = (Overlay::open(config).unwrap(), dir.path().join("portolan"));
+            let mut inside =
+                Inside { overlay, plane: None, pins, node_config: NodeConfig::default() };
+            inside.open();
+            for job in todo {
+                job(&mut inside);
             }
             // Only this thread has the mount, which would keep the directory busy until the thread ends.
             let _ = rustix::mount::unmount(dir.path(), rustix::mount::UnmountFlags::DETACH);
-        });
-        is_open.recv()??;
-        Ok(Self { jobs: Some(jobs), thread: Some(thread) })
+        };
+        Ok(Self { jobs: Some(jobs), thread: Some(node.enter(|| Ok(thread::spawn(work)))?) })
     }
 
     pub(crate) fn run<T: Send + 'static>(
@@ -261,13 +251,14 @@ impl Cluster {
     /// Publishes a port on all nodes, with tasks at these addresses.
     pub(crate) fn publish(&self, port: u16, protocol: Protocol, tasks: &[(usize, &str)]) {
         for n in 1..=self.nodes.len() {
-            let spec = spec(n, port, protocol, tasks);
-            self.threads[n - 1].run(move |inside| {
-                let plan = Plan { ops: vec![Op::Upsert(Arc::new(spec))] };
-                let failures = inside.plane().apply(&plan);
-                assert!(failures.is_empty(), "{failures:?}");
-            });
+            self.serve(n, spec(n, port, protocol, tasks));
         }
+    }
+
+    pub(crate) fn serve(&self, n: usize, spec: FrontendSpec) {
+        let plan = Plan { ops: vec![Op::Upsert(Arc::new(spec))] };
+        let failures = self.threads[n - 1].run(move |inside| inside.plane().apply(&plan));
+        assert!(failures.is_empty(), "{failures:?}");
     }
 
     /// Returns a counter of node `n`.
@@ -301,10 +292,45 @@ pub(crate) fn spec(
     spec
 }
 
-pub(crate) fn frontend(port: u16, protocol: Protocol) -> Frontend {
-    contract::spec(port, protocol, &[]).frontend
-}
-
 pub(crate) fn id(n: usize) -> NodeId {
     NodeId::of_name(&format!("n{n}"))
+}
+
+/// Returns the frontend of [`VIP`] as the first node sees it.
+pub(crate) fn vip(task: (usize, &str)) -> FrontendSpec {
+    let mut spec = spec(1, 0, Protocol::Tcp, &[task]);
+    spec.frontend.address = FrontendAddress::Vip(claims::ingress_network().name, VIP.into());
+    spec.backends[0].port = 0;
+    spec
+}
+
+/// Opens a connection from inside a namespace.
+pub(crate) fn connect(from: &Namespace, to: SocketAddr) -> Result<TcpStream> {
+    from.enter(|| {
+        let stream = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        Ok(stream)
+    })
+}
+
+/// Answers a task's datagrams at port 80, until the test's process ends.
+pub(crate) fn answer(
+    task: &Namespace,
+    reply: impl Fn(&[u8]) -> Vec<u8> + Send + 'static,
+) -> Result<()> {
+    let socket = task.enter(|| Ok(UdpSocket::bind("0.0.0.0:80")?))?;
+    thread::spawn(move || {
+        let mut datagram = vec![0; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut datagram) {
+            let _ = socket.send_to(&reply(&datagram[..length]), from);
+        }
+    });
+    Ok(())
+}
+
+/// Opens a UDP socket that waits a second for an answer.
+pub(crate) fn udp(client: &Namespace, port: u16) -> Result<UdpSocket> {
+    let socket = client.enter(|| Ok(UdpSocket::bind(("0.0.0.0", port))?))?;
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    Ok(socket)
 }

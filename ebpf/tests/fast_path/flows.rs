@@ -1,49 +1,17 @@
-//! Tests of flows that get in one another's way, and of flows whose entries are lost.
+//! Tests of flows that get in one another's way, and of silent tasks and strangers.
 
 use std::{
-    io::Read,
-    net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
-    thread,
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use portolan_model::Protocol;
-use portolan_testbed::{Node, http_get, udp_ask};
+use portolan_testbed::{Node, http_get};
 use rustix::net::{AddressFamily, SocketType, sockopt::set_socket_reuseaddr};
 
-use crate::{
-    cluster::Cluster,
-    ipv6::{TASKS, tasks},
-    reach::whoami,
-};
-
-#[test]
-fn udp_keeps_the_client_too() -> Result<()> {
-    let cluster = Cluster::new(2)?;
-    let tasks = tasks(&cluster)?;
-    for task in &tasks {
-        let socket = task.enter(|| Ok(UdpSocket::bind("[::]:80")?))?;
-        socket.set_read_timeout(Some(Duration::from_secs(20)))?;
-        thread::spawn(move || {
-            while let Ok((_, from)) = socket.recv_from(&mut [0; 16]) {
-                socket.send_to(from.ip().to_canonical().to_string().as_bytes(), from).unwrap();
-            }
-        });
-    }
-    cluster.publish(8080, Protocol::Udp, &TASKS);
-    let (client, node) = (cluster.lab.client("c1")?, &cluster.nodes[0]);
-    for at in [Node::at, Node::at, Node::at_v6, Node::at_v6] {
-        let answer = udp_ask(&client, at(node, 8080), b"who", Duration::from_secs(5))?;
-        assert_eq!(String::from_utf8(answer)?, at(&client, 0).ip().to_string());
-    }
-    let stats = cluster.threads[0].run(|inside| portolan_plane::DataPlane::stats(inside.plane()));
-    for (_, name, stats) in &stats.frontends[0].backends {
-        assert_eq!(stats.flows, 2, "{name}");
-        assert!(stats.bytes_in > 0 && stats.bytes_out > 0, "{name}: {stats:?}");
-    }
-    Ok(())
-}
+use crate::{cluster::Cluster, reach::whoami};
 
 /// One client address and port reach one task through two published ports and three nodes. To the task, all these
 /// connections would have the same ends, so it sees other ports of the client.
@@ -64,7 +32,7 @@ fn the_same_client_address_is_several_connections() -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     for _ in 0..2 {
         for stream in &mut open {
-            assert_eq!(crate::life::ask(stream)?, "10.208.3.2");
+            assert_eq!(ask(stream)?, "10.208.3.2");
         }
     }
     assert!(begun.elapsed() < Duration::from_millis(900), "at once");
@@ -106,25 +74,15 @@ fn connect_from(client: &Node, port: u16, to: SocketAddr) -> Result<TcpStream> {
     })
 }
 
-/// The task's node may forget through which node a flow came.
-#[test]
-fn a_lost_way_back_never_shows_a_task_to_the_client() -> Result<()> {
-    let cluster = Cluster::new(2)?;
-    let task = cluster.task(2, "t1", "10.208.2.2")?;
-    cluster.publish(8080, Protocol::Udp, &[(2, "10.208.2.2")]);
-    let client = cluster.lab.client("c1")?;
-    let listener = client.enter(|| Ok(UdpSocket::bind("0.0.0.0:40000")?))?;
-    listener.set_read_timeout(Some(Duration::from_millis(300)))?;
-    let to = SocketAddr::new(client.ipv4().into(), 40_000);
-    task.enter(|| {
-        // This reply belongs to no flow. It comes from the task's address, and there is no way back for it.
-        let socket = UdpSocket::bind("10.208.2.2:80")?;
-        socket.send_to(b"leak", to)?;
-        Ok(())
-    })?;
-    ensure!(listener.recv(&mut [0; 16]).is_err(), "it reached the client");
-    assert_eq!(cluster.counter(2, "drop_no_back"), 1);
-    Ok(())
+/// Sends a request on a connection. Returns the address of the task that answers.
+fn ask(stream: &mut TcpStream) -> Result<String> {
+    stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")?;
+    let mut answer = [0; 1024];
+    let length = stream.read(&mut answer)?;
+    let text = String::from_utf8_lossy(&answer[..length]).into_owned();
+    ensure!(length > 0, "closed");
+    let body = text.rsplit("\r\n\r\n").next().unwrap_or_default();
+    Ok(body.split(' ').next().unwrap_or_default().to_owned())
 }
 
 /// A dead backend costs a new connection one retransmission, and later ones nothing.

@@ -1,5 +1,5 @@
-//! Tests of the fast path in real network namespaces. They need root, clang at build time, iproute2, nftables, nginx
-//! and iperf3.
+//! Tests of the fast path in real network namespaces, for cases that the tests of the whole agent do not reach. They need
+//! root, clang at build time, iproute2, nftables and nginx.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,14 +8,10 @@
     reason = "a test that fails may panic"
 )]
 
-mod callers;
 mod cluster;
 mod contract;
 mod flows;
 mod fragments;
-mod ipv6;
-mod life;
-mod networks;
 mod policies;
 mod reach;
 mod strays;

@@ -1,33 +1,17 @@
 //! Tests of packets that come another way than their flow, and of tasks that take the place of others.
 
 use std::{
+    io::ErrorKind,
     net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket},
-    thread,
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use portolan_model::Protocol;
-use portolan_testbed::{Namespace, Node, wait_until};
+use etherparse::PacketBuilder;
+use portolan_model::{NetworkLink, Protocol};
+use portolan_testbed::wait_until;
 
-use crate::cluster::Cluster;
-
-/// Answers every datagram with the same word, until the test's process ends.
-fn answering(task: &Namespace, address: &str, word: &'static [u8]) -> Result<()> {
-    let socket = task.enter(|| Ok(UdpSocket::bind((address, 80))?))?;
-    thread::spawn(move || {
-        while let Ok((_, from)) = socket.recv_from(&mut [0; 16]) {
-            let _ = socket.send_to(word, from);
-        }
-    });
-    Ok(())
-}
-
-fn socket(client: &Node) -> Result<UdpSocket> {
-    let socket = client.enter(|| Ok(UdpSocket::bind("0.0.0.0:40000")?))?;
-    socket.set_read_timeout(Some(Duration::from_millis(500)))?;
-    Ok(socket)
-}
+use crate::cluster::{Cluster, answer, udp};
 
 /// Sends a datagram until it is answered, because a busy machine may take longer than the socket's timeout.
 fn ask(socket: &UdpSocket, to: SocketAddr) -> Result<Vec<u8>> {
@@ -42,49 +26,34 @@ fn ask(socket: &UdpSocket, to: SocketAddr) -> Result<Vec<u8>> {
 
 /// Returns what a node sends to another one through the tunnel: a datagram in a packet in a frame, with the tunnel's
 /// header. The frame names the task to which or from which the packet goes (`struct label` of `bpf/packet.h`).
-pub(crate) fn tunnelled(
+fn tunnelled(
     vni: u32,
     kind: u8,
     task: (Ipv4Addr, u16),
     (from, to): (SocketAddrV4, SocketAddrV4),
     payload: &[u8],
 ) -> Vec<u8> {
-    let fields = [from.port(), to.port(), 8 + payload.len() as u16, 0];
-    let datagram = [&fields.map(u16::to_be_bytes).concat()[..], payload].concat();
-    let mut ip = vec![0x45, 0];
-    ip.extend((20 + datagram.len() as u16).to_be_bytes());
-    ip.extend([0, 0, 0, 0, 64, 17, 0, 0]);
-    ip.extend(from.ip().octets());
-    ip.extend(to.ip().octets());
-    let words = ip.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
-    let sum: u32 = words.sum();
-    let check = !((sum & 0xffff) + (sum >> 16)) as u16;
-    ip[10..12].copy_from_slice(&check.to_be_bytes());
-    let mut frame = vec![8, 0, 0, 0];
-    frame.extend((vni << 8).to_be_bytes());
-    frame.extend([2, kind]);
-    frame.extend(task.0.octets());
-    frame.extend([2, 0]);
-    frame.extend(task.1.to_be_bytes());
-    frame.extend([0, 0, 8, 0]);
-    frame.extend(ip);
-    frame.extend(datagram);
+    let ([a, b, c, d], [high, low]) = (task.0.octets(), task.1.to_be_bytes());
+    let mut frame = [[8, 0, 0, 0], (vni << 8).to_be_bytes()].concat();
+    let label = PacketBuilder::ethernet2([2, 0, high, low, 0, 0], [2, kind, a, b, c, d]);
+    let packet = label.ipv4(from.ip().octets(), to.ip().octets(), 64).udp(from.port(), to.port());
+    packet.write(&mut frame, payload).unwrap();
     frame
 }
 
-pub(crate) const TO_TASK: u8 = 0x71;
+const TO_TASK: u8 = 0x71;
 const TO_CLIENT: u8 = 0x72;
 /// The VNI of the ingress network.
-pub(crate) const VNI: u32 = 4096;
+const VNI: u32 = 4096;
 
 #[test]
 fn an_answer_by_a_node_that_is_not_the_tasks_is_dropped() -> Result<()> {
     let cluster = Cluster::new(3)?;
     let task = cluster.task(2, "t1", "10.208.2.2")?;
-    answering(&task, "10.208.2.2", b"task")?;
+    answer(&task, |_| b"task".into())?;
     cluster.publish(8080, Protocol::Udp, &[(2, "10.208.2.2")]);
     let client = cluster.lab.client("c1")?;
-    let socket = socket(&client)?;
+    let socket = udp(&client, 40_000)?;
     let node = cluster.nodes[0].at(8080);
     assert_eq!(ask(&socket, node)?, b"task");
     let way = (
@@ -111,17 +80,57 @@ fn an_answer_by_a_node_that_is_not_the_tasks_is_dropped() -> Result<()> {
 fn a_task_with_the_address_of_another_has_none_of_its_flows() -> Result<()> {
     let cluster = Cluster::new(3)?;
     let task = cluster.task(3, "t1", "10.208.3.2")?;
-    answering(&task, "10.208.3.2", b"old")?;
+    answer(&task, |_| b"old".into())?;
     cluster.publish(8080, Protocol::Udp, &[(3, "10.208.3.2")]);
     let client = cluster.lab.client("c1")?;
-    let socket = socket(&client)?;
+    let socket = udp(&client, 40_000)?;
     assert_eq!(ask(&socket, cluster.nodes[0].at(8080))?, b"old");
     cluster.threads[2].run(|inside| inside.overlay.detach(&"t1".parse().unwrap()).unwrap());
     drop(task);
     let task = cluster.task(3, "t2", "10.208.3.2")?;
-    answering(&task, "10.208.3.2", b"new")?;
+    answer(&task, |_| b"new".into())?;
     // Ask through another node, from the same port.
     assert_eq!(ask(&socket, cluster.nodes[1].at(8080))?, b"new");
     assert_eq!(cluster.counter(3, "port_changed"), 0);
+    Ok(())
+}
+
+#[test]
+fn a_member_reaches_a_task_by_the_tasks_own_vni_alone() -> Result<()> {
+    let cluster = Cluster::new(2)?;
+    let task = cluster.task(2, "t1", "10.208.2.2")?;
+    cluster.threads[1].run(|inside| {
+        let ingress = inside.node_config.networks.values().next().unwrap();
+        let second = NetworkLink {
+            vni: 4097,
+            subnet: "10.20.0.0/16".parse().unwrap(),
+            ranges: ["10.20.0.0/16".parse().unwrap()].into(),
+            gateway: [10, 20, 2, 0].into(),
+            ..ingress.clone()
+        };
+        let networks = &mut inside.node_config.networks;
+        networks.insert("second".parse().unwrap(), second);
+        inside.configure();
+    });
+    // Remove the packet filter, so that only the programs protect the task.
+    cluster.nodes[1].run(["nft", "delete", "table", "inet", "portolan_overlay"])?;
+
+    let server = task.enter(|| Ok(UdpSocket::bind("10.208.2.2:80")?))?;
+    server.set_read_timeout(Some(Duration::from_millis(500)))?;
+    let member = cluster.nodes[0].enter(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let client = SocketAddrV4::new([192, 0, 2, 1].into(), 4000);
+    let way = (client, SocketAddrV4::new(cluster.nodes[0].ipv4(), 8080));
+    let send = |vni| {
+        let frame = tunnelled(vni, TO_TASK, ("10.208.2.2".parse()?, 80), way, b"x");
+        member.send_to(&frame, cluster.nodes[1].at(4789))?;
+        anyhow::Ok(server.recv_from(&mut [0; 1]).map(|(_, from)| from))
+    };
+    // The second round tests a known flow.
+    for dropped in 1..=2 {
+        let got = send(4097)?.map_err(|error| error.kind());
+        ensure!(got == Err(ErrorKind::WouldBlock), "{got:?}");
+        assert_eq!(cluster.counter(2, "drop_misdirected"), dropped);
+        assert_eq!(send(VNI)?.unwrap(), client.into());
+    }
     Ok(())
 }

@@ -4,7 +4,6 @@
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    thread,
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use portolan_relay::{Relay, RelayConfig};
 use portolan_testbed::{Namespace, Node};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::{Cluster, spec};
+use crate::cluster::{Cluster, answer, spec, udp};
 
 const PORT: u16 = 8080;
 const TASKS: [(usize, &str); 3] = [(1, "10.208.1.2"), (2, "10.208.2.2"), (2, "10.208.2.3")];
@@ -55,18 +54,10 @@ impl Rig {
         let (mut tasks, mut accepting) = (Vec::new(), Vec::new());
         for (number, (node, address)) in TASKS.into_iter().enumerate() {
             let task = cluster.task(node, &format!("t{number}"), address)?;
-            let (listener, socket) = task.enter(|| {
-                let listener = TcpListener::bind((address, 80))?;
-                listener.set_nonblocking(true)?;
-                Ok((listener, UdpSocket::bind((address, 80))?))
-            })?;
+            let listener = task.enter(|| Ok(TcpListener::bind((address, 80))?))?;
+            listener.set_nonblocking(true)?;
             accepting.push(Some(listener));
-            // The thread ends with the test's process.
-            thread::spawn(move || {
-                while let Ok((_, from)) = socket.recv_from(&mut [0; 16]) {
-                    let _ = socket.send_to(&[number as u8], from);
-                }
-            });
+            answer(&task, move |_| vec![number as u8])?;
             tasks.push(task);
         }
         Ok(Self {
@@ -143,14 +134,9 @@ impl Traffic for Rig {
     }
 
     fn socket(&mut self, client: usize) -> UdpSocket {
-        let to = self.at();
-        let socket = self.clients[client].enter(|| {
-            let socket = UdpSocket::bind("0.0.0.0:0")?;
-            socket.connect(to)?;
-            socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-            Ok(socket)
-        });
-        socket.unwrap()
+        let socket = udp(&self.clients[client], 0).unwrap();
+        socket.connect(self.at()).unwrap();
+        socket
     }
 
     fn ask(&mut self, socket: &UdpSocket) -> Option<usize> {

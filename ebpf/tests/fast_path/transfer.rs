@@ -11,61 +11,28 @@ use anyhow::{Result, ensure};
 use portolan_model::Protocol;
 use portolan_testbed::{Lab, Namespace, Node, wait_until};
 
-use crate::{
-    cluster::Cluster,
-    ipv6::{TASKS, tasks},
-};
+use crate::cluster::{Cluster, TASKS, VIP, connect, vip};
 
-const BYTES: usize = 8 << 20;
-const CHUNK: usize = 1 << 16;
-
-/// Returns the byte at an offset of the stream. It shows if a byte is lost, repeated or misplaced.
-fn byte(at: usize) -> u8 {
-    (at ^ (at >> 8) ^ (at >> 16)) as u8
-}
-
-fn send(to: &mut impl Write) -> Result<()> {
-    for start in (0..BYTES).step_by(CHUNK) {
-        let chunk: Vec<u8> = (start..start + CHUNK).map(byte).collect();
-        to.write_all(&chunk)?;
-    }
-    Ok(())
-}
-
-fn receive(from: &mut impl Read) -> Result<()> {
-    let (mut at, mut chunk) = (0, vec![0; CHUNK]);
-    loop {
-        let length = from.read(&mut chunk)?;
-        if length == 0 {
-            ensure!(at == BYTES, "{at} bytes of {BYTES}");
-            return Ok(());
-        }
-        let wrong = (0..length).find(|n| chunk[*n] != byte(at + n));
-        ensure!(wrong.is_none(), "wrong at {}", at + wrong.unwrap_or(0));
-        at += length;
-    }
-}
-
-/// Sends data both ways at once between a client and a task.
-pub(crate) fn both_ways(client: &Namespace, task: &Namespace, to: SocketAddr) -> Result<()> {
+/// Sends 8 MiB both ways at once between a client and a task.
+fn both_ways(client: &Namespace, task: &Namespace, to: SocketAddr) -> Result<()> {
     let listener = task.enter(|| Ok(TcpListener::bind("[::]:80")?))?;
-    let limit = Some(Duration::from_secs(30));
-    let exchange = move |stream: std::net::TcpStream| -> Result<()> {
-        stream.set_read_timeout(limit)?;
-        stream.set_write_timeout(limit)?;
-        let (mut reader, mut writer) = (stream.try_clone()?, stream);
-        thread::scope(|scope| {
-            let sent = scope.spawn(move || {
-                send(&mut writer)?;
-                Ok::<(), anyhow::Error>(writer.shutdown(Shutdown::Write)?)
+    let ends = [connect(client, to)?, listener.accept()?.0];
+    // The pattern shows if a byte is lost, repeated or misplaced.
+    let data =
+        &(0..8_usize << 20).map(|at| (at ^ (at >> 8) ^ (at >> 16)) as u8).collect::<Vec<_>>();
+    thread::scope(|scope| {
+        for mut end in &ends {
+            end.set_read_timeout(Some(Duration::from_secs(30)))?;
+            end.set_write_timeout(Some(Duration::from_secs(30)))?;
+            scope.spawn(move || end.write_all(data).and(end.shutdown(Shutdown::Write)).unwrap());
+            scope.spawn(move || {
+                let mut got = Vec::new();
+                end.read_to_end(&mut got).unwrap();
+                assert!(got == *data, "{to}: the {} bytes differ", got.len());
             });
-            receive(&mut reader)?;
-            sent.join().unwrap()
-        })
-    };
-    let served = thread::spawn(move || exchange(listener.accept()?.0));
-    exchange(crate::life::connect(client, to)?)?;
-    served.join().unwrap()
+        }
+        Ok(())
+    })
 }
 
 fn fragments(node: &Namespace) -> Result<u64> {
@@ -78,11 +45,15 @@ fn fragments(node: &Namespace) -> Result<u64> {
 fn every_byte_arrives_through_the_tunnel_and_none_in_fragments() -> Result<()> {
     for mtu in [1400, 1500, 9000] {
         let cluster = Cluster::build(Lab::unique("bp")?.with_mtu(mtu), 2)?;
-        let (tasks, client) = (tasks(&cluster)?, cluster.lab.client("c1")?);
-        for (port, (at, task)) in (8080..).zip(TASKS.iter().zip(&tasks)) {
-            cluster.publish(port, Protocol::Tcp, &[*at]);
-            both_ways(&client, task, cluster.nodes[0].at(port))?;
-            both_ways(&client, task, cluster.nodes[0].at_v6(port))?;
+        let tasks = [cluster.task(1, "t1", TASKS[0].1)?, cluster.task(2, "t2", TASKS[1].1)?];
+        let (client, caller) =
+            (cluster.lab.client("c1")?, cluster.task(1, "caller", "10.208.1.3")?);
+        for (at, task) in TASKS.into_iter().zip(&tasks) {
+            cluster.publish(8080, Protocol::Tcp, &[at]);
+            cluster.serve(1, vip(at));
+            both_ways(&client, task, cluster.nodes[0].at(8080))?;
+            both_ways(&client, task, cluster.nodes[0].at_v6(8080))?;
+            both_ways(&caller, task, (VIP, 80).into())?;
         }
         for node in &cluster.nodes {
             ensure!(fragments(node)? == 0, "fragments at MTU {mtu}");

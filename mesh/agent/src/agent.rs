@@ -182,7 +182,8 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         reasons: reason_sender,
         beat: beat_sender,
     };
-    let left_at_work = config.plane != PlaneChoice::Relay && fast_path::at_work(&config.bpf_dir);
+    let left_at_work =
+        config.plane != PlaneChoice::Relay && portolan_ebpf::pins::are_at_work(&config.bpf_dir);
     let mut runner = Runner::new(
         node,
         state_dir,

@@ -137,6 +137,10 @@ fn processes_of_a_node_are_connected_past_the_relay_also_while_no_agent_runs() -
     let asked = "127.0.0.1:8080".parse()?;
     udp_ask(cluster.node(0), asked, b"who?", Duration::from_secs(2))?;
     cluster.kill_agent(0)?;
+    let unconnected = cluster.node(0).enter(|| Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
+    unconnected.set_read_timeout(Some(Duration::from_secs(5)))?;
+    unconnected.send_to(b"who?", asked)?;
+    ensure!(unconnected.recv_from(&mut [0; 512])?.1 == asked);
     dial(&cluster).context("without an agent")
 }
 

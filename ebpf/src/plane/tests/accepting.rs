@@ -15,7 +15,7 @@ fn the_time_that_a_task_takes_to_accept_is_counted_once() {
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         rig.put(CLIENT, FRONTEND, 6, Flow { created: flow.created - 330 * MS, ..flow });
         for flags in [SYN | ACK, SYN | ACK, ACK] {
-            rig.redirected(FROM_MESH, &tcp(task, CLIENT, flags, &[], b""));
+            rig.reply(task, CLIENT, flags, b"");
         }
         let times = rig.plane.stats().connect_times;
         assert_eq!(times.count, 1);
@@ -31,8 +31,8 @@ fn a_sweep_counts_the_entries_of_the_flow_table() {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let syn = |port| tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
         let task = ends(&rig.redirected(FROM_OUTSIDE, &syn(1))).1;
-        rig.redirected(FROM_MESH, &tcp(task, (CLIENT.0, 1), SYN | ACK, &[], b""));
-        rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, 1), FRONTEND, ACK, &[], b""));
+        rig.reply(task, (CLIENT.0, 1), SYN | ACK, b"");
+        rig.send((CLIENT.0, 1), ACK);
         rig.redirected(FROM_OUTSIDE, &syn(2));
         rig.sweep();
         // The rig plays the client's node and the task's, and each has an entry.
@@ -51,7 +51,7 @@ fn sweeps_notice_the_first_flow_after_a_quiet_time() {
                 rig.sweep();
                 assert_eq!(entries(rig), 0);
             }
-            rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &[], b""));
+            rig.send((CLIENT.0, port), SYN);
             // The rig plays the client's node and the task's, and each has an entry.
             assert_eq!(rig.count("new_flow_to_task"), u64::from(port));
             rig.sweep();
@@ -65,9 +65,9 @@ fn sweeps_notice_the_first_flow_after_a_quiet_time() {
 fn a_table_of_closed_connections_is_not_read_every_second() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         for flags in [SYN | ACK, RST] {
-            rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, flags, &[], b""));
+            rig.reply(REMOTE, CLIENT, flags, b"");
         }
         let closed = sweep::now();
         let seen_after = |rig: &mut Rig, seconds: u64| {
@@ -93,7 +93,7 @@ fn sweeps_wait_unless_something_depends_on_them() {
         };
         let connect = |rig: &mut Rig, ports: std::ops::Range<u16>| {
             for port in ports {
-                rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &[], b""));
+                rig.send((CLIENT.0, port), SYN);
             }
         };
         assert!(!needs_sweep_after(rig, &|rig| connect(rig, 1..5)));

@@ -36,8 +36,7 @@ fn heard(by: &OwnedFd) -> Vec<u8> {
 
 #[test]
 fn a_packet_of_the_agents_goes_the_way_of_its_flow() {
-    on_rig(|rig| {
-        ip("link set lo up");
+    only(V4, |rig| {
         cable("task", "inside");
         let node_config = &mut rig.plane.node_config;
         node_config.tasks.get_mut(&LOCAL.0.into()).unwrap().link = "task".into();
@@ -70,11 +69,11 @@ fn a_packet_of_the_agents_goes_the_way_of_its_flow() {
 
 #[test]
 fn a_packet_of_the_agents_that_is_of_no_flow_of_a_client_goes_nowhere() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let reset = tcp(CLIENT, FRONTEND, RST, &[], b"");
         assert_eq!(rig.run(FROM_AGENT, &reset), (DROP, reset.clone()));
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         let back = tcp(REMOTE, CLIENT, RST, &[], b"");
         assert_eq!(rig.run(FROM_AGENT, &back), (DROP, back.clone()));

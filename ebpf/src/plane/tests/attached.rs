@@ -8,10 +8,10 @@ use std::{
 
 use aya::programs::TcAttachType;
 use portolan_testbed::wait_until;
-use rustix::thread::gettid;
+use rustix::thread::{UnshareFlags, gettid};
 
 use super::*;
-use crate::sockets::tests::host::isolate;
+use crate::testing::isolate;
 
 /// Runs a test on a thread to which the kernel claims to be Linux 2.6 (personality(2)).
 fn on_old_version(test: impl FnOnce() + Send) {
@@ -35,7 +35,7 @@ fn on_old_version(test: impl FnOnce() + Send) {
 #[test]
 fn tcx_is_used_whatever_version_the_kernel_has() {
     on_old_version(|| {
-        on_rig(|rig| {
+        only(V4, |rig| {
             let node_config = rig.plane.node_config.clone();
             rig.plane.configure(&node_config).unwrap();
             let id = rig.program(FROM_MESH).info().unwrap().id();
@@ -55,7 +55,7 @@ fn filters(link: &str) -> String {
 /// it.
 #[test]
 fn filters_are_replaced_while_packets_pass_and_leave_others_alone() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
         let pins = rig.plane.pins.clone();
         let mut next = EbpfPlane::open_with(pins.parent().unwrap(), &[("flows", 4096)]).unwrap();
@@ -117,7 +117,7 @@ fn filters_are_replaced_while_packets_pass_and_leave_others_alone() {
                 }
                 wait_for_packets(rig);
             }
-            assert_eq!(node.recv(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+            assert_eq!(node.recv(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
             let id = rig.program(FROM_OUTSIDE).info().unwrap().id();
             assert!(filters("outside").contains(&format!(" id {id} ")), "{}", filters("outside"));
 

@@ -4,8 +4,8 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use aya::{maps::MapData, util::KernelVersion};
 
-use super::{compilers::load, *};
-use crate::{DOCKER_VIPS, OBJECT, SOCKETS, sockets::tests::host::in_namespaces};
+use super::*;
+use crate::{DOCKER_VIPS, OBJECT, SOCKETS, maps, pins};
 
 const BUDGET: u32 = 100_000;
 
@@ -13,9 +13,9 @@ const BUDGET: u32 = 100_000;
 /// million.
 #[test]
 fn the_kernel_verifies_few_instructions() {
-    on_rig(|rig| {
+    in_namespaces(|bpf, _| {
         for (object, programs) in [(OBJECT, 4), (SOCKETS, 7), (DOCKER_VIPS, 7)] {
-            let loaded = load(object, &rig.plane.pins.with_file_name("budget"), "this build");
+            let loaded = maps::load(object, bpf, &[("flows", 1024)]).unwrap();
             assert_eq!(loaded.programs().count(), programs);
             for (name, program) in loaded.programs() {
                 // Linux 5.15 does not tell the number.
@@ -36,8 +36,8 @@ fn the_maps_of_an_idle_node_take_little_memory() {
         let cgroup = Some(cgroup.to_owned());
         plane.configure(&NodeConfig { cgroup, ..NodeConfig::default() }).unwrap();
         plane.check_sockets().unwrap();
-        let pins = EbpfPlane::pins(&options.pins).unwrap();
-        let maps = pins.iter().filter(|pin| !EbpfPlane::is_link(pin));
+        let pins = pins::list(&options.pins);
+        let maps = pins.iter().filter(|pin| !pins::is_link(pin));
         let memory = maps.map(|pin| {
             let map = MapData::from_pin(pin).unwrap();
             let about = format!("/proc/thread-self/fdinfo/{}", map.fd().as_fd().as_raw_fd());

@@ -2,7 +2,6 @@
 
 use super::*;
 
-const VIP: [u8; 4] = [10, 208, 255, 1];
 /// A task of this node, on the same network as the others.
 const CALLER: End = ([10, 208, 1, 3], 40_000);
 /// A task on another network.
@@ -18,19 +17,8 @@ fn with_callers(rig: &mut Rig) {
     let node_config = &mut rig.plane.node_config;
     let other_network = network("vx2", 4097, [10, 20, 0, 0], 16);
     node_config.networks.insert(other.clone(), other_network);
-    for (task, network, link, last) in
-        [(CALLER, ingress(), "caller", 7), (STRANGER, other, "stranger", 8)]
-    {
-        let entry = TaskLink {
-            task: "t1".parse().unwrap(),
-            network,
-            link: link.into(),
-            mac: MacAddress([2, 0, 0, 0, 1, last]),
-            gateway_mac: MacAddress([2, 0, 0, 0, 0, 2]),
-            bridge: 0,
-        };
-        node_config.tasks.insert(task.0.into(), entry);
-    }
+    node_config.tasks.insert(CALLER.0.into(), task_link(ingress(), "caller", 7));
+    node_config.tasks.insert(STRANGER.0.into(), task_link(other, "stranger", 8));
     rig.plane.write_node_config().unwrap();
 }
 
@@ -43,7 +31,7 @@ fn serve_vip(rig: &mut Rig, protocol: Protocol, backends: &[[u8; 4]]) -> Fronten
         backend.port = 0;
         backend.local |= backend.ip == IpAddr::from(CALLER.0);
     }
-    rig.plane.upsert(&Arc::new(spec.clone())).unwrap();
+    rig.upsert(&spec);
     spec
 }
 
@@ -60,7 +48,7 @@ impl Rig {
 
 #[test]
 fn a_virtual_address_leads_to_a_task_of_another_node_on_the_port_dialled() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         serve_vip(rig, Protocol::Tcp, &[REMOTE.0]);
         for port in [80, 5432] {
@@ -70,7 +58,7 @@ fn a_virtual_address_leads_to_a_task_of_another_node_on_the_port_dialled() {
             let reply = tcp((REMOTE.0, port), CALLER, SYN | ACK, &[], b"");
             let back = rig.redirected(FROM_MESH, &reply);
             assert_eq!(ends(&back), ((VIP, port), CALLER));
-            assert_eq!(back[..6], [2, 0, 0, 0, 1, 7], "handed to the caller");
+            assert_eq!(back[..6], [2, 0, 0, 0, 0, 7], "handed to the caller");
         }
         let data = tcp(CALLER, HTTP, ACK, &[], b"GET /");
         assert_eq!(ends(&rig.redirected_by("caller", &data)).1, (REMOTE.0, 80));
@@ -80,7 +68,7 @@ fn a_virtual_address_leads_to_a_task_of_another_node_on_the_port_dialled() {
 
 #[test]
 fn a_virtual_address_leads_to_a_task_of_this_node() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         serve_vip(rig, Protocol::Udp, &[LOCAL.0]);
         let out = rig.redirected_by("caller", &udp(CALLER, HTTP, b"x"));
@@ -88,7 +76,7 @@ fn a_virtual_address_leads_to_a_task_of_this_node() {
         assert_eq!(out[..6], [2, 0, 0, 0, 0, 1]);
         let back = rig.redirected(FROM_TASK, &udp(LOCAL, CALLER, b"y"));
         assert_eq!(ends(&back), (HTTP, CALLER));
-        assert_eq!(back[..6], [2, 0, 0, 0, 1, 7]);
+        assert_eq!(back[..6], [2, 0, 0, 0, 0, 7]);
         let error = too_big(CALLER.0, &back);
         let error = rig.redirected_by("caller", &error);
         assert_eq!(inner_ends(&error), (LOCAL, CALLER));
@@ -97,7 +85,7 @@ fn a_virtual_address_leads_to_a_task_of_this_node() {
 
 #[test]
 fn a_virtual_address_is_for_its_own_network_alone() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         serve_vip(rig, Protocol::Tcp, &[LOCAL.0]);
         let strange = tcp(STRANGER, HTTP, SYN, &[], b"");
@@ -115,7 +103,7 @@ fn a_virtual_address_is_for_its_own_network_alone() {
 
 #[test]
 fn a_task_that_can_only_call_itself_is_left_to_the_relay() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         serve_vip(rig, Protocol::Tcp, &[CALLER.0]);
         let syn = tcp(CALLER, HTTP, SYN, &[], b"");
@@ -132,10 +120,9 @@ fn a_task_that_can_only_call_itself_is_left_to_the_relay() {
 /// A forged packet must not skip the filter on the task's link.
 #[test]
 fn only_packets_with_the_tasks_own_address_skip_bridging() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
-        rig.plane.node_config.tasks.values_mut().for_each(|task| task.bridge = 1);
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.tasks.values_mut().for_each(|task| task.bridge = 1));
         for (from, verdict) in [(CALLER, REDIRECT), (LOCAL, NEXT), (CLIENT, NEXT)] {
             let syn = tcp(from, HTTP, SYN, &[], b"");
             assert_eq!(rig.run_by("caller", FROM_TASK, &syn), (verdict, syn));
@@ -145,11 +132,10 @@ fn only_packets_with_the_tasks_own_address_skip_bridging() {
 
 #[test]
 fn published_ports_are_not_for_tasks() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         let gateway = ([10, 208, 0, 1], FRONTEND.1);
-        rig.plane.node_config.own.insert(gateway.0.into());
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.own.insert(gateway.0.into()));
         rig.serve(Protocol::Tcp, &[REMOTE]);
         for (link, caller) in [("caller", CALLER), ("stranger", STRANGER)] {
             for to in [FRONTEND, gateway] {
@@ -163,11 +149,11 @@ fn published_ports_are_not_for_tasks() {
 
 #[test]
 fn a_task_does_not_speak_for_a_client() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         rig.serve(Protocol::Tcp, &[LOCAL]);
         serve_vip(rig, Protocol::Tcp, &[LOCAL.0]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         rig.redirected_by("caller", &tcp(CALLER, HTTP, SYN, &[], b""));
         for (client, to) in [(CLIENT, FRONTEND), (CALLER, HTTP)] {
             let forged = tcp(client, to, ACK, &[], b"x");
@@ -179,13 +165,10 @@ fn a_task_does_not_speak_for_a_client() {
 
 #[test]
 fn a_virtual_address_is_adopted() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         with_callers(rig);
         let spec = serve_vip(rig, Protocol::Tcp, &[LOCAL.0, REMOTE.0]);
-        let known = rig.plane.dump().unwrap();
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
-        assert_eq!(rig.plane.dump().unwrap(), known);
+        rig.adopt();
         rig.plane.remove(&spec.frontend).unwrap();
         let syn = tcp(CALLER, HTTP, SYN, &[], b"");
         assert_eq!(rig.run_by("caller", FROM_TASK, &syn), (NEXT, syn));

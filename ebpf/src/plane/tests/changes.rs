@@ -3,8 +3,6 @@
 use super::*;
 use crate::layout::{CLOSED, Chunk, ChunkKey, FrontendValue, SlotKey};
 
-const FAR: [End; 3] = [REMOTE, OTHER, THIRD];
-
 impl Rig {
     fn frontend(&self) -> FrontendValue {
         let served = self.plane.served.values().next().unwrap();
@@ -65,8 +63,7 @@ fn the_next_agent_removes_unused_backends() {
             let chunks = &mut rig.plane.maps.chunks;
             chunks.insert(chunk, Chunk { backends: [0; 64] }, 0).unwrap();
         }
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
+        rig.adopt();
         assert_eq!((rig.slots(), rig.chunks()), kept);
     });
 }
@@ -79,7 +76,7 @@ fn a_virtual_address_of_a_network_that_this_node_is_not_on_is_reached_from_none(
         let mut served = spec(Protocol::Tcp, &[REMOTE]);
         served.frontend.port = 0;
         served.frontend.address = FrontendAddress::Vip("back".parse().unwrap(), IpAddr::from(vip));
-        rig.plane.upsert(&Arc::new(served)).unwrap();
+        rig.upsert(&served);
         let (verdict, _) = rig.run(FROM_OUTSIDE, &tcp(CLIENT, (vip, 0), SYN, &[], b""));
         assert_eq!((verdict, rig.count("to_relay_no_backend")), (NEXT, 0));
     });
@@ -96,16 +93,16 @@ fn a_client_ends_a_connection_only_as_its_task_would_let_it() {
             assert_eq!(closed[0], closed[1], "both nodes agree");
             closed[0]
         };
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         // Every packet of the tests has sequence number 1 and acknowledges 2. The task expects 2
         // next.
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, SYN | ACK, &[], b""));
+        rig.reply(REMOTE, CLIENT, SYN | ACK, b"");
         for flags in [RST, FIN | ACK] {
             rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, flags, &[], b"blind"));
             assert!(!is_closed(rig));
         }
         let mut expected = tcp(CLIENT, FRONTEND, RST, &[], b"");
-        bytes::set_sequence(&mut expected, 2);
+        set_sequence(&mut expected, 2);
         rig.redirected(FROM_OUTSIDE, &expected);
         assert!(is_closed(rig));
     });
@@ -116,13 +113,12 @@ fn a_connection_is_over_when_both_ends_have_closed_it() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let state = |rig: &Rig| rig.flow(CLIENT, FRONTEND, 6).unwrap().state & CLOSED;
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, SYN | ACK, &[], b""));
+        rig.open(CLIENT.1);
         // The FIN has sequence number 1, so 2 acknowledges it.
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, FIN | ACK, &[], b""));
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, ACK, &[], b"more"));
+        rig.send(CLIENT, FIN | ACK);
+        rig.reply(REMOTE, CLIENT, ACK, b"more");
         assert_eq!(state(rig), 0, "half closed");
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, FIN | ACK, &[], b""));
+        rig.reply(REMOTE, CLIENT, FIN | ACK, b"");
         assert_eq!(state(rig), CLOSED);
     });
 }
@@ -134,8 +130,7 @@ fn a_keepalive_keeps_a_connection_from_being_forgotten() {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let ways = [(CLIENT, FRONTEND), (REMOTE, CLIENT)];
         let is_silent = |rig: &Rig| ways.map(|(from, to)| rig.flow(from, to, 6).unwrap().seen == 1);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, SYN | ACK, &[], b""));
+        rig.open(CLIENT.1);
         for (program, from, to) in [(FROM_OUTSIDE, CLIENT, FRONTEND), (FROM_MESH, REMOTE, CLIENT)] {
             for (from, to) in ways {
                 let flow = rig.flow(from, to, 6).unwrap();

@@ -1,36 +1,20 @@
 //! Tests of the choice of a backend for a flow.
 
-use std::collections::BTreeSet;
-
 use portolan_model::Balancing;
 
 use super::*;
 
-const FAR: [End; 3] = [REMOTE, OTHER, THIRD];
-
-fn serve(rig: &mut Rig, spec: &FrontendSpec) {
-    rig.plane.upsert(&Arc::new(spec.clone())).unwrap();
-}
-
-/// Sends a client's packet, and returns the task that gets it.
-fn sent(rig: &mut Rig, client: End, flags: u8) -> End {
-    ends(&rig.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, flags, &[], b""))).1
-}
-
 fn begun(rig: &mut Rig, port: u16) -> End {
-    sent(rig, (CLIENT.0, port), SYN)
+    rig.send((CLIENT.0, port), SYN)
 }
 
 /// The node has several links, and does not know the client's Ethernet address yet.
 #[test]
 fn answers_leave_by_the_nodes_own_route() {
-    on_rig(|rig| {
-        cable("outside", "far");
-        ip("route add 10.77.0.99/32 dev outside");
-        // The overlay sets this too.
-        fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
+    only(V4, |rig| {
+        route_to_client();
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         assert_eq!(flow.ifindex, links::index("outside").unwrap());
     });
@@ -41,7 +25,7 @@ fn answers_leave_by_the_nodes_own_route() {
 fn answers_follow_the_nodes_links_after_a_silence() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        sent(rig, CLIENT, SYN);
+        rig.send(CLIENT, SYN);
         let known = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         let elsewhere = Flow { ifindex: known.ifindex + 7, ..known };
         rig.put(CLIENT, FRONTEND, 6, elsewhere);
@@ -50,9 +34,7 @@ fn answers_follow_the_nodes_links_after_a_silence() {
             rig.flow(CLIENT, FRONTEND, 6).unwrap().ifindex
         };
         assert_eq!(link(rig), elsewhere.ifindex, "no silence");
-        let there = rig.flow(CLIENT, FRONTEND, 6).unwrap();
-        let seen = there.seen - 2_000_000_000;
-        rig.put(CLIENT, FRONTEND, 6, Flow { seen, ..there });
+        rig.age(CLIENT, FRONTEND, 6, Duration::from_secs(2));
         assert_eq!(link(rig), known.ifindex);
     });
 }
@@ -64,11 +46,10 @@ fn unanswered_clients_go_to_another_node() {
         on_rig(|rig| {
             let underlay = Ipv4Addr::new(10, 77, 0, 13);
             let third = NodeId::of_name("n3");
-            rig.plane.node_config.peers.insert(third, underlay);
-            rig.plane.write_node_config().unwrap();
+            rig.configure(|config| config.peers.insert(third, underlay));
             let mut served = spec(protocol, &FAR);
             served.backends[0].node = third;
-            serve(rig, &served);
+            rig.upsert(&served);
             let ask = |rig: &mut Rig, port| {
                 let client = (CLIENT.0, port);
                 let packet = match protocol {
@@ -87,9 +68,7 @@ fn unanswered_clients_go_to_another_node() {
             assert_eq!(ask(rig, 2), FAR[1]);
             let number = if protocol == Protocol::Tcp { 6 } else { 17 };
             let client = (CLIENT.0, 2);
-            let there = rig.flow(client, FRONTEND, number).unwrap();
-            let created = there.created - 1_000_000_000;
-            rig.put(client, FRONTEND, number, Flow { created, ..there });
+            rig.age(client, FRONTEND, number, Duration::from_secs(1));
             assert_eq!(ask(rig, 2), FAR[0], "{protocol}: not the next of the same node");
             assert_eq!(rig.count("retried"), 1);
         });
@@ -99,22 +78,24 @@ fn unanswered_clients_go_to_another_node() {
 /// The node may have lost the flow's entry, or another node may have it.
 #[test]
 fn a_connection_of_which_nothing_is_known_goes_where_every_node_sends_it() {
-    let decide = |first: &[End]| {
-        on_rig(|rig| {
+    on_rig(|rig| {
+        let mut decide = |first: &[End]| {
+            *rig = Rig::new(&rig.plane.pins.join("next"), &[("flows", 4096)]);
             // Serve another frontend first, so that the backends get other indexes.
             let mut other = spec(Protocol::Tcp, first);
             other.frontend.port = 9;
-            serve(rig, &other);
+            rig.upsert(&other);
             rig.serve(Protocol::Tcp, &FAR);
-            let to: Vec<End> = (0..60).map(|port| sent(rig, (CLIENT.0, port), ACK)).collect();
-            assert_eq!(rig.count("maglev"), 60);
-            assert_eq!(sent(rig, (CLIENT.0, 0), ACK), to[0], "again");
+            let to: Vec<End> = (0..60).map(|port| rig.send((CLIENT.0, port), ACK)).collect();
+            assert_eq!(rig.send((CLIENT.0, 0), ACK), to[0], "again");
+            // A task that does not answer does not know the connection.
+            assert_eq!((rig.count("maglev"), rig.count("found")), (61, 0));
             to
-        })
-    };
-    let here = decide(&[]);
-    assert_eq!(here, decide(&[FAR[1], LOCAL]));
-    assert_eq!(BTreeSet::from_iter(here).len(), 3);
+        };
+        let here = decide(&[]);
+        assert_eq!(here, decide(&[FAR[1], LOCAL]));
+        assert_eq!(BTreeSet::from_iter(here).len(), 3);
+    });
 }
 
 #[test]
@@ -122,19 +103,16 @@ fn the_clients_address_decides_where_the_service_wants_it() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &FAR);
         served.policy.balancing = Balancing::SourceHash;
-        serve(rig, &served);
+        rig.upsert(&served);
         let mut seen = BTreeSet::new();
         for last in 0..40 {
             let client = [10, 77, 1, last];
-            let to = sent(rig, (client, 1), SYN);
-            assert_eq!(sent(rig, (client, 2), SYN), to);
+            let to = rig.send((client, 1), SYN);
+            assert_eq!(rig.send((client, 2), SYN), to);
             seen.insert(to);
         }
         assert_eq!(seen.len(), 3);
-        assert_eq!(
-            rig.plane.dump().unwrap()[&served.frontend].policy.balancing,
-            Balancing::SourceHash
-        );
+        rig.adopt();
     });
 }
 
@@ -144,14 +122,14 @@ fn the_one_with_the_fewest_flows_is_next_where_the_service_wants_it() {
         let mut served = spec(Protocol::Tcp, &FAR);
         served.policy.balancing = Balancing::LeastConnections;
         served.backends[2].weight = 2;
-        serve(rig, &served);
+        rig.upsert(&served);
         let to: Vec<End> = (0..8).map(|port| begun(rig, port)).collect();
         let share = |task: &End| to.iter().filter(|end| *end == task).count();
         assert_eq!(FAR.map(|task| share(&task)), [2, 2, 4]);
         // End all flows of one backend. The sweep notices that.
         for (port, task) in (0..).zip(&to).filter(|(_, task)| **task == FAR[0]) {
-            sent(rig, (CLIENT.0, port), FIN | ACK);
-            rig.redirected(FROM_MESH, &tcp(*task, (CLIENT.0, port), FIN | ACK, &[], b""));
+            rig.send((CLIENT.0, port), FIN | ACK);
+            rig.reply(*task, (CLIENT.0, port), FIN | ACK, b"");
         }
         rig.sweep();
         assert_eq!([begun(rig, 100), begun(rig, 101)], [FAR[0], FAR[0]]);
@@ -163,14 +141,11 @@ fn backends_of_this_node_go_first_where_the_service_wants_it() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
         served.policy.local_first = true;
-        serve(rig, &served);
+        rig.upsert(&served);
         assert!((0..4).all(|port| begun(rig, port) == LOCAL));
-        let known = rig.plane.dump().unwrap();
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
-        assert_eq!(rig.plane.dump().unwrap(), known);
+        rig.adopt();
         served.backends.retain(|backend| !backend.local);
-        serve(rig, &served);
+        rig.upsert(&served);
         assert_eq!(begun(rig, 9), REMOTE);
     });
 }
@@ -182,7 +157,7 @@ fn weights_share_out_a_round() {
         for (backend, weight) in served.backends.iter_mut().zip([300, 200, 100]) {
             backend.weight = weight;
         }
-        serve(rig, &served);
+        rig.upsert(&served);
         let to: Vec<End> = (0..12).map(|port| begun(rig, port)).collect();
         let share = |task: &End| to.iter().filter(|end| *end == task).count();
         assert_eq!(FAR.map(|task| share(&task)), [6, 4, 2]);
@@ -198,7 +173,7 @@ fn a_full_map_leaves_nothing_by_half() {
         let room = if small == "chunks" { 7 } else { 3 };
         on_rig_with(&[("flows", 4096), (small, room)], |rig| {
             let served = spec(Protocol::Tcp, &FAR[..1]);
-            serve(rig, &served);
+            rig.upsert(&served);
             let to = begun(rig, 1);
             let before = rig.plane.dump().unwrap();
             let taken = rig.plane.free_backends.taken.clone();
@@ -213,10 +188,8 @@ fn a_full_map_leaves_nothing_by_half() {
             assert_eq!(rig.plane.dump().unwrap(), before);
             assert_eq!(rig.plane.free_backends.taken, taken, "{small}: a place leaked");
             assert_eq!(rig.plane.free_frontends.taken.len(), 1);
-            rig.plane.served.clear();
-            rig.plane.adopt().unwrap();
-            assert_eq!(rig.plane.dump().unwrap(), before, "{small}: in the kernel");
-            assert_eq!(sent(rig, (CLIENT.0, 1), ACK), to, "{small}: the flow goes on");
+            rig.adopt();
+            assert_eq!(rig.send((CLIENT.0, 1), ACK), to, "{small}: the flow goes on");
             assert_eq!(begun(rig, 2), FAR[0]);
         });
     }

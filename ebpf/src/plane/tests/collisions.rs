@@ -3,7 +3,7 @@
 
 use std::{
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{TcpListener, TcpStream},
 };
 
 use super::*;
@@ -14,7 +14,7 @@ fn at_three_ports(rig: &mut Rig, task: End) -> [End; 3] {
     [8080, 8081, 8082].map(|port| {
         let mut served = spec(Protocol::Tcp, &[task]);
         served.frontend.port = port;
-        rig.plane.upsert(&Arc::new(served)).unwrap();
+        rig.upsert(&served);
         (FRONTEND.0, port)
     })
 }
@@ -45,7 +45,7 @@ fn a_task_sees_another_port_if_it_has_a_connection_from_the_clients_own() {
                 let reply = tcp(task, client, ACK, &[], b"y");
                 let reply = rig.redirected(answer, &reply);
                 assert_eq!(ends(&reply), (*frontend, CLIENT));
-                let error = too_big(octets("10.77.0.1"), &reply);
+                let error = too_big(ROUTER, &reply);
                 let error = rig.redirected(FROM_OUTSIDE, &error);
                 assert_eq!(inner_ends(&error), (task, client));
             }
@@ -77,9 +77,9 @@ fn a_client_that_comes_by_another_port_meets_no_closed_connection() {
         let [first, second, third] = at_three_ports(rig, REMOTE);
         rig.redirected(FROM_OUTSIDE, &syn(first));
         // The task closes first. Every packet of the tests has sequence number 1.
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, FIN | ACK, &[], b""));
+        rig.reply(REMOTE, CLIENT, FIN | ACK, b"");
         rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, first, FIN | ACK, &[], b""));
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, ACK, &[], b""));
+        rig.reply(REMOTE, CLIENT, ACK, b"");
         let closed = rig.flow(REMOTE, CLIENT, 6).unwrap();
         assert_eq!(closed.state & CLOSED, CLOSED);
         assert_ne!(ends(&rig.redirected(FROM_OUTSIDE, &syn(second))).0, CLIENT);
@@ -92,9 +92,8 @@ fn a_client_that_comes_by_another_port_meets_no_closed_connection() {
 #[test]
 fn a_connection_that_a_socket_of_the_node_has_is_the_relays() {
     on_rig(|rig| {
-        ip("link set lo up");
-        ip("address add 10.77.0.11/24 dev lo");
-        let frontend = SocketAddr::from(FRONTEND);
+        ip(&format!("address add {} dev lo{}", ip_of(FRONTEND.0), by_family("", " nodad")));
+        let frontend = FRONTEND.at();
         let listener = TcpListener::bind(frontend).unwrap();
         let mut client = TcpStream::connect(frontend).unwrap();
         let (mut relayed, from) = listener.accept().unwrap();

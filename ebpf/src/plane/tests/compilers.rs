@@ -1,55 +1,29 @@
 //! Tests that this kernel accepts the programs of every installed clang. The other tests use the programs of this
 //! build, which only one clang has compiled.
 
-use std::{env, path::PathBuf, process::Command};
-
-use aya::{EbpfLoader, programs::Program};
+use std::{env, process::Command};
 
 use super::*;
-use crate::trace;
+use crate::maps;
 
 const SOURCES: [&str; 3] = ["fast_path", "sockets", "docker_vips"];
 
-/// The oldest version that knows the flags of the programs.
-const OLDEST: u32 = 14;
-
-/// Returns the files in `PATH` named `clang` or `clang-<version>`, each with its name. Links count as the file they
-/// lead to.
-fn installed() -> BTreeMap<PathBuf, String> {
-    let path = env::var_os("PATH").unwrap();
-    let is_clang = |name: &str| {
-        let number = name.strip_prefix("clang-").and_then(|n| n.parse().ok());
-        name == "clang" || number.is_some_and(|number: u32| number >= OLDEST)
-    };
-    let entries = env::split_paths(&path)
-        .filter_map(|dir| fs::read_dir(dir).ok())
-        .flat_map(Iterator::flatten);
-    let named = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        let file = entry.path().canonicalize().ok()?;
-        is_clang(&name).then_some((file, name))
-    });
-    named.collect()
-}
-
-/// Returns one clang of each version, by the version.
+/// Returns one clang of each version that `build.rs` may choose, by the version.
 fn clangs() -> BTreeMap<String, String> {
-    let version = |(file, name): (PathBuf, String)| {
-        let output = Command::new(&file).arg("--version").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout);
-        let version = said.lines().next().unwrap_or_default().to_owned();
-        assert!(version.contains("clang version"), "{name} says {said:?}");
-        (version, name)
+    let names = (14..=25).map(|version| format!("clang-{version}")).chain(["clang".into()]);
+    let with_version = |name| {
+        let version = Command::new(&name).arg("-dumpversion").output().ok()?.stdout;
+        Some((String::from_utf8(version).unwrap(), name))
     };
-    installed().into_iter().map(version).collect()
+    names.filter_map(with_version).collect()
 }
 
 /// Returns an object with the `mode` `-c`, and assembly with `-S`.
-fn compile(clang: &str, mode: &str, source: &str) -> Vec<u8> {
+pub(super) fn compile(clang: &str, mode: &str, source: &str) -> Vec<u8> {
     let output = Command::new(clang)
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/bpf"))
         .args(env!("FAST_PATH_FLAGS").split_whitespace())
-        .args([mode, &format!("bpf/{source}.bpf.c"), "-o", "-"])
+        .args([mode, &format!("{source}.bpf.c"), "-o", "-"])
         .output()
         .unwrap();
     let complaints = String::from_utf8_lossy(&output.stderr);
@@ -57,37 +31,16 @@ fn compile(clang: &str, mode: &str, source: &str) -> Vec<u8> {
     output.stdout
 }
 
-/// Loads all programs of an object.
-pub(super) fn load(object: &[u8], pins: &Path, what: &str) -> Ebpf {
-    fs::create_dir_all(pins).unwrap();
-    let mut loaded = EbpfLoader::new()
-        .default_map_pin_directory(pins)
-        .map_pin_path(trace::SECTION, pins.join(trace::TRACED))
-        .map_max_entries("flows", 1024)
-        .load(object)
-        .unwrap_or_else(|error| panic!("{what}: {error}"));
-    for (name, program) in loaded.programs_mut() {
-        let taken = match program {
-            Program::SchedClassifier(program) => program.load(),
-            Program::CgroupSockAddr(program) => program.load(),
-            other => panic!("{what}: {name} is a {:?}", other.prog_type()),
-        };
-        taken.unwrap_or_else(|error| panic!("{what}: {name}: {error}"));
-    }
-    loaded
-}
-
 #[test]
 fn the_kernel_takes_the_programs_of_every_clang() {
     let clangs = clangs();
     assert!(!clangs.is_empty(), "there is no clang");
-    on_rig(|rig| {
+    in_namespaces(|bpf, _| {
         for (version, clang) in &clangs {
             println!("{clang}: {version}");
-            let pins = rig.plane.pins.with_file_name(clang);
             for source in SOURCES {
                 let object = compile(clang, "-c", source);
-                let loaded = load(&object, &pins, &format!("{clang}, {source}"));
+                let loaded = maps::load(&object, &bpf.join(clang), &[("flows", 1024)]).unwrap();
                 assert!(loaded.programs().count() > 0);
             }
         }
@@ -120,7 +73,7 @@ fn bytes_of(frames: &[(&str, u32)]) -> u32 {
 fn the_programs_of_every_clang_fit_the_stack_of_older_kernels() {
     for clang in clangs().values() {
         let assembly = String::from_utf8(compile(clang, "-S", "fast_path")).unwrap();
-        for program in links::PROGRAMS {
+        for program in [FROM_OUTSIDE, FROM_MESH, FROM_TASK] {
             let frames = frames(&assembly, program);
             println!("{clang}: {frames:?}");
             assert!(frames.len() > 1 && bytes_of(&frames) <= 512, "{clang}: {frames:?}");

@@ -1,18 +1,13 @@
 //! Tests of direct server return: the task's node sends data directly to the client.
 
-use super::{bytes::set_sequence, *};
+use super::*;
 
 /// Begins a connection to a task of another node, up to the client's acknowledgement of the SYN-ACK with number 1.
 fn connect(rig: &mut Rig, direct_return: bool) {
-    cable("outside", "far");
-    ip("route add 10.77.0.99/32 dev outside");
-    fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
-    rig.plane.node_config.direct_return = direct_return;
-    rig.plane.write_node_config().unwrap();
+    route_to_client();
+    rig.configure(|config| config.direct_return = direct_return);
     rig.serve(Protocol::Tcp, &[REMOTE]);
-    rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-    rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, SYN | ACK, &[], b""));
-    rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b""));
+    rig.connect(CLIENT.1);
 }
 
 /// Returns a packet of the task.
@@ -34,7 +29,7 @@ fn is_direct(rig: &mut Rig, packet: &[u8]) -> bool {
 
 #[test]
 fn data_leaves_directly_and_the_clients_node_follows_the_connection() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         connect(rig, true);
         assert!(is_direct(rig, &reply(ACK, 2, b"page")));
         let link = links::index("outside").unwrap();
@@ -49,7 +44,7 @@ fn data_leaves_directly_and_the_clients_node_follows_the_connection() {
 
 #[test]
 fn without_the_setting_all_replies_pass_the_clients_node() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         connect(rig, false);
         assert!(!is_direct(rig, &reply(ACK, 2, b"page")));
         assert!(!is_direct(rig, &reply(ACK, 6, b"more")));
@@ -58,7 +53,7 @@ fn without_the_setting_all_replies_pass_the_clients_node() {
 
 #[test]
 fn a_connection_whose_direct_data_is_lost_takes_the_other_way() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         connect(rig, true);
         assert!(is_direct(rig, &reply(ACK, 2, b"page")));
         assert!(is_direct(rig, &reply(ACK, 6, b"more")), "not acknowledged yet");
@@ -70,7 +65,7 @@ fn a_connection_whose_direct_data_is_lost_takes_the_other_way() {
 
 #[test]
 fn a_lost_packet_does_not_change_a_way_that_works() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         connect(rig, true);
         assert!(is_direct(rig, &reply(ACK, 2, b"page")));
         let flow = rig.flow(REMOTE, CLIENT, 6).unwrap();

@@ -14,20 +14,11 @@ fn flood(rig: &mut Rig, flags: u8, count: u32) {
     }
 }
 
-/// Opens a connection from this port, up to the client's acknowledgement. Returns its task.
-fn connect(rig: &mut Rig, port: u16) -> End {
-    let client = (CLIENT.0, port);
-    let to = ends(&rig.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, SYN, &[], b""))).1;
-    rig.redirected(FROM_MESH, &tcp(to, client, SYN | ACK, &[], b""));
-    rig.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, ACK, &[], b""));
-    to
-}
-
 #[test]
 fn established_flows_outlive_a_flood() {
     on_rig_with(&SIZES, |rig| {
-        rig.serve(Protocol::Tcp, &[REMOTE, OTHER, THIRD]);
-        let before: Vec<End> = (1..100).map(|port| connect(rig, port)).collect();
+        rig.serve(Protocol::Tcp, &FAR);
+        let before: Vec<End> = (1..100).map(|port| rig.connect(port)).collect();
         for flags in [SYN, ACK] {
             flood(rig, flags, 20_000);
         }
@@ -35,8 +26,7 @@ fn established_flows_outlive_a_flood() {
             let client = (CLIENT.0, port);
             let data = tcp(client, FRONTEND, ACK, &[], b"x");
             assert_eq!(ends(&rig.redirected(FROM_OUTSIDE, &data)).1, task);
-            let reply = tcp(task, client, ACK, &[], b"y");
-            assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, client));
+            rig.reply(task, client, ACK, b"y");
         }
         let known = |map: &crate::maps::Hash<Tuple, Flow>| map.keys().count();
         assert_eq!(known(&rig.plane.maps.flows), 2 * 99);
@@ -46,25 +36,24 @@ fn established_flows_outlive_a_flood() {
 
 /// Opens a connection from this port. The task closes it first, as web servers do.
 fn come_and_go(rig: &mut Rig, port: u16) {
-    let (client, task) = ((CLIENT.0, port), connect(rig, port));
-    rig.redirected(FROM_MESH, &tcp(task, client, FIN | ACK, &[], b""));
-    rig.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, FIN | ACK, &[], b""));
-    rig.redirected(FROM_MESH, &tcp(task, client, ACK, &[], b""));
+    let (client, task) = ((CLIENT.0, port), rig.connect(port));
+    rig.reply(task, client, FIN | ACK, b"");
+    rig.send(client, FIN | ACK);
+    rig.reply(task, client, ACK, b"");
 }
 
 #[test]
 fn quiet_connections_outlive_many_short_ones() {
     on_rig_with(&[("flows", 1024), ("opening", 1024)], |rig| {
-        rig.serve(Protocol::Tcp, &[REMOTE, OTHER, THIRD]);
+        rig.serve(Protocol::Tcp, &FAR);
         // Let all flows get entries, as on a larger node.
         rig.plane.maps.pace.set(0, Pace { calm: u32::MAX, ..Pace::default() }, 0).unwrap();
         (1000..3000).for_each(|port| come_and_go(rig, port));
-        let quiet: Vec<End> = (1..=20).map(|port| connect(rig, port)).collect();
+        let quiet: Vec<End> = (1..=20).map(|port| rig.connect(port)).collect();
         (3000..5000).for_each(|port| come_and_go(rig, port));
         for (port, task) in (1..).zip(quiet) {
             let client = (CLIENT.0, port);
-            let reply = tcp(task, client, ACK, &[], b"y");
-            assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, client));
+            rig.reply(task, client, ACK, b"y");
             let data = tcp(client, FRONTEND, ACK, &[], b"x");
             assert_eq!(ends(&rig.redirected(FROM_OUTSIDE, &data)).1, task);
         }
@@ -75,16 +64,15 @@ fn quiet_connections_outlive_many_short_ones() {
 #[test]
 fn late_packets_of_a_closed_connection_reach_its_task() {
     on_rig_with(&SIZES, |rig| {
-        rig.serve(Protocol::Tcp, &[REMOTE, OTHER, THIRD]);
+        rig.serve(Protocol::Tcp, &FAR);
         for port in 1..=30 {
             come_and_go(rig, port);
             let client = (CLIENT.0, port);
             let task = rig.flow(client, FRONTEND, 6).unwrap();
             let late = tcp(client, FRONTEND, FIN | ACK, &[], b"");
             let to = ends(&rig.redirected(FROM_OUTSIDE, &late)).1;
-            assert_eq!(address(to.0), task.ip);
-            let reply = tcp(to, client, ACK, &[], b"");
-            assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, client));
+            assert_eq!(address(ip_of(to.0)), task.ip);
+            rig.reply(to, client, ACK, b"");
         }
     });
 }
@@ -94,12 +82,11 @@ fn late_packets_of_a_closed_connection_reach_its_task() {
 fn a_connection_that_waits_for_its_task_is_kept() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        connect(rig, CLIENT.1);
+        rig.connect(CLIENT.1);
         rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b"a long query"));
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, ACK, &[], b""));
+        rig.reply(REMOTE, CLIENT, ACK, b"");
         rig.plane.sweep_at(sweep::now() + 1800 * 1_000_000_000).unwrap();
-        let reply = tcp(REMOTE, CLIENT, ACK, &[], b"the result");
-        assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, CLIENT));
+        rig.reply(REMOTE, CLIENT, ACK, b"the result");
         // A client that does not acknowledge data for so long is gone.
         rig.plane.sweep_at(sweep::now() + 1800 * 1_000_000_000).unwrap();
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
@@ -121,11 +108,11 @@ fn silent_connections_leave_a_full_table_sooner() {
             rig.plane.maps.flows.keys().count()
         };
         for port in 1..=20 {
-            connect(rig, port);
+            rig.connect(port);
         }
         assert_eq!(silent_for(rig, 3), 40);
         for port in 21..=30 {
-            connect(rig, port);
+            rig.connect(port);
         }
         assert_eq!(silent_for(rig, 2), 60);
         assert_eq!(silent_for(rig, 3), 0);
@@ -136,48 +123,25 @@ fn silent_connections_leave_a_full_table_sooner() {
 #[test]
 fn connections_can_be_made_in_a_flood() {
     on_rig(|rig| {
-        rig.serve(Protocol::Tcp, &[REMOTE, OTHER, THIRD]);
+        rig.serve(Protocol::Tcp, &FAR);
         let mut tasks = BTreeSet::new();
         for port in 1..=30 {
             flood(rig, SYN, 5000);
             let client = (CLIENT.0, port);
             let syn = tcp(client, FRONTEND, SYN, &[], b"");
             let task = ends(&rig.redirected(FROM_OUTSIDE, &syn)).1;
-            let reply = tcp(task, client, SYN | ACK, &[], b"");
-            assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, client));
+            rig.reply(task, client, SYN | ACK, b"");
             // The client is far away, so more packets of the flood arrive first.
             flood(rig, SYN, 5000);
             let data = tcp(client, FRONTEND, ACK, &[], b"GET /");
             assert_eq!(ends(&rig.redirected(FROM_OUTSIDE, &data)).1, task);
-            let reply = tcp(task, client, ACK, &[], b"OK");
-            assert_eq!(ends(&rig.redirected(FROM_MESH, &reply)), (FRONTEND, client));
+            rig.reply(task, client, ACK, b"OK");
             let established = tuple(client, FRONTEND, 6);
             assert!(rig.plane.maps.flows.get(&established, 0).is_ok());
             tasks.insert(task);
         }
         // The clients' addresses decide in a flood, so they need not reach all tasks.
         assert!(tasks.len() > 1, "{tasks:?}");
-    });
-}
-
-/// Nothing tells the link of an IPv6 client whose flow has no entry, so it is that of the tunnel.
-#[test]
-fn ipv6_connections_can_be_made_in_a_flood() {
-    on_rig(|rig| {
-        link("card");
-        rig.plane.node_config.tunnel = Some(("card".into(), 4789));
-        rig.plane.node_config.own.insert(ipv6::FRONTEND6.0.into());
-        rig.plane.write_node_config().unwrap();
-        ipv6::serve6(rig, Protocol::Tcp, &[REMOTE]);
-        // Every new flow is a flood.
-        rig.plane.maps.pace.set(0, Pace::default(), 0).unwrap();
-        let (client, frontend) = (ipv6::CLIENT6, ipv6::FRONTEND6);
-        rig.redirected(FROM_OUTSIDE, &tcp(client, frontend, SYN, &[], b""));
-        assert!(rig.flow(client, frontend, 6).is_none());
-        for flags in [SYN | ACK, ACK] {
-            rig.redirected(FROM_MESH, &tcp(ipv6::of(REMOTE), client, flags, &[], b""));
-        }
-        assert_eq!(rig.flow(client, frontend, 6).unwrap().ifindex, links::index("card").unwrap());
     });
 }
 
@@ -194,10 +158,10 @@ fn only_published_ports_are_looked_up() {
         assert_eq!(words(rig), 2);
         // Publish the same port once more, at one address.
         let mut one = spec(Protocol::Tcp, &[LOCAL]);
-        one.frontend.address = FrontendAddress::Ip(IpAddr::from(FRONTEND.0));
-        rig.plane.upsert(&Arc::new(one.clone())).unwrap();
+        one.frontend.address = FrontendAddress::Ip(ip_of(FRONTEND.0));
+        rig.upsert(&one);
         rig.plane.remove(&one.frontend).unwrap();
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         rig.plane.remove(&spec(Protocol::Tcp, &[]).frontend).unwrap();
         assert_eq!(words(rig), 1);
         let data = tcp(CLIENT, FRONTEND, ACK, &[], b"x");

@@ -8,40 +8,22 @@ const PLACE: u8 = 185;
 
 /// Returns a fragment of the datagram with this id. Its IP checksum is right.
 fn fragment(from: End, to: End, id: u8, more: u8, place: u8, payload: &[u8]) -> Vec<u8> {
-    let mut packet = bytes::unchecked_udp(from, to, payload);
-    packet[IP + 5] = id;
-    packet[IP + 6] = more;
-    packet[IP + 7] = place;
-    packet[IP + 10..IP + 12].fill(0);
-    let check = header_checksum(&packet);
-    packet[IP + 10..IP + 12].copy_from_slice(&check.to_be_bytes());
-    packet
-}
-
-fn header_checksum(packet: &[u8]) -> u16 {
-    let words = packet[IP..IP + 20].chunks(2);
-    let sum: u32 = words.map(|word| u32::from(u16::from_be_bytes([word[0], word[1]]))).sum();
-    !((sum & 0xffff) + (sum >> 16)) as u16
-}
-
-fn addresses(packet: &[u8]) -> ([u8; 4], [u8; 4]) {
-    let at = |from: usize| packet[IP + from..IP + from + 4].try_into().unwrap();
-    (at(12), at(16))
+    with_header(unchecked_udp(from, to, payload), 5, &[id, more, place])
 }
 
 /// Checks that a later fragment goes from one address to the other, and that only its IP header changes.
 fn follows(rig: &mut Rig, program: &str, packet: &[u8], from: End, to: End) {
     let (verdict, out) = rig.run(program, packet);
     assert_eq!(verdict, REDIRECT, "{program}");
-    assert_eq!(addresses(&out), (from.0, to.0));
-    assert_eq!(header_checksum(&out), 0, "checksum of the IP header");
+    assert_eq!((ends(&out).0.0, ends(&out).1.0), (from.0, to.0));
+    assert_eq!(checksum(&[&out[IP..l4()]]), 0, "checksum of the IP header");
     assert_eq!(out[IP + 20..], packet[IP + 20..]);
 }
 
 #[test]
 fn fragments_follow_the_first_there_and_back() {
     for (task, program) in [(REMOTE, FROM_MESH), (LOCAL, FROM_TASK)] {
-        on_rig(|rig| {
+        only(V4, |rig| {
             rig.serve(Protocol::Udp, &[task]);
             for id in 1..3 {
                 let first = fragment(CLIENT, FRONTEND, id, MORE, 0, &[7; 1000]);
@@ -68,7 +50,7 @@ fn fragments_follow_the_first_there_and_back() {
 /// A fragment may arrive before the first one of its packet, or belong to another packet.
 #[test]
 fn a_fragment_before_its_first_is_the_kernels() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
         let rest = |id| fragment(CLIENT, FRONTEND, id, 0, PLACE, b"end");
         rig.judged(FROM_OUTSIDE, &rest(1), NEXT, "to_relay_fragment");
@@ -85,7 +67,7 @@ fn a_fragment_before_its_first_is_the_kernels() {
 /// The relay gets all fragments of a packet.
 #[test]
 fn fragments_follow_the_first_to_the_relay() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Udp, &[]);
         let first = fragment(CLIENT, FRONTEND, 1, MORE, 0, &[7; 800]);
         rig.judged(FROM_OUTSIDE, &first, NEXT, "to_relay_no_backend");

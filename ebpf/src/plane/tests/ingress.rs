@@ -2,6 +2,11 @@
 
 use super::*;
 
+/// Returns the segment size of the test's network.
+fn mss() -> u16 {
+    by_family(1410, 1390)
+}
+
 #[test]
 fn a_client_is_sent_to_a_remote_task_and_the_reply_comes_from_the_frontend() {
     on_rig(|rig| {
@@ -9,19 +14,22 @@ fn a_client_is_sent_to_a_remote_task_and_the_reply_comes_from_the_frontend() {
         let syn = tcp(CLIENT, FRONTEND, SYN, &mss_after(0), b"");
         let out = rig.redirected(FROM_OUTSIDE, &syn);
         assert_eq!(ends(&out), (CLIENT, REMOTE));
-        assert_eq!(mss_in(&out, 0), MSS);
+        assert_eq!(mss_in(&out, 0), mss());
         assert_eq!(rig.count("new_flow"), 1);
         assert_eq!(rig.flow(CLIENT, FRONTEND, 6).unwrap().kind, FLOW_ENTRY);
 
         let reply = rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, SYN | ACK, &mss_after(0), b""));
         assert_eq!(ends(&reply), (FRONTEND, CLIENT));
-        assert_eq!(mss_in(&reply, 0), MSS);
+        assert_eq!(mss_in(&reply, 0), mss());
 
         let data = rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b"odd"));
         assert_eq!(ends(&data), (CLIENT, REMOTE));
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         assert_eq!((flow.packets_in, rig.count("new_flow")), (2, 1));
         assert_eq!(flow.bytes_in, 3, "of data");
+        let view = &rig.plane.live_flows(9)[0];
+        assert_eq!((view.client, view.backend), (CLIENT.at(), REMOTE.at()));
+        assert_eq!(data[IP + by_family(8, 7)], 64, "the hop limit");
     });
 }
 
@@ -47,7 +55,7 @@ fn the_segment_size_is_lowered_wherever_the_option_stands() {
                 FROM_OUTSIDE,
                 &tcp((CLIENT.0, port), FRONTEND, SYN, &mss_after(before), b""),
             );
-            assert_eq!(mss_in(&out, before), MSS, "behind {before} bytes");
+            assert_eq!(mss_in(&out, before), mss(), "behind {before} bytes");
         }
         // Without the option, with a broken one, and with one that is small enough.
         for (port, options) in
@@ -55,7 +63,7 @@ fn the_segment_size_is_lowered_wherever_the_option_stands() {
         {
             let out =
                 rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &options, b""));
-            assert_eq!(out[bytes::L4 + 20..], options);
+            assert_eq!(out[l4() + 20..], options);
         }
         assert_eq!(rig.count("mss_clamped"), 6);
     });
@@ -64,15 +72,12 @@ fn the_segment_size_is_lowered_wherever_the_option_stands() {
 #[test]
 fn round_robin_is_exact_and_goes_on_through_a_change() {
     on_rig(|rig| {
-        let third = ([10, 208, 2, 3], 80);
         rig.serve(Protocol::Tcp, &[LOCAL, REMOTE]);
-        let turn = |rig: &mut Rig, port| {
-            ends(&rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &[], b""))).1
-        };
+        let turn = |rig: &mut Rig, port| rig.send((CLIENT.0, port), SYN);
         let first: Vec<End> = (0..4).map(|n| turn(rig, 1000 + n)).collect();
         assert_eq!((first[0], first[1]), (first[2], first[3]));
         assert_ne!(first[0], first[1]);
-        rig.serve(Protocol::Tcp, &[LOCAL, REMOTE, third]);
+        rig.serve(Protocol::Tcp, &[LOCAL, REMOTE, OTHER]);
         let mut then: Vec<End> = (0..6).map(|n| turn(rig, 2000 + n)).collect();
         assert_eq!(then[..3], then[3..]);
         then.sort_unstable();
@@ -85,15 +90,15 @@ fn round_robin_is_exact_and_goes_on_through_a_change() {
 fn udp_has_its_checksum_renewed_and_one_without_stays_without() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
-        let out = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"question"));
-        assert_eq!(ends(&out), (CLIENT, REMOTE));
-        let bare =
-            rig.redirected(FROM_OUTSIDE, &bytes::unchecked_udp(CLIENT, FRONTEND, b"question"));
-        assert_eq!(bare[bytes::L4 + 6..bytes::L4 + 8], [0, 0]);
-        assert_eq!(
-            ends(&rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"answer"))),
-            (FRONTEND, CLIENT)
-        );
+        let mut sum =
+            |packet: Vec<u8>| rig.redirected(FROM_OUTSIDE, &packet)[l4() + 6..][..2].to_vec();
+        // One of these datagrams has a sum of 0, which has to be written as all ones.
+        assert!((0..=u16::MAX).any(|n| sum(udp(CLIENT, FRONTEND, &n.to_be_bytes())) == [0xff; 2]));
+        assert!(FAMILY.get() == V6 || sum(unchecked_udp(CLIENT, FRONTEND, b"?")) == [0; 2]);
+        let answer = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"answer"));
+        assert_eq!(ends(&answer), (FRONTEND, CLIENT));
+        let stats = rig.plane.backend_stats(0);
+        assert!(stats.flows == 1 && stats.bytes_in > 0 && stats.bytes_out == 6, "{stats:?}");
     });
 }
 
@@ -129,13 +134,10 @@ fn unsupported_packets_go_to_the_relay_and_count() {
         let syn = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         rig.judged(FROM_OUTSIDE, &syn, NEXT, "to_relay_no_backend");
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        // This is not the first fragment of its packet.
-        let mut fragment = syn.clone();
-        fragment[IP + 7] = 100;
-        rig.judged(FROM_OUTSIDE, &fragment, NEXT, "to_relay_fragment");
-        let mut options = syn.clone();
-        options[IP] = 0x46;
-        rig.judged(FROM_OUTSIDE, &options, NEXT, "to_relay_options");
+        rig.judged(FROM_OUTSIDE, &as_fragment(&syn), NEXT, "to_relay_fragment");
+        for options in with_options(&syn) {
+            rig.judged(FROM_OUTSIDE, &options, NEXT, "to_relay_options");
+        }
         // If a backend is on a node without the fast path, the relay serves the whole frontend.
         rig.plane.node_config.peers.clear();
         rig.serve(Protocol::Tcp, &[LOCAL, REMOTE]);
@@ -148,20 +150,21 @@ fn unsupported_packets_go_to_the_relay_and_count() {
 #[test]
 fn a_tasks_fragments_never_show_it_to_a_client() {
     on_rig(|rig| {
-        let cut = |mut packet: Vec<u8>, more: u8, offset: u8| {
-            packet[IP + 6] = more;
-            packet[IP + 7] = offset;
-            packet
+        let first = |packet: Vec<u8>| {
+            by_family(with_header(packet.clone(), 6, &[0x20]), as_fragment(&packet))
         };
         let reply = udp(LOCAL, CLIENT, b"long");
-        let mut options = reply.clone();
-        options[IP] = 0x46;
-        rig.judged(FROM_TASK, &cut(reply.clone(), 0x20, 0), DROP, "drop_no_back");
-        for packet in [cut(reply, 0, 185), options] {
+        rig.judged(
+            FROM_TASK,
+            &first(reply.clone()),
+            DROP,
+            by_family("drop_no_back", "drop_not_carried"),
+        );
+        for packet in with_options(&reply).into_iter().chain([as_fragment(&reply)]) {
             rig.judged(FROM_TASK, &packet, DROP, "drop_not_carried");
         }
         for to in [REMOTE, (FRONTEND.0, 53)] {
-            let packet = cut(udp(LOCAL, to, b"long"), 0x20, 0);
+            let packet = first(udp(LOCAL, to, b"long"));
             assert_eq!(rig.run(FROM_TASK, &packet), (NEXT, packet.clone()));
         }
     });
@@ -197,13 +200,12 @@ fn packets_without_a_flow_are_dropped() {
 fn a_removed_backend_ends_its_flows() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         rig.serve(Protocol::Tcp, &[LOCAL]);
         rig.judged(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b"x"), NEXT, "ended");
         rig.judged(FROM_MESH, &tcp(REMOTE, CLIENT, ACK, &[], b"x"), DROP, "drop_gone");
         // The next connection from the port, and any datagram, goes to a backend that exists.
-        let out = rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        assert_eq!(ends(&out).1, LOCAL);
+        assert_eq!(rig.send(CLIENT, SYN), LOCAL);
         rig.serve(Protocol::Udp, &[REMOTE]);
         rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
         rig.serve(Protocol::Udp, &[LOCAL]);
@@ -219,7 +221,7 @@ fn a_port_used_again_is_a_new_connection() {
         let first = ends(&rig.redirected(FROM_OUTSIDE, &syn)).1;
         // A second SYN at once is a retransmission.
         assert_eq!(ends(&rig.redirected(FROM_OUTSIDE, &syn)).1, first);
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, RST, &[], b""));
+        rig.reply(REMOTE, CLIENT, RST, b"");
         assert_ne!(ends(&rig.redirected(FROM_OUTSIDE, &syn)).1, first);
         assert_eq!(rig.count("new_flow"), 2);
     });
@@ -231,19 +233,23 @@ fn icmp_errors_are_translated_both_ways() {
         rig.serve(Protocol::Udp, &[REMOTE]);
         let forward = rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
         let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x"));
-        // A router on the client's side complains about the reply. The task gets this as an error about the packet that
-        // it sent.
-        let router = octets("10.77.0.1");
-        let out = rig.redirected(FROM_OUTSIDE, &too_big(router, &back));
-        assert_eq!((ends(&out).0.0, ends(&out).1.0), (router, REMOTE.0));
-        assert_eq!(inner_ends(&out), (REMOTE, CLIENT));
-        // The task complains about the client's packet. The client gets this as if it came from the frontend.
-        let out = rig.redirected(FROM_MESH, &too_big(REMOTE.0, &forward));
-        assert_eq!((ends(&out).0.0, ends(&out).1.0), (FRONTEND.0, CLIENT.0));
-        assert_eq!(inner_ends(&out), (CLIENT, FRONTEND));
+        for kind in by_family([[3, 3], [3, 4], [11, 0], [12, 0]], [[1, 4], [2, 0], [3, 0], [4, 1]])
+        {
+            // A router on the client's side complains about the reply. The task gets this as an error about the packet that
+            // it sent.
+            let out = rig.redirected(FROM_OUTSIDE, &error(ROUTER, &back, kind));
+            assert_eq!((ends(&out).0.0, ends(&out).1.0), (ROUTER, REMOTE.0));
+            assert_eq!(inner_ends(&out), (REMOTE, CLIENT));
+            // The task complains about the client's packet. The client gets this as if it came from the frontend.
+            let out = rig.redirected(FROM_MESH, &error(REMOTE.0, &forward, kind));
+            assert_eq!((ends(&out).0.0, ends(&out).1.0), (FRONTEND.0, CLIENT.0));
+            assert_eq!(inner_ends(&out), (CLIENT, FRONTEND));
+            let out = rig.redirected(FROM_MESH, &error(ROUTER, &forward, kind));
+            assert_eq!((ends(&out).0.0, ends(&out).1.0), (ROUTER, CLIENT.0));
+        }
         // The task's node translates each of the errors.
-        assert_eq!(rig.count("icmp_translated"), 2);
-        let strange = too_big(router, &udp((FRONTEND.0, 9), CLIENT, b"x"));
+        assert_eq!(rig.count("icmp_translated"), 12);
+        let strange = too_big(ROUTER, &udp((FRONTEND.0, 9), CLIENT, b"x"));
         assert_eq!(rig.run(FROM_OUTSIDE, &strange), (NEXT, strange.clone()));
     });
 }
@@ -266,7 +272,7 @@ fn between_the_nodes_a_packet_keeps_the_addresses_that_the_client_sees() {
         let (verdict, sent) = rig.run_alone("lo", FROM_TASK, &answer, 0);
         assert_eq!((verdict, ends(&sent)), (REDIRECT, (FRONTEND, CLIENT)));
         assert_eq!(sent[..10], [2, 0x72, 10, 208, 2, 2, 2, 0, 0, 80]);
-        assert_eq!(mss_in(&sent, 1), MSS);
+        assert_eq!(mss_in(&sent, 1), mss());
     });
 }
 
@@ -302,10 +308,13 @@ fn a_specific_address_goes_before_all_addresses() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let mut one = spec(Protocol::Tcp, &[LOCAL]);
-        one.frontend.address = FrontendAddress::Ip(IpAddr::from(FRONTEND.0));
-        rig.plane.upsert(&Arc::new(one)).unwrap();
-        let out = rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        assert_eq!(ends(&out).1, LOCAL);
+        one.frontend.address = FrontendAddress::Ip(ip_of(FRONTEND.0));
+        rig.upsert(&one);
+        rig.adopt();
+        assert_eq!(rig.send(CLIENT, SYN), LOCAL);
+        if FAMILY.replace(V4) == V6 {
+            assert_eq!(rig.send(CLIENT, SYN), REMOTE);
+        }
     });
 }
 

@@ -4,23 +4,8 @@ use std::time::Instant;
 
 use portolan_plane::BackendState;
 
-use super::{bytes::set_sequence, *};
+use super::*;
 use crate::layout::Pace;
-
-const FAR: [End; 3] = [REMOTE, OTHER, THIRD];
-
-/// Sends a client's packet, and returns the task that gets it.
-fn sent(rig: &mut Rig, client: End, flags: u8) -> End {
-    ends(&rig.redirected(FROM_OUTSIDE, &tcp(client, FRONTEND, flags, &[], b""))).1
-}
-
-/// Begins a connection from this port, and returns its task.
-fn connect(rig: &mut Rig, port: u16) -> End {
-    let client = (CLIENT.0, port);
-    let task = sent(rig, client, SYN);
-    rig.redirected(FROM_MESH, &tcp(task, client, SYN | ACK, &[], b""));
-    task
-}
 
 /// The connections of a failed node continue at another one if its address moves there. The first packet that arrives
 /// may be the client's or the task's.
@@ -29,7 +14,7 @@ fn a_connection_that_only_its_task_knows_goes_on() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &FAR);
         let begun: Vec<(End, End)> =
-            (1..=30).map(|port| ((CLIENT.0, port), connect(rig, port))).collect();
+            (1..=30).map(|port| ((CLIENT.0, port), rig.open(port))).collect();
         for (client, task) in begun {
             let replies = |rig: &mut Rig| {
                 let reply = rig.redirected(FROM_MESH, &tcp(task, client, ACK, &[], b"reply"));
@@ -37,11 +22,11 @@ fn a_connection_that_only_its_task_knows_goes_on() {
                 assert!(rig.flow(client, FRONTEND, 6).is_some(), "the node does not learn it");
             };
             rig.forget(client, FRONTEND, 6);
-            assert_eq!(sent(rig, client, ACK), task);
+            assert_eq!(rig.send(client, ACK), task);
             replies(rig);
             rig.forget(client, FRONTEND, 6);
             replies(rig);
-            assert_eq!(sent(rig, client, ACK), task);
+            assert_eq!(rig.send(client, ACK), task);
         }
         assert_eq!((rig.count("new_flow_to_task"), rig.count("found")), (30, 30));
     });
@@ -51,17 +36,17 @@ fn a_connection_that_only_its_task_knows_goes_on() {
 fn a_task_that_gets_no_new_connections_keeps_its_own() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &FAR);
-        rig.plane.upsert(&Arc::new(served.clone())).unwrap();
-        let begun: Vec<(u16, End)> = (1..=30).map(|port| (port, connect(rig, port))).collect();
+        rig.upsert(&served);
+        let begun: Vec<(u16, End)> = (1..=30).map(|port| (port, rig.open(port))).collect();
         served.backends[0].state = BackendState::Draining;
-        rig.plane.upsert(&Arc::new(served.clone())).unwrap();
+        rig.upsert(&served);
         let draining =
             begun.iter().filter(|(_, task)| served.backends[0].ip == IpAddr::from(task.0));
         let draining: Vec<_> = draining.collect();
         assert_eq!(draining.len(), 10);
         for (port, task) in draining {
             rig.forget((CLIENT.0, *port), FRONTEND, 6);
-            assert_eq!(sent(rig, (CLIENT.0, *port), ACK), *task);
+            assert_eq!(rig.send((CLIENT.0, *port), ACK), *task);
         }
     });
 }
@@ -72,14 +57,14 @@ fn an_older_connection_from_the_same_port_does_not_get_the_packets() {
         rig.serve(Protocol::Tcp, &FAR);
         for port in 1..=30 {
             let client = (CLIENT.0, port);
-            let older = connect(rig, port);
-            rig.redirected(FROM_MESH, &tcp(older, client, FIN | ACK, &[], b""));
-            sent(rig, client, FIN | ACK);
-            rig.redirected(FROM_MESH, &tcp(older, client, ACK, &[], b""));
-            let task = connect(rig, port);
+            let older = rig.open(port);
+            rig.reply(older, client, FIN | ACK, b"");
+            rig.send(client, FIN | ACK);
+            rig.reply(older, client, ACK, b"");
+            let task = rig.open(port);
             assert_ne!(task, older);
             rig.forget(client, FRONTEND, 6);
-            assert_eq!(sent(rig, client, ACK), task);
+            assert_eq!(rig.send(client, ACK), task);
         }
     });
 }
@@ -90,14 +75,14 @@ fn a_forged_syn_does_not_take_a_connection_over() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &FAR);
         for port in 1..=30 {
-            let (client, task) = ((CLIENT.0, port), connect(rig, port));
+            let (client, task) = ((CLIENT.0, port), rig.open(port));
             rig.forget(client, FRONTEND, 6);
-            let other = sent(rig, client, SYN);
+            let other = rig.send(client, SYN);
             assert_ne!(other, task);
             let mut answer = tcp(other, client, SYN | ACK, &[], b"");
             set_sequence(&mut answer, 1000);
             rig.redirected(FROM_MESH, &answer);
-            assert_eq!(sent(rig, client, ACK), task);
+            assert_eq!(rig.send(client, ACK), task);
         }
     });
 }
@@ -108,7 +93,7 @@ fn a_forged_syn_does_not_take_a_connection_over() {
 fn many_connections_that_move_at_once_are_delayed_and_not_reset() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &FAR);
-        let begun: Vec<(u16, End)> = (1..=30).map(|port| (port, connect(rig, port))).collect();
+        let begun: Vec<(u16, End)> = (1..=30).map(|port| (port, rig.open(port))).collect();
         let mut delayed = 0;
         for (port, task) in begun {
             let client = (CLIENT.0, port);
@@ -137,11 +122,11 @@ fn an_idle_connection_is_not_reset_if_it_may_go_on_elsewhere() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &[REMOTE]);
         served.policy.tcp_idle_ms = Some(1000);
-        rig.plane.upsert(&Arc::new(served)).unwrap();
+        rig.upsert(&served);
         let later = sweep::now() + 5_000_000_000;
         for (port, own, idle) in [(1, true, 1), (2, false, 0)] {
-            connect(rig, port);
-            sent(rig, (CLIENT.0, port), ACK);
+            rig.open(port);
+            rig.send((CLIENT.0, port), ACK);
             if !own {
                 rig.plane.node_config.own.clear();
             }
@@ -154,13 +139,10 @@ fn an_idle_connection_is_not_reset_if_it_may_go_on_elsewhere() {
 /// A client that only receives data has nothing to repeat. So it would never send a packet to the address's new node.
 #[test]
 fn a_task_answers_directly_if_the_clients_node_is_gone() {
-    on_rig(|rig| {
-        cable("outside", "far");
-        ip("route add 10.77.0.99/32 dev outside");
-        fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
+    only(V4, |rig| {
+        route_to_client();
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        connect(rig, CLIENT.1);
-        sent(rig, CLIENT, ACK);
+        rig.connect(CLIENT.1);
         let repeat = |rig: &mut Rig| {
             let flow = rig.flow(REMOTE, CLIENT, 6).unwrap();
             let waits_ms = (sweep::now() / 1_000_000 - 2000) as u32;
@@ -171,8 +153,7 @@ fn a_task_answers_directly_if_the_clients_node_is_gone() {
             label(&out).is_none()
         };
         assert_eq!([repeat(rig), repeat(rig)], [false, false]);
-        rig.plane.node_config.away = [FRONTEND.0.into()].into();
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.away = [FRONTEND.0.into()].into());
         let direct = [repeat(rig), repeat(rig), repeat(rig), repeat(rig)];
         assert_eq!(direct.iter().filter(|direct| **direct).count(), 2, "{direct:?}");
     });
@@ -184,12 +165,10 @@ fn a_containers_packets_follow_an_address_that_has_left_the_node() {
         rig.serve(Protocol::Udp, &[REMOTE]);
         let datagram = udp(CLIENT, FRONTEND, b"x");
         rig.redirected(FROM_OUTSIDE, &datagram);
-        rig.plane.node_config.own.clear();
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.own.clear());
         assert_eq!(rig.run(FROM_OUTSIDE, &datagram).0, NEXT);
         // Other machines may still send here.
-        rig.plane.node_config.uplinks.insert("lo".into());
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.uplinks.insert("lo".into()));
         rig.redirected(FROM_OUTSIDE, &datagram);
     });
 }

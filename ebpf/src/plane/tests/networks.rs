@@ -7,11 +7,7 @@ fn with_second_network(rig: &mut Rig) {
     link("task2");
     let node_config = &mut rig.plane.node_config;
     node_config.networks.insert(second(), network("lo", 4097, [10, 20, 0, 0], 16));
-    let entry = node_config.tasks[&Ipv4Addr::from(LOCAL.0)].clone();
-    node_config.tasks.insert(
-        SECOND_LOCAL.0.into(),
-        TaskLink { network: second(), link: "task2".into(), ..entry },
-    );
+    node_config.tasks.insert(SECOND_LOCAL.0.into(), task_link(second(), "task2", 1));
     rig.plane.write_node_config().unwrap();
 }
 
@@ -22,27 +18,15 @@ fn second() -> NetworkName {
 const SECOND_LOCAL: End = ([10, 20, 1, 2], 80);
 
 #[test]
-fn a_flow_takes_its_own_networks_links_and_no_others() {
-    on_rig(|rig| {
-        with_second_network(rig);
-        rig.serve(Protocol::Tcp, &[REMOTE]);
-        let out = rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        assert_eq!(ends(&out).1, REMOTE);
-        let reply = tcp(REMOTE, CLIENT, SYN | ACK, &[], b"");
-        rig.judged_by("task2", FROM_TASK, &reply, DROP, "drop_misdirected");
-        rig.redirected(FROM_MESH, &reply);
-    });
-}
-
-#[test]
 fn a_task_replies_by_its_own_link_and_by_no_other() {
     on_rig(|rig| {
         with_second_network(rig);
-        rig.serve(Protocol::Tcp, &[LOCAL]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
-        let reply = tcp(LOCAL, CLIENT, SYN | ACK, &[], b"");
-        rig.judged_by("task2", FROM_TASK, &reply, DROP, "drop_misdirected");
-        rig.redirected(FROM_TASK, &reply);
+        rig.serve(Protocol::Tcp, &[LOCAL, REMOTE]);
+        for client in [CLIENT, (CLIENT.0, 1)] {
+            let reply = tcp(rig.send(client, SYN), client, SYN | ACK, &[], b"");
+            rig.judged_by("task2", FROM_TASK, &reply, DROP, "drop_misdirected");
+            rig.redirected(FROM_TASK, &reply);
+        }
     });
 }
 
@@ -56,7 +40,8 @@ fn packets_stay_within_their_network() {
         // The tests' packets have no VNI. The link on which they arrive tells their network.
         let node = host_order(FRONTEND.0.into());
         assert_eq!(rig.run_alone("task2", FROM_MESH, &sent, node).0, DROP);
-        assert_eq!(rig.count("drop_misdirected"), 1);
+        // A task's IPv6 address contains its network, so the other network has no such task.
+        assert_eq!(rig.count(by_family("drop_misdirected", "drop_gone")), 1);
         let across = tcp(LOCAL, SECOND_LOCAL, ACK, &[], b"");
         rig.judged(FROM_TASK, &across, DROP, "drop_no_back");
         // A link that belongs to no network is ignored.
@@ -72,7 +57,7 @@ fn a_node_that_is_beside_the_subnet_is_answered() {
         with_second_network(rig);
         let node_config = &mut rig.plane.node_config;
         node_config.networks.get_mut(&second()).unwrap().gateway = BESIDE.0.into();
-        node_config.own.insert(Ipv4Addr::from(BESIDE.0).into());
+        node_config.own.insert(ip_of(BESIDE.0));
         rig.plane.write_node_config().unwrap();
         let answer = tcp(SECOND_LOCAL, BESIDE, SYN | ACK, &[], b"");
         assert_eq!(rig.run_by("task2", FROM_TASK, &answer).0, NEXT);
@@ -91,8 +76,7 @@ fn networks_keep_their_places() {
         rig.plane.places.clear();
         rig.plane.adopt_networks().unwrap();
         assert_eq!(rig.plane.places, BTreeMap::from([(4097, 2)]));
-        rig.plane.node_config.networks.insert(super::ingress(), ingress);
-        rig.plane.write_node_config().unwrap();
+        rig.configure(|config| config.networks.insert(super::ingress(), ingress));
         assert_eq!(rig.plane.places, BTreeMap::from([(4096, 1), (4097, 2)]));
     });
 }
@@ -102,6 +86,6 @@ fn a_task_of_a_network_that_is_not_known_is_an_error() {
     on_rig(|rig| {
         rig.plane.node_config.networks.clear();
         let error = rig.plane.write_node_config().unwrap_err();
-        assert!(matches!(error, EbpfError::NoNetwork { .. }), "{error}");
+        assert!(portolan_model::with_causes(&error).ends_with("not on that network"), "{error}");
     });
 }

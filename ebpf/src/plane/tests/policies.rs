@@ -1,23 +1,10 @@
 //! Tests of the lists of clients, of idle timeouts, and of backends that refuse or do not answer.
 
-use std::time::Duration;
-
 use portolan_plane::Clients;
 
-use super::{
-    bytes::{RST, unreachable},
-    *,
-};
+use super::*;
 
 const UDP: u8 = 17;
-
-/// Moves the start and the last data of a flow into the past.
-fn age(rig: &mut Rig, from: End, to: End, proto: u8, by: Duration) {
-    let by = by.as_nanos() as u64;
-    let flow = rig.flow(from, to, proto).unwrap();
-    let older = Flow { created: flow.created - by, seen: flow.seen - by, ..flow };
-    rig.put(from, to, proto, older);
-}
 
 fn asks(rig: &mut Rig, client: End) -> End {
     ends(&rig.redirected(FROM_OUTSIDE, &udp(client, FRONTEND, b"x"))).1
@@ -40,14 +27,11 @@ fn clients(prefixes: &[&str]) -> Clients {
 
 #[test]
 fn only_clients_on_the_list_begin_flows() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         let mut listed = spec(Protocol::Tcp, &[REMOTE]);
-        let serve = |rig: &mut Rig, spec: &FrontendSpec| {
-            rig.plane.upsert(&Arc::new(spec.clone())).unwrap();
-        };
         let from = |ip: &str| tcp((octets(ip), 40_000), FRONTEND, SYN, &[], b"");
         listed.policy.allow = clients(&["10.77.0.99/32", "192.0.2.77/24", "2001:db8::/32"]);
-        serve(rig, &listed);
+        rig.upsert(&listed);
         rig.redirected(FROM_OUTSIDE, &from("10.77.0.99"));
         rig.redirected(FROM_OUTSIDE, &from("192.0.2.1"));
         for refused in ["10.77.0.98", "192.0.3.1"] {
@@ -57,12 +41,12 @@ fn only_clients_on_the_list_begin_flows() {
         let mut other = listed.clone();
         other.frontend.port = 8081;
         other.policy.allow = Clients::all();
-        serve(rig, &other);
+        rig.upsert(&other);
         let to_other = tcp(([192, 0, 3, 1], 1), (FRONTEND.0, 8081), SYN, &[], b"");
         rig.redirected(FROM_OUTSIDE, &to_other);
 
         listed.policy.allow = "2001:db8::/32".parse().unwrap();
-        serve(rig, &listed);
+        rig.upsert(&listed);
         let open = tcp(CLIENT, FRONTEND, ACK, &[], b"x");
         rig.redirected(FROM_OUTSIDE, &open);
         let new = from("192.0.2.1");
@@ -71,7 +55,7 @@ fn only_clients_on_the_list_begin_flows() {
         rig.judged(FROM_OUTSIDE, &next, NEXT, "to_relay_not_allowed");
 
         listed.policy.allow = Clients::all();
-        serve(rig, &listed);
+        rig.upsert(&listed);
         rig.redirected(FROM_OUTSIDE, &from("192.0.3.1"));
         assert_eq!(rig.plane.count_lists(), 0);
     });
@@ -80,32 +64,28 @@ fn only_clients_on_the_list_begin_flows() {
 /// A firewall bans some addresses. The list has one entry for each ban, and not many for all other addresses.
 #[test]
 fn all_clients_but_some_may_begin_flows() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         let mut listed = spec(Protocol::Tcp, &[REMOTE]);
         let banned = clients(&["192.0.2.1/32", "198.51.100.0/24", "10.77.0.9/32"]);
         listed.policy.allow = Clients::all().less(&banned);
-        rig.plane.upsert(&Arc::new(listed.clone())).unwrap();
+        rig.upsert(&listed);
         let from = |ip: &str| tcp((octets(ip), 40_000), FRONTEND, SYN, &[], b"");
         for refused in ["192.0.2.1", "198.51.100.7", "10.77.0.9"] {
             rig.judged(FROM_OUTSIDE, &from(refused), NEXT, "to_relay_not_allowed");
         }
         rig.redirected(FROM_OUTSIDE, &from("192.0.2.2"));
         assert_eq!(rig.plane.maps.allowed.keys().count(), 5);
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
-        assert_eq!(*rig.plane.dump().unwrap()[&listed.frontend], listed);
+        rig.adopt();
         // Test the opposite list, and one that allows nobody.
         listed.policy.allow = banned;
-        rig.plane.upsert(&Arc::new(listed.clone())).unwrap();
+        rig.upsert(&listed);
         rig.redirected(FROM_OUTSIDE, &from("198.51.100.7"));
         let next = tcp((octets("192.0.2.2"), 2), FRONTEND, SYN, &[], b"");
         rig.judged(FROM_OUTSIDE, &next, NEXT, "to_relay_not_allowed");
         listed.policy.allow = Clients::none();
-        rig.plane.upsert(&Arc::new(listed.clone())).unwrap();
+        rig.upsert(&listed);
         rig.judged(FROM_OUTSIDE, &next, NEXT, "to_relay_not_allowed");
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
-        assert_eq!(*rig.plane.dump().unwrap()[&listed.frontend], listed);
+        rig.adopt();
     });
 }
 
@@ -113,10 +93,10 @@ fn all_clients_but_some_may_begin_flows() {
 /// connection.
 #[test]
 fn no_packet_but_one_of_a_client_on_the_list_begins_a_flow() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         let mut listed = spec(Protocol::Tcp, &[REMOTE]);
         listed.policy.allow = "192.0.2.0/24".parse().unwrap();
-        rig.plane.upsert(&Arc::new(listed)).unwrap();
+        rig.upsert(&listed);
         let packet = |from, flags| tcp(from, FRONTEND, flags, &[], b"");
         for flags in [0, ACK, FIN | ACK, SYN | ACK] {
             rig.judged(FROM_OUTSIDE, &packet(CLIENT, flags), DROP, "drop_no_flow");
@@ -134,19 +114,18 @@ fn no_packet_but_one_of_a_client_on_the_list_begins_a_flow() {
 /// A firewall bans the same clients from all ports, and there can be many of both.
 #[test]
 fn frontends_with_equal_lists_share_one() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         let entries = |rig: &Rig| rig.plane.maps.allowed.iter().count();
         let mut first = spec(Protocol::Tcp, &[REMOTE]);
         first.policy.allow = Clients::all().less(&clients(&["192.0.2.1/32", "192.0.2.3/32"]));
-        rig.plane.upsert(&Arc::new(first.clone())).unwrap();
+        rig.upsert(&first);
         let alone = entries(rig);
         let mut second = first.clone();
         second.frontend.port = 8081;
-        rig.plane.upsert(&Arc::new(second.clone())).unwrap();
+        rig.upsert(&second);
         assert_eq!(entries(rig), alone);
         // The list stays for the second one, also after another agent has read it.
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
+        rig.adopt();
         rig.plane.remove(&first.frontend).unwrap();
         let to_second = |ip| tcp((octets(ip), 9), (FRONTEND.0, 8081), SYN, &[], b"");
         rig.judged(FROM_OUTSIDE, &to_second("192.0.2.1"), NEXT, "to_relay_not_allowed");
@@ -163,11 +142,8 @@ fn a_list_outlives_the_agent_and_goes_with_its_frontend() {
         listed.policy.allow = "192.0.2.0/24".parse().unwrap();
         listed.policy.tcp_idle_ms = Some(7);
         listed.policy.udp_idle_ms = 8;
-        rig.plane.upsert(&Arc::new(listed.clone())).unwrap();
-        rig.plane.served.clear();
-        rig.plane.adopt().unwrap();
-        let known = rig.plane.dump().unwrap();
-        assert_eq!(*known[&listed.frontend], listed);
+        rig.upsert(&listed);
+        rig.adopt();
         rig.plane.remove(&listed.frontend).unwrap();
         assert_eq!(rig.plane.count_lists(), 0);
     });
@@ -180,10 +156,10 @@ fn a_port_used_again_by_a_client_who_is_refused_is_all_the_relays() {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let syn = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         rig.redirected(FROM_OUTSIDE, &syn);
-        rig.redirected(FROM_MESH, &tcp(REMOTE, CLIENT, RST, &[], b""));
+        rig.reply(REMOTE, CLIENT, RST, b"");
         let mut listed = spec(Protocol::Tcp, &[REMOTE]);
         listed.policy.allow = "192.0.2.0/24".parse().unwrap();
-        rig.plane.upsert(&Arc::new(listed)).unwrap();
+        rig.upsert(&listed);
         rig.judged(FROM_OUTSIDE, &syn, NEXT, "to_relay_not_allowed");
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
     });
@@ -195,13 +171,13 @@ fn a_datagram_after_the_idle_time_begins_a_new_flow() {
         rig.serve(Protocol::Udp, &[REMOTE, OTHER]);
         let idle = Duration::from_millis(spec(Protocol::Udp, &[]).policy.udp_idle_ms.into());
         let task = asks(rig, CLIENT);
-        age(rig, CLIENT, FRONTEND, UDP, idle / 2);
+        rig.age(CLIENT, FRONTEND, UDP, idle / 2);
         assert_eq!(asks(rig, CLIENT), task, "not for so long");
-        age(rig, CLIENT, FRONTEND, UDP, idle / 2);
+        rig.age(CLIENT, FRONTEND, UDP, idle / 2);
         answers(rig, task, CLIENT);
-        age(rig, CLIENT, FRONTEND, UDP, idle * 2 / 3);
+        rig.age(CLIENT, FRONTEND, UDP, idle * 2 / 3);
         assert_eq!(asks(rig, CLIENT), task, "replies are traffic too");
-        age(rig, CLIENT, FRONTEND, UDP, idle * 2);
+        rig.age(CLIENT, FRONTEND, UDP, idle * 2);
         let late = udp(task, CLIENT, b"y");
         rig.judged(FROM_MESH, &late, DROP, "drop_idle");
         assert_ne!(asks(rig, CLIENT), task, "the next one's turn");
@@ -214,12 +190,12 @@ fn acknowledgments_do_not_keep_a_connection_from_being_idle() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &[REMOTE]);
         served.policy.tcp_idle_ms = Some(3_600_000);
-        rig.plane.upsert(&Arc::new(served)).unwrap();
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.upsert(&served);
+        rig.send(CLIENT, SYN);
         let minute = Duration::from_mins(1);
-        age(rig, CLIENT, FRONTEND, 6, minute);
+        rig.age(CLIENT, FRONTEND, 6, minute);
         let seen = rig.flow(CLIENT, FRONTEND, 6).unwrap().seen;
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b""));
+        rig.send(CLIENT, ACK);
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
         assert_eq!((flow.seen, flow.ack_in), (seen, [0, 0, 0, 2]));
         rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b"x"));
@@ -240,7 +216,7 @@ fn a_client_that_repeats_itself_unanswered_gets_another_backend() {
         let silent = asks(rig, second);
         assert_ne!(silent, alive);
         assert_eq!(asks(rig, second), silent, "again at once");
-        age(rig, second, FRONTEND, UDP, REPEAT);
+        rig.age(second, FRONTEND, UDP, REPEAT);
         assert_eq!(asks(rig, second), alive);
         assert_eq!((rig.count("retried"), failures(rig)), (1, 1));
         for port in 10..14 {
@@ -258,7 +234,7 @@ fn a_service_that_never_answers_is_left_as_it_is() {
         rig.serve(Protocol::Udp, &[REMOTE, OTHER]);
         let task = asks(rig, CLIENT);
         for _ in 0..5 {
-            age(rig, CLIENT, FRONTEND, UDP, REPEAT);
+            rig.age(CLIENT, FRONTEND, UDP, REPEAT);
             assert_eq!(asks(rig, CLIENT), task);
         }
         assert_eq!((rig.count("retried"), failures(rig)), (0, 0));
@@ -271,13 +247,13 @@ fn a_client_whom_a_live_backend_ignores_stays_there() {
         rig.serve(Protocol::Udp, &[REMOTE]);
         let (ignored, other) = ((CLIENT.0, 1), (CLIENT.0, 2));
         asks(rig, ignored);
-        age(rig, ignored, FRONTEND, UDP, REPEAT);
+        rig.age(ignored, FRONTEND, UDP, REPEAT);
         asks(rig, other);
         answers(rig, REMOTE, other);
         asks(rig, ignored);
         assert_eq!(rig.count("retried"), 0);
         // A client that was answered once does not count as unanswered later.
-        age(rig, other, FRONTEND, UDP, REPEAT);
+        rig.age(other, FRONTEND, UDP, REPEAT);
         asks(rig, other);
         assert_eq!((rig.count("retried"), rig.count("new_flow")), (0, 2));
     });
@@ -314,9 +290,9 @@ fn an_error_about_a_connection_is_no_answer() {
         let syn = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         let sent = rig.redirected(FROM_OUTSIDE, &syn);
         let task = ends(&sent).1;
-        rig.redirected(FROM_MESH, &unreachable(task.0, &sent, 3));
+        rig.redirected(FROM_MESH, &unreachable(task.0, &sent));
         assert_eq!(rig.flow(CLIENT, FRONTEND, 6).unwrap().packets_out, 0);
-        age(rig, CLIENT, FRONTEND, 6, REPEAT);
+        rig.age(CLIENT, FRONTEND, 6, REPEAT);
         assert_ne!(ends(&rig.redirected(FROM_OUTSIDE, &syn)).1, task);
         assert_eq!((rig.count("retried"), failures(rig)), (1, 1));
     });
@@ -341,8 +317,8 @@ fn a_connection_that_was_answered_may_be_reset_at_any_time() {
         rig.serve(Protocol::Tcp, &[REMOTE, OTHER]);
         let syn = tcp(CLIENT, FRONTEND, SYN, &[], b"");
         let task = ends(&rig.redirected(FROM_OUTSIDE, &syn)).1;
-        rig.redirected(FROM_MESH, &tcp(task, CLIENT, SYN | ACK, &[], b""));
-        rig.redirected(FROM_MESH, &tcp(task, CLIENT, RST, &[], b""));
+        rig.reply(task, CLIENT, SYN | ACK, b"");
+        rig.reply(task, CLIENT, RST, b"");
         assert_eq!(rig.count("drop_refused"), 0);
         assert!(rig.plane.live_flows(9).is_empty());
         rig.redirected(FROM_OUTSIDE, &syn);
@@ -357,7 +333,8 @@ fn a_refused_datagram_is_the_last_to_that_backend() {
         let packet = udp(CLIENT, FRONTEND, b"x");
         let sent = rig.redirected(FROM_OUTSIDE, &packet);
         let task = ends(&sent).1;
-        let refusal = unreachable(task.0, &sent, 3);
+        rig.redirected(FROM_MESH, &too_big(ROUTER, &sent));
+        let refusal = unreachable(task.0, &sent);
         rig.judged(FROM_MESH, &refusal, DROP, "drop_refused");
         assert_ne!(asks(rig, CLIENT), task);
         assert_eq!(failures(rig), 1);

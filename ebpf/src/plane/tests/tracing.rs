@@ -7,7 +7,7 @@ const NODE_2: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 12);
 
 fn all_of_the_client() -> TraceFilter {
     TraceFilter {
-        client: CLIENT.0.into(),
+        client: ip_of(CLIENT.0),
         client_port: None,
         frontend: None,
         frontend_port: None,
@@ -34,11 +34,7 @@ fn told(rig: &mut Rig, tracer: &mut Tracer, program: &str, packet: &[u8]) -> Tra
 }
 
 fn as_ends(ends: crate::Ends) -> (End, End) {
-    let end = |at: std::net::SocketAddr| match at.ip() {
-        IpAddr::V4(ip) => (ip.octets(), at.port()),
-        IpAddr::V6(ip) => panic!("{ip}"),
-    };
-    (end(ends.from), end(ends.to))
+    [ends.from, ends.to].map(|end| (as_ipv4(end.ip()), end.port())).into()
 }
 
 fn left(event: &TraceEvent) -> &'static str {
@@ -120,12 +116,12 @@ fn a_local_task_is_told_without_a_tunnel() {
 
 #[test]
 fn a_task_that_calls_a_service_is_a_client() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         let mut spec = spec(Protocol::Tcp, &[(REMOTE.0, 0)]);
-        let vip = ([10, 208, 255, 1], 80);
+        let vip = (VIP, 80);
         spec.frontend.address = FrontendAddress::Vip(ingress(), vip.0.into());
         spec.frontend.port = 0;
-        rig.plane.upsert(&Arc::new(spec)).unwrap();
+        rig.upsert(&spec);
         let caller = (LOCAL.0, 50_000);
         let filter = |port| TraceFilter {
             client: LOCAL.0.into(),
@@ -161,7 +157,7 @@ fn the_tasks_node_tells_its_part() {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let mut tracer = listen(rig, all_of_the_client());
         let node = Ipv4Addr::from(FRONTEND.0);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         let told = std::iter::from_fn(|| tracer.next_event()).last().unwrap();
         assert_eq!(told.program, Program::FromMesh);
         assert_eq!(as_ends(told.before), (CLIENT, FRONTEND));
@@ -188,9 +184,7 @@ fn packets_left_to_the_relay_have_a_reason() {
         assert_eq!(event.before, event.after);
 
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        let mut fragment = syn.clone();
-        fragment[IP + 7] = 100;
-        let event = told(rig, &mut tracer, FROM_OUTSIDE, &fragment);
+        let event = told(rig, &mut tracer, FROM_OUTSIDE, &as_fragment(&syn));
         assert_eq!(left(&event), "to_relay_fragment");
         let bare = |end: End| (end.0, 0);
         assert_eq!(
@@ -198,9 +192,7 @@ fn packets_left_to_the_relay_have_a_reason() {
             (bare(CLIENT), bare(FRONTEND)),
             "a later fragment has no ports"
         );
-        let mut options = syn.clone();
-        options[IP] = 0x46;
-        let event = told(rig, &mut tracer, FROM_OUTSIDE, &options);
+        let event = told(rig, &mut tracer, FROM_OUTSIDE, &with_options(&syn)[0]);
         assert_eq!((left(&event), event.protocol), ("to_relay_options", Some(Protocol::Tcp)));
     });
 }
@@ -215,7 +207,7 @@ fn drops_are_told_with_the_reason() {
         let reply = tcp(REMOTE, CLIENT, ACK, &[], b"x");
         let own_reply = tcp(LOCAL, CLIENT, ACK, &[], b"x");
         assert_eq!(dropped(&told(rig, &mut tracer, FROM_TASK, &own_reply)), "drop_no_back");
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         assert_eq!(std::iter::from_fn(|| tracer.next_event()).count(), 2);
         rig.serve(Protocol::Tcp, &[LOCAL]);
         let ack = tcp(CLIENT, FRONTEND, ACK, &[], b"x");
@@ -231,12 +223,15 @@ fn an_icmp_error_is_told_by_the_flow_that_it_is_about() {
         rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"x"));
         let back = rig.redirected(FROM_MESH, &udp(REMOTE, CLIENT, b"x"));
         let mut tracer = listen(rig, all_of_the_client());
-        let error = too_big(octets("10.77.0.1"), &back);
+        let error = too_big(ROUTER, &back);
         let event = told(rig, &mut tracer, FROM_OUTSIDE, &error);
         assert!(event.icmp_error);
         assert_eq!(as_ends(event.before), (CLIENT, FRONTEND));
         assert_eq!(as_ends(event.after), (CLIENT, REMOTE));
         assert!(matches!(event.verdict, Verdict::Forwarded { .. }));
+        let error = too_big(REMOTE.0, &udp(CLIENT, REMOTE, b"x"));
+        let event = told(rig, &mut tracer, FROM_MESH, &error);
+        assert_eq!((event.before.from, event.after.from), (REMOTE.at(), FRONTEND.at()));
     });
 }
 
@@ -265,7 +260,7 @@ fn only_what_is_asked_for_is_told() {
         let client = |ip: &str| TraceFilter { client: ip.parse().unwrap(), ..any };
         let client_port = |port| TraceFilter { client_port: Some(port), ..any };
         let frontend = |ip: [u8; 4], port| TraceFilter {
-            frontend: Some(ip.into()),
+            frontend: Some(ip_of(ip)),
             frontend_port: Some(port),
             ..any
         };
@@ -311,7 +306,7 @@ fn nothing_is_told_when_nobody_listens() {
 fn lost_events_are_counted() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
-        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""));
+        rig.send(CLIENT, SYN);
         let mut tracer = listen(rig, all_of_the_client());
         let data = tcp(CLIENT, (FRONTEND.0, 8080), ACK, &[], b"x");
         // The buffer has a megabyte. An event has 120 bytes, and 8 more before it.

@@ -5,19 +5,18 @@ use super::*;
 const MEMBER: [u8; 4] = [10, 77, 0, 12];
 const TUNNEL_PORT: u16 = 4789;
 /// The place of the packet inside: after the outer Ethernet, IP and UDP headers, and VXLAN's.
-const INSIDE: usize = bytes::L4 + 8 + 8;
+const INSIDE: usize = IP + 20 + 8 + 8;
 
 /// Packs a frame as another node's VXLAN link does.
 fn packed(from: [u8; 4], vni: u32, frame: &[u8]) -> Vec<u8> {
     let mut payload = vec![8, 0, 0, 0];
     payload.extend((vni << 8).to_be_bytes());
     payload.extend(frame);
-    bytes::unchecked_udp((from, 50_000), (FRONTEND.0, TUNNEL_PORT), &payload)
+    unchecked_udp((from, 50_000), (FRONTEND.0, TUNNEL_PORT), &payload)
 }
 
 fn unpack_on_lo(rig: &mut Rig) {
-    rig.plane.node_config.tunnel = Some(("lo".into(), TUNNEL_PORT));
-    rig.plane.write_node_config().unwrap();
+    rig.configure(|config| config.tunnel = Some(("lo".into(), TUNNEL_PORT)));
 }
 
 /// Returns what the client's node sends through the tunnel.
@@ -30,7 +29,7 @@ fn tunnelled(rig: &mut Rig) -> Vec<u8> {
 
 #[test]
 fn a_packet_arrives_the_same_with_and_without_the_vxlan_link() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let frame = tunnelled(rig);
         let by_link = rig.run_alone("lo", FROM_MESH, &frame, host_order(MEMBER.into()));
@@ -44,7 +43,7 @@ fn a_packet_arrives_the_same_with_and_without_the_vxlan_link() {
 
 #[test]
 fn all_other_packets_of_the_tunnel_are_left_to_the_kernel() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         let frame = tunnelled(rig);
         let good = packed(MEMBER, 4096, &frame);
@@ -60,11 +59,11 @@ fn all_other_packets_of_the_tunnel_are_left_to_the_kernel() {
             ("not from a member", "lo", packed([10, 77, 0, 13], 4096, &frame)),
             ("a network that is not here", "lo", packed(MEMBER, 4097, &frame)),
             ("to another address", "lo", with(IP + 16, &[10, 77, 0, 14])),
-            ("to another port", "lo", with(bytes::L4 + 2, &8472_u16.to_be_bytes())),
-            ("with a checksum", "lo", with(bytes::L4 + 6, &[1, 2])),
+            ("to another port", "lo", with(l4() + 2, &8472_u16.to_be_bytes())),
+            ("with a checksum", "lo", with(l4() + 6, &[1, 2])),
             ("congested on the way", "lo", with(IP + 1, &[3])),
             ("a fragment", "lo", with(IP + 6, &[0x20, 0])),
-            ("without a VNI", "lo", with(bytes::L4 + 8, &[0])),
+            ("without a VNI", "lo", with(l4() + 8, &[0])),
             ("between nodes", "lo", with(INSIDE, &[2, 0x70])),
             ("IPv6 inside", "lo", with(INSIDE + 12, &[0x86, 0xdd])),
         ];

@@ -1,11 +1,7 @@
 //! Tests that flows go on in a build with other map layouts.
 
-use std::process::Command;
-
-use aya::EbpfLoader;
-
 use super::*;
-use crate::{inherit, layout::HANDOVER_RUNNING, trace};
+use crate::{inherit, layout::HANDOVER_RUNNING, maps, pins};
 
 const SIZES: [(&str, u32); 1] = [("flows", 4096)];
 
@@ -24,33 +20,16 @@ fn other_build(rig: &Rig, changes: &[(&str, &str)]) -> PathBuf {
         }
         fs::write(sources.path().join(file.file_name().unwrap()), text).unwrap();
     }
-    let output = Command::new("clang")
-        .current_dir(&sources)
-        .args(env!("FAST_PATH_FLAGS").split_whitespace())
-        .args(["-c", "fast_path.bpf.c", "-o", "-"])
-        .output()
-        .unwrap();
-    let complaints = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{complaints}");
-    let pins = rig.plane.pins.with_file_name("other");
-    fs::create_dir(&pins).unwrap();
-    let mut loader = EbpfLoader::new();
-    for (name, size) in SIZES {
-        loader.map_max_entries(name, size);
-    }
-    loader
-        .default_map_pin_directory(&pins)
-        .map_pin_path(trace::SECTION, pins.join(trace::TRACED))
-        .load(&output.stdout)
-        .unwrap();
+    let object =
+        compilers::compile("clang", "-c", &format!("{}/fast_path", sources.path().display()));
+    let pins = rig.plane.pins.with_file_name("v0");
+    maps::load(&object, &pins, &SIZES).unwrap();
     pins
 }
 
 /// Removes the pins of this build, and opens it anew.
 fn follow(rig: &mut Rig) -> Predecessor {
-    for pin in fs::read_dir(&rig.plane.pins).unwrap() {
-        fs::remove_file(pin.unwrap().path()).unwrap();
-    }
+    pins::remove_dir(&rig.plane.pins).unwrap();
     let pins = rig.plane.pins.parent().unwrap().to_owned();
     *rig = Rig::new(&pins, &SIZES);
     rig.plane.predecessor().clone()
@@ -58,15 +37,10 @@ fn follow(rig: &mut Rig) -> Predecessor {
 
 #[test]
 fn flows_go_on_in_a_build_with_other_layouts() {
-    on_rig_with(&SIZES, |rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Tcp, &[LOCAL, REMOTE]);
         let data = |port| tcp((CLIENT.0, port), FRONTEND, ACK, &[], b"data");
-        let backends: Vec<End> = (1000..1003)
-            .map(|port| {
-                let syn = tcp((CLIENT.0, port), FRONTEND, SYN, &[], b"");
-                ends(&rig.redirected(FROM_OUTSIDE, &syn)).1
-            })
-            .collect();
+        let backends: Vec<End> = (1000..1003).map(|port| rig.send((CLIENT.0, port), SYN)).collect();
         let served = rig.plane.dump().unwrap();
 
         // Copy to the other build and back. Some fields have another place there, some are missing, and some are new.
@@ -95,22 +69,23 @@ fn flows_go_on_in_a_build_with_other_layouts() {
         assert!(left(rig, &data(1000)));
         let next = ends(&rig.redirected(FROM_OUTSIDE, &syn)).1;
         assert_eq!(next, backends[1], "the next turn");
+        inherit::flows(&other, &rig.plane.pins).unwrap();
+        rig.forget((CLIENT.0, 1001), FRONTEND, 6);
+        rig.redirected(FROM_OUTSIDE, &data(1000));
         rig.plane.take_over().unwrap();
 
         for (port, backend) in (1000..).zip(&backends) {
             let out = rig.redirected(FROM_OUTSIDE, &data(port));
             assert_eq!(ends(&out), ((CLIENT.0, port), *backend));
         }
-        assert_eq!(rig.flow((CLIENT.0, 1000), FRONTEND, 6).unwrap().packets_in, 2);
-        // The present flows stay as they are.
-        rig.plane.take_over().unwrap();
-        assert_eq!(rig.flow((CLIENT.0, 1000), FRONTEND, 6).unwrap().packets_in, 2);
+        let packets = |port| rig.flow((CLIENT.0, port), FRONTEND, 6).unwrap().packets_in;
+        assert_eq!([packets(1000), packets(1001)], [3, 2], "only missing flows are copied");
     });
 }
 
 #[test]
 fn maps_with_another_meaning_are_not_inherited() {
-    on_rig_with(&SIZES, |rig| {
+    only(V4, |rig| {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         other_build(rig, &[("\t__u32 idle_ms; /* after", "\t__u64 idle_ms; /* after")]);
         let Predecessor::TooDifferent(why) = follow(rig) else {
@@ -119,5 +94,19 @@ fn maps_with_another_meaning_are_not_inherited() {
         assert_eq!(why, "opening: a value has a different layout");
         assert!(rig.plane.dump().unwrap().is_empty());
         rig.plane.take_over().unwrap();
+    });
+}
+
+/// Pins outlive agents, so they must not serve any other network namespace.
+#[test]
+fn pins_are_of_one_network_namespace_and_of_one_size() {
+    only(V4, |rig| {
+        let pins = rig.plane.pins.parent().unwrap();
+        let error = EbpfPlane::open_with(pins, &[("flows", 4097)]).err().unwrap();
+        assert!(matches!(error, EbpfError::Size { present: 4096, .. }), "{error}");
+        EbpfPlane::open_with(pins, &SIZES).unwrap();
+        crate::testing::isolate(rustix::thread::UnshareFlags::NEWNET);
+        let error = EbpfPlane::open_with(pins, &SIZES).err().unwrap();
+        assert!(matches!(error, EbpfError::Foreign { .. }), "{error}");
     });
 }

@@ -1,8 +1,12 @@
 //! Tests of packets with a VLAN tag. They are sent through a cable, because only the kernel's receive path removes the
 //! tag. A test run does not.
 
-use std::{io, os::fd::AsRawFd};
+use std::os::fd::AsRawFd;
 
+use nix::{
+    ifaddrs::getifaddrs,
+    sys::socket::{MsgFlags, sendto},
+};
 use rustix::net::{AddressFamily, SocketType, socket};
 
 use super::*;
@@ -10,30 +14,15 @@ use super::*;
 /// Sends a frame on a link.
 fn send(link: &str, frame: &[u8]) {
     let socket = socket(AddressFamily::PACKET, SocketType::RAW, None).unwrap();
-    // SAFETY: all zero is a valid value.
-    #[expect(unsafe_code, reason = "plain bytes")]
-    let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    to.sll_family = libc::AF_PACKET as u16;
-    to.sll_ifindex = links::index(link).unwrap().cast_signed();
-    // SAFETY: both pointers refer to as many bytes as the call is told.
-    #[expect(unsafe_code, reason = "no crate that is used here has this address")]
-    let sent = unsafe {
-        libc::sendto(
-            socket.as_raw_fd(),
-            frame.as_ptr().cast(),
-            frame.len(),
-            0,
-            (&raw const to).cast(),
-            size_of_val(&to) as u32,
-        )
-    };
-    assert_eq!(sent, frame.len().cast_signed(), "{}", io::Error::last_os_error());
+    let addresses = getifaddrs().unwrap().filter(|at| at.interface_name == link);
+    let to = addresses.filter_map(|at| at.address).find(|at| at.as_link_addr().is_some());
+    sendto(socket.as_raw_fd(), frame, &to.unwrap(), MsgFlags::empty()).unwrap();
 }
 
 /// The packet is for the VLAN's link, where the program sees it without the tag.
 #[test]
 fn a_packet_with_a_tag_is_left_alone() {
-    on_rig(|rig| {
+    only(V4, |rig| {
         cable("cable", "nic");
         let mut node_config = rig.plane.node_config.clone();
         node_config.outside.insert("nic".into());

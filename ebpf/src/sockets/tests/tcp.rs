@@ -1,26 +1,13 @@
 //! Tests of connections.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
-    thread,
-};
-
-use portolan_model::{Balancing, INGRESS_NETWORK, Protocol};
-use portolan_plane::{FrontendAddress, FrontendSpec, Sources, contract};
+use portolan_model::Balancing;
+use portolan_plane::{FrontendAddress, Sources};
 use rustix::{
     net::{AddressFamily, SocketType, connect, socket, sockopt::set_ipv6_v6only},
     thread::UnshareFlags,
 };
 
-use super::{
-    PORT,
-    host::{GATEWAY, OWN, OWN6, TASKS, VIP, accepted, ip, isolate, listen, on_host},
-};
-
-fn dial(to: &str) -> std::io::Result<TcpStream> {
-    TcpStream::connect(to.parse::<SocketAddr>().unwrap())
-}
+use super::*;
 
 #[test]
 fn a_process_reaches_a_task_by_every_address_of_its_node() {
@@ -49,7 +36,7 @@ fn a_process_reaches_a_task_by_every_address_of_its_node() {
             assert_eq!(accepted(&task), 1, "{way}");
         }
         assert_eq!(host.count("socket_flow"), 8);
-        let stats = portolan_plane::DataPlane::stats(&host.plane);
+        let stats = host.plane.stats();
         assert_eq!(stats.frontends[0].backends[0].2.flows, 8);
     });
 }
@@ -129,8 +116,7 @@ fn another_namespace_is_left_alone() {
 /// Returns the frontend of the service's virtual address.
 pub(super) fn virtual_address(protocol: Protocol) -> FrontendSpec {
     let mut spec = contract::spec(PORT, protocol, &TASKS);
-    let network = INGRESS_NETWORK.parse().unwrap();
-    spec.frontend.address = FrontendAddress::Vip(network, VIP.into());
+    spec.frontend.address = FrontendAddress::Vip(ingress(), VIP.into());
     spec.frontend.port = 0;
     for backend in &mut spec.backends {
         backend.port = 0;

@@ -1,20 +1,10 @@
 //! Tests of datagrams.
 
-use std::{
-    io::IoSlice,
-    net::{SocketAddr, UdpSocket},
-    os::fd::AsRawFd,
-    time::Duration,
-};
+use std::{io::IoSlice, os::fd::AsRawFd};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrIn, sendmsg};
-use portolan_model::Protocol;
-use portolan_plane::contract;
 
-use super::{
-    PORT,
-    host::{OWN, TASKS, on_host, udp},
-};
+use super::*;
 
 const FRONTEND: &str = "127.0.0.1:8080";
 
@@ -23,34 +13,14 @@ fn tasks() -> [UdpSocket; 2] {
     TASKS.map(|task| udp(&task.to_string(), 80))
 }
 
-/// Sends a datagram, and makes the server that gets it reply. Returns the index of this server, and the source of the
-/// reply as the client sees it.
-fn ask(client: &UdpSocket, to: &str, servers: &[UdpSocket]) -> (usize, SocketAddr) {
-    client.send_to(b"question", to).unwrap();
-    let mut datagram = [0; 100];
-    let who = servers
-        .iter()
-        .position(|server| {
-            server.set_nonblocking(true).unwrap();
-            let Ok((length, from)) = server.recv_from(&mut datagram) else {
-                return false;
-            };
-            server.send_to(&datagram[..length], from).unwrap();
-            true
-        })
-        .expect("someone got it");
-    let (_, from) = client.recv_from(&mut datagram).unwrap();
-    (who, from)
-}
-
 /// The programs on datagrams slow down all UDP traffic of the node's processes.
 #[test]
 fn only_a_published_udp_port_brings_programs_on_datagrams() {
     on_host(|host| {
         host.serve(Protocol::Tcp, &TASKS);
-        host.upsert(super::tcp::virtual_address(Protocol::Udp));
+        host.upsert(tcp::virtual_address(Protocol::Udp));
         host.configure();
-        assert_eq!(host.hooks(), ["connect4", "connect6", "getpeername4", "getpeername6"]);
+        assert_eq!(host.hooks(), ["connect6", "connect4", "getpeername6", "getpeername4"]);
         host.serve(Protocol::Udp, &TASKS);
         assert_eq!(host.hooks().len(), 7);
         host.remove(Protocol::Udp);
@@ -66,12 +36,12 @@ fn replies_come_from_the_address_that_was_asked() {
         host.serve(Protocol::Udp, &TASKS[..1]);
         let own = format!("{OWN}:8080");
         for to in [FRONTEND, &own] {
-            assert_eq!(ask(&udp("0.0.0.0", 0), to, &servers), (0, to.parse().unwrap()));
+            assert_eq!(ask(&udp("0.0.0.0", 0), to, &servers), 0);
         }
         // Test an IPv6 socket that sends to IPv4, and a datagram from elsewhere.
         let client = udp("::", 0);
         let mapped = "[::ffff:127.0.0.1]:8080";
-        assert_eq!(ask(&client, mapped, &servers), (0, mapped.parse().unwrap()));
+        assert_eq!(ask(&client, mapped, &servers), 0);
         let stranger = udp("127.0.0.1", 0);
         let port = client.local_addr().unwrap().port();
         stranger.send_to(b"hello", ("127.0.0.1", port)).unwrap();
@@ -101,12 +71,11 @@ fn a_socket_stays_with_its_task_and_others_take_turns() {
         let servers = tasks();
         host.serve(Protocol::Udp, &TASKS);
         let clients: Vec<_> = (0..4).map(|_| udp("0.0.0.0", 0)).collect();
-        let first: Vec<_> =
-            clients.iter().map(|client| ask(client, FRONTEND, &servers).0).collect();
+        let first: Vec<_> = clients.iter().map(|client| ask(client, FRONTEND, &servers)).collect();
         assert_eq!(first.iter().sum::<usize>(), 2, "in turns: {first:?}");
         for _ in 0..3 {
             for (client, first) in clients.iter().zip(&first) {
-                assert_eq!(ask(client, FRONTEND, &servers).0, *first);
+                assert_eq!(ask(client, FRONTEND, &servers), *first);
             }
         }
         assert_eq!(host.count("socket_flow"), 4);
@@ -121,11 +90,11 @@ fn after_the_idle_timeout_it_is_a_new_flow() {
         spec.policy.udp_idle_ms = 1;
         host.upsert(spec);
         let client = udp("0.0.0.0", 0);
-        let first = ask(&client, FRONTEND, &servers).0;
+        let first = ask(&client, FRONTEND, &servers);
         // Wait longer than the timeout, and than the steps of the coarse clock.
         client.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         client.recv(&mut [0]).unwrap_err();
-        assert_ne!(ask(&client, FRONTEND, &servers).0, first);
+        assert_ne!(ask(&client, FRONTEND, &servers), first);
         assert_eq!(host.count("socket_flow"), 2);
     });
 }
@@ -136,11 +105,11 @@ fn datagrams_follow_at_once_when_their_task_goes_or_drains() {
         let servers = tasks();
         host.serve(Protocol::Udp, &TASKS[..1]);
         let client = udp("0.0.0.0", 0);
-        assert_eq!(ask(&client, FRONTEND, &servers).0, 0);
+        assert_eq!(ask(&client, FRONTEND, &servers), 0);
         host.serve(Protocol::Udp, &TASKS[1..]);
-        assert_eq!(ask(&client, FRONTEND, &servers), (1, FRONTEND.parse().unwrap()));
+        assert_eq!(ask(&client, FRONTEND, &servers), 1);
         host.drain(Protocol::Udp, TASKS[1]);
-        assert_eq!(ask(&client, FRONTEND, &servers), (0, FRONTEND.parse().unwrap()));
+        assert_eq!(ask(&client, FRONTEND, &servers), 0);
         // A late datagram of the old task still counts as a reply.
         servers[1]
             .send_to(b"late", client.local_addr().map(|at| (TASKS[0], at.port())).unwrap())
@@ -160,17 +129,17 @@ fn a_task_is_not_reached_by_two_addresses_at_once() {
         host.serve(Protocol::Udp, &TASKS[..1]);
         let client = udp("0.0.0.0", 0);
         let own = format!("{OWN}:8080");
-        assert_eq!(ask(&client, FRONTEND, &servers).0, 0);
+        assert_eq!(ask(&client, FRONTEND, &servers), 0);
         // The task's replies could not be told apart, so the relay serves the second address.
-        assert_eq!(ask(&client, &own, &servers), (3, own.parse().unwrap()));
-        assert_eq!(ask(&client, FRONTEND, &servers), (0, FRONTEND.parse().unwrap()));
+        assert_eq!(ask(&client, &own, &servers), 3);
+        assert_eq!(ask(&client, FRONTEND, &servers), 0);
         // With one more task, the second address gets a task too.
         host.serve(Protocol::Udp, &TASKS);
-        assert_eq!(ask(&client, &own, &servers), (1, own.parse().unwrap()));
+        assert_eq!(ask(&client, &own, &servers), 1);
         // The first flow is over, so the second address can lead to its task.
         host.serve(Protocol::Udp, &[]);
         host.serve(Protocol::Udp, &TASKS[..1]);
-        assert_eq!(ask(&client, &own, &servers), (0, own.parse().unwrap()));
+        assert_eq!(ask(&client, &own, &servers), 0);
     });
 }
 

@@ -15,7 +15,7 @@ use portolan_model::{NodeId, PlaneChoice, Snapshot};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{DataPlane, PlaneStatus, Planes};
 
-pub(super) use pins::{at_work, clean};
+pub(super) use pins::clean;
 
 use super::cgroup::Cgroup;
 use crate::config::Config;
@@ -239,12 +239,10 @@ impl FastPath {
             }
             // Its maps are filled by now, so no packet needs the other programs.
             if !std::mem::replace(&mut self.alone, true)
-                && let Err(error) = pins::replace_other_layouts(&self.options.pins, plane)
+                && let Err(error) = plane.take_over()
             {
-                tracing::warn!(
-                    error,
-                    "cannot remove the programs of another build, which keep running"
-                );
+                let error = super::with_causes(&error);
+                tracing::warn!(error, "cannot take over from the programs of another build");
                 self.flaw.get_or_insert(error);
             }
         }

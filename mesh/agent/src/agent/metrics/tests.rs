@@ -72,7 +72,7 @@ fn counted() -> Counted {
                     },
                 ),
             ],
-            packets: portolan_ebpf::COUNTERS.into_iter().zip(1..).collect(),
+            packets: portolan_ebpf::COUNTERS.iter().copied().zip(1..).collect(),
             flow_table: vec![("flows", 3, 1024)],
         },
         gossip: Stats {

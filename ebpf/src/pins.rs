@@ -1,0 +1,93 @@
+//! The pins, which keep maps and attached programs alive while no agent runs. Each layout of the maps has a directory, such
+//! as `v1`. Other programs may have their pins beside these directories.
+
+use std::{
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use aya::maps::{Map, MapData, MapError};
+use portolan_plane::OpError;
+
+use crate::{ABI, error::Doing, links, sockets};
+
+/// Returns the pins of this build below `root`. Those that attach programs come first.
+pub fn list(root: &Path) -> Vec<PathBuf> {
+    entries(&root.join(ABI))
+}
+
+/// Returns true if the programs of any build forward packets.
+pub fn are_at_work(root: &Path) -> bool {
+    let mut pins = layouts(root).flat_map(|dir| entries(&dir));
+    pins.any(|pin| links::of_pin(&pin).is_some_and(|(program, _)| program == links::FROM_MESH))
+}
+
+/// Detaches the fast path's programs of all builds, and removes their pins.
+///
+/// # Errors
+/// Returns the first pin that cannot be removed. All others are removed.
+pub fn remove_all(root: &Path) -> Result<(), OpError> {
+    layouts(root).map(|dir| remove_dir(&dir)).fold(Ok(()), Result::and)
+}
+
+/// Returns the directories of all layouts.
+pub(crate) fn layouts(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    entries(root).into_iter().filter(|dir| dir.is_dir() && version(dir).is_some())
+}
+
+/// Returns the number of a layout, or `None` for other directories.
+pub(crate) fn version(dir: &Path) -> Option<u8> {
+    dir.file_name()?.to_str()?.strip_prefix('v')?.parse().ok()
+}
+
+/// Returns the entries of a directory in the order in which to remove them: programs on sockets, those on links, maps.
+pub(crate) fn entries(dir: &Path) -> Vec<PathBuf> {
+    let mut pins: Vec<_> =
+        fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    pins.sort_by_cached_key(|pin| {
+        (sockets::rank(pin).unwrap_or(usize::MAX), !is_link(pin), pin.clone())
+    });
+    pins
+}
+
+/// Returns true if a pin keeps a program attached.
+pub(crate) fn is_link(pin: &Path) -> bool {
+    links::of_pin(pin).is_some() || sockets::rank(pin).is_some()
+}
+
+/// Removes some pins of a directory. Goes on after an error, and returns the first one.
+pub(crate) fn remove(dir: &Path, which: impl Fn(&Path) -> bool) -> Result<(), OpError> {
+    let unpin = |pin: &PathBuf| {
+        links::remove_filter(pin);
+        removed(pin, fs::remove_file(pin))
+    };
+    entries(dir).iter().filter(|pin| which(pin)).map(unpin).fold(Ok(()), Result::and)
+}
+
+/// Removes a directory with all its pins, if it exists.
+pub(crate) fn remove_dir(dir: &Path) -> Result<(), OpError> {
+    if !dir.exists() {
+        return Ok(());
+    }
+    remove(dir, |_| true).and(removed(dir, fs::remove_dir(dir)))
+}
+
+fn removed(path: &Path, result: std::io::Result<()>) -> Result<(), OpError> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        result => result.doing(format_args!("remove {}", path.display())),
+    }
+}
+
+/// Opens a pinned map.
+pub(crate) fn map<M: TryFrom<Map, Error = MapError>>(pin: &Path) -> Result<M, OpError> {
+    let map = MapData::from_pin(pin).and_then(Map::from_map_data).and_then(M::try_from);
+    map.doing(format_args!("open {}", pin.display()))
+}
+
+/// Returns the maximum number of entries of a pinned map, or `None` if there is no such pin.
+pub(crate) fn map_size(pin: &Path) -> Result<Option<u32>, OpError> {
+    let size = || MapData::from_pin(pin)?.info().map(|info| info.max_entries());
+    pin.exists().then(size).transpose().doing(format_args!("read {}", pin.display()))
+}
