@@ -20,6 +20,7 @@ mod health;
 mod history;
 mod http;
 mod join;
+mod link_changes;
 mod metrics;
 mod node;
 mod origin;

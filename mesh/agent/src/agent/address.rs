@@ -1,16 +1,19 @@
 //! The node's own address. At boot the agent may start before the network is up, and a DHCP server
 //! may assign another address at any time.
 
-use std::{io::ErrorKind, net::IpAddr, net::UdpSocket, time::Duration};
+use std::{
+    io::{self, ErrorKind},
+    net::IpAddr,
+    net::UdpSocket,
+    time::Duration,
+};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 
-use super::systemd::tell_waiting;
+use super::{link_changes::LinkChanges, systemd::tell_waiting};
 
 /// The interval at which the agent looks for the address until it appears.
 const LOOK: Duration = Duration::from_secs(1);
-/// The same interval afterwards.
-const REST: Duration = Duration::from_secs(2);
 /// The time for which the address may be missing, for example while its interface is configured
 /// again.
 const GRACE: Duration = Duration::from_secs(5);
@@ -29,12 +32,21 @@ pub(super) async fn appears(address: IpAddr) {
 }
 
 /// Waits until the node has lost the address.
-pub(super) async fn vanishes(address: IpAddr) {
-    let mut here = Instant::now();
-    while here.elapsed() < GRACE {
-        sleep(REST).await;
-        if is_here(address) {
-            here = Instant::now();
+pub(super) async fn vanishes(address: IpAddr) -> io::Result<()> {
+    let changes = LinkChanges::listen()?;
+    let wait_until = async |wanted: bool| {
+        while is_here(address) != wanted {
+            changes.next().await?;
+            // The kernel reports an address before it changes the route by which `bind` decides.
+            sleep(LOOK).await;
+        }
+        io::Result::Ok(())
+    };
+    loop {
+        wait_until(false).await?;
+        match timeout(GRACE, wait_until(true)).await {
+            Ok(is_back) => is_back?,
+            Err(_) => return Ok(()),
         }
     }
 }

@@ -15,16 +15,15 @@ use std::{
 use portolan_docker::EngineView;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Service, Snapshot, TaskState};
-use portolan_overlay::{Changes, DOCKER_SANDBOXES};
+use portolan_overlay::DOCKER_SANDBOXES;
 use tokio::{
-    io::{Interest, unix::AsyncFd},
     sync::watch,
     task::block_in_place,
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{bpf_fs, cgroup::Cgroup, swarm_mesh};
+use super::{bpf_fs, cgroup::Cgroup, link_changes::LinkChanges, swarm_mesh};
 
 /// The name of this part of the agent.
 pub(super) const PART: &str = "Docker's virtual addresses";
@@ -60,33 +59,32 @@ pub(super) async fn follow(
     status: watch::Sender<VipsStatus>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
-    // SAFETY: the socket is closed when `links` is dropped, and not before.
-    #[expect(unsafe_code, reason = "tokio cannot check who owns a descriptor")]
-    let links = unsafe { AsyncFd::register_with_interest(Changes::listen()?, Interest::READABLE) }?;
+    let links = LinkChanges::listen()?;
     let mut server = Server::new(pins);
     let (mut look_at, mut pause) = (Instant::now(), LOOK);
+    // The search opens every container's namespace, so it pauses while no service needs it.
+    let mut searches = true;
     loop {
-        let looks = tokio::select! {
+        tokio::select! {
             () = ends.cancelled() => return Ok(()),
-            changed = snapshots.changed() => match changed {
-                Ok(()) => false,
-                Err(_) => return Ok(()),
+            changed = snapshots.changed() => if changed.is_err() {
+                return Ok(());
             },
-            ready = links.readable() => {
-                let mut ready = ready?;
-                ready.get_inner().clear();
-                ready.clear_ready();
+            changed = links.next() => {
+                changed?;
                 (look_at, pause) = (look_at.min(Instant::now() + SOON), SOON);
                 continue;
             }
-            () = sleep_until(look_at) => {
-                pause = (pause * 4).min(LOOK);
-                look_at = Instant::now() + pause;
-                true
-            }
-        };
+            () = sleep_until(look_at), if searches => {}
+        }
         let sandboxes = docker.as_ref().and_then(|engine| sandboxes(&engine.borrow()));
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        searches = has_docker_vips(&snapshot);
+        let looks = server.seen.is_none() || (searches && look_at <= Instant::now());
+        if looks {
+            pause = (pause * 4).min(LOOK);
+            look_at = Instant::now() + pause;
+        }
         // This enters namespaces, which blocks.
         let now = block_in_place(|| {
             if looks {
@@ -105,6 +103,10 @@ pub(super) async fn follow(
             changed
         });
     }
+}
+
+fn has_docker_vips(snapshot: &Snapshot) -> bool {
+    snapshot.services.values().any(|view| !view.service.docker_vips.is_empty())
 }
 
 /// Returns the directory of the containers' namespaces. It depends on Docker's configuration, for
@@ -188,8 +190,7 @@ impl Server {
         let Some(seen) = self.seen.as_ref().filter(|_| snapshot.synced) else {
             return VipsStatus::Unused;
         };
-        let mut services = snapshot.services.values().map(|view| &view.service);
-        let wanted = services.any(|service| !service.docker_vips.is_empty());
+        let wanted = has_docker_vips(snapshot);
         let status = match seen {
             // Load the programs before the first container exists, because its first connection
             // needs them.

@@ -12,8 +12,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
-    thread,
-    time::Duration,
+    thread::JoinHandle,
+    time::{Duration, Instant},
 };
 
 use ipnetwork::IpNetwork;
@@ -23,7 +23,6 @@ use portolan_firewall::{Clients, Firewall, Link, Node};
 use portolan_model::{Protocol, Snapshot};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, FrontendSpec, Frontends};
-use tokio::sync::watch;
 
 use docker_ports::DockerPorts;
 use docker_user::DockerUser;
@@ -31,8 +30,8 @@ use reading::Reading;
 
 use super::swarm_mesh;
 
-/// The interval at which the agent looks for changed rules.
-const LOOK: Duration = Duration::from_secs(1);
+/// The shortest pause between two readings of the rules.
+const PAUSE: Duration = Duration::from_millis(500);
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
@@ -41,47 +40,63 @@ type Port = (Protocol, u16);
 
 /// The firewall as the thread of the planes sees it.
 pub(super) struct Watcher {
-    readings: watch::Receiver<Reading>,
+    /// The last reading, and the time at which it ended.
+    reading: Arc<Reading>,
+    read_at: Instant,
+    /// The thread that makes the next reading, which takes seconds if there are many rules.
+    reader: Option<JoinHandle<Reading>>,
     /// The rules and the node from which the current firewall was made.
-    known: Option<(Reading, Node)>,
+    known: Option<(Arc<Reading>, Node)>,
     docker_user: DockerUser,
     docker_ports: DockerPorts,
 }
 
 impl Watcher {
-    /// Reads the rules of the calling thread's network namespace. A separate thread continues to
-    /// read them until this is dropped.
+    /// Reads the rules of the calling thread's network namespace.
     pub(super) fn start() -> Self {
-        let (sender, readings) = watch::channel(Reading::new(None).unwrap_or_default());
-        super::spawn(c"firewall", move || {
-            while !sender.is_closed() {
-                thread::park_timeout(LOOK);
-                let now = Reading::new(Some(&sender.borrow()));
-                if let Some(now) = now {
-                    sender.send_replace(now);
-                }
-            }
-        });
         Self {
-            readings,
+            reading: Arc::new(Reading::new(None)),
+            read_at: Instant::now(),
+            reader: None,
             known: None,
             docker_user: DockerUser::default(),
             docker_ports: DockerPorts::default(),
         }
     }
 
-    /// Returns true if the rules have changed since the last call of [`Self::changed`].
-    pub(super) fn has_news(&self) -> bool {
-        self.readings.has_changed().unwrap_or_default()
+    /// Starts to read the rules if they have changed. Call this every second.
+    pub(super) fn check(&mut self) {
+        if self.reader.is_none() && self.read_at.elapsed() >= PAUSE && self.reading.is_outdated() {
+            let before = Arc::clone(&self.reading);
+            self.reader = Some(super::spawn(c"firewall", move || Reading::new(Some(&before))));
+        }
+    }
+
+    /// Returns true while the rules are being read. Call [`Self::finish_reading`] soon then.
+    pub(super) const fn is_reading(&self) -> bool {
+        self.reader.is_some()
+    }
+
+    /// Takes the new rules if they have been read, and returns true then. Does not wait.
+    pub(super) fn finish_reading(&mut self) -> bool {
+        let Some(reader) = self.reader.take_if(|reader| reader.is_finished()) else { return false };
+        self.read_at = Instant::now();
+        let Ok(reading) = reader.join() else { return false };
+        self.reading = Arc::new(reading);
+        true
     }
 
     /// Returns the firewall if its rules or the node's links have changed since the last call.
     pub(super) fn changed(&mut self, node_network: Option<&NodeNetwork>) -> Option<Arc<Firewall>> {
         let node = node(node_network, &subnets());
-        if !self.has_news() && self.known.as_ref().is_some_and(|(_, known)| *known == node) {
+        if self
+            .known
+            .as_ref()
+            .is_some_and(|known| Arc::ptr_eq(&known.0, &self.reading) && known.1 == node)
+        {
             return None;
         }
-        let reading = self.readings.borrow_and_update().clone();
+        let reading = Arc::clone(&self.reading);
         let firewall = Firewall::new(reading.rules.clone(), node.clone());
         self.known = Some((reading, node));
         Some(Arc::new(firewall))
@@ -145,7 +160,7 @@ impl Watcher {
 
     /// Returns the reasons why some rules are not obeyed.
     pub(super) fn problems(&self) -> Vec<String> {
-        let unread = self.readings.borrow().problems.clone();
+        let unread = self.reading.problems.clone();
         let own = self.docker_user.problem.iter().chain(&self.docker_ports.problem);
         unread.into_iter().chain(own.cloned()).collect()
     }
@@ -162,7 +177,7 @@ fn is_swarms(spec: &FrontendSpec, snapshot: &Snapshot) -> bool {
 /// # Errors
 /// Returns what could not be removed.
 pub(super) fn clean() -> Result<(), String> {
-    let reading = Reading::new(None).unwrap_or_default();
+    let reading = Reading::new(None);
     let (mut user, mut ports) = (DockerUser::default(), DockerPorts::default());
     user.ask(BTreeSet::new(), &reading);
     ports.limit(BTreeMap::new(), &reading);

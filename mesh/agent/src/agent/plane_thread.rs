@@ -32,7 +32,7 @@ pub(super) use log::summary;
 
 /// The interval at which the thread asks whether the node's network has changed.
 const LOOK: Duration = Duration::from_secs(1);
-/// The same interval while the kernel loads the fast path.
+/// The same interval while another thread loads the fast path or reads the firewall.
 const LOADING: Duration = Duration::from_millis(20);
 /// Looks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
 const TOGETHER: Duration = Duration::from_millis(250);
@@ -250,7 +250,8 @@ impl Worker {
         let mut look_at = Instant::now() + LOOK;
         let mut sweep_at: Option<Instant> = None;
         loop {
-            let dues = [retry_at, sweep_at].into_iter().flatten();
+            let read_at = self.firewall.is_reading().then(|| Instant::now() + LOADING);
+            let dues = [retry_at, sweep_at, read_at].into_iter().flatten();
             let next = dues.fold(look_at, Instant::min);
             let mut next = match inbox.recv_timeout(next.saturating_duration_since(Instant::now()))
             {
@@ -278,12 +279,13 @@ impl Worker {
             self.snapshot = newest.unwrap_or(self.snapshot);
             let mut step = retry_at.is_some_and(|at| at <= Instant::now());
             // Configure the fast path before writing the frontends, which may lead to new nodes and tasks.
-            look |= fresh;
+            look |= self.firewall.finish_reading() || fresh;
             let mut early = Duration::ZERO;
             if look_at <= Instant::now() + TOGETHER {
                 early = TOGETHER;
                 look_at = Instant::now() + LOOK;
-                look |= self.looks.are_due() || self.firewall.has_news() || !self.fast.is_settled();
+                look |= self.looks.are_due() || !self.fast.is_settled();
+                self.firewall.check();
             }
             let mut ruled = false;
             if look {

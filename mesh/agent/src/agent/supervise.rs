@@ -3,6 +3,7 @@
 
 use std::{collections::HashMap, future::Future, time::Duration};
 
+use anyhow::Context;
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
@@ -79,7 +80,8 @@ impl Parts {
             request = leave.recv() => request,
             _ = quit.recv() => return Ok(self.stay(shared, End::Stayed).await),
             _ = hang_up.recv() => return Ok(self.stay(shared, End::Again).await),
-            () = address::vanishes(shared.config.advertise) => {
+            vanished = address::vanishes(shared.config.advertise) => {
+                vanished.context("cannot follow the node's addresses")?;
                 let address = shared.config.advertise;
                 tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
                 return Ok(self.stay(shared, End::Again).await);

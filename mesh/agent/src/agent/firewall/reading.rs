@@ -91,18 +91,17 @@ impl BackEnd {
 }
 
 impl Reading {
-    /// Reads the rules of the calling thread's network namespace. Returns `None` if none has
-    /// changed since `before`.
-    pub(super) fn new(before: Option<&Self>) -> Option<Self> {
+    /// Returns true if the rules of the calling thread's network namespace may differ from these.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.fingerprint.is_none()
+            || self.fingerprint != filter_fingerprint().ok()
+            || self.expires.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Reads the rules of the calling thread's network namespace. `before` is the last reading.
+    pub(super) fn new(before: Option<&Self>) -> Self {
         let begun = Instant::now();
         let fingerprint = filter_fingerprint().ok();
-        if fingerprint.is_some()
-            && before.is_some_and(|last| {
-                last.fingerprint == fingerprint && last.expires.is_none_or(|at| begun < at)
-            })
-        {
-            return None;
-        }
         let mut reading = Self { fingerprint, ..Self::default() };
         for (number, back_end) in BACK_ENDS.iter().enumerate() {
             // The legacy programs would load their kernel modules, which would start to filter.
@@ -140,7 +139,7 @@ impl Reading {
         {
             reading.expires = Some(begun);
         }
-        Some(reading)
+        reading
     }
 
     /// Returns the rules that a program prints. If it fails, returns what it printed last, so that a
