@@ -23,7 +23,8 @@ mod translated {
 
     use super::Address;
 
-    /// Declares a struct, which does not compile if it has padding. If only C adds padding, aya refuses the map's size.
+    /// Declares a struct, which does not compile if it has padding. If only C adds padding, the sizes differ,
+    /// and no map or event can be read.
     macro_rules! layout {
         ($name:ident { $($field:ident: $type:ty,)* }) => {
             #[repr(C)]

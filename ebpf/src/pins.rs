@@ -19,7 +19,7 @@ pub fn list(root: &Path) -> Vec<PathBuf> {
 
 /// Returns true if the programs of any build forward packets.
 pub fn are_at_work(root: &Path) -> bool {
-    let mut pins = layouts(root).flat_map(|dir| entries(&dir));
+    let mut pins = layouts(root).into_iter().flatten().flat_map(|dir| entries(&dir));
     pins.any(|pin| links::of_pin(&pin).is_some_and(|(program, _)| program == links::FROM_MESH))
 }
 
@@ -28,12 +28,17 @@ pub fn are_at_work(root: &Path) -> bool {
 /// # Errors
 /// Returns the first pin that cannot be removed. All others are removed.
 pub fn remove_all(root: &Path) -> Result<(), OpError> {
-    layouts(root).map(|dir| remove_dir(&dir)).fold(Ok(()), Result::and)
+    layouts(root)?.map(|dir| remove_dir(&dir)).fold(Ok(()), Result::and)
 }
 
 /// Returns the directories of all layouts.
-pub(crate) fn layouts(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    entries(root).into_iter().filter(|dir| dir.is_dir() && version(dir).is_some())
+pub(crate) fn layouts(root: &Path) -> Result<impl Iterator<Item = PathBuf> + use<>, OpError> {
+    let entries = root.exists().then(|| fs::read_dir(root)).transpose();
+    let entries = entries.doing(format_args!("read {}", root.display()))?.into_iter().flatten();
+    Ok(entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|dir| dir.is_dir() && version(dir).is_some()))
 }
 
 /// Returns the number of a layout, or `None` for other directories.

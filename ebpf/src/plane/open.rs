@@ -99,7 +99,7 @@ impl EbpfPlane {
         }
         let mut object = maps::load(OBJECT, &pins, sizes)?;
         let mut predecessor = Predecessor::None;
-        for from in others(&pins).filter(|dir| new && dir.join("flows").exists()) {
+        for from in others(&pins)?.filter(|dir| new && dir.join("flows").exists()) {
             match inherit::all(&from, &pins) {
                 Ok(()) => {
                     predecessor = Predecessor::Inherited(from);
@@ -169,7 +169,7 @@ impl EbpfPlane {
                 // The old programs may have served more sockets until they were detached.
                 .and(inherit::sockets(&from, &self.pins).doing(what));
         }
-        Ok(others(&self.pins).map(|dir| pins::remove_dir(&dir)).fold(done, Result::and)?)
+        Ok(others(&self.pins)?.map(|dir| pins::remove_dir(&dir)).fold(done, Result::and)?)
     }
 
     /// Writes the present step of the handover (`HANDOVER_*`).
@@ -196,6 +196,6 @@ const SIZES: [(&str, u32); 11] = [
 ];
 
 /// Returns the directories of other builds' layouts, which are beside that of this build.
-fn others(own: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    pins::layouts(own.parent().unwrap_or(own)).filter(|dir| !dir.ends_with(ABI))
+fn others(own: &Path) -> Result<impl Iterator<Item = PathBuf> + use<>, OpError> {
+    Ok(pins::layouts(own.parent().unwrap_or(own))?.filter(|dir| !dir.ends_with(ABI)))
 }

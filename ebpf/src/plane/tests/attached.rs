@@ -45,6 +45,25 @@ fn tcx_is_used_whatever_version_the_kernel_has() {
     });
 }
 
+/// The agent notices a missing pin by itself.
+#[test]
+fn a_detached_program_is_reported_once_and_a_missing_pin_is_not() {
+    only(V4, |rig| {
+        let (config, pin) = (rig.plane.node_config.clone(), rig.plane.pins.join("from_mesh-1"));
+        let mut repair = || {
+            rig.plane.configure(&config).unwrap();
+            rig.plane.take_detached()
+        };
+        assert!(repair().is_empty());
+        portolan_testbed::detach_link(&pin).unwrap();
+        assert_eq!(repair(), [pin.as_path()]);
+        assert!(repair().is_empty());
+        portolan_testbed::detach_link(&pin).unwrap();
+        fs::remove_file(&pin).unwrap();
+        assert!(repair().is_empty() && pin.exists());
+    });
+}
+
 /// Returns the filters for packets that arrive on a link.
 fn filters(link: &str) -> String {
     let output = Command::new("tc").args(["filter", "show", "dev", link, "ingress"]).output();

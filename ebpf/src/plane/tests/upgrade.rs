@@ -104,9 +104,13 @@ fn pins_are_of_one_network_namespace_and_of_one_size() {
         let pins = rig.plane.pins.parent().unwrap();
         let error = EbpfPlane::open_with(pins, &[("flows", 4097)]).err().unwrap();
         assert!(matches!(error, EbpfError::Size { present: 4096, .. }), "{error}");
+        assert!(error.to_string().contains("leave --clean"), "{error}");
         EbpfPlane::open_with(pins, &SIZES).unwrap();
+        let host = rig.plane.maps.host.get(&0, 0).unwrap();
         crate::testing::isolate(rustix::thread::UnshareFlags::NEWNET);
         let error = EbpfPlane::open_with(pins, &SIZES).err().unwrap();
         assert!(matches!(error, EbpfError::Foreign { .. }), "{error}");
+        assert!(error.to_string().contains("--bpf-dir"), "{error}");
+        assert_eq!(rig.plane.maps.host.get(&0, 0).unwrap(), host);
     });
 }

@@ -44,9 +44,9 @@ pub(super) async fn vanishes(address: IpAddr) -> io::Result<()> {
     };
     loop {
         wait_until(false).await?;
-        match timeout(GRACE, wait_until(true)).await {
-            Ok(is_back) => is_back?,
-            Err(_) => return Ok(()),
+        timeout(GRACE, wait_until(true)).await.unwrap_or(Ok(()))?;
+        if !is_here(address) {
+            return Ok(());
         }
     }
 }

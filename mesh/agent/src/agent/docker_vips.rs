@@ -79,8 +79,8 @@ pub(super) async fn follow(
         }
         let sandboxes = docker.as_ref().and_then(|engine| sandboxes(&engine.borrow()));
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
-        searches = has_docker_vips(&snapshot);
-        let looks = server.seen.is_none() || (searches && look_at <= Instant::now());
+        let is_needed = has_docker_vips(&snapshot);
+        let looks = (searches || is_needed) && (server.seen.is_none() || look_at <= Instant::now());
         if looks {
             pause = (pause * 4).min(LOOK);
             look_at = Instant::now() + pause;
@@ -92,6 +92,8 @@ pub(super) async fn follow(
             }
             server.serve(&snapshot)
         });
+        // A removal that failed needs another attempt.
+        searches = is_needed || matches!(now, VipsStatus::Lost(_));
         status.send_if_modified(|before| {
             if let VipsStatus::Lost(reason) = &now
                 && *before != now

@@ -11,8 +11,10 @@ mod reading;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::Arc,
-    thread::JoinHandle,
+    sync::{
+        Arc,
+        mpsc::{self, TryRecvError},
+    },
     time::{Duration, Instant},
 };
 
@@ -30,7 +32,7 @@ use reading::Reading;
 
 use super::swarm_mesh;
 
-/// The shortest pause between two readings of the rules.
+/// The shortest pause after a check or a reading of the rules.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
@@ -40,11 +42,10 @@ type Port = (Protocol, u16);
 
 /// The firewall as the thread of the planes sees it.
 pub(super) struct Watcher {
-    /// The last reading, and the time at which it ended.
     reading: Arc<Reading>,
-    read_at: Instant,
-    /// The thread that makes the next reading, which takes seconds if there are many rules.
-    reader: Option<JoinHandle<Reading>>,
+    paused_at: Instant,
+    /// The next reading. A separate thread makes it, because it takes seconds if there are many rules.
+    reader: Option<mpsc::Receiver<Reading>>,
     /// The rules and the node from which the current firewall was made.
     known: Option<(Arc<Reading>, Node)>,
     docker_user: DockerUser,
@@ -56,7 +57,7 @@ impl Watcher {
     pub(super) fn start() -> Self {
         Self {
             reading: Arc::new(Reading::new(None)),
-            read_at: Instant::now(),
+            paused_at: Instant::now(),
             reader: None,
             known: None,
             docker_user: DockerUser::default(),
@@ -66,9 +67,14 @@ impl Watcher {
 
     /// Starts to read the rules if they have changed. Call this every second.
     pub(super) fn check(&mut self) {
-        if self.reader.is_none() && self.read_at.elapsed() >= PAUSE && self.reading.is_outdated() {
-            let before = Arc::clone(&self.reading);
-            self.reader = Some(super::spawn(c"firewall", move || Reading::new(Some(&before))));
+        if self.is_reading() || self.paused_at.elapsed() < PAUSE {
+            return;
+        }
+        self.paused_at = Instant::now();
+        if self.reading.is_outdated() {
+            let (before, (done, reader)) = (Arc::clone(&self.reading), mpsc::channel());
+            super::spawn(c"firewall", move || drop(done.send(Reading::new(Some(&before)))));
+            self.reader = Some(reader);
         }
     }
 
@@ -79,10 +85,13 @@ impl Watcher {
 
     /// Takes the new rules if they have been read, and returns true then. Does not wait.
     pub(super) fn finish_reading(&mut self) -> bool {
-        let Some(reader) = self.reader.take_if(|reader| reader.is_finished()) else { return false };
-        self.read_at = Instant::now();
-        let Ok(reading) = reader.join() else { return false };
-        self.reading = Arc::new(reading);
+        match self.reader.as_ref().map(mpsc::Receiver::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => return false,
+            Some(Ok(reading)) => self.reading = Arc::new(reading),
+            // The next check tries again.
+            Some(Err(TryRecvError::Disconnected)) => {}
+        }
+        (self.reader, self.paused_at) = (None, Instant::now());
         true
     }
 
