@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -14,20 +14,17 @@ use aya::{
     Ebpf,
     programs::{
         LinkOrder, ProgramId, ProgramInfo, SchedClassifier, TcAttachType,
-        links::{FdLink, Link, PinnedLink},
-        tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle},
+        links::{FdLink, PinnedLink},
+        tc::{self, NlOptions, TcAttachOptions},
     },
-};
-use rustix::net::{
-    AddressFamily, SocketFlags, SocketType,
-    netdevice::{index_to_name, name_to_index},
-    socket_with,
 };
 
 use crate::{
     EbpfError,
     error::{Cause, Doing},
-    maps, pins,
+    maps,
+    netdev::index,
+    pins::{self, PRIORITY, filter, handle, of_pin},
 };
 
 pub(crate) const FROM_OUTSIDE: &str = "from_outside";
@@ -35,21 +32,6 @@ pub(crate) const FROM_MESH: &str = "from_mesh";
 pub(crate) const FROM_TASK: &str = "from_task";
 /// The program that is on no link. The agent runs it.
 pub(crate) const FROM_AGENT: &str = "from_agent";
-
-/// Returns the index of a network link in the namespace of the calling thread.
-pub(crate) fn index(link: &str) -> Result<u32, EbpfError> {
-    let index = socket().and_then(|socket| name_to_index(socket, link));
-    Ok(index.doing(format_args!("find link {link}"))?)
-}
-
-/// Returns the name of the network link with this index.
-pub(crate) fn name(index: u32) -> rustix::io::Result<String> {
-    index_to_name(socket()?, index)
-}
-
-fn socket() -> rustix::io::Result<std::os::fd::OwnedFd> {
-    socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None)
-}
 
 /// Attaches each program to the given links, and to no others. Returns all errors, and does everything else. Adds the
 /// pins of programs that someone had detached to `detached`.
@@ -82,35 +64,9 @@ pub(crate) fn settle(
     errors
 }
 
-/// Returns the program that a pin keeps attached, and the index of its network link. Returns `None` for other pins.
-pub(crate) fn of_pin(pin: &Path) -> Option<(&str, u32)> {
-    let (program, index) = pin.file_name()?.to_str()?.split_once('-')?;
-    Some((program, index.parse().ok()?))
-}
-
 /// Returns true if the kernel has TCX. The version does not tell, because distributions bring TCX to older kernels too.
 pub(crate) fn has_tcx() -> bool {
     SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok()
-}
-
-/// The priority of our filters. Filters with a greater number run later.
-const PRIORITY: u16 = 1;
-
-/// Returns the handle of the filters of a pin's layout. Each layout has its own, so that builds do not replace each other's
-/// filters. The handle of `v4` is 0:7004.
-fn handle(pin: &Path) -> TcHandle {
-    TcHandle::new(0, 0x7000 + pin.parent().and_then(pins::version).map_or(0, u16::from))
-}
-
-fn filter(link: &str, pin: &Path) -> io::Result<SchedClassifierLink> {
-    SchedClassifierLink::attached(link, TcAttachType::Ingress, PRIORITY, handle(pin), None)
-}
-
-/// Removes the filter that a pin records. There is none if the kernel has TCX, or if the network link is gone.
-pub(crate) fn remove_filter(pin: &Path) {
-    if let Some(link) = of_pin(pin).and_then(|(_, index)| name(index).ok()) {
-        let _ = filter(&link, pin).map(Link::detach);
-    }
 }
 
 /// Returns true if someone detached a pinned link. Its program is then not among the attached ones.

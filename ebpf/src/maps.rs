@@ -18,8 +18,12 @@ use crate::{
         Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace, Ranged,
         SlotKey, Task, Tuple,
     },
-    pins, syscall, trace,
+    pins, syscall,
 };
+
+/// The section of the object that selects traced packets, and the name of its pin. Names of pins have no dots.
+const SECTION: &str = ".bss.traced";
+pub(crate) const TRACED: &str = "traced";
 
 pub(crate) type Hash<K, V> = HashMap<MapData, K, V>;
 
@@ -71,7 +75,7 @@ pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<E
     }
     fs::create_dir_all(dir).doing(format_args!("create {}", dir.display()))?;
     let mut loader = EbpfLoader::new();
-    loader.default_map_pin_directory(dir).map_pin_path(trace::SECTION, dir.join(trace::TRACED));
+    loader.default_map_pin_directory(dir).map_pin_path(SECTION, dir.join(TRACED));
     for (name, size) in sizes {
         loader.map_max_entries(name, pins::map_size(&dir.join(name))?.unwrap_or(*size));
     }

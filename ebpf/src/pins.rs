@@ -7,10 +7,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use aya::maps::{Map, MapData, MapError};
+use aya::{
+    maps::{Map, MapData, MapError},
+    programs::{
+        TcAttachType,
+        links::Link,
+        tc::{SchedClassifierLink, TcHandle},
+    },
+};
 use portolan_plane::OpError;
 
-use crate::{ABI, error::Doing, links, sockets};
+use crate::{ABI, error::Doing, hooks, netdev};
 
 /// Returns the pins of this build below `root`. Those that attach programs come first.
 pub fn list(root: &Path) -> Vec<PathBuf> {
@@ -20,7 +27,7 @@ pub fn list(root: &Path) -> Vec<PathBuf> {
 /// Returns true if the programs of any build forward packets.
 pub fn are_at_work(root: &Path) -> bool {
     let mut pins = layouts(root).into_iter().flatten().flat_map(|dir| entries(&dir));
-    pins.any(|pin| links::of_pin(&pin).is_some_and(|(program, _)| program == links::FROM_MESH))
+    pins.any(|pin| of_pin(&pin).is_some_and(|(program, _)| program == "from_mesh"))
 }
 
 /// Detaches the fast path's programs of all builds, and removes their pins.
@@ -42,7 +49,7 @@ pub(crate) fn layouts(root: &Path) -> Result<impl Iterator<Item = PathBuf> + use
 }
 
 /// Returns the number of a layout, or `None` for other directories.
-pub(crate) fn version(dir: &Path) -> Option<u8> {
+fn version(dir: &Path) -> Option<u8> {
     dir.file_name()?.to_str()?.strip_prefix('v')?.parse().ok()
 }
 
@@ -51,20 +58,20 @@ pub(crate) fn entries(dir: &Path) -> Vec<PathBuf> {
     let mut pins: Vec<_> =
         fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     pins.sort_by_cached_key(|pin| {
-        (sockets::rank(pin).unwrap_or(usize::MAX), !is_link(pin), pin.clone())
+        (hooks::rank(pin).unwrap_or(usize::MAX), !is_link(pin), pin.clone())
     });
     pins
 }
 
 /// Returns true if a pin keeps a program attached.
 pub(crate) fn is_link(pin: &Path) -> bool {
-    links::of_pin(pin).is_some() || sockets::rank(pin).is_some()
+    of_pin(pin).is_some() || hooks::rank(pin).is_some()
 }
 
 /// Removes some pins of a directory. Goes on after an error, and returns the first one.
 pub(crate) fn remove(dir: &Path, which: impl Fn(&Path) -> bool) -> Result<(), OpError> {
     let unpin = |pin: &PathBuf| {
-        links::remove_filter(pin);
+        remove_filter(pin);
         removed(pin, fs::remove_file(pin))
     };
     entries(dir).iter().filter(|pin| which(pin)).map(unpin).fold(Ok(()), Result::and)
@@ -95,4 +102,30 @@ pub(crate) fn map<M: TryFrom<Map, Error = MapError>>(pin: &Path) -> Result<M, Op
 pub(crate) fn map_size(pin: &Path) -> Result<Option<u32>, OpError> {
     let size = || MapData::from_pin(pin)?.info().map(|info| info.max_entries());
     pin.exists().then(size).transpose().doing(format_args!("read {}", pin.display()))
+}
+
+/// Returns the program that a pin keeps attached, and the index of its network link. Returns `None` for other pins.
+pub(crate) fn of_pin(pin: &Path) -> Option<(&str, u32)> {
+    let (program, index) = pin.file_name()?.to_str()?.split_once('-')?;
+    Some((program, index.parse().ok()?))
+}
+
+/// The priority of our `clsact` filters. Filters with a greater number run later.
+pub(crate) const PRIORITY: u16 = 1;
+
+/// Returns the handle of the filters of a pin's layout. Each layout has its own, so that builds do not replace each other's
+/// filters. The handle of `v4` is 0:7004.
+pub(crate) fn handle(pin: &Path) -> TcHandle {
+    TcHandle::new(0, 0x7000 + pin.parent().and_then(version).map_or(0, u16::from))
+}
+
+pub(crate) fn filter(link: &str, pin: &Path) -> std::io::Result<SchedClassifierLink> {
+    SchedClassifierLink::attached(link, TcAttachType::Ingress, PRIORITY, handle(pin), None)
+}
+
+/// Removes the filter that a pin records. There is none if the kernel has TCX, or if the network link is gone.
+fn remove_filter(pin: &Path) {
+    if let Some(link) = of_pin(pin).and_then(|(_, index)| netdev::name(index).ok()) {
+        let _ = filter(&link, pin).map(Link::detach);
+    }
 }

@@ -17,6 +17,7 @@ use portolan_plane::{Frontend, FrontendAddress};
 use crate::{
     EbpfError, SOCKETS,
     error::Doing,
+    hooks::rank,
     inherit, layout,
     maps::{self, Hash, fill},
     node_config::NodeConfig,
@@ -24,7 +25,7 @@ use crate::{
 };
 
 pub use cgroup::cgroup2_root;
-pub(crate) use links::{attach, rank};
+pub(crate) use links::attach;
 
 const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
 

@@ -19,14 +19,10 @@ use crate::{
     ABI, COUNTERS, EbpfError,
     error::Doing,
     layout::{BackendLabel, Event, FrontendLabel, Traced, address, number},
-    maps::Hash,
+    maps::{Hash, TRACED},
     pins,
 };
 pub use event::{Ends, Program, Target, TaskLocation, TraceEvent, Verdict};
-
-/// The section of the object that selects the packets, and the name of its pin. Names of pins have no dots.
-pub(crate) const SECTION: &str = ".bss.traced";
-pub(crate) const TRACED: &str = "traced";
 
 /// The selection of packets that are traced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

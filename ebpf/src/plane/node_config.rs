@@ -18,8 +18,8 @@ use crate::{
         Address, FLOW_TASK, Host, MAX_NETWORKS, Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY,
         Ranged, Task, address, array, host_order,
     },
-    links,
     maps::fill,
+    netdev,
 };
 
 impl EbpfPlane {
@@ -28,7 +28,7 @@ impl EbpfPlane {
         let node_config = self.node_config.clone();
         let mut errors = Vec::new();
         let host = self.maps.host.get(&0, 0).doing("read the settings")?;
-        let uplinks = node_config.uplinks.iter().filter_map(|link| links::index(link).ok());
+        let uplinks = node_config.uplinks.iter().filter_map(|link| netdev::index(link).ok());
         let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
@@ -36,7 +36,7 @@ impl EbpfPlane {
             ..host
         };
         if let Some((link, port)) = &node_config.tunnel {
-            settings.underlay_link = links::index(link).unwrap_or_default();
+            settings.underlay_link = netdev::index(link).unwrap_or_default();
             settings.tunnel_port = port.to_be_bytes();
             self.set_port_bit(port_bit(Protocol::Udp, *port), true)?;
         }
@@ -97,7 +97,7 @@ impl EbpfPlane {
             moved = true;
         }
         for network in node_config.networks.values() {
-            let ifindex = match links::index(&network.link) {
+            let ifindex = match netdev::index(&network.link) {
                 Ok(ifindex) => ifindex,
                 Err(error) => {
                     errors.push(error);
@@ -173,7 +173,7 @@ impl EbpfPlane {
     }
 
     fn task(&self, task: &TaskLink) -> Result<Task, EbpfError> {
-        let ifindex = links::index(&task.link)?;
+        let ifindex = netdev::index(&task.link)?;
         let network = self.vni(&task.network);
         let network = network.and_then(|vni| self.places.get(&vni)).copied();
         let what = format_args!("use link {} of network {}", task.link, task.network);

@@ -39,6 +39,7 @@ use self::bytes::*;
 use super::*;
 use crate::{
     layout::{FLOW_ENTRY, Flow, Tuple, address, host_order},
+    netdev,
     testing::{in_namespaces, ingress, ip, network, task_link},
 };
 
@@ -208,7 +209,7 @@ impl Rig {
 
     /// Runs one program on a packet that came from this node; 0 is none.
     fn run_alone(&mut self, link: &str, program: &str, packet: &[u8], node: u32) -> (u32, Vec<u8>) {
-        self.run_in(program, packet, [(40, links::index(link).unwrap()), (8, node)])
+        self.run_in(program, packet, [(40, netdev::index(link).unwrap()), (8, node)])
     }
 
     /// Runs one program with these fields of `struct __sk_buff`, each with its offset.

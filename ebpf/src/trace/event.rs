@@ -13,8 +13,8 @@ use crate::{
         BackendLabel, DELIVERED, Event, FORWARDED, FROM_MESH, FROM_OUTSIDE, FrontendLabel,
         GIVEN_BACK, SENT_BACK, Tuple, protocol, read_end, read_text,
     },
-    links,
     maps::Hash,
+    netdev,
 };
 
 const TCX_DROP: u8 = 2;
@@ -162,7 +162,7 @@ impl TraceEvent {
                 FROM_MESH => Program::FromMesh,
                 _ => Program::FromTask,
             },
-            link: links::name(event.ifindex).unwrap_or_else(|_| event.ifindex.to_string()),
+            link: netdev::name(event.ifindex).unwrap_or_else(|_| event.ifindex.to_string()),
             protocol: protocol(event.before.proto),
             before: ends(&event.before),
             after: ends(&event.after),

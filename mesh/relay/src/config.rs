@@ -4,6 +4,10 @@ use std::{num::NonZero, thread, time::Duration};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+/// Marks replies from virtual addresses. A reply to a client on this node passes the packet filter again on `lo`, and must
+/// not be led to the relay.
+pub const REPLY_MARK: u32 = 0x706f_7274;
+
 /// The limits and timeouts of a relay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayConfig {

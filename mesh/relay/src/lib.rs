@@ -32,7 +32,6 @@ mod udp;
 mod vips;
 mod workers;
 
-pub use config::{RelayConfig, raise_open_files};
+pub use config::{REPLY_MARK, RelayConfig, raise_open_files};
 pub use relay::Relay;
 pub use udp::datagram;
-pub use vips::REPLY_MARK;

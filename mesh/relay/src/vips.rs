@@ -26,10 +26,6 @@ use crate::{
     },
 };
 
-/// Marks replies from virtual addresses. A reply to a client on this node passes the packet filter again on `lo`, and must
-/// not be led to the relay.
-pub const REPLY_MARK: u32 = 0x706f_7274;
-
 /// The number of TCP ports that are tried until the UDP port with the same number is free, too.
 const TRIES: usize = 16;
 

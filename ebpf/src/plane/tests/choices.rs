@@ -16,7 +16,7 @@ fn answers_leave_by_the_nodes_own_route() {
         rig.serve(Protocol::Tcp, &[REMOTE]);
         rig.send(CLIENT, SYN);
         let flow = rig.flow(CLIENT, FRONTEND, 6).unwrap();
-        assert_eq!(flow.ifindex, links::index("outside").unwrap());
+        assert_eq!(flow.ifindex, netdev::index("outside").unwrap());
     });
 }
 

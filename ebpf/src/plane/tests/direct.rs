@@ -32,7 +32,7 @@ fn data_leaves_directly_and_the_clients_node_follows_the_connection() {
     only(V4, |rig| {
         connect(rig, true);
         assert!(is_direct(rig, &reply(ACK, 2, b"page")));
-        let link = links::index("outside").unwrap();
+        let link = netdev::index("outside").unwrap();
         assert_eq!(rig.flow(REMOTE, CLIENT, 6).unwrap().direct, link);
         assert!(!is_direct(rig, &reply(ACK, 6, b"")), "an acknowledgement");
         assert!(!is_direct(rig, &reply(RST, 6, b"")));

@@ -125,6 +125,6 @@ fn connections_can_be_made_in_a_flood() {
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
         rig.reply(REMOTE, CLIENT, SYN | ACK, b"");
         rig.reply(REMOTE, CLIENT, ACK, b"");
-        assert_eq!(rig.flow(CLIENT, FRONTEND, 6).unwrap().ifindex, links::index("card").unwrap());
+        assert_eq!(rig.flow(CLIENT, FRONTEND, 6).unwrap().ifindex, netdev::index("card").unwrap());
     });
 }

@@ -23,13 +23,13 @@ use tokio::{
 use super::{Key, Table, datagram};
 use crate::{
     candidates::Candidates,
+    config::REPLY_MARK,
     engine::Engine,
     flows::{Direction, OpenFlow},
     proxy_protocol,
     quarantine::Fault,
     served::{LiveBackend, Refusal, Reserved, Route, Served, lock},
     sources,
-    vips::REPLY_MARK,
 };
 
 /// The way in which replies reach the client.
