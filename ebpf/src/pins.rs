@@ -70,10 +70,8 @@ pub(crate) fn is_link(pin: &Path) -> bool {
 
 /// Removes some pins of a directory. Goes on after an error, and returns the first one.
 pub(crate) fn remove(dir: &Path, which: impl Fn(&Path) -> bool) -> Result<(), OpError> {
-    let unpin = |pin: &PathBuf| {
-        remove_filter(pin);
-        removed(pin, fs::remove_file(pin))
-    };
+    let unpin =
+        |pin: &PathBuf| removed(pin, remove_filter(pin).and_then(|()| fs::remove_file(pin)));
     entries(dir).iter().filter(|pin| which(pin)).map(unpin).fold(Ok(()), Result::and)
 }
 
@@ -124,8 +122,10 @@ pub(crate) fn filter(link: &str, pin: &Path) -> std::io::Result<SchedClassifierL
 }
 
 /// Removes the filter that a pin records. There is none if the kernel has TCX, or if the network link is gone.
-fn remove_filter(pin: &Path) {
-    if let Some(link) = of_pin(pin).and_then(|(_, index)| netdev::name(index).ok()) {
-        let _ = filter(&link, pin).map(Link::detach);
+fn remove_filter(pin: &Path) -> std::io::Result<()> {
+    match of_pin(pin).map(|(_, index)| netdev::name(index)) {
+        None | Some(Err(rustix::io::Errno::NODEV)) => {}
+        Some(link) => drop(filter(&link?, pin).map(Link::detach)),
     }
+    Ok(())
 }

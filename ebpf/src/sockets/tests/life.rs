@@ -10,7 +10,9 @@ const FRONTEND: &str = "127.0.0.1:8080";
 
 /// The kernel detaches a program a little after its pin is removed.
 fn wait_until_closed() {
-    wait_until(Duration::from_secs(5), "the port is closed", || Ok(dial(FRONTEND).err())).unwrap();
+    let error =
+        wait_until(Duration::from_secs(5), "the port is closed", || Ok(dial(FRONTEND).err()));
+    assert_eq!(error.unwrap().kind(), std::io::ErrorKind::ConnectionRefused);
 }
 
 /// A connection is refused if no program is attached for a moment.
