@@ -5,40 +5,15 @@
 //! pages follow its snapshots. If a part ends, the agent ends and reports the reason.
 
 mod address;
-mod admin;
-mod askers;
-mod bpf_fs;
-mod cgroup;
-mod docker;
-mod docker_vips;
-mod driver;
-mod fast_path;
-mod firewall;
-mod gossip_records;
-mod gossip_thread;
-mod health;
-mod history;
-mod http;
-mod join;
-mod link_changes;
-mod metrics;
+mod kernel;
+mod monitor;
 mod node;
-mod origin;
-mod overlay_thread;
-mod packets;
-mod peers;
-mod plane_thread;
-mod questions;
-mod reach;
-mod records;
 mod runner;
+mod serve;
 mod shared;
-mod state;
+mod sources;
 mod supervise;
-mod swarm_mesh;
 mod systemd;
-mod trace;
-mod views;
 
 use std::{
     ffi::CStr,
@@ -58,14 +33,17 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
-use gossip_thread::GossipThread;
-use history::History;
-use node::{Identity, Node, PortLimit};
-use origin::Origin;
-use reach::ReachHandle;
+use kernel::{docker_vips, fast_path, firewall, overlay, planes};
+use monitor::{
+    askers,
+    history::{self, History},
+    reach::{self, ReachHandle},
+};
+use node::{Identity, Node, PortLimit, origin::Origin, state::StateDir};
 use runner::{Reasons, Runner, Wires};
+use serve::{admin, http, questions};
 use shared::Shared;
-use state::StateDir;
+use sources::{docker, gossip::GossipThread, join, peers};
 pub use supervise::End;
 use supervise::Parts;
 pub(crate) use systemd::tell_waiting;
@@ -139,8 +117,8 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let vip_sockets =
         VipSockets { port: relay.transparent_port(), reply_mark: portolan_relay::REPLY_MARK };
     let (overlay, overlay_thread) =
-        overlay_thread::start(overlay_config(&config, Some(vip_sockets)), Looks::with_filters()?)?;
-    let (plane, plane_thread) = plane_thread::start(
+        overlay::start(overlay_config(&config, Some(vip_sockets)), Looks::with_filters()?)?;
+    let (plane, plane_thread) = planes::start(
         Arc::clone(&config),
         relay,
         Arc::clone(&empty),
@@ -249,7 +227,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         "the flow history",
         history::follow(plane.clone(), snapshots.clone(), history_sender, ends.clone()),
     );
-    parts.add("the planes", plane_thread::follow(plane.clone(), snapshots, overlay.clone()));
+    parts.add("the planes", planes::follow(plane.clone(), snapshots, overlay.clone()));
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));
     let ended = parts.run_until_told(shared, leave_inbox).await;
     drop((overlay, plane));

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::{sleep, timeout};
 
-use super::{link_changes::LinkChanges, systemd::tell_waiting};
+use super::{kernel::link_changes::LinkChanges, systemd::tell_waiting};
 
 /// The interval at which the agent looks for the address until it appears.
 const LOOK: Duration = Duration::from_secs(1);

@@ -10,7 +10,9 @@ mod declare;
 mod docker;
 mod driver;
 mod follow;
+pub(super) mod origin;
 mod repeat;
+pub(super) mod state;
 mod subnets;
 mod tasks;
 
@@ -31,7 +33,7 @@ pub(super) use docker::Finding;
 pub(super) use driver::{DriverChange, Joined, check as check_driver_network};
 pub(super) use tasks::AttachState;
 
-use super::state::{LocalState, LocalTask};
+use super::node::state::{LocalState, LocalTask};
 
 /// The time that the members known before a restart have to publish their records, in milliseconds.
 const MISSED_MS: u64 = 5_000;

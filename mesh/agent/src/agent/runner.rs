@@ -2,6 +2,8 @@
 //! namespaces and users, lets [`Node`] derive the new state, and passes that on.
 
 mod command;
+mod gossip_records;
+mod health;
 mod saver;
 
 use std::{
@@ -21,12 +23,12 @@ use tokio::{
 };
 
 use super::{
-    gossip_records::GossipRecords,
-    health::HealthChecks,
-    node::{AttachState, Node},
-    overlay_thread::OverlayHandle,
-    plane_thread::PlaneHandle,
-    state::{LocalTask, StateDir},
+    kernel::{overlay::OverlayHandle, planes::PlaneHandle},
+    node::{
+        AttachState, Node,
+        state::{LocalTask, StateDir},
+    },
+    runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
 use crate::api::{Apply, TaskLocator};
 use command::Refusal;

@@ -13,11 +13,12 @@ use portolan_model::{PlaneChoice, Snapshot};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    docker_vips,
-    history::History,
-    overlay_thread::{OverlayHandle, OverlayStatus},
-    plane_thread::{PlaneHandle, PlanesStatus},
-    reach::ReachHandle,
+    kernel::{
+        docker_vips,
+        overlay::{OverlayHandle, OverlayStatus},
+        planes::{PlaneHandle, PlanesStatus},
+    },
+    monitor::{history::History, reach::ReachHandle},
     runner::{Command, Reasons},
 };
 use crate::{api::TraceClient, config::Config};

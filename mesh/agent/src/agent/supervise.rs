@@ -13,11 +13,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    address, docker_vips, fast_path, firewall,
-    plane_thread::FlowFilter,
+    address,
+    kernel::{docker_vips, fast_path, firewall, planes::FlowFilter},
+    node::state::StateDir,
     runner::Command,
     shared::{LeaveRequest, Shared},
-    state::StateDir,
     systemd::tell,
 };
 

@@ -11,8 +11,8 @@ use portolan_model::{
     Endpoint, EndpointMode, MacAddress, NetworkName, Service, ServiceId, Snapshot, TaskId, claims,
 };
 
-use super::Node;
-use crate::{agent::state::LocalTask, api::TaskLocator};
+use super::{Node, state::LocalTask};
+use crate::api::TaskLocator;
 
 impl Node {
     /// Claims what is missing. Does nothing until the cluster is known. Until then the remembered

@@ -3,10 +3,10 @@
 //! The clone has a copy of the original's state. If it used the copy as it is, both machines would
 //! claim the same tasks and addresses, and only one of each pair would be served.
 
-use super::tasks::static_id;
-use crate::agent::{
+use super::{
     origin::{Origin, hash_of},
     state::{LocalState, LocalTask},
+    tasks::static_id,
 };
 
 impl LocalState {

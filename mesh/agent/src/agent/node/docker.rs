@@ -17,11 +17,9 @@ use super::{
     claim::swarm_gives_vip,
     declare::{DeclareError, ports, vip},
     repeat::{network_key, service_key},
+    state::{DockerTask, LocalTask},
 };
-use crate::{
-    agent::state::{DockerTask, LocalTask},
-    api::TaskLocator,
-};
+use crate::api::TaskLocator;
 
 /// The maximum number of ports of a task that are probed until one accepts connections.
 const TRIED: usize = 16;

@@ -10,8 +10,10 @@ use portolan_model::{
     claims,
 };
 
-use super::Node;
-use crate::agent::state::{DriverEndpoint, DriverNetwork, DriverPlace};
+use super::{
+    Node,
+    state::{DriverEndpoint, DriverNetwork, DriverPlace},
+};
 
 /// The time for which an endpoint without a container is kept, in milliseconds.
 const KEEP_UNUSED_MS: u64 = 10 * 60 * 1000;

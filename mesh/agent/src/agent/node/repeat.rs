@@ -7,8 +7,7 @@
 use portolan_docker::is_of_swarm;
 use portolan_model::{Network, NetworkName, Record, RecordKey, Service, ServiceId};
 
-use super::Node;
-use crate::agent::state::Repeated;
+use super::{Node, state::Repeated};
 
 /// The time for which an unused declaration is still repeated, in milliseconds. A task may be about
 /// to be replaced.

@@ -11,8 +11,7 @@ use portolan_overlay::{AttachEndpoint, PortRange};
 use portolan_provider::{StaticTask, TaskLocator};
 use sha2::{Digest, Sha256};
 
-use super::Node;
-use crate::agent::state::LocalTask;
+use super::{Node, state::LocalTask};
 
 /// The state of a task's attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,8 +11,7 @@ use super::{PendingStack, Runner};
 use crate::{
     agent::{
         self,
-        node::{DriverChange, Joined},
-        origin::hash_of,
+        node::{DriverChange, Joined, origin::hash_of},
     },
     api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator},
 };

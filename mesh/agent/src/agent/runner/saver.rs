@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::watch;
 
 use crate::agent::{
-    state::{LocalState, StateDir},
+    node::state::{LocalState, StateDir},
     with_causes,
 };
 

@@ -5,10 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 use portolan_model::{MacAddress, Network};
 
 use super::*;
-use crate::agent::{
-    node::{DriverChange, driver::DockerDriverError},
-    state::DriverNetwork,
-};
+use crate::agent::node::{DriverChange, driver::DockerDriverError, state::DriverNetwork};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 10, 3, 5);
 
@@ -76,7 +73,7 @@ fn a_joined_container_is_told_to_the_others_and_its_node_is_on_the_network() {
     do_it(&mut node, DriverChange::Leave(id()));
     do_it(&mut node, DriverChange::RemoveEndpoint(id()));
     do_it(&mut node, DriverChange::RemoveNetwork("c9".to_owned()));
-    assert_eq!(node.state().driver, super::super::super::state::DockerDriverState::default());
+    assert_eq!(node.state().driver, state::DockerDriverState::default());
 }
 
 #[test]

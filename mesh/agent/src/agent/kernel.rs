@@ -1,0 +1,11 @@
+//! Everything that changes the kernel: the overlay, the planes and the firewall's exceptions.
+
+mod bpf_fs;
+mod cgroup;
+pub(super) mod docker_vips;
+pub(super) mod fast_path;
+pub(super) mod firewall;
+pub(super) mod link_changes;
+pub(super) mod overlay;
+pub(super) mod planes;
+mod swarm_mesh;

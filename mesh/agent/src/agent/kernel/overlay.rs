@@ -1,0 +1,322 @@
+//! The thread that programs the overlay. It is a thread of its own because netlink sockets belong
+//! to the namespace of their thread, and because programming blocks.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, mpsc},
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use ipnetwork::Ipv4Network;
+use portolan_model::{INGRESS_NETWORK, Snapshot, TaskId};
+use portolan_overlay::{Attachment, Counters, Looks, NodeNetwork, Overlay, OverlayError, Plug};
+use tokio::sync::{oneshot, watch};
+
+/// The interval at which the thread asks whether the node's network has changed.
+const LOOK: Duration = Duration::from_millis(500);
+/// The wait before another attempt after a failure.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The interval between two passes if nothing changes. Other programs can remove the overlay's routes and links.
+const RESYNC: Duration = Duration::from_mins(1);
+
+enum Request {
+    Reconcile(Arc<Snapshot>),
+    FastPath(bool),
+    Attach(Attachment, oneshot::Sender<Result<(), String>>),
+    Plug(Plug, oneshot::Sender<Result<String, String>>),
+    Detach(TaskId, oneshot::Sender<Result<(), String>>),
+    Compare(oneshot::Sender<Vec<String>>),
+    Count(oneshot::Sender<Counters>),
+    Clean(oneshot::Sender<Result<(), Vec<String>>>),
+}
+
+/// The status of the overlay.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct OverlayStatus {
+    /// True if a snapshot has been programmed and no failure affects the ingress network.
+    pub programmed: bool,
+    pub mtu: u32,
+    pub problems: Vec<String>,
+    /// The number of failed operations since the start.
+    pub failed_total: u64,
+    /// The attachments whose namespace is gone.
+    pub vanished: BTreeSet<TaskId>,
+    /// The attachments that an earlier agent left.
+    pub adopted: BTreeSet<TaskId>,
+    /// The adopted attachments whose link was not in a container.
+    pub unplugged: BTreeSet<TaskId>,
+    /// The reason why tasks of this node cannot have IPv6 addresses, or `None` if they can.
+    pub no_ipv6: Option<String>,
+    /// The ranges of containers that other software has put on bridges.
+    pub containers: BTreeSet<Ipv4Network>,
+    /// The private ranges that this node uses outside the overlay.
+    pub ranges: Vec<Ipv4Network>,
+    /// The node's links, addresses, networks and tasks, or `None` until a snapshot has
+    /// been programmed.
+    pub node_network: Option<NodeNetwork>,
+}
+
+/// A handle to the thread.
+#[derive(Debug, Clone)]
+pub(crate) struct OverlayHandle {
+    requests: mpsc::Sender<Request>,
+    status: watch::Receiver<OverlayStatus>,
+}
+
+/// Starts the thread. It ends when the last handle is dropped.
+pub(crate) fn start(
+    config: portolan_overlay::Config,
+    looks: Looks,
+) -> Result<(OverlayHandle, JoinHandle<()>), OverlayError> {
+    let (requests, inbox) = mpsc::channel();
+    let (status, watcher) = watch::channel(OverlayStatus::default());
+    let (ready, opened) = mpsc::sync_channel(1);
+    let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config) {
+        Ok(mut overlay) => {
+            status.send_modify(|status| {
+                status.adopted = overlay.attachments();
+                status.unplugged = overlay.unplugged().unwrap_or_default();
+                status.no_ipv6 = overlay.no_ipv6();
+                status.ranges = overlay.ranges().unwrap_or_default();
+            });
+            drop(ready.send(Ok(())));
+            let (snapshot, unfinished, all_known) = (None, false, false);
+            let last_pass = Instant::now();
+            Worker { overlay, looks, status, snapshot, unfinished, last_pass, all_known }
+                .run(&inbox);
+        }
+        Err(error) => drop(ready.send(Err(error))),
+    });
+    if let Ok(Err(error)) = opened.recv() {
+        return Err(error);
+    }
+    Ok((OverlayHandle { requests, status: watcher }, thread))
+}
+
+impl OverlayHandle {
+    /// Programs a snapshot. If several wait, only the last one is programmed.
+    pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
+        self.send(Request::Reconcile(snapshot));
+    }
+
+    /// Does the same as [`Overlay::set_fast_path`], and makes a pass.
+    pub(crate) fn set_fast_path(&self, is_complete: bool) {
+        self.send(Request::FastPath(is_complete));
+    }
+
+    /// Attaches a namespace, after the snapshots that were sent before.
+    pub(crate) async fn attach(&self, attachment: Attachment) -> Result<(), String> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Attach(attachment, reply));
+        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+    }
+
+    /// Creates a veth pair for a namespace that another program creates. Returns the name of the
+    /// link that the other program has to move there.
+    pub(crate) async fn plug(&self, plug: Plug) -> Result<String, String> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Plug(plug, reply));
+        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+    }
+
+    /// Detaches a namespace.
+    pub(crate) async fn detach(&self, id: TaskId) -> Result<(), String> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Detach(id, reply));
+        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+    }
+
+    /// Returns the differences between the kernel and the last snapshot.
+    pub(crate) async fn differences(&self) -> Vec<String> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Compare(reply));
+        answer.await.unwrap_or_else(|_| vec![ENDED.to_owned()])
+    }
+
+    /// Returns the packets that the overlay's packet filter has dropped.
+    pub(crate) async fn counters(&self) -> Counters {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Count(reply));
+        answer.await.unwrap_or_default()
+    }
+
+    /// Removes all objects of the overlay from the kernel.
+    pub(crate) async fn clean(&self) -> Result<(), Vec<String>> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Clean(reply));
+        answer.await.unwrap_or_else(|_| Err(vec![ENDED.to_owned()]))
+    }
+
+    /// Returns a receiver of the overlay's status.
+    pub(crate) fn status(&self) -> watch::Receiver<OverlayStatus> {
+        self.status.clone()
+    }
+
+    fn send(&self, request: Request) {
+        // If the thread has ended, the request is lost. `status` is closed then, which stops the
+        // agent.
+        drop(self.requests.send(request));
+    }
+}
+
+const ENDED: &str = "the overlay's thread has ended";
+
+struct Worker {
+    overlay: Overlay,
+    looks: Looks,
+    status: watch::Sender<OverlayStatus>,
+    snapshot: Option<Arc<Snapshot>>,
+    /// True if part of the snapshot could not be programmed.
+    unfinished: bool,
+    last_pass: Instant,
+    /// True if a synced snapshot has been programmed. Only then is an object that is not in the
+    /// snapshot unwanted.
+    all_known: bool,
+}
+
+impl Worker {
+    fn run(mut self, inbox: &mpsc::Receiver<Request>) {
+        loop {
+            let wait = if self.unfinished { RETRY } else { LOOK };
+            let mut next = match inbox.recv_timeout(wait) {
+                Ok(request) => Some(request),
+                Err(mpsc::RecvTimeoutError::Timeout) => None,
+                Err(mpsc::RecvTimeoutError::Disconnected) => return,
+            };
+            let mut dirty = self.unfinished || self.last_pass.elapsed() >= RESYNC;
+            while let Some(request) = next.take().or_else(|| inbox.try_recv().ok()) {
+                match request {
+                    Request::Reconcile(snapshot) => {
+                        self.snapshot = Some(snapshot);
+                        dirty = true;
+                    }
+                    Request::FastPath(is_complete) => {
+                        self.overlay.set_fast_path(is_complete);
+                        dirty = true;
+                    }
+                    other => {
+                        if std::mem::take(&mut dirty) {
+                            self.reconcile();
+                        }
+                        self.answer(other);
+                    }
+                }
+            }
+            if dirty {
+                self.reconcile();
+            } else if self.looks.are_due() {
+                self.look();
+                if self.overlay.needs_repair() {
+                    tracing::warn!(
+                        "another program has changed the overlay's links or addresses; restoring them; make that program ignore links whose names begin with pt"
+                    );
+                    self.reconcile();
+                }
+            }
+        }
+    }
+
+    fn answer(&mut self, request: Request) {
+        match request {
+            Request::Reconcile(_) | Request::FastPath(_) => {}
+            Request::Compare(reply) => drop(reply.send(self.differences())),
+            Request::Count(reply) => drop(reply.send(self.overlay.counters())),
+            // Update the status before the answer. Otherwise the caller could read an older status
+            // that reports a vanished namespace.
+            Request::Attach(attachment, reply) => {
+                let attached = self.overlay.attach(&attachment);
+                self.look();
+                drop(reply.send(attached.map_err(|e| crate::agent::with_causes(&e))));
+            }
+            Request::Plug(plug, reply) => {
+                let plugged = self.overlay.plug(&plug);
+                self.look();
+                drop(reply.send(plugged.map_err(|e| crate::agent::with_causes(&e))));
+            }
+            Request::Detach(id, reply) => {
+                let detached = self.overlay.detach(&id);
+                self.look();
+                drop(reply.send(detached.map_err(|e| crate::agent::with_causes(&e))));
+            }
+            Request::Clean(reply) => {
+                self.snapshot = None;
+                let cleaned = self.overlay.clean();
+                let worded = |errors: Vec<OverlayError>| {
+                    errors.iter().map(|e| crate::agent::with_causes(e)).collect()
+                };
+                drop(reply.send(cleaned.map_err(worded)));
+            }
+        }
+    }
+
+    fn differences(&mut self) -> Vec<String> {
+        let Some(snapshot) = self.snapshot.clone() else {
+            return vec!["the agent has not programmed the overlay yet".to_owned()];
+        };
+        let found = self.overlay.differences(&snapshot);
+        found.unwrap_or_else(|error| vec![crate::agent::with_causes(&error)])
+    }
+
+    fn reconcile(&mut self) {
+        self.last_pass = Instant::now();
+        let Some(snapshot) = self.snapshot.clone() else {
+            return;
+        };
+        let failures = self.overlay.reconcile(&snapshot);
+        self.unfinished = !failures.is_empty();
+        self.all_known |= snapshot.synced;
+        // Failures of a network carry its name. Failures that affect all networks carry the name
+        // `overlay`.
+        let vital = |object: &str| object == INGRESS_NETWORK || object == "overlay";
+        self.status.send_modify(|status| {
+            status.programmed = failures.iter().all(|failure| !vital(&failure.object));
+            status.failed_total += failures.len() as u64;
+            let problems: Vec<String> = failures
+                .iter()
+                .map(|f| format!("overlay: {}: {}", f.object, crate::agent::with_causes(&f.error)))
+                .collect();
+            log_changes(&status.problems, &problems);
+            status.problems = problems;
+        });
+        // The planes wait for the result.
+        self.look();
+    }
+
+    fn look(&mut self) {
+        // Values that cannot be read now stay as they were.
+        let node_network = self.overlay.node_network().ok();
+        let vanished = self.overlay.vanished();
+        let ranges = self.overlay.ranges().ok();
+        let (mtu, problems, no_ipv6) =
+            (self.overlay.mtu(), self.overlay.problems(), self.overlay.no_ipv6());
+        self.status.send_if_modified(|status| {
+            let before = status.clone();
+            status.problems.retain(|p| p.starts_with("overlay: "));
+            status.problems.extend(problems);
+            (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
+            if let Some(ranges) = ranges {
+                status.ranges = ranges;
+            }
+            if let Some(node_network) = node_network {
+                status.vanished = vanished;
+                status.containers.clone_from(&node_network.containers);
+                status.node_network = Some(node_network).filter(|_| self.all_known);
+            }
+            *status != before
+        });
+    }
+}
+
+/// Logs each failure once when it begins and once when it ends, however often it is tried in
+/// between.
+fn log_changes(before: &[String], now: &[String]) {
+    for problem in now.iter().filter(|problem| !before.contains(problem)) {
+        tracing::warn!("{problem}; trying again");
+    }
+    let over = before.iter().filter(|problem| problem.starts_with("overlay: "));
+    for problem in over.filter(|problem| !now.contains(problem)) {
+        tracing::info!("solved: {problem}");
+    }
+}

@@ -1,0 +1,280 @@
+//! Finds the members whose overlay packets do not arrive at this node, for example because a
+//! firewall drops them.
+//!
+//! Every few seconds each node sends three datagrams through the tunnel to each other node: a small
+//! one, an empty one without a UDP checksum, and one as large as the overlay's packets can be. Both
+//! nodes use the port of gossip on their addresses in the network `ingress`. The overlay's packet
+//! filter accepts the datagrams as answers to the ones that this node sends.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use nix::{
+    libc, setsockopt_impl,
+    sys::socket::{setsockopt, sockopt::SetBool},
+};
+use portolan_gossip::{MemberState, View};
+use portolan_model::{NetworkName, NodeId, NodeState, Snapshot};
+use tokio::{
+    net::UdpSocket,
+    sync::{mpsc, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{agent::kernel::overlay::OverlayStatus, api::Arrived};
+
+/// The time between two rounds of datagrams. It is below the minute for which the packet filter
+/// remembers a flow.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The silence after which packets count as lost: three rounds.
+const SILENCE: Duration = Duration::from_secs(16);
+/// The size of the IPv4 and UDP headers, in bytes.
+const HEADERS: usize = 28;
+const LARGEST: usize = 65_535;
+/// The size of a small datagram, in bytes.
+const SMALL: usize = 1;
+/// The size of a datagram without a checksum, in bytes. The receiver recognises it by that.
+const UNCHECKED: usize = 0;
+
+/// `SO_NO_CHECK` (asm-generic/socket.h).
+const SO_NO_CHECK: libc::c_int = 11;
+/// Makes a socket send IPv4 datagrams without a UDP checksum.
+#[derive(Debug, Clone, Copy)]
+struct NoChecksum;
+setsockopt_impl!(NoChecksum, libc::SOL_SOCKET, SO_NO_CHECK, bool, SetBool);
+
+/// The overlay packets of a member that do not arrive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lost {
+    All,
+    /// All packets with a checksum.
+    Checked,
+    /// Only packets of the maximum size that the overlay's MTU allows.
+    Large,
+}
+
+impl Lost {
+    /// Returns the packets that do not arrive, or `None` if all do.
+    pub(crate) const fn of(arrived: Arrived) -> Option<Self> {
+        match arrived {
+            Arrived { overlay: true, full_size: true, .. } => None,
+            Arrived { overlay: true, .. } => Some(Self::Large),
+            Arrived { unchecked: true, .. } => Some(Self::Checked),
+            Arrived { .. } => Some(Self::All),
+        }
+    }
+}
+
+/// The members whose packets do not arrive.
+pub(crate) type LostPeers = BTreeMap<NodeId, Lost>;
+
+/// A handle to this part of the agent.
+#[derive(Debug, Clone)]
+pub(crate) struct ReachHandle {
+    pub arrivals: watch::Receiver<Arrivals>,
+    pub greetings: mpsc::Sender<NodeId>,
+}
+
+impl ReachHandle {
+    /// Returns the members whose packets do not arrive.
+    pub(crate) fn lost_peers(&self) -> LostPeers {
+        self.arrivals.borrow().lost(Instant::now())
+    }
+}
+
+/// The parts of the agent that know the other nodes' addresses.
+pub(crate) struct Sources {
+    pub snapshots: watch::Receiver<Arc<Snapshot>>,
+    pub members: watch::Receiver<Arc<View>>,
+    pub overlay: watch::Receiver<OverlayStatus>,
+}
+
+/// Sends and receives datagrams until it is told to end. Nodes in `greetings` get datagrams at
+/// once.
+pub(crate) async fn follow(
+    sources: Sources,
+    port: u16,
+    arrivals: watch::Sender<Arrivals>,
+    mut greetings: mpsc::Receiver<NodeId>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut socket: Option<(Ipv4Addr, UdpSocket)> = None;
+    let mut round = tokio::time::interval(INTERVAL);
+    let mut buffer = vec![0; LARGEST];
+    loop {
+        let greeted = tokio::select! {
+            () = ends.cancelled() => return Ok(()),
+            _ = round.tick() => None,
+            Some(node) = greetings.recv() => Some(node),
+            (length, from) = receive(socket.as_ref(), &mut buffer) => {
+                let snapshot = Arc::clone(&sources.snapshots.borrow());
+                if let Some(node) = owner(&snapshot, from) {
+                    arrivals.send_modify(|arrivals| arrivals.note(node, length, Instant::now()));
+                }
+                continue;
+            }
+        };
+        let snapshot = Arc::clone(&sources.snapshots.borrow());
+        let own = gateway(&snapshot, &snapshot.me);
+        if socket.as_ref().map(|(address, _)| *address) != own {
+            socket = None;
+            if let Some(address) = own {
+                // The node does not have the address until the overlay is programmed.
+                let bound = UdpSocket::bind((address, port)).await;
+                socket = bound.ok().map(|socket| (address, socket));
+            }
+        }
+        let Some((_, socket)) = &socket else {
+            arrivals.send_replace(Arrivals::default());
+            continue;
+        };
+        let peers = peers(&snapshot, &sources.members.borrow());
+        arrivals.send_modify(|arrivals| arrivals.expect(peers.keys().copied(), Instant::now()));
+        let mtu = usize::try_from(sources.overlay.borrow().mtu).unwrap_or(LARGEST);
+        let large = buffer.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();
+        for (_, peer) in peers.iter().filter(|(node, _)| greeted.is_none_or(|to| to == **node)) {
+            // If there is no route yet, the peer rightly receives nothing.
+            drop(socket.send_to(&[0; SMALL], peer).await);
+            if setsockopt(socket, NoChecksum, &true).is_ok() {
+                drop(socket.send_to(&[0; UNCHECKED], peer).await);
+                // This cannot fail if the opposite succeeded.
+                setsockopt(socket, NoChecksum, &false).ok();
+            }
+            drop(socket.send_to(large, peer).await);
+        }
+    }
+}
+
+/// Returns the next datagram's length and sender.
+async fn receive(socket: Option<&(Ipv4Addr, UdpSocket)>, buffer: &mut [u8]) -> (usize, IpAddr) {
+    loop {
+        match socket {
+            Some((_, socket)) => {
+                if let Ok((length, from)) = socket.recv_from(buffer).await {
+                    return (length, from.ip());
+                }
+            }
+            None => std::future::pending().await,
+        }
+    }
+}
+
+fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
+    snapshot.networks.get(&NetworkName::ingress())?.gateway(node)
+}
+
+fn owner(snapshot: &Snapshot, address: IpAddr) -> Option<NodeId> {
+    let IpAddr::V4(address) = address else {
+        return None;
+    };
+    snapshot.networks.get(&NetworkName::ingress())?.slice_owner(address)
+}
+
+/// Returns the addresses at which the other active nodes receive datagrams.
+fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, SocketAddr> {
+    let alive = view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
+    let up = alive.filter(|(node, _)| {
+        let node = snapshot.nodes.get(node);
+        node.is_some_and(|node| node.state != NodeState::Leaving)
+    });
+    up.filter(|(node, _)| **node != snapshot.me)
+        .filter_map(|(node, member)| {
+            let address = gateway(snapshot, node)?;
+            Some((*node, (address, member.addr.port()).into()))
+        })
+        .collect()
+}
+
+/// The times of the last datagrams of each member.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Arrivals(BTreeMap<NodeId, Last>);
+
+#[derive(Debug, Clone, Copy)]
+struct Last {
+    /// The time since which datagrams have been expected.
+    expected: Instant,
+    small: Option<Instant>,
+    large: Option<Instant>,
+    unchecked: Option<Instant>,
+}
+
+impl Last {
+    const fn new(expected: Instant) -> Self {
+        Self { expected, small: None, large: None, unchecked: None }
+    }
+
+    /// Returns the kinds of datagrams that have arrived, as judged by their last times.
+    fn arrived(&self, has: impl Fn(Option<Instant>) -> bool) -> Arrived {
+        let full_size = has(self.large);
+        Arrived {
+            gossip: false,
+            overlay: full_size || has(self.small),
+            full_size,
+            unchecked: has(self.unchecked),
+        }
+    }
+}
+
+impl Arrivals {
+    /// Returns the kinds of datagrams that have come from the member since then.
+    pub(crate) fn since(&self, node: NodeId, then: Instant) -> Arrived {
+        let last = self.0.get(&node);
+        last.map_or_else(Arrived::default, |last| {
+            last.arrived(|at| at.is_some_and(|at| at >= then))
+        })
+    }
+
+    /// Updates the set of members. A new member has some time before its datagrams count as lost.
+    fn expect(&mut self, members: impl Iterator<Item = NodeId>, now: Instant) {
+        let before = std::mem::take(&mut self.0);
+        let last = |node| before.get(&node).copied().unwrap_or(Last::new(now));
+        self.0 = members.map(|node| (node, last(node))).collect();
+    }
+
+    fn note(&mut self, node: NodeId, length: usize, now: Instant) {
+        let last = self.0.entry(node).or_insert(Last::new(now));
+        match length {
+            SMALL => last.small = Some(now),
+            UNCHECKED => last.unchecked = Some(now),
+            _ => last.large = Some(now),
+        }
+    }
+
+    fn lost(&self, now: Instant) -> LostPeers {
+        let lost = self.0.iter().filter_map(|(node, last)| {
+            let arrived =
+                last.arrived(|at| now.duration_since(at.unwrap_or(last.expected)) <= SILENCE);
+            Some((*node, Lost::of(arrived)?))
+        });
+        lost.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_missed_after_some_rounds() {
+        let [n2, n3, n4] = ["n2", "n3", "n4"].map(NodeId::of_name);
+        let begin = Instant::now();
+        let mut arrivals = Arrivals::default();
+        arrivals.expect([n2, n3, n4].into_iter(), begin);
+        assert_eq!(arrivals.lost(begin + SILENCE), LostPeers::new());
+        arrivals.note(n2, SMALL, begin + SILENCE);
+        arrivals.note(n2, 1000, begin + SILENCE);
+        arrivals.note(n3, SMALL, begin + SILENCE);
+        let lost = arrivals.lost(begin + SILENCE + INTERVAL);
+        assert_eq!(lost, [(n3, Lost::Large), (n4, Lost::All)].into());
+        arrivals.expect([n2, n3].into_iter(), begin + SILENCE + INTERVAL);
+        assert_eq!(arrivals.lost(begin + SILENCE + INTERVAL), [(n3, Lost::Large)].into());
+        arrivals.note(n2, UNCHECKED, begin + 3 * SILENCE);
+        arrivals.expect([n2].into_iter(), begin + 3 * SILENCE);
+        assert_eq!(arrivals.lost(begin + 3 * SILENCE), [(n2, Lost::Checked)].into());
+    }
+}

@@ -1,0 +1,11 @@
+//! The parts that answer: the admin API, HTTP, metrics, and the questions of other agents.
+
+pub(super) mod admin;
+mod driver;
+pub(super) mod http;
+mod metrics;
+mod packets;
+pub(super) mod questions;
+mod records;
+mod trace;
+pub(super) mod views;

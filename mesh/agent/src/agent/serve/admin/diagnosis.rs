@@ -1,0 +1,198 @@
+//! The requests for which this agent also asks other agents.
+
+use std::{net::SocketAddr, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Query, State, rejection::QueryRejection},
+};
+use futures_util::future::join_all;
+use portolan_gossip::{Member, MemberState};
+use portolan_model::{NodeId, ServiceId};
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::refusal::Refusal;
+use crate::{
+    agent::{
+        serve::{
+            packets,
+            questions::{self, Answer, Question, Reached},
+            records::{self, Table},
+            views::{Facts, Subject},
+        },
+        shared::Shared,
+        sources::join,
+    },
+    api::{Arrived, Check, ExplainedService, Explanation, NodeService, PeerRow, TraceFrontend},
+};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ExplainQuery {
+    what: String,
+}
+
+pub(super) async fn explain(
+    State(shared): State<Shared>,
+    query: Result<Query<ExplainQuery>, QueryRejection>,
+) -> Result<Json<Explanation>, Refusal> {
+    let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
+    let facts = Facts::gather(&shared).await;
+    let mut explanation = Explanation::default();
+    match facts.subject(&query.what) {
+        Subject::Unknown(near) => explanation.near = near,
+        Subject::Client(ip) => explanation.client = Some(facts.client(ip)),
+        Subject::Services(ids, port) => {
+            for id in ids {
+                explanation.services.extend(service(&shared, &facts, &id, port).await);
+            }
+        }
+    }
+    Ok(Json(explanation))
+}
+
+async fn service(
+    shared: &Shared,
+    facts: &Facts,
+    id: &ServiceId,
+    port: Option<TraceFrontend>,
+) -> Option<ExplainedService> {
+    let mut explained = facts.explained(id)?;
+    explained.nodes.push(facts.node_service(id, port, &shared.plane.stats().await));
+    let question = Question::Service { id: id.clone(), port };
+    let answers = peers(facts).map(async |(_, member)| {
+        let peer = (member.name.as_str(), member.addr);
+        let answer = questions::ask::<NodeService>(&shared.gossip, peer, &question).await;
+        answer.map_or_else(
+            |reason| NodeService {
+                node: member.name.clone(),
+                ports: Vec::new(),
+                problems: vec![reason],
+            },
+            |answer| answer.answer,
+        )
+    });
+    explained.nodes.extend(join_all(answers).await);
+    Some(explained)
+}
+
+/// The time for which a difference is checked again, because changes take some time to spread
+/// through the cluster and into the kernel.
+const SETTLES: Duration = Duration::from_secs(3);
+const AGAIN: Duration = Duration::from_millis(200);
+
+pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
+    let begin = Instant::now();
+    loop {
+        let checks = checks(&shared).await;
+        let agree = checks.iter().all(|check| check.differences.is_empty());
+        if agree || begin.elapsed() > SETTLES {
+            return Json(checks);
+        }
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+async fn checks(shared: &Shared) -> Vec<Check> {
+    let facts = Facts::gather(shared).await;
+    let check = |name: &str, differences, remedy: &str| Check {
+        name: name.to_owned(),
+        differences,
+        remedy: remedy.to_owned(),
+    };
+    let reload = "restart the agent in place with `systemctl reload portolan` or SIGHUP, so that it programs the kernel again";
+    vec![
+        check("services and planes", facts.unlike_planes(), "each line says what to do"),
+        check("overlay and kernel", shared.overlay.differences().await, reload),
+        check("fast path and kernel", shared.plane.differences().await, reload),
+        check(
+            "records and other nodes",
+            unlike_peers(shared, &facts).await,
+            "`portolan netcheck` tests the connections between the nodes",
+        ),
+    ]
+}
+
+/// Returns the records that differ from those of other members.
+async fn unlike_peers(shared: &Shared, facts: &Facts) -> Vec<String> {
+    let question = Question::Records { hash: facts.view.table_hash };
+    let members = peers(facts).filter(|(_, member)| member.state.is_active());
+    let answers = members.map(async |(_, member)| {
+        let peer = (member.name.as_str(), member.addr);
+        match questions::ask::<Table>(&shared.gossip, peer, &question).await {
+            Err(reason) => vec![reason],
+            Ok(Answer { answer, .. }) if answer.hash == facts.view.table_hash => Vec::new(),
+            Ok(Answer { answer, .. }) => {
+                let differing = records::differing(&facts.view, &answer.records).into_iter();
+                differing
+                    .map(|record| format!("member {} differs in {record}", member.name))
+                    .collect()
+            }
+        }
+    });
+    join_all(answers).await.concat()
+}
+
+pub(super) async fn netcheck(State(shared): State<Shared>) -> Json<Vec<PeerRow>> {
+    let facts = Facts::gather(&shared).await;
+    let members = peers(&facts).map(|(id, member)| ways(&shared, &facts, *id, member));
+    let mut rows = join_all(members).await;
+    // A node with another key never becomes a member.
+    let (seeds, _) = join::look_up(&shared.config.join).await;
+    let known = |seed: &SocketAddr| facts.view.members.values().any(|member| member.addr == *seed);
+    let strangers = seeds.into_iter().filter(|seed| !known(seed));
+    rows.extend(join_all(strangers.map(|seed| stranger(&shared, seed))).await);
+    Json(rows)
+}
+
+/// Tests the ways from and to a member.
+async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> PeerRow {
+    let question = Question::Packets { from: shared.config.name.clone() };
+    let asked = questions::ask::<Reached>(&shared.gossip, (&member.name, member.addr), &question);
+    let (from, answer) = packets::exchange(shared, id, Instant::now(), asked).await;
+    let mut row = PeerRow {
+        node: member.name.clone(),
+        address: member.addr.ip().to_string(),
+        delay_ms: None,
+        from,
+        to: None,
+        problems: Vec::new(),
+    };
+    match answer {
+        Err(reason) => row.problems.push(reason),
+        Ok(Answer { answer, round_trip }) => {
+            row.delay_ms = Some(round_trip.as_secs_f64() * 1000.0);
+            row.to = Some(answer.arrived);
+            row.problems = facts.packet_problems(id, from);
+            let theirs = answer.problems.into_iter();
+            row.problems.extend(theirs.map(|problem| format!("{}: {problem}", member.name)));
+        }
+    }
+    row
+}
+
+/// Asks a node that this node is configured to join but that is not a member.
+async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
+    let name = seed.to_string();
+    let question = Question::Records { hash: 0 };
+    let answer = questions::ask::<Table>(&shared.gossip, (&name, seed), &question).await;
+    let delay = answer.as_ref().ok().map(|answer| answer.round_trip.as_secs_f64() * 1000.0);
+    let problem = answer.err().unwrap_or_else(|| {
+        format!("{name} answers, but is not a member; run `portolan status` there")
+    });
+    PeerRow {
+        node: name,
+        address: seed.ip().to_string(),
+        delay_ms: delay,
+        from: Arrived::default(),
+        to: None,
+        problems: vec![problem],
+    }
+}
+
+/// Returns the other members, except those that left.
+fn peers(facts: &Facts) -> impl Iterator<Item = (&NodeId, &Member)> {
+    let members = facts.view.members.iter();
+    members.filter(|(id, member)| **id != facts.view.me && member.state != MemberState::Left)
+}

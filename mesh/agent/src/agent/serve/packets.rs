@@ -1,0 +1,61 @@
+//! Tests whether packets of another node arrive.
+
+use std::{pin::pin, time::Duration};
+
+use portolan_model::NodeId;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::{agent::shared::Shared, api::Arrived};
+
+/// The time between two groups of packets.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// The minimum and the maximum number of groups. More than one is needed, because single packets
+/// may get lost on a good network too.
+const GROUPS: (u32, u32) = (3, 20);
+
+/// Sends packets of each kind to a node. Stops when packets of each kind have arrived from there
+/// and `peer` is done, or after a second. Returns which packets have arrived since `begin`, and the
+/// result of `peer`.
+pub(crate) async fn exchange<T>(
+    shared: &Shared,
+    node: NodeId,
+    begin: Instant,
+    peer: impl Future<Output = T>,
+) -> (Arrived, T) {
+    let mut peer = pin!(peer);
+    let mut result = None;
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut groups = 0;
+    while groups < GROUPS.1 {
+        tokio::select! {
+            done = &mut peer, if result.is_none() => result = Some(done),
+            _ = ticks.tick() => {
+                greet(shared, node).await;
+                groups += 1;
+            }
+        }
+        if groups > GROUPS.0 && result.is_some() && arrived(shared, node, begin).await.all() {
+            break;
+        }
+    }
+    let result = match result {
+        Some(result) => result,
+        None => peer.await,
+    };
+    (arrived(shared, node, begin).await, result)
+}
+
+async fn greet(shared: &Shared, node: NodeId) {
+    if let Some(member) = shared.view().members.get(&node) {
+        shared.gossip.greet(member.addr);
+    }
+    // If the other part has ended, the agent is about to end.
+    let _ended = shared.reach.greetings.send(node).await;
+}
+
+async fn arrived(shared: &Shared, node: NodeId, begin: Instant) -> Arrived {
+    let gossip = shared.gossip.last_heard(node).await;
+    let overlay = shared.reach.arrivals.borrow().since(node, begin);
+    Arrived { gossip: gossip.is_some_and(|ago| ago <= begin.elapsed()), ..overlay }
+}

@@ -1,0 +1,135 @@
+//! The questions that agents ask each other over gossip's TCP connections.
+
+use std::{net::SocketAddr, time::Duration};
+
+use portolan_gossip::{Gossip, StreamError};
+use portolan_model::{NodeId, ServiceId};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{sync::mpsc, task::JoinSet, time::Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{packets, records, views::Facts};
+use crate::{
+    agent::shared::Shared,
+    api::{Arrived, TraceFrontend},
+};
+
+/// A question that one agent asks another.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Question {
+    /// Asks how the node serves a service, or one port of it. The answer is a
+    /// [`crate::api::NodeService`].
+    Service { id: ServiceId, port: Option<TraceFrontend> },
+    /// Asks for the node's records. The answer is a [`records::Table`].
+    Records { hash: u64 },
+    /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
+    Packets { from: String },
+}
+
+/// The packets that arrive, and the problems that the asked node sees.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reached {
+    pub arrived: Arrived,
+    pub problems: Vec<String>,
+}
+
+/// Another node's answer.
+#[derive(Debug)]
+pub(crate) struct Answer<T> {
+    pub answer: T,
+    /// The duration of one round trip to the node.
+    pub round_trip: Duration,
+}
+
+/// Answers the questions of other agents until it is told to end.
+pub(crate) async fn follow(
+    shared: Shared,
+    mut questions: mpsc::Receiver<portolan_gossip::Question>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut answers = JoinSet::new();
+    loop {
+        tokio::select! {
+            () = ends.cancelled() => return Ok(()),
+            question = questions.recv() => {
+                let Some(question) = question else {
+                    // Gossip ends before the agent does.
+                    ends.cancelled().await;
+                    return Ok(());
+                };
+                let shared = shared.clone();
+                answers.spawn(async move {
+                    // If there is no answer, the other node learns that this one does not
+                    // understand the question.
+                    if let Some(answer) = answer(&shared, &question.bytes).await {
+                        question.answer(answer.into());
+                    }
+                });
+            }
+            Some(_) = answers.join_next() => {}
+        }
+    }
+}
+
+async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
+    let answer = match serde_json::from_slice(question).ok()? {
+        Question::Service { id, port } => {
+            let (facts, stats) = (Facts::gather(shared).await, shared.plane.stats().await);
+            serde_json::to_vec(&facts.node_service(&id, port, &stats))
+        }
+        Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
+        Question::Packets { from } => {
+            let from = NodeId::of_name(&from);
+            let begin = Instant::now();
+            let arrived = packets::exchange(shared, from, begin, std::future::ready(())).await.0;
+            let problems = Facts::gather(shared).await.packet_problems(from, arrived);
+            serde_json::to_vec(&Reached { arrived, problems })
+        }
+    };
+    answer.ok()
+}
+
+/// Asks another agent a question.
+///
+/// # Errors
+/// Returns why there is no answer, and what to do.
+pub(crate) async fn ask<T: DeserializeOwned>(
+    gossip: &Gossip,
+    (name, at): (&str, SocketAddr),
+    question: &Question,
+) -> Result<Answer<T>, String> {
+    let wrong = |error| no_answer(name, at, &error);
+    let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
+    let answer = gossip.ask(at, &question).await.map_err(wrong)?;
+    let parsed = serde_json::from_slice(&answer.bytes);
+    let parsed = parsed.map_err(|_| wrong(StreamError::Closed))?;
+    Ok(Answer { answer: parsed, round_trip: answer.round_trip })
+}
+
+/// Says why a node does not answer, and what to do.
+fn no_answer(name: &str, at: SocketAddr, error: &StreamError) -> String {
+    let (ip, port) = (at.ip(), at.port());
+    let reason = match error {
+        StreamError::OurKey(id) => format!(
+            "its agent does not have this node's gossip key {id}; give both nodes the same key (`portolan keys` lists them)"
+        ),
+        StreamError::Timeout => format!(
+            "TCP port {port} does not answer; start the node if it is down, or let the port through its firewall, and through the cloud's if there is one (docs/firewall.md)"
+        ),
+        StreamError::Io(error) => format!(
+            "TCP port {port} cannot be reached ({error}); start the agent there, or let the port through the node's firewall"
+        ),
+        StreamError::Decrypt => {
+            "it belongs to another cluster; give both nodes the same --cluster".to_owned()
+        }
+        StreamError::Closed => {
+            "its agent does not understand the request; install the same version on both nodes"
+                .to_owned()
+        }
+        StreamError::UnknownKey(_) | StreamError::Version(_) | StreamError::TooLong => {
+            error.to_string()
+        }
+    };
+    format!("member {name} ({ip}): {reason}")
+}

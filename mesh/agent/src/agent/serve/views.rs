@@ -1,0 +1,201 @@
+//! The rows of the admin API, which show the agent and the cluster. They are pure functions of
+//! [`Facts`].
+
+mod docker;
+mod explain;
+mod ipv6;
+mod members;
+mod planes;
+mod rows;
+mod subnets;
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use portolan_docker::EngineView;
+use portolan_gossip::{KeyId, MemberState, View};
+use portolan_model::{NodeState, Snapshot};
+
+pub(crate) use explain::Subject;
+pub(crate) use rows::task_word;
+
+use crate::{
+    agent::{
+        kernel::{docker_vips, overlay::OverlayStatus, planes::PlanesStatus},
+        monitor::reach::LostPeers,
+        runner::Reasons,
+        shared::Shared,
+    },
+    api::{Counts, Joining, Status},
+    config::Config,
+};
+
+/// A consistent set of everything that the agent knows at one moment.
+#[derive(Debug, Clone)]
+pub(crate) struct Facts {
+    pub config: Arc<Config>,
+    pub now: SystemTime,
+    /// The time since the agent's start.
+    pub uptime: Duration,
+    pub snapshot: Arc<Snapshot>,
+    pub view: Arc<View>,
+    pub reasons: Reasons,
+    pub overlay: OverlayStatus,
+    /// The status of the planes, or `None` until they have a snapshot.
+    pub planes: Option<PlanesStatus>,
+    /// The observations of the Docker engine, or `None` if the agent does not follow one.
+    pub docker: Option<EngineView>,
+    /// The status of Docker's own virtual addresses.
+    pub docker_vips: docker_vips::VipsStatus,
+    pub dns_problems: Vec<String>,
+    /// The members whose overlay packets do not arrive.
+    pub lost_peers: LostPeers,
+    /// The key that encrypts outgoing gossip, or `None` without keys.
+    pub key: Option<KeyId>,
+    /// The reasons why the node is not ready.
+    pub waiting_for: Vec<String>,
+}
+
+impl Facts {
+    /// Collects the facts from all parts of the agent.
+    pub(crate) async fn gather(shared: &Shared) -> Self {
+        // There is no key to show without encryption, or after gossip has ended.
+        let keys = shared.gossip.keyring_list().await.unwrap_or_default();
+        Self {
+            config: Arc::clone(&shared.config),
+            now: SystemTime::now(),
+            uptime: shared.started.elapsed(),
+            snapshot: shared.snapshot(),
+            view: shared.view(),
+            reasons: shared.reasons(),
+            overlay: shared.overlay_status(),
+            planes: shared.plane_status(),
+            docker: shared.docker_seen(),
+            docker_vips: shared.docker_vips.borrow().clone(),
+            dns_problems: shared.dns.problems(),
+            lost_peers: shared.reach.lost_peers(),
+            key: keys.iter().find(|key| key.primary).map(|key| key.id),
+            waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
+        }
+    }
+
+    /// Returns a summary of the node that fits on one screen.
+    pub(crate) fn status(&self) -> Status {
+        Status {
+            node: self.config.name.clone(),
+            advertise: self.config.advertise,
+            version: crate::agent::VERSION.to_owned(),
+            state: self.own_state().to_owned(),
+            uptime_s: self.uptime.as_secs(),
+            waiting_for: self.waiting_for.clone(),
+            members: self.members(),
+            encryption: self.key.map_or_else(|| "off".to_owned(), |key| format!("on, key {key}")),
+            table_hash: format!("{:016x}", self.view.table_hash),
+            planes: self.planes(),
+            pins: self.planes.as_ref().map(|planes| planes.fast.pins.clone()).unwrap_or_default(),
+            docker: self.docker(),
+            overlay_mtu: self.overlay.mtu,
+            ports: self.ports(),
+            counts: Counts {
+                nodes: self.snapshot.nodes.len(),
+                networks: self.snapshot.networks.len(),
+                services: self.snapshot.services.len(),
+                tasks: self.snapshot.tasks.len(),
+            },
+            problems: self.problems(),
+        }
+    }
+
+    /// Returns the settings that the next node needs to join.
+    pub(crate) fn joining(&self) -> Joining {
+        let config = &self.config;
+        Joining {
+            join: SocketAddr::new(config.advertise, config.gossip_port),
+            key_file: config.key_file.clone(),
+            key: self.key.map(|key| key.to_string()),
+            cluster: config.cluster.clone(),
+            data_path_port: config.data_path_port,
+            swarm: self.is_in_swarm(),
+        }
+    }
+
+    fn own_state(&self) -> &'static str {
+        state_word(self.snapshot.nodes.get(&self.snapshot.me).map(|node| node.state))
+    }
+
+    /// Counts the members by state. The state "alive" is always included, other states only if a
+    /// member has them.
+    fn members(&self) -> Vec<(String, usize)> {
+        let mut counts = BTreeMap::from([(MemberState::Alive, 0)]);
+        for member in self.view.members.values() {
+            *counts.entry(member.state).or_insert(0) += 1;
+        }
+        counts.into_iter().map(|(state, count)| (member_word(state).to_owned(), count)).collect()
+    }
+
+    /// Returns all problems: first those of the node itself, then those of members, then those of
+    /// networks and services.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = self.reasons.problems.clone();
+        problems.extend(self.docker_problems());
+        problems.extend(self.overlay.problems.iter().cloned());
+        problems.extend(self.plane_problems());
+        problems.extend(self.ipv6_problem());
+        problems.extend(self.dns_problems.iter().cloned());
+        problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {
+            let task = self.snapshot.tasks.get(id);
+            let name =
+                task.map_or_else(|| id.to_string(), |view| self.snapshot.task_name(&view.task));
+            format!("task {name}: {reason}")
+        }));
+        problems.extend(self.member_problems());
+        problems.extend(self.other_ingress());
+        problems.extend(self.snapshot.networks.values().flat_map(|view| {
+            let declared = view.problems.iter().map(ToString::to_string);
+            let all = declared.chain(self.clashes(view));
+            all.map(|problem| format!("network {}: {problem}", view.network.name))
+        }));
+        let encrypted = self.snapshot.networks.values();
+        let encrypted = encrypted.filter(|view| view.network.encrypted);
+        problems.extend(encrypted.map(|view| {
+            let name = &view.network.name;
+            format!("network {name}: it asks for encryption, which this version does not support; its packets are not encrypted")
+        }));
+        problems.extend(self.snapshot.services.values().flat_map(|view| {
+            let declared = view.problems.iter().map(ToString::to_string);
+            let all = declared.chain(self.asked_wrongly(view)).chain(self.without_tasks(view));
+            all.map(|problem| format!("service {}: {problem}", view.service.name))
+        }));
+        problems
+    }
+}
+
+/// Returns the word for a member's state in gossip.
+pub(crate) const fn member_word(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Alive => "alive",
+        MemberState::Suspect => "suspect",
+        MemberState::Down => "down",
+        MemberState::Left => "left",
+    }
+}
+
+/// Returns the word for the state that a node publishes, or an empty text if it has not published
+/// any.
+const fn state_word(state: Option<NodeState>) -> &'static str {
+    match state {
+        Some(NodeState::Up) => "up",
+        Some(NodeState::Draining) => "draining",
+        Some(NodeState::Leaving) => "leaving",
+        None => "",
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

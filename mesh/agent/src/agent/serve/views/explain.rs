@@ -1,0 +1,287 @@
+//! Explains how a port or a service is served, and which ports a client reaches.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView};
+use portolan_plane::{FrontendAddress, PlaneKind};
+
+use super::{super::trace::is_asked, Facts};
+use crate::{
+    agent::kernel::planes::PlanesStats,
+    api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend},
+};
+
+/// The number of similar names and ports that are suggested.
+const NEAR: usize = 5;
+/// The least similarity of a suggested name, from 0 to 1.
+const SIMILAR: f64 = 0.6;
+
+/// The object that the user asked about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::agent) enum Subject {
+    /// Services, and the port if one was named.
+    Services(Vec<ServiceId>, Option<TraceFrontend>),
+    /// A client's address.
+    Client(IpAddr),
+    /// Nothing that exists. The strings name what is similar.
+    Unknown(Vec<String>),
+}
+
+impl Facts {
+    /// Finds the object for a port such as `8080/tcp`, the name of a service, or an address.
+    pub(in crate::agent) fn subject(&self, what: &str) -> Subject {
+        let services = || self.snapshot.services.iter();
+        if let Ok(ip) = what.parse::<IpAddr>() {
+            let found = services().filter(|(id, view)| self.has_address(id, view, ip));
+            let found: Vec<_> = found.map(|(id, _)| id.clone()).collect();
+            return if found.is_empty() {
+                Subject::Client(ip)
+            } else {
+                Subject::Services(found, None)
+            };
+        }
+        let Ok(asked) = what.parse::<TraceFrontend>() else {
+            let found = self.snapshot.find_service(what).map(|view| vec![view.service.id.clone()]);
+            return found.map_or_else(
+                || Subject::Unknown(self.similar_names(what)),
+                |ids| Subject::Services(ids, None),
+            );
+        };
+        // A service whose port went to another one is explained, too.
+        let declares = |view: &ServiceView| {
+            let mut ports = view.service.ports.iter().chain(&view.ports);
+            ports.any(|port| covers(port, asked))
+        };
+        let found = services().filter(|(_, view)| declares(view));
+        let found: Vec<_> = found.map(|(id, _)| id.clone()).collect();
+        if found.is_empty() {
+            Subject::Unknown(self.near_ports(asked))
+        } else {
+            Subject::Services(found, Some(asked))
+        }
+    }
+
+    /// Returns a service with its tasks, as this node knows them, without the nodes.
+    pub(in crate::agent) fn explained(&self, id: &ServiceId) -> Option<ExplainedService> {
+        let mut services = self.services().into_iter();
+        let service = services.find(|row| row.id == id.as_str())?;
+        let tasks = self.snapshot.services.get(id).into_iter().flat_map(|view| &view.tasks);
+        let tasks = tasks.filter_map(|id| self.task(id)).collect();
+        Some(ExplainedService { service, tasks, nodes: Vec::new() })
+    }
+
+    /// Explains how this node serves a service, or one port of it.
+    pub(in crate::agent) fn node_service(
+        &self,
+        id: &ServiceId,
+        asked: Option<TraceFrontend>,
+        stats: &PlanesStats,
+    ) -> NodeService {
+        let frontends = portolan_plane::frontends(&self.snapshot);
+        let specs = frontends.values().filter(|spec| spec.service == *id);
+        let specs = specs.filter(|spec| asked.is_none_or(|asked| is_asked(asked, &spec.frontend)));
+        let ports: Vec<PortRow> = specs.map(|spec| self.with_reason(self.port(spec))).collect();
+        let mut problems = Vec::new();
+        if let Some(view) = self.snapshot.services.get(id) {
+            let name = &view.service.name;
+            let own = [format!("service {name}: "), format!("task {name}.")];
+            let all = self.problems().into_iter();
+            problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
+            if view.tasks.is_empty() {
+                problems.push(format!(
+                    "service {name}: it has no tasks; start its containers, or add a task with `portolan task add {name}`"
+                ));
+            } else if ports.is_empty()
+                && view.ports.iter().any(|port| port.mode == PublishMode::Host)
+            {
+                problems.push(format!(
+                    "service {name}: it is published in host mode, and none of its tasks runs on this node; connect to a node with a task, or publish in ingress mode"
+                ));
+            }
+        } else {
+            problems.push(format!("service {id}: this node does not know it yet"));
+        }
+        problems.extend(quarantined(id, stats).map(|task| {
+            format!(
+                "task {task}: it did not answer this node lately, so new connections avoid it for up to 10 seconds"
+            )
+        }));
+        NodeService { node: self.config.name.clone(), ports, problems }
+    }
+
+    /// Explains which published ports of this node a client reaches.
+    pub(in crate::agent) fn client(&self, ip: IpAddr) -> ExplainedClient {
+        let mut client = ExplainedClient { open: 0, closed: Vec::new() };
+        for spec in portolan_plane::frontends(&self.snapshot).values() {
+            if matches!(spec.frontend.address, FrontendAddress::Vip(..)) {
+                continue;
+            }
+            let status = self.frontend_status(&spec.frontend);
+            let reason = if spec.policy.allow.contains(ip) {
+                status.and_then(|status| status.refusal(ip))
+            } else {
+                Some("the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow".to_owned())
+            };
+            match reason.or_else(|| self.frontend_problem(&spec.frontend)) {
+                None => client.open += 1,
+                Some(reason) => {
+                    client
+                        .closed
+                        .push(format!("{} of {}: {reason}", spec.frontend, spec.service_name));
+                }
+            }
+        }
+        client
+    }
+
+    /// Adds the reason if the fast path does not serve on this node at all.
+    fn with_reason(&self, mut row: PortRow) -> PortRow {
+        let fast = self.planes.as_ref().map(|planes| &planes.fast);
+        if row.plane_reason.is_none() && row.plane == PlaneKind::Relay.to_string() {
+            row.plane_reason = fast.filter(|fast| !fast.serves).and_then(|fast| {
+                let reason = fast.reason.as_ref()?;
+                Some(format!("the fast path does not serve on this node: {reason}"))
+            });
+        }
+        row
+    }
+
+    fn has_address(&self, id: &ServiceId, view: &ServiceView, ip: IpAddr) -> bool {
+        let mut networks = view.service.networks.iter();
+        networks.any(|network| network.vip.is_some_and(|vip| ip == vip))
+            || self
+                .snapshot
+                .tasks_of(id)
+                .any(|task| task.task.endpoints.iter().any(|endpoint| endpoint.ip == ip))
+    }
+
+    fn similar_names(&self, what: &str) -> Vec<String> {
+        let services = self.snapshot.services.values();
+        let mut similar: Vec<(f64, &str)> = services
+            .map(|view| {
+                let name = view.service.name.as_str();
+                // In a stack, `web` is called `shop_web`.
+                let short = name.rsplit('_').next().unwrap_or(name);
+                let likeness = |name| strsim::normalized_damerau_levenshtein(name, what);
+                (likeness(name).max(likeness(short)), name)
+            })
+            .filter(|(likeness, _)| *likeness >= SIMILAR)
+            .collect();
+        similar.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+        similar.iter().take(NEAR).map(|(_, name)| format!("service {name}")).collect()
+    }
+
+    /// Returns the published ports that lead to this port of a task, and those with the closest
+    /// numbers.
+    fn near_ports(&self, asked: TraceFrontend) -> Vec<String> {
+        let number = asked.port.get();
+        let services = self.snapshot.services.values();
+        let mut near: Vec<(u16, String)> = services
+            .flat_map(|view| view.ports.iter().map(move |port| (port, &view.service.name)))
+            .map(|(port, name)| {
+                let leads = port.pairs().any(|(_, target)| target == number);
+                let last = port.published.saturating_add(port.count.saturating_sub(1));
+                let distance =
+                    number.abs_diff(number.clamp(port.published, last.max(port.published)));
+                (if leads { 0 } else { distance }, format!("{port} of service {name}"))
+            })
+            .collect();
+        near.sort();
+        near.into_iter().take(NEAR).map(|(_, port)| port).collect()
+    }
+}
+
+/// Returns the names of a service's tasks that new flows avoid.
+fn quarantined<'a>(
+    id: &'a ServiceId,
+    stats: &'a PlanesStats,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let frontends = stats.planes.iter().flat_map(|(_, plane)| &plane.frontends);
+    let backends = frontends.filter(|row| row.service == *id).flat_map(|row| &row.backends);
+    let names = backends.filter(|(_, _, stats)| stats.quarantined);
+    let names: BTreeSet<&str> = names.map(|(_, name, _)| name.as_str()).collect();
+    names.into_iter()
+}
+
+/// Returns true if a declared port is the one that was asked for.
+fn covers(port: &PublishedPort, asked: TraceFrontend) -> bool {
+    asked.protocol.is_none_or(|protocol| protocol == port.protocol)
+        && port.address.is_none_or(|own| asked.ip.is_none_or(|ip| ip == own))
+        && port.pairs().any(|(published, _)| published == asked.port.get())
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_plane::{BackendStats, FrontendStats, PlaneStats};
+
+    use super::super::testing::facts;
+    use super::*;
+
+    #[test]
+    fn ports_names_and_addresses_lead_to_their_service() {
+        let facts = facts();
+        let web = |port: Option<&str>| {
+            Subject::Services(vec!["web".parse().unwrap()], port.map(|port| port.parse().unwrap()))
+        };
+        assert_eq!(facts.subject("web"), web(None));
+        assert_eq!(facts.subject("10.208.2.2"), web(None));
+        assert_eq!(facts.subject("8080"), web(Some("8080")));
+        assert_eq!(facts.subject("9090/udp"), web(Some("9090/udp")));
+        assert_eq!(facts.subject("10.77.0.100"), Subject::Client([10, 77, 0, 100].into()));
+    }
+
+    #[test]
+    fn unpublished_ports_are_explained_with_similar_ones() {
+        let facts = facts();
+        let near = |what| match facts.subject(what) {
+            Subject::Unknown(near) => near,
+            other => panic!("{what}: {other:?}"),
+        };
+        // Port 80 is the task's port.
+        assert_eq!(near("80")[0], "8080:80/tcp of service web");
+        assert_eq!(near("9091/udp")[0], "9090:90/udp of service web");
+        assert_eq!(near("wbe"), ["service web"]);
+        assert!(near("nothing").is_empty());
+    }
+
+    #[test]
+    fn a_node_says_what_it_lacks_of_a_service() {
+        let facts = facts();
+        let id = "web".parse().unwrap();
+        let served =
+            facts.node_service(&id, Some("8080/tcp".parse().unwrap()), &PlanesStats::default());
+        assert_eq!(served.ports.len(), 1);
+        assert_eq!(served.ports[0].frontend, "*:8080/tcp");
+        assert!(served.problems.is_empty(), "{:?}", served.problems);
+        let quarantined = BackendStats { quarantined: true, ..BackendStats::default() };
+        let frontend = FrontendStats {
+            frontend: facts.planes.as_ref().unwrap().frontends.keys().next().unwrap().clone(),
+            service: id.clone(),
+            service_name: "web".to_owned(),
+            backends: vec![("t1".parse().unwrap(), "web.1".to_owned(), quarantined)],
+            retries: 1,
+            refused: Vec::new(),
+            idle_timeouts: 0,
+        };
+        let relay = PlaneStats { frontends: vec![frontend], ..PlaneStats::default() };
+        let stats =
+            PlanesStats { planes: vec![(PlaneKind::Relay, relay)], ..PlanesStats::default() };
+        let avoided = facts.node_service(&id, None, &stats).problems;
+        assert!(avoided.len() == 1 && avoided[0].starts_with("task web.1: it did not answer"));
+        let unknown = facts.node_service(&"none".parse().unwrap(), None, &PlanesStats::default());
+        assert!(unknown.problems[0].contains("does not know it yet"));
+    }
+
+    #[test]
+    fn a_client_learns_which_ports_are_closed_to_it() {
+        let mut facts = facts();
+        assert_eq!(facts.client([10, 77, 0, 100].into()).closed, Vec::<String>::new());
+        let frontends = &mut facts.planes.as_mut().unwrap().frontends;
+        let (first, status) = frontends.iter_mut().next().unwrap();
+        status.problem = Some("held by another process".to_owned());
+        let (first, all) = (first.clone(), frontends.len());
+        let client = facts.client([10, 77, 0, 100].into());
+        assert_eq!(client.closed, [format!("{first} of web: held by another process")]);
+        assert_eq!(client.open, all - 1);
+    }
+}

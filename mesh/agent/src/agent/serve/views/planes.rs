@@ -1,0 +1,201 @@
+//! The planes of a node, and the frontends that each of them serves.
+
+use std::collections::BTreeMap;
+
+use portolan_model::{PlaneChoice, ServiceId};
+use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
+
+use super::Facts;
+use crate::{
+    agent::kernel::planes::summary,
+    api::{PlaneRow, PortRow},
+};
+
+/// The name that is shown if Docker serves a port instead of a plane.
+const DOCKERS: &str = "docker";
+
+impl Facts {
+    /// Returns all frontends of this node, in order.
+    pub(in crate::agent) fn ports(&self) -> Vec<PortRow> {
+        portolan_plane::frontends(&self.snapshot).values().map(|spec| self.port(spec)).collect()
+    }
+
+    pub(super) fn port(&self, spec: &FrontendSpec) -> PortRow {
+        // The planes may not know the snapshot's newest frontends yet.
+        let status = self.frontend_status(&spec.frontend);
+        let backends = status.map_or(&[][..], |status| &status.spec.backends);
+        let active = backends.iter().filter(|b| b.state == BackendState::Active).count();
+        let plane = match status.map(|status| status.server) {
+            Some(Server::Docker) => DOCKERS.to_owned(),
+            Some(Server::Plane(plane)) => plane.to_string(),
+            None => PlaneKind::Relay.to_string(),
+        };
+        let (ipv6, ipv6_reason) = self.ipv6_plane(spec, backends, &plane);
+        PortRow {
+            frontend: spec.frontend.to_string(),
+            service: spec.service_name.clone(),
+            active,
+            draining: backends.len() - active,
+            plane,
+            plane_reason: status.and_then(FrontendStatus::reason),
+            ipv6,
+            ipv6_reason,
+            problem: self.frontend_problem(&spec.frontend),
+        }
+    }
+
+    /// Returns the status of a frontend, or `None` if the planes do not know the frontend yet.
+    pub(super) fn frontend_status(&self, frontend: &Frontend) -> Option<&FrontendStatus> {
+        self.planes.as_ref()?.frontends.get(frontend)
+    }
+
+    /// Returns why a frontend is not served.
+    pub(super) fn frontend_problem(&self, frontend: &Frontend) -> Option<String> {
+        let Some(planes) = &self.planes else {
+            return Some("the planes have not started yet".to_owned());
+        };
+        let status = self.frontend_status(frontend);
+        planes.relay.unreadable.clone().or_else(|| status?.problem.clone())
+    }
+
+    /// Returns the planes, the relay first.
+    pub(super) fn planes(&self) -> Vec<PlaneRow> {
+        let Some(planes) = &self.planes else {
+            let waits = |plane: PlaneKind| PlaneRow {
+                plane: plane.to_string(),
+                serving: false,
+                loading: true,
+                reason: "has nothing to serve yet".to_owned(),
+                frontends: 0,
+            };
+            return [PlaneKind::Relay, PlaneKind::Ebpf].map(waits).into();
+        };
+        let relay = PlaneRow {
+            plane: PlaneKind::Relay.to_string(),
+            serving: planes.relay.unreadable.is_none(),
+            loading: false,
+            reason: planes.relay.unreadable.clone().unwrap_or_else(|| {
+                if planes.fast.serves {
+                    "listens on all published ports, and serves what the fast path does not"
+                        .to_owned()
+                } else {
+                    "serves everything".to_owned()
+                }
+            }),
+            frontends: planes.relay.served,
+        };
+        let fast = &planes.fast;
+        let chosen = match self.config.plane {
+            PlaneChoice::Ebpf => "requested",
+            PlaneChoice::Auto | PlaneChoice::Relay => "works on this node",
+        };
+        let chosen = match &fast.sockets {
+            Some(why) => format!("{chosen}; the relay serves the processes of this node: {why}"),
+            None => chosen.to_owned(),
+        };
+        let ebpf = PlaneRow {
+            plane: PlaneKind::Ebpf.to_string(),
+            serving: fast.serves,
+            loading: fast.loading,
+            reason: fast.reason.clone().unwrap_or(chosen),
+            frontends: planes.on_fast_path(),
+        };
+        vec![relay, ebpf]
+    }
+
+    /// Returns the problems of the planes and of this node's frontends.
+    pub(super) fn plane_problems(&self) -> Vec<String> {
+        let Some(planes) = &self.planes else {
+            return Vec::new();
+        };
+        let mut problems = Vec::new();
+        problems.extend(planes.firewall_problems.iter().cloned());
+        let relay = planes.relay.unreadable.iter();
+        problems.extend(relay.map(|error| format!("plane {}: {error}", PlaneKind::Relay)));
+        let fast = &planes.fast;
+        let missed = fast.serves || self.config.plane == PlaneChoice::Ebpf;
+        let lost = fast.reason.iter().filter(|_| missed);
+        let unreadable = fast.status.unreadable.iter();
+        problems.extend(
+            lost.chain(unreadable).map(|reason| format!("plane {}: {reason}", PlaneKind::Ebpf)),
+        );
+        for (spec, frontends, error) in self.unserved_together() {
+            problems.push(match spec {
+                Some(spec) => format!("service {}: {frontends}: {error}", spec.service_name),
+                None => format!("{frontends}: {error}"),
+            });
+        }
+        for (frontend, error) in &fast.status.failures {
+            let service = self.frontend_status(frontend).map(|status| &status.spec.service_name);
+            let service = service.map_or_else(String::new, |name| format!("service {name}: "));
+            problems.push(format!("{service}{frontend}: not on the fast path: {error}"));
+        }
+        for FrontendStatus { spec, left_to_relay, .. } in planes.frontends.values() {
+            let reason = if fast.serves { left_to_relay } else { &fast.reason };
+            // Without a backend no plane has anything to forward.
+            if spec.policy.plane == PlaneChoice::Ebpf
+                && !spec.backends.is_empty()
+                && let Some(reason) = reason
+            {
+                let (service, frontend) = (&spec.service_name, &spec.frontend);
+                problems.push(format!(
+                    "service {service}: {frontend}: asks for the plane ebpf, but the relay serves it: {reason}"
+                ));
+            }
+        }
+        problems
+    }
+
+    /// Returns the frontends that no plane serves, and those that the planes do not know yet.
+    pub(in crate::agent) fn unlike_planes(&self) -> Vec<String> {
+        let wanted = portolan_plane::frontends(&self.snapshot);
+        let unknown = wanted.values().filter(|spec| self.frontend_status(&spec.frontend).is_none());
+        let unknown = unknown.map(|spec| {
+            format!("service {}: {} is not served yet", spec.service_name, spec.frontend)
+        });
+        let unserved = self.unserved().into_iter().flat_map(|(id, problems)| {
+            problems.into_iter().map(move |problem| format!("service {id}: {problem}"))
+        });
+        unknown.chain(unserved).collect()
+    }
+
+    /// Returns the reasons why this node does not serve frontends, by service.
+    pub(super) fn unserved(&self) -> BTreeMap<ServiceId, Vec<String>> {
+        let mut unserved = BTreeMap::<ServiceId, Vec<String>>::new();
+        for (spec, frontends, error) in self.unserved_together() {
+            if let Some(spec) = spec {
+                let problem = format!("{frontends} on this node: {error}");
+                unserved.entry(spec.service.clone()).or_default().push(problem);
+            }
+        }
+        unserved
+    }
+
+    /// Returns the frontends with problems. Adjacent frontends of one service with the same problem are combined,
+    /// because a port range may have thousands. A frontend that the relay could not remove has no specification.
+    fn unserved_together(&self) -> Vec<(Option<&FrontendSpec>, String, &str)> {
+        let planes = self.planes.iter();
+        let unserved = planes.flat_map(|planes| {
+            let known = planes.frontends.iter().filter_map(|(frontend, status)| {
+                Some((Some(&*status.spec), frontend, status.problem.as_deref()?))
+            });
+            let failures = planes.relay.failures.iter();
+            let old = failures.filter(|(frontend, _)| !planes.frontends.contains_key(frontend));
+            known.chain(old.map(|(frontend, error)| (None, frontend, error.as_str())))
+        });
+        let unserved: Vec<_> = unserved.collect();
+        let groups = unserved
+            .chunk_by(|(a, _, why), (b, _, reason)| why == reason && service(*a) == service(*b));
+        let named = groups.filter_map(|group| {
+            let (spec, _, error) = group.first()?;
+            let frontends: Vec<&Frontend> =
+                group.iter().map(|(_, frontend, _)| *frontend).collect();
+            Some((*spec, summary(&frontends), *error))
+        });
+        named.collect()
+    }
+}
+
+fn service(spec: Option<&FrontendSpec>) -> Option<&ServiceId> {
+    spec.map(|spec| &spec.service)
+}

@@ -1,0 +1,63 @@
+//! Gossip has a thread of its own, so that no other work of the agent delays its answers and makes
+//! the node seem to be down. One thread also needs less CPU for gossip than several that share it.
+
+use std::thread;
+
+use anyhow::Context;
+use portolan_gossip::{Config, DriverError, Gossip, Question, StartError};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+/// The thread of gossip.
+pub(crate) struct GossipThread {
+    /// The handle for the other parts.
+    pub(crate) gossip: Gossip,
+    run: oneshot::Sender<()>,
+    ended: oneshot::Receiver<Result<(), DriverError>>,
+}
+
+impl GossipThread {
+    /// Starts the thread and binds the sockets. Returns the thread and the questions of other
+    /// agents. Gossip sends nothing until [`Self::run`], and ends when `ends` is cancelled.
+    ///
+    /// # Errors
+    /// The thread or gossip cannot start.
+    pub(crate) async fn start(
+        config: Config,
+        ends: CancellationToken,
+    ) -> anyhow::Result<(Self, mpsc::Receiver<Question>)> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (started, start) = oneshot::channel();
+        let (run, told) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
+        // The agent no longer listens if it fails to start, or is ending.
+        let work = async move {
+            let (gossip, mut driver) = match Gossip::start(config).await {
+                Ok(parts) => parts,
+                Err(error) => return drop(started.send(Err::<_, StartError>(error))),
+            };
+            drop(started.send(Ok((gossip, driver.questions()))));
+            if told.await.is_ok() {
+                drop(end.send(driver.run(ends).await));
+            }
+        };
+        thread::Builder::new()
+            .name("gossip".to_owned())
+            // A spawned task wakes its own thread without a system call, and the main future of a
+            // runtime does not.
+            .spawn(move || runtime.block_on(runtime.spawn(work)))
+            .context("cannot start the thread of gossip")?;
+        let (gossip, questions) = start.await.context("gossip has crashed")??;
+        Ok((Self { gossip, run, ended }, questions))
+    }
+
+    /// Runs gossip until it ends.
+    ///
+    /// # Errors
+    /// Gossip has failed or crashed.
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        // If the thread has crashed, the next line reports it.
+        let _ = self.run.send(());
+        Ok(self.ended.await.context("gossip has crashed")??)
+    }
+}
