@@ -8,6 +8,7 @@ mod address;
 mod kernel;
 mod monitor;
 mod node;
+mod process;
 mod runner;
 mod serve;
 mod shared;
@@ -15,13 +16,7 @@ mod sources;
 mod supervise;
 mod systemd;
 
-use std::{
-    ffi::CStr,
-    net::SocketAddr,
-    sync::Arc,
-    thread::{self, JoinHandle},
-    time::{Instant, SystemTime, UNIX_EPOCH},
-};
+use std::{net::SocketAddr, sync::Arc, time::Instant};
 
 use anyhow::Context;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
@@ -39,11 +34,12 @@ use monitor::{
     history::{self, History},
     reach::{self, ReachHandle},
 };
-use node::{Identity, Node, PortLimit, origin::Origin, state::StateDir};
-use runner::{Reasons, Runner, Wires};
+use node::{Identity, Node, PortLimit};
+use process::{now_ms, spawn};
+use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, http, questions};
 use shared::Shared;
-use sources::{docker, gossip::GossipThread, join, peers};
+use sources::{docker, gossip::GossipThread, join, machine, peers};
 pub use supervise::End;
 use supervise::Parts;
 pub(crate) use systemd::tell_waiting;
@@ -65,7 +61,7 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let state_dir = StateDir::new(&config.state_dir);
     let _exclusive = state_dir.lock()?;
     let mut state = state_dir.load()?;
-    let copied = state.move_to(Origin::here(), &config.name);
+    let copied = state.move_to(machine::origin(), &config.name);
     let admin = admin::bind(&config.socket)?;
     let pages = tokio::net::TcpListener::bind(config.http).await.with_context(|| {
         format!("http: cannot listen on {}; choose another address with --http", config.http)
@@ -296,22 +292,4 @@ fn dns_config(config: &Config) -> DnsConfig {
         upstreams,
         ..DnsConfig::default()
     }
-}
-
-/// Starts a thread with a name, which `top -H` and debuggers show.
-fn spawn<T: Send + 'static>(
-    name: &'static CStr,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    thread::spawn(move || {
-        // Without its name, the thread works as well.
-        let _ = rustix::thread::set_name(name);
-        work()
-    })
-}
-
-/// Returns the current time in milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

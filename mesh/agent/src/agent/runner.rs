@@ -5,6 +5,7 @@ mod command;
 mod gossip_records;
 mod health;
 mod saver;
+pub(super) mod state_dir;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,16 +25,14 @@ use tokio::{
 
 use super::{
     kernel::{overlay::OverlayHandle, planes::PlaneHandle},
-    node::{
-        AttachState, Node,
-        state::{LocalTask, StateDir},
-    },
+    node::{AttachState, Node, state::LocalTask},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
 use crate::api::{Apply, TaskLocator};
 use command::Refusal;
 pub(super) use command::{Command, Reply};
 use saver::Saver;
+use state_dir::StateDir;
 
 /// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
 /// several rounds, for example if nodes contest one another's claims.

@@ -15,8 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     address,
     kernel::{docker_vips, fast_path, firewall, planes::FlowFilter},
-    node::state::StateDir,
-    runner::Command,
+    runner::{Command, state_dir::StateDir},
     shared::{LeaveRequest, Shared},
     systemd::tell,
 };

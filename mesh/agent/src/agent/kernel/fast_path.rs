@@ -6,16 +6,19 @@ mod pins;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    path::Path,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
 
-use portolan_ebpf::{EbpfError, EbpfPlane, NodeConfig, OpenOptions, Predecessor};
+use portolan_ebpf::{
+    EbpfError, EbpfPlane, NodeConfig, OpenOptions, Predecessor, TraceFilter, Tracer,
+};
 use portolan_model::{NodeId, PlaneChoice, Snapshot};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{DataPlane, PlaneStatus, Planes};
 
-pub(crate) use pins::clean;
+pub(in crate::agent) use pins::clean;
 
 use super::cgroup::Cgroup;
 use crate::config::Config;
@@ -454,6 +457,11 @@ impl FastPath {
             self.detached += 1;
         }
     }
+}
+
+/// Makes the programs that are pinned in `pins` report the packets that match a filter.
+pub(crate) fn trace(pins: &Path, filter: TraceFilter) -> Result<Tracer, EbpfError> {
+    Tracer::start(pins, filter)
 }
 
 /// Opens the fast path of the calling thread's network namespace.

@@ -28,7 +28,7 @@ use super::{
     overlay::{OverlayHandle, OverlayStatus},
 };
 use crate::config::Config;
-pub(crate) use log::summary;
+pub(in crate::agent) use log::summary;
 
 /// The interval at which the thread asks whether the node's network has changed.
 const LOOK: Duration = Duration::from_secs(1);

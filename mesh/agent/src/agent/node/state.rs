@@ -1,20 +1,10 @@
 //! The state that a node keeps over a restart: the declarations made on it, its tasks and its
 //! claims.
-//!
-//! The state is one JSON file in the state directory. Each change replaces the whole file and syncs
-//! it before other nodes hear of the change. If the disk is full or read-only, the agent continues
-//! with the state in memory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io::{self, Write},
     net::{IpAddr, Ipv4Addr},
-    os::{
-        linux::net::SocketAddrExt,
-        unix::net::{SocketAddr, UnixListener},
-    },
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use ipnetwork::Ipv4Network;
@@ -22,14 +12,13 @@ use portolan_model::{
     DockerAddress, Endpoint, MacAddress, Network, NetworkName, Service, ServiceId, Slice, TaskId,
     TaskState,
 };
-use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::origin::Origin;
 use crate::api::TaskLocator;
 
-const FILE: &str = "node.json";
-const FORMAT: u32 = 1;
+/// The version of the saved form.
+pub(crate) const FORMAT: u32 = 1;
 
 /// A task that runs on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,183 +222,5 @@ impl Default for LocalState {
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }
-    }
-}
-
-/// A reason why the state cannot be read or saved.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum StateError {
-    /// The disk refuses the operation. The previous state is still on it.
-    #[error("cannot {operation} {path}")]
-    Io {
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
-    /// The file is damaged or not a state file.
-    #[error("{path} is not a valid state file; restore it, or move it away to start without state")]
-    Damaged {
-        path: PathBuf,
-        #[source]
-        source: serde_json::Error,
-    },
-    /// Another agent runs on this directory, or in this network namespace.
-    #[error(
-        "another agent {0}; stop it first, or give this one its own state directory and network namespace"
-    )]
-    Busy(String),
-    /// A later version wrote the file.
-    #[error(
-        "{path} was written by a later version of portolan (format {found}, this version supports up to {FORMAT}); install that version, or move the file away"
-    )]
-    Newer { path: PathBuf, found: u32 },
-}
-
-/// The locks that only one agent can hold: on its state directory, and on the links, rules and
-/// ports of its network namespace. They are released when the process ends, even if it crashes.
-#[derive(Debug)]
-pub(crate) struct Exclusive {
-    _directory: Option<File>,
-    _namespace: UnixListener,
-}
-
-/// The state directory.
-#[derive(Debug, Clone)]
-pub(crate) struct StateDir(PathBuf);
-
-impl StateDir {
-    /// Creates a handle. The directory itself is created when something is saved.
-    pub(crate) fn new(path: &Path) -> Self {
-        Self(path.to_owned())
-    }
-
-    /// Makes sure that no other agent uses the directory or the network namespace.
-    pub(crate) fn lock(&self) -> Result<Exclusive, StateError> {
-        // Lock the directory itself, because a read-only disk takes no new lock file. If the
-        // directory cannot be created, no other agent uses it.
-        let made = fs::create_dir_all(&self.0);
-        let directory = made.and_then(|()| File::open(&self.0)).ok();
-        let lock = |dir| rustix::fs::flock(dir, FlockOperation::NonBlockingLockExclusive);
-        if directory.as_ref().is_some_and(|dir| lock(dir).is_err()) {
-            let place = format!("runs on the state directory {}", self.0.display());
-            return Err(StateError::Busy(place));
-        }
-        // An abstract socket belongs to its network namespace (unix(7)) and disappears with its
-        // process.
-        let namespace = SocketAddr::from_abstract_name("portolan agent")
-            .and_then(|name| UnixListener::bind_addr(&name))
-            .map_err(|_| StateError::Busy("runs in this network namespace".to_owned()))?;
-        Ok(Exclusive { _directory: directory, _namespace: namespace })
-    }
-
-    /// Removes the agent's files from its state directory, and the directory if it is empty then.
-    pub(crate) fn remove(path: &Path) -> Result<(), StateError> {
-        for (file, removed) in [
-            (path.join(FILE), fs::remove_file(path.join(FILE))),
-            // Earlier versions created this file.
-            (path.join("lock"), fs::remove_file(path.join("lock"))),
-            (path.join("gossip"), fs::remove_dir_all(path.join("gossip"))),
-        ] {
-            if let Err(error) = removed
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                return Err(io_error("remove", &file)(error));
-            }
-        }
-        // The directory may contain files of the user. Then it stays.
-        drop(fs::remove_dir(path));
-        Ok(())
-    }
-
-    /// Returns the last saved state, or the default if there is none.
-    pub(crate) fn load(&self) -> Result<LocalState, StateError> {
-        let path = self.0.join(FILE);
-        let text = match fs::read(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(LocalState::default()),
-            Err(e) => return Err(io_error("read", &path)(e)),
-        };
-        let format = serde_json::from_slice::<FormatOnly>(&text);
-        if let Ok(FormatOnly { format: found }) = format
-            && found > FORMAT
-        {
-            return Err(StateError::Newer { path, found });
-        }
-        serde_json::from_slice(&text).map_err(|source| StateError::Damaged { path, source })
-    }
-
-    /// Saves the state. It is synced to disk when this returns.
-    pub(crate) fn save(&self, state: &LocalState) -> Result<(), StateError> {
-        let (path, new) = (self.0.join(FILE), self.0.join("node.json.new"));
-        let text = serde_json::to_vec_pretty(state)
-            .map_err(|source| StateError::Damaged { path: path.clone(), source })?;
-        fs::create_dir_all(&self.0).map_err(io_error("create", &self.0))?;
-        let written = File::create(&new).and_then(|mut file| {
-            file.write_all(&text)?;
-            file.sync_all()
-        });
-        if let Err(error) = written {
-            // A partial file would only take space on a full disk.
-            drop(fs::remove_file(&new));
-            return Err(io_error("write", &new)(error));
-        }
-        fs::rename(&new, &path).map_err(io_error("replace", &path))?;
-        let dir = File::open(&self.0).map_err(io_error("open", &self.0))?;
-        dir.sync_all().map_err(io_error("sync", &self.0))
-    }
-}
-
-#[derive(Deserialize)]
-struct FormatOnly {
-    format: u32,
-}
-
-fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StateError {
-    let path = path.to_owned();
-    move |source| StateError::Io { operation, path, source }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn saved_state_is_loaded() {
-        let dir = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::new(&dir.path().join("deep/er"));
-        assert_eq!(state_dir.load().unwrap(), LocalState::default());
-        let mut state = LocalState::default();
-        let service = Service::new("web".parse().unwrap());
-        state.services.insert(service.id.clone(), service);
-        state_dir.save(&state).unwrap();
-        assert_eq!(state_dir.load().unwrap(), state);
-    }
-
-    #[test]
-    fn a_directory_is_one_agents_at_a_time() {
-        let dir = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::new(dir.path());
-        let first = state_dir.lock().unwrap();
-        let second = state_dir.lock().unwrap_err().to_string();
-        assert!(second.contains("runs on the state directory"), "{second}");
-        let elsewhere = tempfile::tempdir().unwrap();
-        let beside = StateDir::new(elsewhere.path()).lock();
-        let beside = beside.unwrap_err().to_string();
-        assert!(beside.contains("runs in this network namespace"), "{beside}");
-        drop(first);
-        state_dir.lock().unwrap();
-    }
-
-    #[test]
-    fn a_damaged_or_newer_file_is_named_and_left_alone() {
-        let dir = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::new(dir.path());
-        let path = dir.path().join(FILE);
-        fs::write(&path, "{").unwrap();
-        assert!(state_dir.load().unwrap_err().to_string().contains("node.json"));
-        fs::write(&path, r#"{"format": 9}"#).unwrap();
-        assert!(matches!(state_dir.load(), Err(StateError::Newer { found: 9, .. })));
-        assert!(path.exists());
     }
 }

@@ -9,10 +9,8 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::agent::{
-    node::state::{LocalState, StateDir},
-    with_causes,
-};
+use super::state_dir::StateDir;
+use crate::agent::{node::state::LocalState, with_causes};
 
 /// The time after which a save counts as stuck.
 const STUCK: Duration = Duration::from_secs(5);

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use socket::bind;
+pub(in crate::agent) use socket::bind;
 
 use super::{
     http::connections::{self, Limits},

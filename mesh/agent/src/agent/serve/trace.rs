@@ -19,6 +19,7 @@ use tokio::{
 };
 
 use crate::{
+    agent::kernel::fast_path,
     agent::shared::Shared,
     api::{TraceClient, TraceFrontend, TraceLine, TraceStart, TracedFrontend},
 };
@@ -82,7 +83,7 @@ pub(crate) fn start(
         frontend_port: frontend.map(|frontend| frontend.port.into()),
         protocol: frontend.and_then(|frontend| frontend.protocol),
     };
-    let tracer = Tracer::start(&shared.config.bpf_dir, filter).map_err(Untraceable::Failed)?;
+    let tracer = fast_path::trace(&shared.config.bpf_dir, filter).map_err(Untraceable::Failed)?;
     // SAFETY: the descriptor is that of a map which the tracer owns, and closes when it is dropped.
     #[expect(unsafe_code, reason = "tokio cannot check who owns a descriptor")]
     let tracer = unsafe { AsyncFd::register_with_interest(tracer, Interest::READABLE) };

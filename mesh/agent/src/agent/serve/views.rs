@@ -20,8 +20,8 @@ use portolan_docker::EngineView;
 use portolan_gossip::{KeyId, MemberState, View};
 use portolan_model::{NodeState, Snapshot};
 
-pub(crate) use explain::Subject;
-pub(crate) use rows::task_word;
+pub(in crate::agent) use explain::Subject;
+pub(in crate::agent) use rows::task_word;
 
 use crate::{
     agent::{

@@ -1,0 +1,25 @@
+//! The threads and the clock of the agent's process.
+
+use std::{
+    ffi::CStr,
+    thread::{self, JoinHandle},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+/// Starts a thread with a name, which `top -H` and debuggers show.
+pub(crate) fn spawn<T: Send + 'static>(
+    name: &'static CStr,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    thread::spawn(move || {
+        // Without its name, the thread works as well.
+        let _ = rustix::thread::set_name(name);
+        work()
+    })
+}
+
+/// Returns the current time in milliseconds since the Unix epoch.
+pub(crate) fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
