@@ -57,6 +57,35 @@ const AGENT: &[(&str, &[&str])] = &[
     ("cli", &["agent", "api", "client", "config", "demo", "whoami"]),
 ];
 
+/// The other parts of the daemon that each part may import.
+const DAEMON: &[(&str, &[&str])] = &[
+    ("process", &[]),
+    ("node", &[]),
+    ("kernel", &[]),
+    ("sources", &["node"]),
+    ("monitor", &["kernel"]),
+    ("runner", &["kernel", "monitor", "node"]),
+    ("shared", &["kernel", "monitor", "runner"]),
+    ("serve", &["kernel", "monitor", "node", "runner", "shared", "sources"]),
+    ("systemd", &["shared"]),
+    ("address", &["kernel", "systemd"]),
+    ("supervise", &["address", "kernel", "runner", "shared", "systemd"]),
+];
+
+/// The words by which code changes the kernel. In the daemon, only `kernel/` has them.
+const CHANGES_THE_KERNEL: &[&str] = &[
+    "EbpfPlane::open",
+    "Overlay::open",
+    "Tracer::start",
+    "pins::remove",
+    "Command::new",
+    "mount(",
+];
+/// The words by which code does I/O or reads a clock. `node/` has none of them.
+const DOES_IO: &[&str] = &[
+    "fs::", "io::", "Socket", "thread", "tokio", "rustix", "tracing", "::now(", "now_ms()", "env::",
+];
+
 /// Crates that do no I/O, and the dependencies that they must not have.
 const PURE: &[&str] = &["portolan-model", "portolan-firewall", "portolan-plane"];
 const IMPURE: &[&str] = &["tokio", "socket2", "rustix", "rtnetlink", "hickory-server", "axum"];
@@ -154,10 +183,14 @@ fn expand(tree: &str) -> Vec<String> {
     paths.flat_map(|branch| expand(branch)).map(|path| prefix.trim().to_owned() + &path).collect()
 }
 
+/// Returns the text of a file without its tests.
+fn code(text: &str) -> &str {
+    text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
+}
+
 /// Returns the paths from the crate's root that a module imports, without those in its tests.
 fn imports(module: &[&str], text: &str) -> Vec<Vec<String>> {
-    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-    let trees = code.split(';').filter_map(|statement| {
+    let trees = code(text).split(';').filter_map(|statement| {
         let (before, tree) = statement.rsplit_once("use ")?;
         let line = before.rsplit('\n').next()?;
         (line.is_empty() || line.starts_with("pub")).then_some(tree)
@@ -204,10 +237,21 @@ fn the_agents_modules_depend_in_one_direction() -> Result<()> {
             // Items of the daemon's root, such as `now_ms`, are for all its parts.
             if let (false, "agent", [_, part, ..], [_, other, ..]) =
                 (crosses, module[0], &module[..], &path[..])
-                && part != other
                 && source.join(format!("agent/{other}.rs")).exists()
             {
-                parts.entry((*part).to_owned()).or_default().insert(other.clone());
+                let may = DAEMON.iter().find(|(name, _)| name == part);
+                let (_, may) = may.with_context(|| format!("{part} has no line in DAEMON"))?;
+                ensure!(
+                    part == other || may.contains(&&**other),
+                    "{module:?} must not import {path:?}"
+                );
+                if let ([_, _, file, ..], [_, _, sibling, ..]) = (&module[..], &path[..])
+                    && part == other
+                    && file != sibling
+                {
+                    let imported = parts.entry(format!("{part}/{file}")).or_default();
+                    imported.insert(format!("{part}/{sibling}"));
+                }
             }
         }
     }
@@ -221,6 +265,29 @@ fn the_agents_modules_depend_in_one_direction() -> Result<()> {
         }
     }
     ensure!(parts.is_empty(), "these parts of the daemon import one another: {parts:#?}");
+    Ok(())
+}
+
+#[test]
+fn only_one_folder_changes_the_kernel_and_the_node_does_no_io() -> Result<()> {
+    let daemon = root().join("mesh/agent/src/agent");
+    let mut of_node = 0;
+    for file in rust_files()? {
+        let Ok(module) = file.strip_prefix(&daemon) else { continue };
+        let module = module.to_string_lossy();
+        if module.starts_with("kernel") || module.contains("test") {
+            continue;
+        }
+        let is_node = module.starts_with("node");
+        of_node += usize::from(is_node);
+        let text = std::fs::read_to_string(&file)?;
+        let banned = CHANGES_THE_KERNEL.iter().chain(DOES_IO.iter().filter(|_| is_node));
+        for line in code(&text).lines().filter(|line| !line.trim_start().starts_with("//")) {
+            let found = banned.clone().find(|word| line.contains(**word));
+            ensure!(found.is_none(), "{module} must not use {found:?}: {line}");
+        }
+    }
+    ensure!(of_node > 5, "only {of_node} files of the node found");
     Ok(())
 }
 
