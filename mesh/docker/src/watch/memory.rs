@@ -1,5 +1,7 @@
 //! The known state of an engine, from answers and events. This module does not wait or connect.
 
+mod networks;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -50,6 +52,7 @@ pub(super) struct Memory {
     failing: BTreeMap<Question, String>,
     /// The questions whose last answer has to be confirmed. See [`Self::confirm`].
     unconfirmed: BTreeSet<Question>,
+    doubt: networks::Doubt,
     last_event_ns: Option<u64>,
     /// The Swarm's networks as a worker knows them, each with its creation time. Used by
     /// [`Self::take_role`].
@@ -84,6 +87,7 @@ impl Memory {
     pub(super) fn age(&self, question: &Question) -> u64 {
         match question {
             Question::Container(id) => self.ages.get(id).copied().unwrap_or_default(),
+            Question::Networks => self.doubt.swarm_answers,
             _ => 0,
         }
     }
@@ -220,9 +224,11 @@ impl Memory {
         match question {
             Question::Engine => return self.take_engine(json),
             Question::Role => {}
-            Question::Networks => return self.take_networks(json),
+            Question::Networks => return self.take_networks(json, asked.age),
             Question::Services => {
+                let is_first = self.services.is_none();
                 take(&mut self.services, &mut self.unreadable, json, |service| &service.id);
+                return self.doubt.swarm_answered(is_first).into_iter().collect();
             }
             Question::Tasks => {
                 take(&mut self.tasks, &mut self.unreadable, json, |task| &task.id);
@@ -295,18 +301,6 @@ impl Memory {
         true
     }
 
-    fn take_networks(&mut self, json: Value) -> Vec<Question> {
-        let before = self.networks.clone();
-        take(&mut self.networks, &mut self.unreadable, json, |network| &network.id);
-        let now: BTreeSet<&String> = self.networks.iter().flatten().map(|n| &n.id).collect();
-        let gone = before.iter().flatten().any(|n| n.swarm && !now.contains(&n.id));
-        if self.confirm(Question::Networks, gone) {
-            return Vec::new();
-        }
-        self.networks = before;
-        vec![Question::Networks]
-    }
-
     fn take_engine(&mut self, json: Value) -> Vec<Question> {
         let key = (Kind::Engine, String::new());
         match read::<Engine>(json) {
@@ -333,6 +327,7 @@ impl Memory {
             self.unreadable.retain(|(kind, _), _| !of_swarm.contains(kind));
             let of_swarm = [Question::Services, Question::Tasks, Question::Nodes];
             self.failing.retain(|question, _| !of_swarm.contains(question));
+            return self.doubt.end().into_iter().collect();
         }
         Vec::new()
     }
@@ -420,7 +415,7 @@ impl Memory {
         } else {
             Default::default()
         };
-        if !(self.listed && self.unseen.is_empty()) {
+        if !(self.listed && self.unseen.is_empty()) || self.doubt.withholds() {
             return None;
         }
         let containers = self.containers.values().cloned().map(|container| Container {

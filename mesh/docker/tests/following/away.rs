@@ -130,6 +130,45 @@ async fn the_last_answers_of_a_stopping_engine_do_not_end_the_swarm() {
     assert_eq!(seen.known.unwrap(), before);
 }
 
+/// Makes a manager answer like one whose Swarm has no quorum. Returns its complete list of networks.
+fn lose_quorum(fake: &Fake) -> serde_json::Value {
+    let mut state = fake.state();
+    let all = state.engine["networks"].clone();
+    state.engine["networks"].as_array_mut().unwrap().retain(|n| n["Scope"] == "local");
+    let refusal = json!({"message": "The swarm does not have a leader."}).to_string();
+    state.instead.insert("/services".to_owned(), (503, refusal));
+    all
+}
+
+#[tokio::test]
+async fn a_swarm_without_a_quorum_loses_no_networks() {
+    let fake = Fake::manager();
+    let mut followed = Followed::new(&fake.socket());
+    let before = followed.known().await.known.unwrap();
+    lose_quorum(&fake);
+    for _ in 0..3 {
+        let asked = fake.asked("/networks");
+        fake.event("network", "remove", "any", &json!({}));
+        fake.asked_more("/networks", asked).await;
+    }
+    let seen =
+        followed.until("it refuses", |seen| matches!(seen.link, EngineLink::Troubled(_))).await;
+    assert_eq!(seen.known.unwrap().wanted, before.wanted);
+}
+
+#[tokio::test]
+async fn the_list_of_networks_from_before_the_quorum_is_not_published() {
+    let fake = Fake::manager();
+    let whole = Followed::new(&fake.socket()).known().await.known.unwrap();
+    let fake = Fake::manager();
+    let all = lose_quorum(&fake);
+    let mut followed = Followed::new(&fake.socket());
+    fake.asked_more("/services", 1).await;
+    fake.state().engine["networks"] = all;
+    fake.state().instead.clear();
+    assert_eq!(followed.known().await.known.unwrap().wanted, whole.wanted);
+}
+
 #[tokio::test]
 async fn a_container_that_goes_with_the_engine_before_it_was_seen_is_not_waited_for() {
     let mut fake = Fake::worker();
