@@ -8,6 +8,7 @@ mod tests;
 
 use std::{
     net::IpAddr,
+    os::fd::OwnedFd,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -30,6 +31,8 @@ use listeners::Listeners;
 
 /// The interval at which failed listeners are bound again and the list of upstreams is read again.
 const TICK: Duration = Duration::from_secs(5);
+/// The longest time for which queries in the sockets of an earlier server wait for a complete snapshot.
+const SYNC_WAIT: Duration = Duration::from_secs(1);
 
 /// The DNS server. It answers the tasks of each network on this node's gateway address there, and
 /// all local clients on an address of the node itself.
@@ -103,14 +106,25 @@ impl DnsServer {
     /// problem and tried again every five seconds. If the sender of the snapshots is dropped, the last
     /// snapshot stays in use.
     ///
+    /// Returns its sockets, which the next server can take as `inherited`. Queries wait in them meanwhile.
+    ///
     /// # Errors
     /// [`DnsError::Task`]: a listener or the creation of a zone panicked. All listeners are closed.
     pub async fn run(
         self: Arc<Self>,
         mut snapshots: watch::Receiver<Arc<Snapshot>>,
+        inherited: Vec<OwnedFd>,
         cancel: CancellationToken,
-    ) -> Result<(), DnsError> {
-        let mut listeners = Listeners::default();
+    ) -> Result<Vec<OwnedFd>, DnsError> {
+        if !inherited.is_empty() {
+            drop(
+                tokio::time::timeout(SYNC_WAIT, snapshots.wait_for(|snapshot| snapshot.synced))
+                    .await,
+            );
+            let snapshot = Arc::clone(&snapshots.borrow());
+            self.update_aside(snapshot).await?;
+        }
+        let mut listeners = Listeners::new(inherited);
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         snapshots.mark_changed();
@@ -137,9 +151,9 @@ impl DnsServer {
             listeners.reconcile(&self);
             self.refresh_upstreams(&listeners).await;
         }
-        listeners.close().await;
+        let sockets = listeners.close().await;
         self.counters.listeners.store(0, Ordering::Relaxed);
-        Ok(())
+        Ok(sockets)
     }
 
     /// Returns the counters since the start.

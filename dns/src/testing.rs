@@ -62,6 +62,8 @@ impl World {
             ipv6: false,
             ranges: Vec::new(),
             peers: Vec::new(),
+            max_records: None,
+            unserved: Vec::new(),
         }));
         self
     }

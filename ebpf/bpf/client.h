@@ -2,6 +2,7 @@
 /* The client's node: forwards clients' packets to tasks, and the replies to clients. */
 #pragma once
 #include "deliver.h"
+#include "lease.h"
 #include "too_big.h"
 
 /* Converts an idle timeout to seconds for a label, rounded up. Returns 0 (no timeout) if it does not fit. */
@@ -149,6 +150,28 @@ static __always_inline __u32 exceeded_mtu(struct __sk_buff *skb, const struct pa
 	return network && is_too_big(skb, p, mtu_of(network, p)) ? mtu_of(network, p) : 0;
 }
 
+/* Returns true if an outside client's packet without a flow belongs to Swarm's mesh or to another listener, because the
+ * lease has run out. Takes the tuple from `scratch`. */
+__noinline int yields(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return 0;
+	const struct tuple *t = &scratch->tuple;
+	int midway = t->proto == IPPROTO_TCP && !is_syn(&scratch->packet);
+	if (midway && bpf_map_lookup_elem(&yielded, t))
+		return 1;
+	const struct host *node = abandoned(scratch->packet.now);
+	if (!node)
+		return 0;
+	if (!has_port(&shared_ports, t->proto, t->dport))
+		return !midway && has_other_listener(skb, node, t->proto, &t->daddr, t->dport);
+	__u32 present = 1;
+	if (t->proto == IPPROTO_TCP)
+		bpf_map_update_elem(&yielded, t, &present, BPF_ANY);
+	return 1;
+}
+
 /* Handles a packet to a frontend that belongs to no live flow. `link` is the calling task's link, and 0 for a client
  * outside. Returns READY or a verdict, or NOT_KNOWN if the caller has to search for the connection. */
 __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, __u32 link, int reason)
@@ -171,6 +194,8 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		bpf_map_delete_elem(&flows, &scratch->tuple);
 		bpf_map_delete_elem(&opening, &scratch->tuple);
 	}
+	if (!link && yields(skb))
+		return leave(NO_AGENT);
 	if (!frontend->slots)
 		return leave(TO_RELAY_NO_BACKEND);
 	if (p->v6 && !(frontend->flags & FRONTEND_IPV6))

@@ -37,3 +37,4 @@ COUNTER(DIRECT, "direct", "a task's reply left directly to the client, not throu
 COUNTER(DIRECT_LOST, "direct_lost", "the first direct reply of a connection was lost, so its other replies pass the node that the client reached")
 COUNTER(NEW_FLOW_TO_TASK, "new_flow_to_task", "a new flow reached a task on this node")
 COUNTER(FOUND, "found", "a connection that came through another node before was found at a task on this node")
+COUNTER(NO_AGENT, "no_agent", "left to the kernel: no agent had renewed the lease when the flow began, and Swarm's mesh or another listener serves the port")

@@ -166,6 +166,7 @@ HELPER(38, long, bpf_skb_change_tail, struct __sk_buff *, __u32, __u64);
 HELPER(39, long, bpf_skb_pull_data, struct __sk_buff *, __u32);
 HELPER(50, long, bpf_skb_adjust_room, struct __sk_buff *, __s32, __u32, __u64);
 HELPER(69, long, bpf_fib_lookup, void *, struct bpf_fib_lookup *, int, __u32);
+HELPER(85, struct bpf_sock *, bpf_sk_lookup_udp, void *, struct bpf_sock_tuple *, __u32, __u64, __u64);
 HELPER(86, long, bpf_sk_release, void *);
 HELPER(99, struct bpf_sock *, bpf_skc_lookup_tcp, void *, struct bpf_sock_tuple *, __u32, __u64, __u64);
 HELPER(130, long, bpf_ringbuf_output, void *, void *, __u64, __u64);

@@ -209,8 +209,9 @@ struct host {
 	__u32 handover; /* enum handover */
 	__u32 underlay_link; /* the link with the node's underlay address; 0 is none */
 	__be16 tunnel_port;  /* the UDP port of VXLAN */
-	__u16 pad;
+	__be16 relay_port;   /* a port at 127.0.0.1 on which only the agent's relay listens */
 	__u64 uplinks; /* the links to other machines: bit N is set if there is one whose index modulo 64 is N */
+	__u64 lease;   /* the time from which the programs count as abandoned (lease.h); 0 is never */
 };
 
 /* The steps in which these programs replace those of a build with other map layouts. The other build's programs are
@@ -269,6 +270,10 @@ MAP(BPF_MAP_TYPE_LRU_HASH, opening, struct tuple, struct flow, 65536);
  * none of them, and cost no more than this lookup. */
 #define PORT_WORDS 1024
 MAP(BPF_MAP_TYPE_ARRAY, published, __u32, __u64, 2 * PORT_WORDS);
+/* The published ports that Swarm's own mesh serves too, in the same form. */
+MAP(BPF_MAP_TYPE_ARRAY, shared_ports, __u32, __u64, 2 * PORT_WORDS);
+/* The connections that were left to Swarm's mesh while the lease had run out. No socket shows that they exist. */
+MAP(BPF_MAP_TYPE_LRU_HASH, yielded, struct tuple, __u32, 8192);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */
 struct pace {
 	__u64 slice;
@@ -295,12 +300,17 @@ SPARSE(BPF_MAP_TYPE_LPM_TRIE, ranges, struct range_key, __u32, 262144);
 SPARSE(BPF_MAP_TYPE_HASH, backend_labels, __u32, struct backend_label, MAX_BACKENDS);
 SPARSE(BPF_MAP_TYPE_HASH, frontend_labels, __u32, struct frontend_label, MAX_FRONTENDS);
 
-/* Returns true if a TCP or UDP port is in the map `published`. */
-static __always_inline int is_published(__u8 proto, __be16 port)
+/* Returns true if a TCP or UDP port is in a map with one bit for each. */
+static __always_inline int has_port(void *map, __u8 proto, __be16 port)
 {
 	__u32 number = ntohs(port), word = number / 64 + (proto == IPPROTO_UDP ? PORT_WORDS : 0);
-	__u64 *ports = bpf_map_lookup_elem(&published, &word);
+	__u64 *ports = bpf_map_lookup_elem(map, &word);
 	return !ports || *ports >> (number & 63) & 1;
+}
+
+static __always_inline int is_published(__u8 proto, __be16 port)
+{
+	return has_port(&published, proto, port);
 }
 
 static __always_inline void count(enum counter which)

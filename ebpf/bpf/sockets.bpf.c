@@ -8,6 +8,7 @@
  * the connection to the relay, which can try several. The relay also serves connected datagram sockets: when their
  * backend goes away, it sends their datagrams to another one at once. For datagrams of unconnected sockets to a
  * published port, the programs choose the backend. */
+#include "lease.h"
 #include "sockets.h"
 
 #define MS 1000000ull
@@ -95,6 +96,16 @@ static __always_inline int is_plain(const struct frontend *frontend, __u8 proto)
 	return 0;
 }
 
+/* Returns true if Swarm's mesh or another listener gets a new flow, because the lease has run out. */
+static __always_inline int yields(struct bpf_sock_addr *ctx, const struct frontend *frontend, const struct dialled *to, __u8 proto)
+{
+	const struct host *node = frontend->network ? 0 : abandoned(bpf_ktime_get_coarse_ns());
+	if (!node || !(has_port(&shared_ports, proto, to->port) || has_other_listener(ctx, node, proto, &to->ip, to->port)))
+		return 0;
+	tally(NO_AGENT);
+	return 1;
+}
+
 /* The backend to which a socket is sent. */
 struct target {
 	__be32 ip;
@@ -170,7 +181,7 @@ int connect4(struct bpf_sock_addr *ctx)
 	/* Address 0 means the loopback, as for the kernel. */
 	struct dialled dialled = {.ip = mapped(ctx->user_ip4 ? ctx->user_ip4 : LOCALHOST), .port = ctx->user_port};
 	struct frontend *frontend = dialled_frontend(&dialled, IPPROTO_TCP);
-	if (!frontend || !is_plain(frontend, IPPROTO_TCP))
+	if (!frontend || !is_plain(frontend, IPPROTO_TCP) || yields(ctx, frontend, &dialled, IPPROTO_TCP))
 		return ALLOW;
 	if (is_bound(ctx)) {
 		tally(SOCKET_TO_RELAY_BOUND);
@@ -214,7 +225,7 @@ int connect6(struct bpf_sock_addr *ctx)
 	if (is_none(&dialled.ip))
 		dialled.ip.word[3] = htonl(1);
 	struct frontend *frontend = dialled_frontend(&dialled, IPPROTO_TCP);
-	if (!frontend || !is_plain(frontend, IPPROTO_TCP))
+	if (!frontend || !is_plain(frontend, IPPROTO_TCP) || yields(ctx, frontend, &dialled, IPPROTO_TCP))
 		return ALLOW;
 	if (is_bound(ctx) || is_v6only(ctx)) {
 		tally(SOCKET_TO_RELAY_BOUND);
@@ -337,6 +348,8 @@ int sendmsg4(struct bpf_sock_addr *ctx)
 			return ALLOW;
 		}
 	}
+	if (yields(ctx, frontend, &dialled, IPPROTO_UDP))
+		return ALLOW;
 	for (int i = 0; i < TRIES; i++) {
 		if (!take_turn(frontend, dialled.port, &to))
 			continue;

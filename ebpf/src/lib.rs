@@ -3,7 +3,7 @@
 //! Programs on the node's network cards, on the VXLAN links of its networks and on the tasks' links rewrite and
 //! redirect packets (see `bpf/fast_path.bpf.c`). [`EbpfPlane`] fills their maps. It gets the frontends through
 //! `DataPlane`, and the node's links, addresses and peers through [`EbpfPlane::configure`]. Programs and maps are pinned: they keep
-//! working without an agent, and the next agent adopts them.
+//! working without an agent, and the next agent adopts them. Once their [`Lease`] has run out, they give way to others.
 //!
 //! Programs on the root cgroup connect processes of the node itself to tasks at the socket (see `bpf/sockets.bpf.c`). A
 //! task sees the node's gateway address on its network as their address.
@@ -53,7 +53,7 @@ pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
 pub use node_config::NodeConfig;
-pub use plane::{EbpfPlane, OpenOptions, Predecessor, Swept};
+pub use plane::{EbpfPlane, Lease, OpenOptions, Predecessor, Swept};
 pub use sockets::cgroup2_root;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
 
@@ -69,6 +69,6 @@ pub(crate) static DOCKER_VIPS: &[u8] =
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v10";
+pub(crate) const ABI: &str = "v11";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

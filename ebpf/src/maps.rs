@@ -56,6 +56,7 @@ maps! {
     flows: Hash<Tuple, Flow>,
     opening: Hash<Tuple, Flow>,
     published: Array<MapData, u64>,
+    shared_ports: Array<MapData, u64>,
     pace: Array<MapData, Pace>,
     own: Hash<Address, u32>,
     peers: Hash<u32, u32>,

@@ -4,6 +4,7 @@ mod adopt;
 mod allow;
 mod backends;
 mod choice;
+mod lease;
 mod life;
 mod node_config;
 mod open;
@@ -40,6 +41,7 @@ use crate::{
 };
 use allow::Lists;
 use choice::Choice;
+pub use lease::Lease;
 pub use open::{OpenOptions, Predecessor};
 use served::Served;
 use sweep::Sweep;
@@ -57,6 +59,10 @@ pub struct EbpfPlane {
     /// The specifications of the served frontends, as they were given.
     specs: Frontends,
     lists: Lists,
+    /// The number of frontends at each published port, by its place in the map `published`.
+    ports: BTreeMap<(u32, u64), usize>,
+    /// The words of the map `shared_ports` that are not 0, or `None` until the first lease.
+    shared_ports: Option<BTreeMap<u32, u64>>,
     /// The index of each network in the kernel's array, by VNI.
     places: BTreeMap<u32, u32>,
     /// The address ranges in the kernel's trie, each with the VNI of its network.
@@ -67,9 +73,9 @@ pub struct EbpfPlane {
     /// Separate handles to the maps of flows, for reading in slices.
     table: FlowTable,
     sweep: Sweep,
-    /// Choices that no frontend refers to any more, by frontend and generation. A program may still be using one, so
-    /// the next sweep removes them.
-    outdated: Vec<(u32, u32, Choice)>,
+    /// Choices that no frontend refers to any more, by frontend, with their generations. A program may still be using
+    /// one, so the next sweep removes them.
+    outdated: BTreeMap<u32, Vec<(u32, Choice)>>,
     totals: Totals,
     resets: Resets,
     predecessor: Predecessor,
@@ -167,6 +173,12 @@ impl EbpfPlane {
     /// The kernel's array cannot be read.
     pub fn counters(&self) -> Result<Vec<(Counter, u64)>, OpError> {
         self.counters_that(|_| true)
+    }
+
+    /// Returns the number of flows that started again with another backend, or 0 if that cannot be read.
+    pub fn unanswered(&self) -> u64 {
+        let retried = self.counters_that(|counter| counter.name == "retried");
+        retried.into_iter().flatten().map(|(_, count)| count).sum()
     }
 
     fn counters_that(

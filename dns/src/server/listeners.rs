@@ -6,6 +6,7 @@ use std::{
     convert::Infallible,
     io,
     net::{Ipv4Addr, SocketAddr},
+    os::fd::{AsFd, OwnedFd},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -51,9 +52,17 @@ pub(super) struct Listeners {
     bound: BTreeMap<Key, CancellationToken>,
     failing: BTreeSet<Key>,
     running: JoinSet<Ended>,
+    /// A second descriptor of each socket, which outlives its server.
+    kept: BTreeMap<Key, Vec<OwnedFd>>,
+    /// The sockets of an earlier server, until the first listeners are bound.
+    inherited: Vec<Socket>,
 }
 
 impl Listeners {
+    pub(super) fn new(inherited: Vec<OwnedFd>) -> Self {
+        Self { inherited: inherited.into_iter().map(Socket::from).collect(), ..Self::default() }
+    }
+
     /// Returns the addresses to which clients send queries, for all bound listeners.
     pub(super) fn addresses(&self, port: u16) -> BTreeSet<SocketAddr> {
         let bound = self.bound.keys();
@@ -76,6 +85,10 @@ impl Listeners {
             }
             keep
         });
+        self.kept.retain(|key, _| self.bound.contains_key(key));
+        let at = |socket: &Socket| socket.local_addr().ok()?.as_socket();
+        self.inherited
+            .retain(|socket| wanted.iter().any(|(_, address)| at(socket) == Some(*address)));
         for gone in self.failing.difference(&wanted) {
             server.problems.clear(&object(gone));
         }
@@ -84,8 +97,12 @@ impl Listeners {
             if self.bound.contains_key(&key) {
                 continue;
             }
-            match bind(server, &key) {
+            let inherited =
+                self.inherited.extract_if(.., |socket| at(socket) == Some(key.1)).collect();
+            let mut kept = Vec::new();
+            match bind(server, &key, inherited, &mut kept) {
                 Ok((udp, tcp)) => {
+                    self.kept.insert(key.clone(), kept);
                     tracing::info!("serving {}", object(&key));
                     server.problems.clear(&object(&key));
                     self.start(key, udp, tcp);
@@ -140,10 +157,15 @@ impl Listeners {
         }
     }
 
-    /// Closes all listeners.
-    pub(super) async fn close(mut self) {
+    /// Stops all listeners. Returns their sockets.
+    pub(super) async fn close(mut self) -> Vec<OwnedFd> {
         self.bound.values().for_each(CancellationToken::cancel);
         while self.running.join_next().await.is_some() {}
+        self.kept
+            .into_values()
+            .flatten()
+            .chain(self.inherited.into_iter().map(OwnedFd::from))
+            .collect()
     }
 }
 
@@ -163,11 +185,21 @@ fn object(key: &Key) -> String {
 fn bind(
     server: &Arc<DnsServer>,
     (door, address): &Key,
+    mut inherited: Vec<Socket>,
+    kept: &mut Vec<OwnedFd>,
 ) -> Result<(Server<Handler>, impl Future<Output = Infallible> + Send + use<>), BindError> {
     let failed = |protocol| move |source| BindError { address: *address, protocol, source };
-    let tcp = tcp_listener(*address).map_err(failed("tcp"))?;
+    let mut open = |kind: Type, new: fn(SocketAddr) -> io::Result<Socket>| {
+        let old = inherited.extract_if(.., |socket| socket.r#type().ok() == Some(kind)).next();
+        let socket = old.map_or_else(|| new(*address), Ok)?;
+        kept.push(socket.as_fd().try_clone_to_owned()?);
+        Ok(socket)
+    };
+    let tcp =
+        open(Type::STREAM, tcp_listener).and_then(|socket| TcpListener::from_std(socket.into()));
+    let tcp = tcp.map_err(failed("tcp"))?;
     let udp: Vec<UdpSocket> = (0..UDP_SOCKETS)
-        .map(|_| udp_socket(*address))
+        .map(|_| UdpSocket::from_std(open(Type::DGRAM, udp_socket)?.into()))
         .collect::<io::Result<_>>()
         .map_err(failed("udp"))?;
     let handler = Handler { server: Arc::clone(server), door: door.clone() };
@@ -178,20 +210,20 @@ fn bind(
     Ok((serving, connections::serve(tcp, handler)))
 }
 
-fn tcp_listener(address: SocketAddr) -> io::Result<TcpListener> {
+fn tcp_listener(address: SocketAddr) -> io::Result<Socket> {
     let socket = socket(address, Type::STREAM)?;
     // Allow a restarted agent to bind while old connections are in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket)
 }
 
-fn udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
+fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = socket(address, Type::DGRAM)?;
     socket.set_reuse_port(true)?;
     socket.bind(&address.into())?;
-    UdpSocket::from_std(socket.into())
+    Ok(socket)
 }
 
 fn socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {

@@ -95,6 +95,8 @@ fn node(n: u8) -> [Record; 2] {
         ipv6: false,
         ranges: Vec::new(),
         peers: Vec::new(),
+        max_records: None,
+        unserved: Vec::new(),
     };
     let attach = NodeSlices {
         network: INGRESS_NETWORK.parse().unwrap(),

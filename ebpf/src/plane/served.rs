@@ -91,7 +91,11 @@ impl EbpfPlane {
     /// Records a frontend that is in the maps.
     pub(super) fn stands(&mut self, served: Served) {
         let spec = Arc::clone(&served.spec);
-        self.served.insert(spec.frontend.clone(), served);
+        if self.served.insert(spec.frontend.clone(), served).is_none()
+            && let Some(bit) = published_bit(&spec.frontend)
+        {
+            *self.ports.entry(bit).or_default() += 1;
+        }
         self.specs.insert(spec.frontend.clone(), spec);
     }
 
@@ -234,14 +238,14 @@ impl EbpfPlane {
     fn drop_old(&mut self, old: &Served, new: &Served) -> Result<(), OpError> {
         let frontend = &new.spec.frontend;
         if new.generation != old.generation {
-            self.outdated.push((old.id, old.generation, old.choice.clone()));
+            self.outdated.entry(old.id).or_default().push((old.generation, old.choice.clone()));
         }
         let mut done = self.leave_list(old.list);
         let stay: BTreeSet<u32> = new.indexes.values().copied().collect();
+        let names: BTreeMap<&TaskId, &str> =
+            old.spec.backends.iter().map(|it| (&it.task, it.name.as_str())).collect();
         for (task, index) in old.indexes.iter().filter(|(_, index)| !stay.contains(index)) {
-            let mut before = old.spec.backends.iter();
-            let name = before.find(|backend| backend.task == *task);
-            let name = name.map_or(task.as_str(), |backend| &backend.name);
+            let name = names.get(task).copied().unwrap_or(task.as_str());
             let counted = self.backend_stats(*index);
             self.totals.leave(frontend, task, name, &counted);
             done = done.and(self.retire(*index));
@@ -280,17 +284,13 @@ impl EbpfPlane {
         if self.maps.frontends.get(&key, 0).is_ok() {
             self.maps.frontends.remove(&key).doing(format_args!("remove {frontend}"))?;
         }
-        let same =
-            |other: &Frontend| other != frontend && published_bit(other) == published_bit(frontend);
-        if !self.served.keys().any(same) {
+        let bit = published_bit(frontend);
+        if bit.is_some_and(|bit| self.ports.get(&bit) == Some(&1)) {
             self.publish(frontend, false)?;
         }
         self.drop_choice(id, generation, &choice);
         // The next owner of the id begins with the same generations, so remove the old choices now.
-        let outdated = std::mem::take(&mut self.outdated).into_iter();
-        let (own, others): (Vec<_>, _) = outdated.partition(|(of, ..)| *of == id);
-        self.outdated = others;
-        for (id, generation, choice) in own {
+        for (generation, choice) in self.outdated.remove(&id).unwrap_or_default() {
             self.drop_choice(id, generation, &choice);
         }
         self.leave_list(list)?;
@@ -300,6 +300,9 @@ impl EbpfPlane {
         let _ = self.maps.frontend_labels.remove(&id);
         self.free_frontends.release(id);
         self.served.remove(frontend);
+        if let Some(count) = bit.and_then(|bit| self.ports.get_mut(&bit)) {
+            *count -= 1;
+        }
         self.specs.remove(frontend);
         self.totals.close(frontend);
         Ok(())
@@ -335,7 +338,7 @@ impl EbpfPlane {
 }
 
 /// Returns the word and the bit of a published port in the map `published`. Returns `None` for a virtual address.
-fn published_bit(frontend: &Frontend) -> Option<(u32, u64)> {
+pub(super) fn published_bit(frontend: &Frontend) -> Option<(u32, u64)> {
     if matches!(frontend.address, FrontendAddress::Vip(..)) {
         return None;
     }

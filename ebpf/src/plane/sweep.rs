@@ -126,8 +126,10 @@ impl EbpfPlane {
     /// Does the same at a given time of the programs' clock, in ns.
     pub(super) fn sweep_at(&mut self, now: u64) -> Result<Swept, OpError> {
         let begun = Instant::now();
-        for (frontend, generation, choice) in std::mem::take(&mut self.outdated) {
-            self.drop_choice(frontend, generation, &choice);
+        for (frontend, choices) in std::mem::take(&mut self.outdated) {
+            for (generation, choice) in choices {
+                self.drop_choice(frontend, generation, &choice);
+            }
         }
         let mut swept = Swept::default();
         if self.sweep.from.is_none() {

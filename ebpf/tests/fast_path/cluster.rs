@@ -155,6 +155,8 @@ impl Cluster {
                 ipv6: false,
                 ranges: Vec::new(),
                 peers: Vec::new(),
+                max_records: None,
+                unserved: Vec::new(),
             };
             world.nodes.insert(id(at + 1), Arc::new(record));
             let prefix = format!("10.208.{}.0/24", at + 1).parse()?;

@@ -13,26 +13,35 @@ mod runner;
 mod serve;
 mod shared;
 mod sources;
+mod start;
 mod supervise;
 mod systemd;
 
-use std::{net::SocketAddr, sync::Arc, time::Instant};
+use std::{net::SocketAddr, os::fd::AsFd, sync::Arc, time::Instant};
 
 use anyhow::Context;
-use portolan_dns::{DnsConfig, DnsServer, Upstreams};
+use portolan_dns::DnsServer;
 use portolan_gossip::{Keyring, Limits, Timing};
 use portolan_model::{NodeId, PlaneChoice, Snapshot, with_causes};
 use portolan_overlay::{Looks, VipSockets};
 use portolan_relay::{Relay, RelayConfig};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::{mpsc, oneshot, watch},
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::Config;
+use crate::{
+    config::Config,
+    reload::{self, Inheritance},
+};
 use kernel::{docker_vips, fast_path, firewall, overlay, planes};
 use monitor::{
     askers,
     history::{self, History},
+    probes,
     reach::{self, ReachHandle},
+    silence::Silence,
 };
 use node::{Identity, Node, PortLimit};
 use process::{now_ms, spawn};
@@ -40,8 +49,9 @@ use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, http, questions};
 use shared::Shared;
 use sources::{docker, gossip::GossipThread, join, machine, peers};
-pub use supervise::End;
-use supervise::Parts;
+pub(crate) use start::check_start;
+use start::{dns_config, overlay_config};
+use supervise::{Ending, Parts};
 pub(crate) use systemd::tell_waiting;
 
 /// The maximum number of remembered members that the agent tries to reach at its start.
@@ -49,24 +59,59 @@ const SEEDS: usize = 50;
 /// The version of this build.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The way in which an agent ended after it was told to.
+#[derive(Debug)]
+pub enum End {
+    /// The node has left the cluster (SIGTERM, SIGINT, `portolan leave`).
+    Left,
+    /// The node is still a member and its fast path is at work. The next agent should start soon
+    /// (SIGQUIT).
+    Stayed,
+    /// The same as [`End::Stayed`], but the agent must be started again at once: from a possibly
+    /// newer program file (SIGHUP), or with another address. Has the sockets if that program takes them.
+    Again(Option<Box<Inheritance>>),
+}
+
 /// Runs the agent until it is told to stop. After SIGTERM, SIGINT or `portolan leave`, the node
 /// leaves the cluster. After SIGQUIT or SIGHUP, it stays a member for the next agent.
 ///
 /// # Errors
 /// Fails if the agent cannot start or if one of its parts dies.
-pub async fn run(config: Config) -> anyhow::Result<End> {
+pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End> {
     let config = Arc::new(config);
+    let hang_up = signal(SignalKind::hangup())?;
+    reload::unblock();
+    // The relay comes first, because inherited connections wait for it.
     let open_files = portolan_relay::raise_open_files();
+    let relay_config =
+        RelayConfig { tcp_connections: config.max_connections, ..RelayConfig::default() }
+            .within(open_files);
+    if relay_config.tcp_connections < config.max_connections {
+        tracing::warn!(
+            open_files,
+            connections = relay_config.tcp_connections,
+            "the limit of open files allows fewer connections than max_connections; raise the limit (LimitNOFILE)"
+        );
+    }
+    let port_limit = PortLimit { ports: relay_config.ports, open_files };
+    let relay = Relay::resume(relay_config, tokio::runtime::Handle::current(), inheritance.relay);
     address::appears(config.advertise).await;
     let state_dir = StateDir::new(&config.state_dir);
     let _exclusive = state_dir.lock()?;
-    let mut state = state_dir.load()?;
-    let copied = state.move_to(machine::origin(), &config.name);
-    let admin = admin::bind(&config.socket)?;
-    let pages = tokio::net::TcpListener::bind(config.http).await.with_context(|| {
-        format!("http: cannot listen on {}; choose another address with --http", config.http)
-    })?;
+    let admin = start::admin_listener(&config, inheritance.admin)?;
+    let pages = start::http_listener(&config, inheritance.http).await?;
+    let listeners = (admin.as_fd().try_clone_to_owned()?, pages.as_fd().try_clone_to_owned()?);
     let keyring = config.key_file.as_deref().map(Keyring::load).transpose()?;
+    let relay = relay.context("cannot open the sockets for virtual addresses")?;
+    let vip_sockets =
+        VipSockets { port: relay.transparent_port(), reply_mark: portolan_relay::REPLY_MARK };
+    let (overlay, overlay_thread) =
+        overlay::start(overlay_config(&config, Some(vip_sockets)), Looks::with_filters()?)?;
+    let left = overlay.status().borrow().clone();
+    let known = start::state(&state_dir, inheritance.state, |task| left.adopted.contains(task))?;
+    let unknown_links = if known.is_none() { left.left_links } else { Vec::new() };
+    let (mut state, state_notice) = known.unwrap_or_default();
+    let copied = state.move_to(machine::origin(), &config.name);
     let gossip_addr = SocketAddr::new(config.advertise, config.gossip_port);
     let (mut seeds, unresolved) = join::look_up(&config.join).await;
     let known = state.addresses.values().take(SEEDS);
@@ -93,27 +138,12 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         version: VERSION.to_owned(),
     };
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
-    let relay_config =
-        RelayConfig { tcp_connections: config.max_connections, ..RelayConfig::default() }
-            .within(open_files);
-    if relay_config.tcp_connections < config.max_connections {
-        tracing::warn!(
-            open_files,
-            connections = relay_config.tcp_connections,
-            "the limit of open files allows fewer connections than max_connections; raise the limit (LimitNOFILE)"
-        );
-    }
-    let port_limit = PortLimit { ports: relay_config.ports, open_files };
-    let node = Node::new(identity, state)
+    let mut node = Node::new(identity, state)
         .with_port_limit(port_limit)
+        .with_max_records(Limits::default().own_records())
         .with_peers(peers::ranges())
         .with_ingress_subnet(config.ingress_subnet);
-    let relay = Relay::new(relay_config, tokio::runtime::Handle::current())
-        .context("cannot open the sockets for virtual addresses")?;
-    let vip_sockets =
-        VipSockets { port: relay.transparent_port(), reply_mark: portolan_relay::REPLY_MARK };
-    let (overlay, overlay_thread) =
-        overlay::start(overlay_config(&config, Some(vip_sockets)), Looks::with_filters()?)?;
+    node.recover(unknown_links);
     let (plane, plane_thread) = planes::start(
         Arc::clone(&config),
         relay,
@@ -132,6 +162,27 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     let (arrivals_sender, arrivals) = watch::channel(reach::Arrivals::default());
     let (greetings, greeted) = mpsc::channel(64);
     let (docker_vips_sender, docker_vips) = watch::channel(docker_vips::VipsStatus::default());
+    let (silence_sender, silence) = watch::channel(Silence::default());
+    let wires = Wires {
+        commands: command_inbox,
+        snapshots: snapshot_sender,
+        docker: docker.clone(),
+        silence: silence.clone(),
+        reasons: reason_sender,
+        beat: beat_sender,
+    };
+    let left_at_work =
+        config.plane != PlaneChoice::Relay && portolan_ebpf::pins::are_at_work(&config.bpf_dir);
+    let mut runner = Runner::new(
+        node,
+        state_dir,
+        gossip.clone(),
+        overlay.clone(),
+        plane.clone(),
+        left_at_work,
+        wires,
+    );
+    let disk = runner.disk();
     let shared = Shared {
         config: Arc::clone(&config),
         gossip: gossip.clone(),
@@ -147,27 +198,13 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         docker: docker.clone(),
         reach: ReachHandle { arrivals, greetings },
         docker_vips,
+        silence,
+        disk: disk.clone(),
+        refused_reload: watch::Sender::default(),
         history,
         tracing: Arc::default(),
     };
-    let wires = Wires {
-        commands: command_inbox,
-        snapshots: snapshot_sender,
-        docker: docker.clone(),
-        reasons: reason_sender,
-        beat: beat_sender,
-    };
-    let left_at_work =
-        config.plane != PlaneChoice::Relay && portolan_ebpf::pins::are_at_work(&config.bpf_dir);
-    let mut runner = Runner::new(
-        node,
-        state_dir,
-        gossip.clone(),
-        overlay.clone(),
-        plane.clone(),
-        left_at_work,
-        wires,
-    );
+    state_notice.into_iter().for_each(|notice| runner.notice(notice));
     if copied {
         runner.notice(format!(
             "the state in {} was copied from another machine; this node keeps its services and networks, and has given its tasks new IDs and addresses",
@@ -203,9 +240,10 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
     parts.add("the runner", runner.run());
     parts.add("the admin API", admin::serve(shared.clone(), admin, ends.clone()));
     parts.add("the HTTP server", http::serve(shared.clone(), pages, ends.clone()));
+    let (dns_ended, mut dns_sockets) = oneshot::channel();
     parts.add("DNS", {
-        let (ends, snapshots) = (ends.clone(), snapshots.clone());
-        async move { Ok(dns.run(snapshots, ends).await?) }
+        let run = dns.run(snapshots.clone(), inheritance.dns, ends.clone());
+        async move { Ok(run.await.map(|sockets| drop(dns_ended.send(sockets)))?) }
     });
     parts.add(
         "the list of DNS clients",
@@ -219,20 +257,45 @@ pub async fn run(config: Config) -> anyhow::Result<End> {
         };
         reach::follow(sources, config.gossip_port, arrivals_sender, greeted, ends.clone())
     });
+    parts.add("the probes of other nodes", {
+        let sources = probes::Sources {
+            snapshots: snapshots.clone(),
+            members: gossip.view(),
+            unanswered: plane.unanswered(),
+        };
+        probes::follow(sources, silence_sender, ends.clone())
+    });
     parts.add(
         "the flow history",
         history::follow(plane.clone(), snapshots.clone(), history_sender, ends.clone()),
     );
     parts.add("the planes", planes::follow(plane.clone(), snapshots, overlay.clone()));
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));
-    let ended = parts.run_until_told(shared, leave_inbox).await;
+    let ended = parts.run_until_told(shared, leave_inbox, hang_up).await;
     drop((overlay, plane));
-    let joined =
-        tokio::task::spawn_blocking(move || (overlay_thread.join(), plane_thread.join())).await;
-    if joined.is_err() {
-        tracing::warn!("a thread of the agent had crashed");
+    let inherits = ended.as_ref().is_ok_and(|ending| *ending == Ending::Again { inherits: true });
+    let relay = tokio::task::spawn_blocking(move || {
+        let relay = overlay_thread.join().and(plane_thread.join());
+        let relay = relay.inspect_err(|_| tracing::warn!("a thread of the agent had crashed"));
+        relay.ok().filter(|_| inherits).map(Relay::hand_over)
+    });
+    if let Ok(Some(relay)) = relay.await {
+        return Ok(End::Again(Some(Box::new(Inheritance {
+            relay,
+            admin: Some(listeners.0),
+            http: Some(listeners.1),
+            dns: dns_sockets.try_recv().unwrap_or_default(),
+            state: disk.unsaved().and_then(|state| serde_json::to_value(state).ok()),
+        }))));
     }
-    ended
+    if let Err(error) = admin::remove(&config.socket) {
+        tracing::warn!("{error:#}");
+    }
+    Ok(match ended? {
+        Ending::Left => End::Left,
+        Ending::Stayed => End::Stayed,
+        Ending::Again { .. } => End::Again(None),
+    })
 }
 
 /// Removes everything of Portolan from the kernel and the disk. An error does not stop the removal of
@@ -259,37 +322,4 @@ pub fn clean(config: &Config) -> Result<(), Vec<String>> {
         errors.push(with_causes(&error));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
-}
-
-fn overlay_config(config: &Config, vip_sockets: Option<VipSockets>) -> portolan_overlay::Config {
-    portolan_overlay::Config {
-        underlay: config.advertise,
-        data_path_port: config.data_path_port,
-        node_address: config.dns_address,
-        resolver_port: resolver_port(config),
-        vip_sockets,
-    }
-}
-
-/// Returns the port on which the DNS server listens if clients query port 53, which stays free for
-/// published ports. With another `dns_port` the server listens on that port itself, and this is
-/// `None`.
-fn resolver_port(config: &Config) -> Option<u16> {
-    const BESIDE_53: u16 = 7953;
-    (config.dns_port == 53).then_some(BESIDE_53)
-}
-
-fn dns_config(config: &Config) -> DnsConfig {
-    let upstreams = if config.dns_upstream.is_empty() {
-        Upstreams::default()
-    } else {
-        Upstreams::Explicit(config.dns_upstream.clone())
-    };
-    DnsConfig {
-        port: config.dns_port,
-        listen_port: resolver_port(config),
-        node_address: config.dns_address,
-        upstreams,
-        ..DnsConfig::default()
-    }
 }

@@ -52,6 +52,9 @@ pub struct ErrorBody {
     pub errors: Vec<String>,
 }
 
+/// The header of an answer that confirms a change which the disk has not taken. It has the reason.
+pub const WARNING: &str = "portolan-warning";
+
 /// The state of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
@@ -65,8 +68,12 @@ pub struct Status {
     pub state: String,
     /// Seconds since the agent started.
     pub uptime_s: u64,
-    /// The conditions that the node still waits for before it is ready. Empty if it is ready.
+    /// The conditions that the node still waits for before it is ready.
     pub waiting_for: Vec<String>,
+    /// The services whose clients another node would serve, but not this one. The node is ready if this and
+    /// `waiting_for` are empty.
+    #[serde(default)]
+    pub served_elsewhere: Vec<String>,
     /// The number of members in each state: `alive`, `suspect`, `down`, `left`.
     pub members: Vec<(String, usize)>,
     /// The encryption of gossip, with the key in use.

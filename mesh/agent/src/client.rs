@@ -26,6 +26,7 @@ type Connection = hyper::client::conn::http1::Connection<TokioIo<UnixStream>, Fu
 pub struct Client {
     socket: PathBuf,
     timeout: Duration,
+    warn: fn(&str),
 }
 
 /// An error of a request.
@@ -78,7 +79,7 @@ fn unreachable_because(error: &io::Error) -> String {
 impl Client {
     /// Creates a client for the agent at a socket. Does not connect yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { socket: socket.into(), timeout: Duration::from_secs(30) }
+        Self { socket: socket.into(), timeout: Duration::from_secs(30), warn: |_| {} }
     }
 
     /// Sets the time limit for an answer. The default is 30 s.
@@ -86,6 +87,12 @@ impl Client {
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    /// Sets the function that gets the agent's warnings about changes.
+    #[must_use]
+    pub fn with_warnings(self, warn: fn(&str)) -> Self {
+        Self { warn, ..self }
     }
 
     /// Returns the path of the socket.
@@ -150,6 +157,9 @@ impl Client {
         let answer = async {
             let response = sender.send_request(request).await?;
             let status = response.status();
+            if let Some(warning) = response.headers().get(crate::api::WARNING) {
+                (self.warn)(&String::from_utf8_lossy(warning.as_bytes()));
+            }
             let bytes = response.into_body().collect().await?.to_bytes();
             // Dropping the sender ends the connection, and with it the other future of the join.
             drop(sender);

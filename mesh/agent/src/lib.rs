@@ -7,4 +7,6 @@ pub mod cli;
 pub mod client;
 pub mod config;
 pub mod demo;
+mod log;
+pub mod reload;
 pub mod whoami;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnetwork::{IpNetwork, IpNetworkError};
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// A set of client addresses, IPv4 and IPv6.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -111,6 +111,12 @@ impl FromStr for Clients {
 impl Serialize for Clients {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.prefixes())
+    }
+}
+
+impl<'de> Deserialize<'de> for Clients {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Vec::<IpNetwork>::deserialize(deserializer)?.into_iter().collect())
     }
 }
 

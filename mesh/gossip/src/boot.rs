@@ -3,12 +3,16 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    sync::mpsc,
+    thread,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use crate::keyring::persist;
 
 const FILE: &str = "gossip.boot";
+/// The time for which a start waits for the disk.
+const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Chooses the next boot number and saves it.
 pub(crate) fn next(state_dir: &Path) -> u64 {
@@ -18,13 +22,26 @@ pub(crate) fn next(state_dir: &Path) -> u64 {
     let clock =
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let boot = clock.max(last.saturating_add(1));
-    keep(state_dir, boot);
+    keep_aside(state_dir, boot, DISK_TIMEOUT);
     boot
+}
+
+/// Saves a boot number on another thread, and waits for it at most for `wait`.
+pub(crate) fn keep_aside(state_dir: &Path, boot: u64, wait: Duration) {
+    let (state_dir, (done, saved)) = (state_dir.to_owned(), mpsc::sync_channel(1));
+    let save = move || {
+        keep(&state_dir, boot);
+        // The caller may not wait any more.
+        let _ = done.send(());
+    };
+    if thread::Builder::new().spawn(save).is_ok() {
+        let _late = saved.recv_timeout(wait);
+    }
 }
 
 /// Saves a boot number. If that fails, the node logs a warning and continues. Should the clock then
 /// go back before the next start, peers report the higher number that they know.
-pub(crate) fn keep(state_dir: &Path, boot: u64) {
+fn keep(state_dir: &Path, boot: u64) {
     let (path, text) = (path(state_dir), format!("{boot}\n"));
     if let Err(error) = fs::create_dir_all(state_dir).and_then(|()| persist(&path, &text)) {
         tracing::warn!(path = %path.display(), %error, "cannot save the boot number");

@@ -25,8 +25,8 @@ pub struct Config {
     /// The cluster's keys. Without them anyone can join, and packets are only protected against
     /// accidental damage.
     pub keyring: Option<Keyring>,
-    /// The directory that holds the boot number. The node saves the number before it sends its
-    /// first packet, if the directory is writable.
+    /// The directory that holds the boot number. The node does not wait for the disk, because
+    /// peers report a number that is too low.
     pub state_dir: PathBuf,
     /// Limits on what other nodes can make this node store or process.
     pub limits: Limits,
@@ -38,7 +38,7 @@ pub struct Config {
 /// logs the first case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Records of one owner, including recently deleted ones. Default 4096.
+    /// Records of one owner, including recently deleted ones. Default 65,536.
     pub records_per_owner: usize,
     /// Nodes that own records. Default 4096.
     pub owners: usize,
@@ -48,9 +48,17 @@ pub struct Limits {
     pub datagrams_per_second: u32,
 }
 
+impl Limits {
+    /// Returns the number of records that a program can publish. Gossip itself adds two: the node's name, and the mark
+    /// at the end of the first set.
+    pub const fn own_records(&self) -> usize {
+        self.records_per_owner.saturating_sub(2)
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
-        Self { records_per_owner: 4096, owners: 4096, members: 4096, datagrams_per_second: 2000 }
+        Self { records_per_owner: 65_536, owners: 4096, members: 4096, datagrams_per_second: 2000 }
     }
 }
 
@@ -99,9 +107,6 @@ pub struct Timing {
     pub keep: Duration,
     /// The time for which members that are down are still shown and contacted. Default 1 h.
     pub keep_member: Duration,
-    /// The time for which a restarted node's old records stay visible until its new ones are
-    /// complete. Default 10 s.
-    pub keep_previous: Duration,
 }
 
 impl Default for Timing {
@@ -122,7 +127,6 @@ impl Default for Timing {
             name_conflict_timeout: Duration::from_secs(8),
             keep: Duration::from_mins(10),
             keep_member: Duration::from_hours(1),
-            keep_previous: Duration::from_secs(10),
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::{
     queue::Queue,
     stats::Stats,
     table::{
-        Retention, Table,
+        Table,
         log::{AWAY, LEFT},
     },
 };
@@ -102,7 +102,7 @@ pub(crate) enum Output {
     Close {
         stream: StreamId,
     },
-    /// Save this boot number before sending any output that follows.
+    /// Save this boot number.
     Boot(u64),
     /// Another living node has this node's name. This node must stop.
     NameTaken {
@@ -169,11 +169,10 @@ impl Core {
         let Settings { me, name, seeds, limits, timing, epoch, seed } = settings;
         let mut rng = SmallRng::seed_from_u64(seed);
         let foca_rng = SmallRng::seed_from_u64(rng.random());
-        let keep = Retention { gone: timing.keep, previous: timing.keep_previous };
         let seeds: BTreeSet<_> = seeds.into_iter().filter(|seed| *seed != me.addr).collect();
         let mut core = Self {
             membership: Membership::new(me, timing.clone(), limits, foca_rng),
-            table: Table::new(me.node, me.boot, limits, keep),
+            table: Table::new(me.node, me.boot, limits, timing.keep),
             queue: Queue::default(),
             timers: Timers::default(),
             deadline: Some(Duration::ZERO),
@@ -417,7 +416,7 @@ impl Core {
                 }
                 self.dirty = true;
                 self.stats.joins += 1;
-                self.table.show(id.node, id.boot, now);
+                self.table.show(id.node, id.boot);
                 if self.table.latest_boot(id.node).is_none_or(|life| life.0 == id.boot) {
                     // The member is new or was cut off, so both sides probably have changes for each other. Skip this if
                     // a later boot of the member is known.
@@ -429,7 +428,7 @@ impl Core {
                 self.dirty = true;
                 let known = self.membership.known().get(&id.node);
                 if known.is_some_and(|known| known.state.is_active() && known.identity == id) {
-                    self.table.show(id.node, id.boot, now);
+                    self.table.show(id.node, id.boot);
                 }
             }
             Effect::Down(id) => {

@@ -30,13 +30,12 @@ use crate::{
     core::{Core, Input, Output, Settings, StreamId},
     encryption::{DatagramCipher, DatagramError, Secrets},
     identity::Identity,
-    keyring::{KeyEntry, KeyError},
     question::Question,
     stats::Stats,
     view::View,
 };
 use alarm::Alarm;
-pub(crate) use command::{Command, KeyChange, Shared};
+pub(crate) use command::{Command, Shared};
 use limiter::Limiter;
 pub use streams::StreamError;
 pub(crate) use streams::ask;
@@ -95,7 +94,7 @@ pub struct Driver {
     tcp: TcpListener,
     streams: Streams,
     limiter: Limiter,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: mpsc::Receiver<Command>,
     records: watch::Receiver<Option<BTreeMap<Bytes, Bytes>>>,
     view: watch::Sender<Arc<View>>,
     published: Duration,
@@ -113,6 +112,8 @@ const MAX_READS: usize = 512;
 /// The minimum interval between published views. It keeps many small changes from copying the view
 /// each time.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of commands that may wait for the driver.
+const MAX_COMMANDS: usize = 1024;
 /// The longest datagram that a node accepts.
 const MAX_DATAGRAM: usize = 1500;
 /// The maximum size of `warned`. Beyond it, the driver logs no more ignored peers.
@@ -146,10 +147,11 @@ impl Driver {
         let mut core = Core::new(core_settings);
         let first = core.view().unwrap_or_else(|| View::empty(me.node));
         let (view, views) = watch::channel(Arc::new(first));
-        let (command_sender, commands) = mpsc::unbounded_channel();
+        let (command_sender, commands) = mpsc::channel(MAX_COMMANDS);
         let (record_sender, records) = watch::channel(None);
         let shared = Shared {
             commands: command_sender,
+            key_changes: Arc::default(),
             records: record_sender,
             view: views,
             rejected: 0.into(),
@@ -243,8 +245,7 @@ impl Driver {
                 }
                 Output::Send { stream, bytes } => self.streams.send(stream, bytes),
                 Output::Close { stream } => self.streams.close(stream),
-                // Block the loop until the number is on disk, so that no peer learns it earlier.
-                Output::Boot(boot) => boot::keep(&self.state_dir, boot),
+                Output::Boot(boot) => boot::keep_aside(&self.state_dir, boot, Duration::ZERO),
                 Output::NameTaken { theirs } => {
                     return Err(DriverError::NameTaken {
                         name: self.name.clone(),
@@ -419,9 +420,10 @@ impl Driver {
                 self.leaving.push(told);
                 self.step(Input::Pause(time))
             }
-            Command::Keys(change, done) => {
-                // The caller may have stopped waiting.
-                let _ = done.send(self.change_keys(change));
+            Command::Keys(ring) => {
+                self.cipher.set_ring(ring);
+                // With the new keys, this node may understand other peers. So log ignored peers again.
+                self.warned.clear();
                 Ok(false)
             }
             Command::Secrets(done) => {
@@ -438,18 +440,6 @@ impl Driver {
                 Ok(false)
             }
         }
-    }
-
-    fn change_keys(&mut self, change: KeyChange) -> Result<Vec<KeyEntry>, KeyError> {
-        match change {
-            KeyChange::None => {}
-            KeyChange::Install(key) => self.cipher.change_ring(|ring| ring.install(key))?,
-            KeyChange::Use(id) => self.cipher.change_ring(|ring| ring.use_key(id))?,
-            KeyChange::Remove(id) => self.cipher.change_ring(|ring| ring.remove(id))?,
-        }
-        // With the new keys, this node may understand other peers. So log ignored peers again.
-        self.warned.clear();
-        Ok(self.cipher.secrets().ring()?.list())
     }
 
     fn publish(&mut self) {

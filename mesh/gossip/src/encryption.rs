@@ -67,10 +67,6 @@ impl Secrets {
         self.ring.as_ref().ok_or(KeyError::Insecure)
     }
 
-    pub(crate) fn ring_mut(&mut self) -> Result<&mut Keyring, KeyError> {
-        self.ring.as_mut().ok_or(KeyError::Insecure)
-    }
-
     /// Returns the id and the bytes of the key for sending. Without a ring this is a well-known
     /// key, which still filters damaged packets and other clusters.
     pub(crate) fn primary(&self) -> (KeyId, [u8; 32]) {
@@ -139,11 +135,8 @@ impl DatagramCipher {
     }
 
     /// Changes the ring, and drops ciphers of removed keys.
-    pub(crate) fn change_ring(
-        &mut self,
-        change: impl FnOnce(&mut Keyring) -> Result<(), KeyError>,
-    ) -> Result<(), KeyError> {
-        change(self.secrets.ring_mut()?)?;
+    pub(crate) fn set_ring(&mut self, ring: Keyring) {
+        self.secrets.ring = Some(ring);
         let (id, key) = self.secrets.primary();
         let cipher = session_cipher(&key, &self.secrets.cluster, self.me, self.session);
         self.sending = (id, cipher);
@@ -151,7 +144,6 @@ impl DatagramCipher {
         for session in self.sessions.values_mut() {
             session.ciphers.retain(|(id, _)| secrets.get(*id).is_some());
         }
-        Ok(())
     }
 
     pub(crate) fn seal(&mut self, body: &[u8]) -> Bytes {

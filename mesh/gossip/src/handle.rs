@@ -14,8 +14,9 @@ use tokio::sync::{oneshot, watch};
 use crate::{
     codec::records::{MAX_KEY, MAX_VALUE},
     config::Config,
-    driver::{Command, Driver, KeyChange, Shared, StartError, StreamError, ask},
-    keyring::{Key, KeyEntry, KeyError, KeyId},
+    driver::{Command, Driver, Shared, StartError, StreamError, ask},
+    encryption::Secrets,
+    keyring::{Key, KeyEntry, KeyError, KeyId, Keyring},
     question::Answer,
     stats::Stats,
     table::log::RESERVED,
@@ -86,9 +87,7 @@ impl Gossip {
     /// Replaces this node's records with `own`. Gossip sends only the differences. If some records
     /// cannot be published, the error lists them, and the others are still published.
     pub fn set_records(&self, own: BTreeMap<Bytes, Bytes>) -> Result<(), RecordError> {
-        // Gossip itself adds two records: the node's name, and the mark at the end of the first
-        // set.
-        let most = self.shared.limits.records_per_owner.saturating_sub(2);
+        let most = self.shared.limits.own_records();
         let mut rejected = Vec::new();
         let mut records = BTreeMap::new();
         for (key, value) in own {
@@ -123,64 +122,78 @@ impl Gossip {
     /// Adds seeds. The node retries them until they are members.
     pub fn join(&self, addrs: Vec<SocketAddr>) {
         // If the driver has ended, there is nothing to join.
-        let _ = self.shared.commands.send(Command::Join(addrs));
+        let _ = self.shared.commands.try_send(Command::Join(addrs));
     }
 
     /// Leaves the cluster. The other nodes drop this node's records at once. Waits until they have
     /// been told. The driver then ends.
     pub async fn leave(&self) {
-        let (done, told) = oneshot::channel();
-        if self.shared.commands.send(Command::Leave(done)).is_ok() {
-            let _ = told.await;
-        }
+        self.request(Command::Leave).await;
     }
 
     /// Tells the other nodes that this node stops and will start again within `time`. Until then
     /// they use its records although it is down. Waits until they have been told. The driver then
     /// ends.
     pub async fn pause(&self, time: Duration) {
-        let (done, told) = oneshot::channel();
-        if self.shared.commands.send(Command::Pause(time, done)).is_ok() {
-            let _ = told.await;
-        }
+        self.request(|done| Command::Pause(time, done)).await;
     }
 
     /// Returns the ids of the keys.
     pub async fn keyring_list(&self) -> Result<Vec<KeyEntry>, KeyError> {
-        self.keyring(KeyChange::None).await
+        Ok(self.secrets().await.ok_or(KeyError::Ended)?.ring()?.list())
     }
 
     /// Adds a key that decrypts received packets. Install a new key on every node before any node
     /// encrypts with it.
     pub async fn keyring_install(&self, key: Key) -> Result<Vec<KeyEntry>, KeyError> {
-        self.keyring(KeyChange::Install(key)).await
+        self.change_keys(|ring| ring.install(key)).await
     }
 
     /// Encrypts with this key from now on.
     pub async fn keyring_use(&self, id: KeyId) -> Result<Vec<KeyEntry>, KeyError> {
-        self.keyring(KeyChange::Use(id)).await
+        self.change_keys(move |ring| ring.use_key(id)).await
     }
 
     /// Removes a key. Packets encrypted with it are dropped from now on.
     pub async fn keyring_remove(&self, id: KeyId) -> Result<Vec<KeyEntry>, KeyError> {
-        self.keyring(KeyChange::Remove(id)).await
+        self.change_keys(move |ring| ring.remove(id)).await
     }
 
-    async fn keyring(&self, change: KeyChange) -> Result<Vec<KeyEntry>, KeyError> {
-        let (done, result) = oneshot::channel();
-        let command = Command::Keys(change, done);
-        let sent = self.shared.commands.send(command);
-        sent.map_err(|_| KeyError::Ended)?;
-        result.await.map_err(|_| KeyError::Ended)?
+    /// Changes the ring and its file. Another thread writes the file, so that gossip does not wait for the disk.
+    async fn change_keys(
+        &self,
+        change: impl FnOnce(&mut Keyring) -> Result<(), KeyError> + Send + 'static,
+    ) -> Result<Vec<KeyEntry>, KeyError> {
+        let turn = Arc::clone(&self.shared.key_changes).lock_owned().await;
+        let mut ring = self.secrets().await.ok_or(KeyError::Ended)?.ring()?.clone();
+        let commands = self.shared.commands.clone();
+        // This goes on if the caller stops waiting, so that the file and the ring stay the same.
+        let changed = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            change(&mut ring)?;
+            let list = ring.list();
+            commands.blocking_send(Command::Keys(ring)).map_err(|_| KeyError::Ended)?;
+            Ok(list)
+        });
+        changed.await.map_err(|_| KeyError::Ended)?
+    }
+
+    /// Returns the keys, or `None` if the driver has ended.
+    async fn secrets(&self) -> Option<Secrets> {
+        self.request(Command::Secrets).await
+    }
+
+    /// Sends a command and waits for its answer. Returns `None` if the driver has ended.
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        let (done, answer) = oneshot::channel();
+        self.shared.commands.send(command(done)).await.ok()?;
+        answer.await.ok()
     }
 
     /// Sends a question to the program on another node, and returns its answer. `to` is the address
     /// of that node's gossip.
     pub async fn ask(&self, to: SocketAddr, question: &[u8]) -> Result<Answer, StreamError> {
-        let (done, secrets) = oneshot::channel();
-        // If the driver has ended, `secrets` returns an error.
-        let _ = self.shared.commands.send(Command::Secrets(done));
-        let secrets = secrets.await.map_err(|_| StreamError::Closed)?;
+        let secrets = self.secrets().await.ok_or(StreamError::Closed)?;
         ask(to, question, &secrets).await
     }
 
@@ -188,21 +201,17 @@ impl Gossip {
     /// node shows it.
     pub fn greet(&self, to: SocketAddr) {
         // If the driver has ended, this node is leaving.
-        let _ = self.shared.commands.send(Command::Greet(to));
+        let _ = self.shared.commands.try_send(Command::Greet(to));
     }
 
     /// Returns the time since the last datagram from a node, or `None` if there was none.
     pub async fn last_heard(&self, node: NodeId) -> Option<Duration> {
-        let (done, heard) = oneshot::channel();
-        self.shared.commands.send(Command::LastHeard(node, done)).ok()?;
-        heard.await.ok()?
+        self.request(|done| Command::LastHeard(node, done)).await?
     }
 
     /// Returns the counters. Once the driver has ended, they are zero.
     pub async fn stats(&self) -> Stats {
-        let (done, stats) = oneshot::channel();
-        let _ = self.shared.commands.send(Command::Stats(done));
-        let mut stats = stats.await.unwrap_or_default();
+        let mut stats = self.request(Command::Stats).await.unwrap_or_default();
         stats.records_rejected = self.shared.rejected.load(Ordering::Relaxed);
         stats
     }

@@ -22,15 +22,6 @@ use crate::{
 };
 use log::{AWAY, Applied, LEFT, Log, NAME, READY, RESERVED};
 
-/// The retention times of data that is no longer shown.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Retention {
-    /// Deletes, and the logs of owners that are down or left.
-    pub(crate) gone: Duration,
-    /// The previous records of a restarted owner, until its new ones are complete.
-    pub(crate) previous: Duration,
-}
-
 #[derive(Debug)]
 struct Slot {
     log: Log,
@@ -54,6 +45,10 @@ impl Slot {
         }
     }
 
+    fn is_down(&self) -> bool {
+        self.hidden.is_some() && !self.log.departed()
+    }
+
     fn hash(&self, owner: NodeId) -> u64 {
         if self.hidden.is_none() && !self.log.departed() { self.log.hash(owner) } else { 0 }
     }
@@ -64,7 +59,8 @@ impl Slot {
 pub(crate) struct Table {
     me: NodeId,
     limits: Limits,
-    keep: Retention,
+    /// The retention time of deletes, and of the logs of owners that are down or left.
+    keep: Duration,
     slots: BTreeMap<NodeId, Slot>,
     living: BTreeSet<NodeId>,
     buckets: Buckets,
@@ -73,7 +69,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn new(me: NodeId, boot: u64, limits: Limits, keep: Retention) -> Self {
+    pub(crate) fn new(me: NodeId, boot: u64, limits: Limits, keep: Duration) -> Self {
         let mut table = Self {
             me,
             limits,
@@ -131,7 +127,7 @@ impl Table {
         self.slots.get(&owner)?.log.value(&NAME)
     }
 
-    /// Returns a visible record. Ignores records from before a restart.
+    /// Returns a visible record.
     #[cfg(feature = "sim")]
     pub(crate) fn visible(&self, owner: NodeId, key: &Bytes) -> Option<&Bytes> {
         let slot = self.slots.get(&owner)?;
@@ -140,11 +136,13 @@ impl Table {
 
     /// Starts a new log for this node with a higher boot number, and copies the current records.
     pub(crate) fn reboot(&mut self, boot: u64, now: Duration) {
-        let held: Vec<(Bytes, Bytes)> = self.slots.get(&self.me).map_or_else(Vec::new, |slot| {
-            let live = slot.log.live();
-            live.map(|(k, v)| (k.clone(), v.clone())).collect()
-        });
-        let gone = now + self.keep.gone;
+        let mut held: Vec<(Bytes, Bytes)> =
+            self.slots.get(&self.me).map_or_else(Vec::new, |slot| {
+                let live = slot.log.live();
+                live.map(|(k, v)| (k.clone(), v.clone())).collect()
+            });
+        held.sort_by_key(|(key, _)| *key == READY);
+        let gone = now + self.keep;
         self.update(self.me, |slot| {
             slot.hidden = None;
             slot.log = Log::new(boot);
@@ -162,7 +160,7 @@ impl Table {
         records: BTreeMap<Bytes, Bytes>,
         now: Duration,
     ) -> Vec<Bytes> {
-        let gone = now + self.keep.gone;
+        let gone = now + self.keep;
         let limit = self.limits.records_per_owner;
         let mut changed = Vec::new();
         self.update(self.me, |slot| {
@@ -225,7 +223,7 @@ impl Table {
         if !self.admit(owner, boot, now) {
             return if self.slots.contains_key(&owner) { Applied::Stale } else { Applied::Full };
         }
-        let (limit, gone) = (self.limits.records_per_owner, now + self.keep.gone);
+        let (limit, gone) = (self.limits.records_per_owner, now + self.keep);
         let applied = self.update(owner, |slot| {
             let applied = slot.log.apply(change, limit, gone);
             slot.update_visibility(now);
@@ -242,7 +240,7 @@ impl Table {
         if !self.admit(owner, part.boot, now) {
             return (Vec::new(), !self.slots.contains_key(&owner));
         }
-        let (limit, gone) = (self.limits.records_per_owner, now + self.keep.gone);
+        let (limit, gone) = (self.limits.records_per_owner, now + self.keep);
         let hash = self.hash();
         let merged = self.update(owner, |slot| {
             let merged = slot.log.merge(part, owned, limit, gone);
@@ -264,11 +262,9 @@ impl Table {
             Some(known) if boot == known => true,
             Some(_) => {
                 let living = self.living.contains(&owner);
-                let previous = now + self.keep.previous;
                 self.update(owner, |slot| {
                     let counts = living || slot.away.is_some();
-                    let log = std::mem::replace(&mut slot.log, Log::new(boot));
-                    slot.log = log.into_next_boot(boot, counts.then_some(previous));
+                    slot.log = Log::new(boot);
                     slot.hidden = if counts { None } else { slot.hidden.or(Some(now)) };
                 });
                 true
@@ -285,11 +281,9 @@ impl Table {
         }
     }
 
-    /// Shows the records of an owner that is alive with this boot number. After a restart its old
-    /// records stay visible for a while, unless they were already hidden.
-    pub(crate) fn show(&mut self, owner: NodeId, boot: u64, now: Duration) {
+    /// Shows the records of an owner that is alive with this boot number.
+    pub(crate) fn show(&mut self, owner: NodeId, boot: u64) {
         self.living.insert(owner);
-        let keep = self.keep.previous;
         let Some((known, departed)) = self.latest_boot(owner) else {
             return;
         };
@@ -298,9 +292,7 @@ impl Table {
         }
         self.update(owner, |slot| {
             if known < boot {
-                let held = slot.hidden.is_none();
-                let log = std::mem::replace(&mut slot.log, Log::new(boot));
-                slot.log = log.into_next_boot(boot, held.then_some(now + keep));
+                slot.log = Log::new(boot);
             }
             (slot.hidden, slot.away) = (None, None);
         });
@@ -335,10 +327,13 @@ impl Table {
     /// Returns the changes that a peer lacks in the buckets of `mask`, up to `budget` bytes.
     /// `theirs` describes the peer's logs.
     pub(crate) fn parts(&self, theirs: &[Digest], mask: u64, mut budget: usize) -> Vec<Part> {
+        // Only a node that has just started gets the logs of owners that are down. Otherwise nodes would give them to
+        // each other again after their retention time.
+        let is_new = mask == u64::MAX && theirs.iter().all(|digest| digest.contig == 0);
         let theirs: BTreeMap<NodeId, &Digest> = theirs.iter().map(|d| (d.owner, d)).collect();
         let mut parts = Vec::new();
         for (&owner, slot) in self.in_buckets(mask) {
-            if slot.hidden.is_some() && !slot.log.departed() {
+            if slot.is_down() && !is_new {
                 continue;
             }
             let ours = slot.log.digest(owner);
@@ -382,9 +377,9 @@ impl Table {
             shown = true;
         }
         for slot in self.slots.values_mut() {
-            shown |= slot.log.expire(now);
+            slot.log.expire(now);
         }
-        let keep = self.keep.gone;
+        let keep = self.keep;
         let before = self.slots.len();
         // Hidden logs are not part of any hash, so the hashes stay valid.
         self.slots.retain(|_, slot| slot.hidden.is_none_or(|since| since + keep > now));
@@ -398,6 +393,17 @@ impl Table {
             .filter(|(_, slot)| !slot.log.departed())
             .map(|(owner, slot)| (*owner, slot.log.owner_view(slot.hidden.is_none())))
             .collect()
+    }
+
+    /// Returns the owners that have left, with their last boot numbers.
+    pub(crate) fn departed(&self) -> BTreeMap<NodeId, u64> {
+        let departed = self.slots.iter().filter(|(_, slot)| slot.log.departed());
+        departed.map(|(owner, slot)| (*owner, slot.log.boot)).collect()
+    }
+
+    /// Returns true if an owner is down. No hash shows whether a peer knows that it has left.
+    pub(crate) fn has_owners_down(&self) -> bool {
+        self.slots.values().any(Slot::is_down)
     }
 
     fn in_buckets(&self, mask: u64) -> impl Iterator<Item = (&NodeId, &Slot)> {

@@ -18,6 +18,8 @@ pub struct View {
     pub namesakes: BTreeMap<NodeId, SocketAddr>,
     /// Records by owner. An owner keeps the same `Arc` until something in it changes.
     pub owners: BTreeMap<NodeId, Arc<Owner>>,
+    /// The owners that have left not long ago, with their last boot numbers.
+    pub departed: BTreeMap<NodeId, u64>,
     /// True if the view is complete: the node has pulled from a member, has no seeds, or got no
     /// answer from any seed in time. Until then, missing entries do not mean that something was
     /// removed.
@@ -35,6 +37,7 @@ impl View {
             members: BTreeMap::new(),
             namesakes: BTreeMap::new(),
             owners: BTreeMap::new(),
+            departed: BTreeMap::new(),
             synced: false,
             table_hash: 0,
             membership_hash: 0,
@@ -76,7 +79,7 @@ pub enum MemberState {
     /// The member did not answer a probe, and can still refute the suspicion. Its records remain
     /// valid.
     Suspect,
-    /// The member did not refute the suspicion. Its records are kept but hidden.
+    /// The member did not refute the suspicion. Its records are kept for a while.
     Down,
     /// The member left the cluster. Its records are dropped.
     Left,
@@ -92,12 +95,15 @@ impl MemberState {
 /// The records of one owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// The boot number of the owner that wrote these records. After a restart the old records stay
-    /// here until the owner has published its first complete set.
+    /// The boot number of the owner that wrote these records.
     pub boot: u64,
-    /// True if the owner is alive. Otherwise the records must not be used. They are kept for a
-    /// while in case the owner comes back.
+    /// True if the owner is alive, or has announced a pause. Only such records are kept equal on all nodes.
     pub visible: bool,
+    /// True if the first set of records after the owner's start has arrived whole. Until then, a missing record was
+    /// not removed.
+    pub complete: bool,
+    /// The number of changes since the owner's start that have arrived without a gap.
+    pub position: u64,
     /// The records by key. Consecutive views share unchanged parts, so [`OrdMap::diff`] is fast.
     pub records: OrdMap<Bytes, Bytes>,
 }

@@ -8,8 +8,8 @@ use std::{
 };
 
 use crate::{
-    Network, NetworkName, Node, NodeId, NodeSlices, Record, RecordKey, Service, Snapshot, Task,
-    TaskId, TaskView,
+    Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Reach, Record, RecordKey, Service,
+    Snapshot, Task, TaskId, TaskView,
 };
 
 /// The number of changed tasks above which a full merge is faster than looking up each task at
@@ -19,13 +19,20 @@ const FEW_TASKS: usize = 256;
 /// The records of one node.
 #[derive(Debug, Clone, Default)]
 struct Owner {
-    /// True if the node is a member now. The catalog keeps the records of an absent node, but only
-    /// uses them where forgetting them would do harm. For example, its slices stay claimed.
+    /// True if the node's agent answers.
     visible: bool,
+    reach: Reach,
     records: BTreeMap<RecordKey, Held>,
 }
 
 impl Owner {
+    /// Returns true if the node has said that it leaves, and has fallen silent since. Only its slices
+    /// stay claimed then.
+    fn has_left(&self) -> bool {
+        let node = self.records.get(&RecordKey::Node);
+        !self.visible && matches!(node, Some(Held::Node(node)) if node.state == NodeState::Leaving)
+    }
+
     /// Returns true if the node itself declares this object, and false if it only repeats the
     /// declaration of others.
     fn declares(&self, key: &RecordKey) -> bool {
@@ -139,6 +146,28 @@ impl Catalog {
         true
     }
 
+    /// Sets the reach of a node. Returns true if that changes the snapshot.
+    pub fn set_reach(&mut self, node: NodeId, reach: Reach) -> bool {
+        let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.reach != reach) else {
+            return false;
+        };
+        let before = std::mem::replace(&mut owner.reach, reach);
+        // While a node stays silent, only the timeouts of its tasks' services change anything.
+        let differs = |record: &Held| match record {
+            Held::Task(task) => {
+                let service = task.service.as_ref().and_then(|id| self.merged.services.get(id));
+                let is_lost = |reach| merge::is_lost(reach, service.map(|view| &*view.service));
+                is_lost(before) != is_lost(reach)
+            }
+            _ => false,
+        };
+        let changed = std::mem::discriminant(&before) != std::mem::discriminant(&reach)
+            || owner.records.values().any(differs);
+        self.revision += u64::from(changed);
+        self.stale |= changed;
+        changed
+    }
+
     /// Forgets a node. Returns true if it was known.
     pub fn remove_owner(&mut self, owner: &NodeId) -> bool {
         let known = self.owners.remove(owner).is_some();
@@ -184,12 +213,14 @@ impl Catalog {
     /// Updates one task in the merged snapshot from the current records.
     fn follow_task(&mut self, id: &TaskId) {
         let key = RecordKey::Task(id.clone());
-        let visible = self.owners.iter().filter(|(_, owner)| owner.visible);
-        let mut found = visible.filter_map(|(node, owner)| match owner.records.get(&key) {
-            Some(Held::Task(task)) => Some(merge::task_view(*node, task, &self.merged.nodes)),
+        let present = self.owners.iter().filter(|(_, owner)| !owner.has_left());
+        let found = present.filter_map(|(node, owner)| match owner.records.get(&key) {
+            Some(Held::Task(task)) => Some((*node, owner, task)),
             _ => None,
         });
-        let new = found.next();
+        let new = found.min_by_key(|(_, owner, _)| !owner.visible);
+        let new =
+            new.map(|(node, owner, task)| merge::task_view(node, owner.reach, task, &self.merged));
         let old = self.merged.tasks.get(id).cloned();
         if old == new {
             return;

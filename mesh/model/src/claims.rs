@@ -8,6 +8,7 @@
 //! those of narrow routes never.
 
 mod subnets;
+mod taken;
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
@@ -19,6 +20,7 @@ use crate::{
     ServiceId, Slice, Snapshot,
 };
 pub use subnets::{ingress_network, node_within, own_range, subnet, users};
+pub use taken::Taken;
 
 /// The range of published ports that users did not choose (the same as Docker's).
 pub const PORT_RANGE: std::ops::RangeInclusive<u16> = 30000..=32767;
@@ -130,6 +132,21 @@ pub fn slice(
         .ok_or(Exhausted::Slices { network: name.clone(), subnet: range })
 }
 
+/// Returns the smallest slice of a network that contains an address, unless a part of it is claimed.
+pub fn free_block_around(
+    snapshot: &Snapshot,
+    name: &NetworkName,
+    ip: Ipv4Addr,
+) -> Option<Ipv4Network> {
+    let declared = &snapshot.networks.get(name)?.network;
+    let length = slice_prefix(declared.subnet);
+    let block = network(network(ip, length).network(), length);
+    let mut claims = snapshot.claimed.get(name).into_iter().flatten();
+    let is_free = !block.overlaps(vip_range(declared.subnet))
+        && !claims.any(|(_, slice)| slice.prefix.overlaps(block));
+    (is_free && declared.own_range.is_none() && declared.subnet.contains(ip)).then_some(block)
+}
+
 /// Returns the position of the node's first slice in the ingress network. It is unique to the node.
 /// In other networks, nodes start their search at this number, so that they do not collide.
 fn place_on_ingress(snapshot: &Snapshot, node: NodeId) -> u64 {
@@ -151,7 +168,8 @@ struct Used {
 
 impl Used {
     fn new(snapshot: &Snapshot, range: Ipv4Network) -> Self {
-        let peers = snapshot.nodes.values().flat_map(|node| &node.peers);
+        let peers =
+            snapshot.nodes.values().chain(snapshot.away.values()).flat_map(|node| &node.peers);
         Self {
             routes: users(snapshot, range).map(|(_, used)| used).collect(),
             peers: peers.copied().collect(),
@@ -182,19 +200,14 @@ impl Used {
 /// The network is not declared, or has no free virtual address.
 pub fn vip(
     snapshot: &Snapshot,
+    taken: &Taken,
     service: &ServiceId,
     name: &NetworkName,
 ) -> Result<Ipv4Addr, Exhausted> {
     let own = declared(snapshot, name)?.own_addresses();
     let range = vip_range(own);
     let broadcast = own.broadcast();
-    let taken = |vip: Ipv4Addr| {
-        snapshot.services.values().any(|view| {
-            view.service.id != *service
-                && view.service.networks.iter().any(|n| n.name == *name && n.vip == Some(vip))
-        })
-    };
-    let free = |vip: &Ipv4Network| vip.ip() != broadcast && !taken(vip.ip());
+    let free = |vip: &Ipv4Network| vip.ip() != broadcast && !taken.has_vip(service, name, vip.ip());
     let start = hash(&["vip", service.as_str(), name.as_str()]);
     Used::new(snapshot, range)
         .first_beside(|| blocks(range, 32, start).filter(free))
@@ -208,7 +221,7 @@ pub fn vip(
 /// # Errors
 /// No free range is left.
 pub fn published_port(
-    snapshot: &Snapshot,
+    taken: &Taken,
     service: &ServiceId,
     port: &PublishedPort,
     others: &[PublishedPort],
@@ -217,12 +230,8 @@ pub fn published_port(
     let start =
         hash(&["port", service.as_str(), &port.target.to_string(), &port.protocol.to_string()]);
     let free = |candidate: &PublishedPort| {
-        let elsewhere = snapshot
-            .services
-            .values()
-            .filter(|view| view.service.id != *service)
-            .flat_map(|view| &view.service.ports);
-        !elsewhere.chain(others).any(|other| other.conflicts(candidate))
+        !taken.has_port(service, *candidate)
+            && !others.iter().any(|other| other.conflicts(candidate))
     };
     probe(start, u32::from(last - first) + 1)
         .filter_map(|i| u16::try_from(u32::from(first) + i).ok())

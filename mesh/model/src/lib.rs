@@ -18,13 +18,14 @@ mod record;
 mod service;
 pub mod shares;
 mod snapshot;
+mod standing;
 
 pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};
 pub use link::{NetworkLink, TaskLink};
-pub use port::{Protocol, PublishMode, PublishedPort};
+pub use port::{PortHolders, Protocol, PublishMode, PublishedPort};
 pub use ranges::private_ranges;
 pub use record::{
     DecodeError, DockerAddress, EncodeError, Endpoint, MAX_RECORD_BYTES, MacAddress, Network, Node,
@@ -35,6 +36,7 @@ pub use service::{
     ServiceNetwork,
 };
 pub use snapshot::{NetworkView, Problem, ServiceView, Snapshot, TaskView};
+pub use standing::{Reach, Standing};
 
 /// The name of the built-in network. Through it, every node reaches the tasks of published ports.
 pub const INGRESS_NETWORK: &str = "ingress";

@@ -1,6 +1,6 @@
 //! Published ports.
 
-use std::{fmt, net::IpAddr};
+use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -98,6 +98,45 @@ impl PublishedPort {
     pub fn excludes(&self, other: &Self) -> bool {
         let host_only = self.mode == PublishMode::Host && other.mode == PublishMode::Host;
         !host_only && self.conflicts(other)
+    }
+}
+
+/// Published ports with their holders. A lookup does not depend on the number of ports.
+#[derive(Debug)]
+pub struct PortHolders<T>(BTreeMap<(Protocol, u16), Vec<(PublishedPort, T)>>);
+
+impl<T> Default for PortHolders<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T: Clone + PartialEq> PortHolders<T> {
+    /// Adds the ports of a holder.
+    pub fn add(&mut self, holder: &T, ports: &[PublishedPort]) {
+        for port in ports {
+            for (published, _) in port.pairs() {
+                self.0.entry((port.protocol, published)).or_default().push((*port, holder.clone()));
+            }
+        }
+    }
+
+    /// Removes these ports of a holder.
+    pub fn remove(&mut self, holder: &T, ports: &[PublishedPort]) {
+        for port in ports {
+            for (published, _) in port.pairs() {
+                if let Some(held) = self.0.get_mut(&(port.protocol, published)) {
+                    held.retain(|(_, other)| other != holder);
+                }
+            }
+        }
+    }
+
+    /// Returns the ports that conflict with a port, each with its holder. A range may appear several times.
+    pub fn conflicting(&self, port: PublishedPort) -> impl Iterator<Item = &(PublishedPort, T)> {
+        let held =
+            port.pairs().filter_map(move |(published, _)| self.0.get(&(port.protocol, published)));
+        held.flatten().filter(move |(other, _)| port.conflicts(other))
     }
 }
 

@@ -11,7 +11,7 @@ use ipnetwork::Ipv4Network;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{NetworkName, Service, ServiceId, TaskId, cbor};
+use crate::{NetworkName, Protocol, Service, ServiceId, TaskId, cbor};
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
 /// datagram.
@@ -122,9 +122,30 @@ pub struct Node {
     #[cbor(default, with = "cbor::v4_networks")]
     #[serde(default)]
     pub peers: Vec<Ipv4Network>,
+    /// The number of records of one node that this node can hold. Agents that publish none hold
+    /// [`Self::FORMER_MAX_RECORDS`].
+    #[n(8)]
+    #[serde(default)]
+    pub max_records: Option<u32>,
+    /// The first [`Self::MAX_UNSERVED`] published ports that the node cannot serve, for example
+    /// because another process holds them.
+    #[n(9)]
+    #[cbor(default)]
+    #[serde(default)]
+    pub unserved: Vec<(Protocol, u16)>,
 }
 
 impl Node {
+    /// The number of records of one node that an agent of the release a160b14 can hold.
+    pub const FORMER_MAX_RECORDS: u32 = 4094;
+    /// The maximum length of [`Self::unserved`].
+    pub const MAX_UNSERVED: usize = 32;
+
+    /// Returns true if the node does not say that it fails to serve a port.
+    pub fn may_serve(&self, port: (Protocol, u16)) -> bool {
+        self.unserved.len() < Self::MAX_UNSERVED && !self.unserved.contains(&port)
+    }
+
     /// Returns the ranges that the node uses outside the overlay and that overlap with this one.
     pub fn uses(&self, range: Ipv4Network) -> impl Iterator<Item = Ipv4Network> + '_ {
         let underlay = match self.underlay {

@@ -225,6 +225,11 @@ pub struct Service {
     #[cbor(default)]
     #[serde(default)]
     pub docker_vips: Vec<DockerAddress>,
+    /// The time for which connections wait for a task whose node does not answer, in milliseconds.
+    /// `None` means [`Self::DEFAULT_NODE_TIMEOUT_MS`].
+    #[n(21)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_timeout_ms: Option<u32>,
 }
 
 impl Service {
@@ -232,6 +237,10 @@ impl Service {
     pub const DEFAULT_DRAIN_MS: u32 = 10_000;
     /// The default time after which an idle UDP flow is forgotten.
     pub const DEFAULT_UDP_IDLE_MS: u32 = 30_000;
+    /// The default time for which connections wait for a node that does not answer.
+    pub const DEFAULT_NODE_TIMEOUT_MS: u32 = 30_000;
+    /// The longest such time. The other nodes forget a dead node after it.
+    pub const MAX_NODE_TIMEOUT_MS: u32 = 600_000;
 
     /// Creates a service with default options, without networks and ports.
     pub fn new(id: ServiceId) -> Self {
@@ -257,6 +266,7 @@ impl Service {
             ipv6: false,
             turn: 0,
             docker_vips: Vec::new(),
+            node_timeout_ms: None,
         }
     }
 

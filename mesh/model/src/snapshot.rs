@@ -12,8 +12,8 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use crate::{
-    Endpoint, Network, NetworkName, Node, NodeId, PublishedPort, Service, ServiceId, Slice, Task,
-    TaskId, TaskState,
+    Endpoint, Network, NetworkName, Node, NodeId, PublishedPort, Service, ServiceId, Slice,
+    Standing, Task, TaskId, TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -32,8 +32,8 @@ impl fmt::Display for Problem {
 pub struct NetworkView {
     /// The declaration that counts.
     pub network: Arc<Network>,
-    /// The nodes that publish this declaration as their own. The first of them is responsible for
-    /// it. The set is empty if only nodes that use the network repeat its declaration.
+    /// The nodes that publish this declaration as their own. The set is empty if
+    /// only nodes that use the network repeat its declaration.
     pub declared_by: BTreeSet<NodeId>,
     /// The slices of each node. A contested slice is listed only for the node that keeps it.
     pub slices: BTreeMap<NodeId, Vec<Slice>>,
@@ -69,8 +69,8 @@ impl NetworkView {
 pub struct ServiceView {
     /// The declaration that counts.
     pub service: Arc<Service>,
-    /// The nodes that publish this declaration as their own. The first of them is responsible for
-    /// it. The set is empty if only nodes that use the service repeat its declaration.
+    /// The nodes that publish this declaration as their own. The set is empty if
+    /// only nodes that use the service repeat its declaration.
     pub declared_by: BTreeSet<NodeId>,
     /// The ports that are actually published: the declared ports without those that another service
     /// holds.
@@ -88,8 +88,11 @@ pub struct TaskView {
     pub task: Arc<Task>,
     /// The node on which the task runs.
     pub node: NodeId,
-    /// The task's effective state. On a draining node, every healthy task of a service drains.
+    /// The task's effective state. On a draining node, every healthy task of a service drains. On a
+    /// node that does not answer, it is unhealthy.
     pub state: TaskState,
+    /// The standing that follows from the task's node.
+    pub standing: Standing,
 }
 
 impl TaskView {
@@ -112,9 +115,11 @@ pub struct Snapshot {
     pub synced: bool,
     /// The nodes that are members now.
     pub nodes: BTreeMap<NodeId, Arc<Node>>,
-    /// Nodes that are down but were members recently. Their kernels may still forward packets
-    /// without an agent.
+    /// The nodes whose agents are silent. Their records count, because their kernels may still
+    /// forward packets.
     pub away: BTreeMap<NodeId, Arc<Node>>,
+    /// The nodes whose data paths do not answer.
+    pub silent: BTreeSet<NodeId>,
     /// Networks by name.
     pub networks: BTreeMap<NetworkName, NetworkView>,
     /// Services by id.
@@ -137,6 +142,7 @@ impl Snapshot {
             synced: false,
             nodes: BTreeMap::new(),
             away: BTreeMap::new(),
+            silent: BTreeSet::new(),
             networks: BTreeMap::new(),
             services: OrdMap::new(),
             tasks: OrdMap::new(),
@@ -146,10 +152,20 @@ impl Snapshot {
         }
     }
 
+    /// Returns the record of a node, also if it is away.
+    pub fn node(&self, node: &NodeId) -> Option<&Arc<Node>> {
+        self.nodes.get(node).or_else(|| self.away.get(node))
+    }
+
+    /// Returns the node that is responsible for an object: the first one that declares it and is not
+    /// away.
+    pub fn responsible(&self, declared_by: &BTreeSet<NodeId>) -> Option<NodeId> {
+        declared_by.iter().copied().find(|node| !self.away.contains_key(node))
+    }
+
     /// Returns a node's name for display. For an unknown node, it is the start of its id.
     pub fn node_name(&self, node: &NodeId) -> String {
-        self.nodes
-            .get(node)
+        self.node(node)
             .map_or_else(|| node.to_string().chars().take(12).collect(), |n| n.name.clone())
     }
 
@@ -167,10 +183,8 @@ impl Snapshot {
 
     /// Finds a service by its name, its id, or the start of its id if only one service matches.
     pub fn find_service(&self, name: &str) -> Option<&ServiceView> {
-        let exact = self
-            .services
-            .values()
-            .find(|v| v.service.name == name || v.service.id.as_str() == name);
+        let by_id = name.parse::<ServiceId>().ok().and_then(|id| self.services.get(&id));
+        let exact = by_id.or_else(|| self.services.values().find(|v| v.service.name == name));
         exact.or_else(|| {
             let mut starting = self
                 .services
@@ -196,6 +210,6 @@ impl Snapshot {
 
     /// Returns the underlay address of a node.
     pub fn underlay(&self, node: &NodeId) -> Option<IpAddr> {
-        self.nodes.get(node).map(|n| n.underlay)
+        self.node(node).map(|n| n.underlay)
     }
 }

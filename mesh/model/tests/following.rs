@@ -69,6 +69,8 @@ fn node() -> impl Strategy<Value = Record> {
             ipv6: false,
             ranges: Vec::new(),
             peers: Vec::new(),
+            max_records: None,
+            unserved: Vec::new(),
         })
     })
 }

@@ -28,6 +28,8 @@ fn node(name: &str, state: NodeState) -> Record {
         ipv6: false,
         ranges: Vec::new(),
         peers: Vec::new(),
+        max_records: None,
+        unserved: Vec::new(),
     })
 }
 

@@ -17,7 +17,7 @@ use crate::{AttachEndpoint, names};
 pub(crate) struct Desired {
     /// The networks of this node, by VNI.
     pub(crate) networks: BTreeMap<u32, DesiredNetwork>,
-    /// The underlay addresses of the other members, including those that left not long ago.
+    /// The underlay addresses of the other members, including those that are away.
     pub(crate) members: BTreeSet<IpAddr>,
 }
 
@@ -55,8 +55,6 @@ pub(crate) enum SliceLocation {
         /// The other node's underlay address.
         underlay: IpAddr,
     },
-    /// On a node that is away. Packets to it must not take the node's own routes.
-    Away,
 }
 
 /// A part of a network that this node does not route, because the route would cut off an address that the node needs.
@@ -169,9 +167,6 @@ impl DesiredNetwork {
         network.places.extend(
             tasks_outside_slices(snapshot, view).map(|(ip, place)| (Ipv4Network::from(ip), place)),
         );
-        for slice in away(snapshot, name) {
-            network.places.entry(slice).or_insert(SliceLocation::Away);
-        }
         network
     }
 
@@ -235,14 +230,6 @@ fn place(snapshot: &Snapshot, view: &NetworkView, node: &NodeId) -> Option<Slice
     Some(SliceLocation::Remote { gateway: view.gateway(node)?, underlay: snapshot.underlay(node)? })
 }
 
-/// Returns the slices of nodes that are away.
-fn away(snapshot: &Snapshot, network: &NetworkName) -> impl Iterator<Item = Ipv4Network> {
-    let claims = snapshot.claimed.get(network).into_iter().flatten();
-    // Before the snapshot is synced, a node may only seem to be away.
-    let away = claims.filter(|(node, _)| snapshot.synced && snapshot.away.contains_key(node));
-    away.map(|(_, slice)| slice.prefix)
-}
-
 /// Returns the tasks whose addresses are not in their node's slices, for example because Docker's IPAM assigned them.
 fn tasks_outside_slices(
     snapshot: &Snapshot,
@@ -255,7 +242,9 @@ fn tasks_outside_slices(
         let IpAddr::V4(ip) = endpoint.ip else {
             return None;
         };
-        let stray = view.network.subnet.contains(ip) && view.slice_owner(ip) != Some(task.node);
+        let mut slices = view.slices.get(&task.node).into_iter().flatten();
+        let stray =
+            view.network.subnet.contains(ip) && !slices.any(|slice| slice.prefix.contains(ip));
         stray.then_some((ip, place(snapshot, view, &task.node)?))
     })
 }

@@ -23,10 +23,12 @@ mod alias;
 mod attach;
 mod changes;
 mod config;
+mod connections;
 mod desired;
 mod error;
 mod inside;
 mod ipsec;
+mod left;
 mod legacy_tables;
 mod links;
 mod mtu;
@@ -39,6 +41,7 @@ mod node_network;
 mod objects;
 mod packet_filter;
 mod plug;
+mod probe;
 mod program;
 mod ranges;
 mod repair;
@@ -74,14 +77,20 @@ pub use crate::{
     attach::{AttachEndpoint, Attachment, PortRange},
     changes::{Changes, Looks},
     config::{Config, DEFAULT_PORT, VipSockets},
+    connections::abort_connections,
     error::{Failure, OverlayError},
+    left::LeftLink,
     netlink::NetlinkError,
     netns::{NetnsRef, processes},
-    nft::{fingerprint as filter_fingerprint, run as run_filter_program},
+    nft::{
+        fingerprint as filter_fingerprint, run as run_filter_program,
+        run_within as run_filter_program_within,
+    },
     node_address::outside_addresses,
     node_network::NodeNetwork,
     packet_filter::Counters,
     plug::Plug,
+    probe::{PROBE_PORT, probe_socket},
     sandboxes::{DOCKER_SANDBOXES, on_docker_overlays},
 };
 
@@ -295,26 +304,6 @@ impl Overlay {
         self.attached.remove(id);
         self.addresses.remove(id);
         Ok(())
-    }
-
-    /// Returns the attached tasks, including those of an earlier run.
-    pub fn attachments(&self) -> BTreeSet<TaskId> {
-        self.attached.keys().cloned().collect()
-    }
-
-    /// Returns the tasks whose link [`Self::plug`] has created, but which is not in the task's namespace. Docker has not
-    /// moved it yet, or has moved it back because the container has ended.
-    ///
-    /// # Errors
-    /// Fails if links cannot be listed.
-    pub fn unplugged(&mut self) -> Result<BTreeSet<TaskId>, OverlayError> {
-        let links = self.links()?;
-        let aliases = links.iter().filter_map(Alias::of);
-        let is_here = |alias: &Alias| {
-            let name = names::movable_end(&alias.task, &alias.network);
-            links.iter().any(|link| link.name == name)
-        };
-        Ok(aliases.filter(is_here).map(|alias| alias.task).collect())
     }
 
     /// Returns the tasks that had lost a link at the last call of [`Self::node_network`], most likely together with

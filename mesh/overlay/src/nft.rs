@@ -2,12 +2,21 @@
 
 use std::{
     cell::Cell,
+    collections::BTreeMap,
+    fs::File,
     hash::{DefaultHasher, Hasher},
-    io::{self, Write as _},
+    io::{self, Seek as _, Write as _},
     process::{Command, Stdio},
+    sync::{Mutex, PoisonError, mpsc},
+    thread,
+    time::{Duration, Instant},
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use rustix::{
+    fs::{MemfdFlags, memfd_create},
+    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
+};
 
 use crate::{legacy_tables, netlink::Asker};
 
@@ -18,15 +27,47 @@ pub(crate) const PROGRAM: &str = "nft";
 /// `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
 const GET_GENERATION: u16 = 10 << 8 | 16;
 
+/// The time that a program has to change or list the overlay's rules.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that it has for [`SUSPICION`] after it hung. The callers have other work, which must not wait each time.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
+const SUSPICION: Duration = Duration::from_mins(1);
+
+/// The time at which each program last used up [`TIMEOUT`].
+static HUNG: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+
 /// Runs a program of the packet filter and returns its output. A script for `nft -f -` is one transaction.
 ///
 /// # Errors
-/// The kind is [`io::ErrorKind::NotFound`] if the program is not installed. Otherwise the error is the first line of the
-/// program's own message.
+/// The kind is [`io::ErrorKind::NotFound`] if the program is not installed, and [`io::ErrorKind::TimedOut`] if it hangs.
+/// Otherwise the error is the first line of the program's own message.
 pub fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
-    let mut child = Command::new(program)
+    let hung = || HUNG.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_suspect = hung().get(program).is_some_and(|at| at.elapsed() < SUSPICION);
+    let output = run_within(program, args, input, if is_suspect { SHORT_TIMEOUT } else { TIMEOUT });
+    if !is_suspect && output.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+        hung().insert(program.to_owned(), Instant::now());
+    }
+    output
+}
+
+/// Does the same as [`run`], and kills the program after `timeout`.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_within(
+    program: &str,
+    args: &[&str],
+    input: &str,
+    timeout: Duration,
+) -> io::Result<String> {
+    // A file in memory takes the whole script at once, and a pipe would block on a program that does not read.
+    let mut script = File::from(memfd_create("script", MemfdFlags::CLOEXEC)?);
+    script.write_all(input.as_bytes())?;
+    script.rewind()?;
+    let child = Command::new(program)
         .args(args)
-        .stdin(Stdio::piped())
+        .stdin(script)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -36,14 +77,20 @@ pub fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
             }
             _ => error,
         })?;
-    // If the program ends early, its own message says more than the broken pipe.
-    let written = child.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(input.as_bytes()));
-    let output = child.wait_with_output()?;
+    // The descriptor cannot come to mean another process, as the number can.
+    let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
+    let (done, ended) = mpsc::sync_channel(1);
+    thread::Builder::new().spawn(move || drop(done.send(child.wait_with_output())))?;
+    let Ok(output) = ended.recv_timeout(timeout) else {
+        // It may have ended just now.
+        let _ = process.and_then(|process| pidfd_send_signal(process, Signal::KILL));
+        return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{program} does not answer")));
+    };
+    let output = output?;
     if !output.status.success() {
         let words = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(words.lines().next().unwrap_or_default()));
     }
-    written?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

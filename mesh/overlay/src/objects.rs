@@ -65,7 +65,6 @@ impl Objects {
                 let link = links.bridge;
                 Some((to.into(), Hop::Link { link, source }))
             }
-            SliceLocation::Away => Some((to.into(), Hop::Unreachable)),
             SliceLocation::Remote { gateway, underlay: remote } => {
                 let hop = Hop::Tunnel {
                     link: links.vxlan?,

@@ -207,7 +207,7 @@ impl PacketFilter {
             return;
         }
         self.last_look = Some(Instant::now());
-        if self.list_counters().is_err()
+        if self.list_counters().is_err_and(|error| error.kind() != ErrorKind::TimedOut)
             && let Some((rules, complete)) = self.applied.take()
         {
             let restored = self.apply(rules.clone(), complete);

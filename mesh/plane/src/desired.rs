@@ -8,7 +8,7 @@ use std::{
 use portolan_firewall::Clients;
 use portolan_model::{
     Endpoint, EndpointMode, INGRESS_NETWORK, Protocol, PublishMode, ServiceView, Snapshot,
-    TaskState, TaskView, claims, ipv6_of,
+    Standing, TaskState, TaskView, claims, ipv6_of,
 };
 
 use crate::{
@@ -48,10 +48,10 @@ fn published<'a>(
             .map(move |(published, target)| {
                 let frontend =
                     Frontend { address: address.clone(), port: published, protocol: port.protocol };
-                let mut backends = backends(snapshot, view, INGRESS_NETWORK, target, port.protocol);
-                if only_here {
-                    backends.retain(|backend| backend.local);
-                }
+                let tasks =
+                    tasks(snapshot, view).filter(|task| !only_here || task.node == snapshot.me);
+                let backends =
+                    backends(snapshot, view, tasks, INGRESS_NETWORK, target, port.protocol);
                 spec(snapshot, view, INGRESS_NETWORK, frontend, backends)
             })
             .filter(move |spec| !only_here || !spec.backends.is_empty())
@@ -83,7 +83,7 @@ fn vips<'a>(
                 view,
                 place.name.as_str(),
                 frontend,
-                backends(snapshot, view, place.name.as_str(), 0, protocol),
+                backends(snapshot, view, tasks(snapshot, view), place.name.as_str(), 0, protocol),
             )
         })
     })
@@ -129,20 +129,31 @@ fn sources(snapshot: &Snapshot, network: &str) -> Option<Sources> {
     (!addresses.is_empty()).then_some(Sources { within: view.network.subnet, addresses })
 }
 
-/// Returns the backends of a service on a network, ordered by task id.
-fn backends(
+/// Returns the tasks of a service whose connections are not to be reset.
+fn tasks<'a>(
+    snapshot: &'a Snapshot,
+    view: &'a ServiceView,
+) -> impl Iterator<Item = &'a TaskView> + Clone {
+    let tasks = view.tasks.iter().filter_map(|id| snapshot.tasks.get(id));
+    tasks.filter(|task| task.standing != Standing::Lost)
+}
+
+/// Returns the backends for some tasks of a service on a network, ordered by task id.
+fn backends<'a>(
     snapshot: &Snapshot,
     view: &ServiceView,
+    tasks: impl Iterator<Item = &'a TaskView> + Clone,
     network: &str,
     port: u16,
     protocol: Protocol,
 ) -> Vec<Backend> {
-    let mut backends: Vec<Backend> = view
-        .tasks
-        .iter()
-        .filter_map(|id| snapshot.tasks.get(id))
+    let last_resort =
+        Standing::of_last_resort(tasks.clone().filter(|task| task.endpoint(network).is_some()));
+    let mut backends: Vec<Backend> = tasks
         .filter_map(|task| {
             let endpoint = task.endpoint(network)?;
+            let stands_in = Some(task.standing) == last_resort && task.is_last_resort();
+            let state = if stands_in { TaskState::Healthy } else { task.state };
             Some(Backend {
                 task: task.task.id.clone(),
                 name: snapshot.task_name(&task.task),
@@ -151,7 +162,7 @@ fn backends(
                 ip: endpoint.ip,
                 ipv6: ipv6(snapshot, view, task, endpoint),
                 port,
-                state: backend_state(task.state, protocol)?,
+                state: backend_state(state, protocol)?,
                 weight: task.task.weight,
             })
         })
@@ -174,7 +185,7 @@ fn ipv6(
     let network = &snapshot.networks.get(&endpoint.network)?.network;
     let linked = endpoint.mac.is_some() && network.subnet.contains(v4);
     let outside = endpoint.network.as_str() == INGRESS_NETWORK;
-    let given = snapshot.nodes.get(&task.node)?.ipv6;
+    let given = snapshot.node(&task.node)?.ipv6;
     (view.service.ipv6 && outside && linked && given).then(|| ipv6_of(network.vni, v4))
 }
 

@@ -96,6 +96,8 @@ impl DesiredCache {
         service: &ServiceId,
         before: &[Arc<FrontendSpec>],
     ) -> Vec<Arc<FrontendSpec>> {
+        let before: BTreeMap<&Frontend, &Arc<FrontendSpec>> =
+            before.iter().map(|spec| (&spec.frontend, spec)).collect();
         let view = snapshot.services.get(service).into_iter();
         let specs = view.flat_map(|view| desired::of_service(snapshot, view)).map(|mut spec| {
             if let Some(verdict) = verdict(&self.firewall, &spec.frontend) {
@@ -107,7 +109,7 @@ impl DesiredCache {
                 };
                 spec.policy.allow = spec.policy.allow.and(&clients);
             }
-            let same = before.iter().find(|known| ***known == spec);
+            let same = before.get(&spec.frontend).copied().filter(|known| ***known == spec);
             same.map_or_else(|| Arc::new(spec), Arc::clone)
         });
         specs.collect()

@@ -1,4 +1,5 @@
-//! Frontends, backends and policies, as planes get them.
+//! Frontends, backends and policies, as planes get them. At a reload, the relay passes them on to the next version, so a
+//! new field needs a default.
 
 use std::{
     fmt,
@@ -12,10 +13,10 @@ use portolan_firewall::Clients;
 use portolan_model::{
     Balancing, NetworkName, NodeId, PlaneChoice, Protocol, ProxyProtocol, ServiceId, TaskId,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The address part of a frontend.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FrontendAddress {
     /// Every address of the node, IPv4 and IPv6, including loopback.
@@ -28,7 +29,7 @@ pub enum FrontendAddress {
 }
 
 /// The address, port and protocol to which clients connect.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Frontend {
     /// The address.
     pub address: FrontendAddress,
@@ -55,7 +56,7 @@ impl fmt::Display for Frontend {
 }
 
 /// The state of a backend.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendState {
     /// The backend gets new flows.
@@ -65,7 +66,7 @@ pub enum BackendState {
 }
 
 /// A task to which a frontend can send new flows.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Backend {
     /// The task. Together with the frontend, the task identifies the backend, even if the backend's state or weight
     /// changes.
@@ -90,7 +91,7 @@ pub struct Backend {
 }
 
 /// The settings for a frontend's flows. All times are in milliseconds.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Policy {
     /// The method by which a backend is chosen.
     pub balancing: Balancing,
@@ -109,7 +110,7 @@ pub struct Policy {
 }
 
 /// A frontend with everything that a plane needs to know.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FrontendSpec {
     /// The frontend's key.
     pub frontend: Frontend,
@@ -127,7 +128,7 @@ pub struct FrontendSpec {
 
 /// This node's source addresses for connections to backends. A single address would limit the node to about 28,000
 /// connections per backend.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Sources {
     /// The network of the backends for which these addresses are used. For all other backends, the kernel chooses the
     /// source address.

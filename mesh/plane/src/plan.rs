@@ -1,6 +1,6 @@
 //! The difference between the desired and the actual frontends of a plane.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::ordmap::DiffItem;
 use portolan_model::Snapshot;
@@ -85,8 +85,8 @@ impl Plan {
 /// Returns the new spec, with the backends that only the present one has.
 fn with_backends_of(spec: &FrontendSpec, present: &FrontendSpec) -> FrontendSpec {
     let mut merged = spec.clone();
-    let missing =
-        present.backends.iter().filter(|old| spec.backends.iter().all(|new| new.task != old.task));
+    let known: BTreeSet<_> = spec.backends.iter().map(|backend| &backend.task).collect();
+    let missing = present.backends.iter().filter(|old| !known.contains(&old.task));
     merged.backends.extend(missing.cloned());
     merged.backends.sort();
     merged

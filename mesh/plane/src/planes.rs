@@ -60,6 +60,11 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         self.fast_path.take().map(Reconciler::into_plane)
     }
 
+    /// Returns the relay for good. It goes on serving.
+    pub fn into_relay(self) -> R {
+        self.relay.into_plane()
+    }
+
     /// Returns the relay.
     pub const fn relay(&self) -> &R {
         self.relay.plane()

@@ -123,6 +123,14 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
     }
     let entries = |at: &Option<At<'_>>| at.as_ref().map_or(0, At::len);
     check_size(root, entries(&networks) + entries(&services))?;
+    if entries(&networks) > MAX_NETWORKS {
+        let count = entries(&networks);
+        root.error(
+            format!("the file declares {count} networks, more than the maximum of {MAX_NETWORKS}"),
+            "split it into several stacks",
+        );
+        return None;
+    }
     let name = read_name(name.as_ref(), stack_name, report);
     let mut context = Context::new(name.clone());
     let mut declared = networks.map(|at| network::read_all(&at, &mut context)).unwrap_or_default();
@@ -160,9 +168,13 @@ fn read_name(in_file: Option<&At<'_>>, asked: Option<&str>, report: &Report) -> 
     name.map(|name| name.as_str().to_owned())
 }
 
-/// The maximum number of records of one file. It is half of the 4096 records that a node can
+/// The maximum number of records of one file. It is half of the records that a node can
 /// publish. The rest is for running tasks and for recently removed objects.
-const MAX_RECORDS: usize = 2048;
+const MAX_RECORDS: usize = 32_768;
+/// The maximum number of networks of one file. Each is compared with all others.
+const MAX_NETWORKS: usize = 2048;
+/// The number of declared names with which an unknown one is compared. A large file may have thousands of both.
+const MAX_SUGGESTED: usize = 256;
 
 /// Rejects a file that declares too many objects, before its entries are compared with each other.
 fn check_size(root: &At<'_>, records: usize) -> Option<()> {
@@ -179,8 +191,14 @@ fn check_size(root: &At<'_>, records: usize) -> Option<()> {
 }
 
 /// Creates the fault for a name that is not declared.
-fn undeclared(what: &str, name: &str, known: &[&str], where_to: &str) -> Fault {
-    let remedy = crate::cursor::nearest(name, known).map_or_else(
+fn undeclared<'a>(
+    what: &str,
+    name: &str,
+    known: impl Iterator<Item = &'a String>,
+    where_to: &str,
+) -> Fault {
+    let known: Vec<&str> = known.take(MAX_SUGGESTED).map(String::as_str).collect();
+    let remedy = crate::cursor::nearest(name, &known).map_or_else(
         || format!("declare it under {where_to}"),
         |near| format!("did you mean {near}? Otherwise declare it under {where_to}"),
     );

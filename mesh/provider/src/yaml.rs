@@ -22,7 +22,7 @@ const MAX_BYTES: usize = 4 << 20;
 const MAX_DEPTH: usize = 20;
 /// The maximum number of nodes after the expansion of aliases, so that a few lines cannot expand to
 /// millions of values.
-const MAX_NODES: usize = 100_000;
+const MAX_NODES: usize = 500_000;
 
 /// A value and its position. For an alias or a merged key, this is the position of the definition.
 #[derive(Debug)]

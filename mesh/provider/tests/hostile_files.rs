@@ -55,22 +55,26 @@ fn aliases_of_aliases_do_not_fill_the_memory() {
     let wrong = on_a_small_stack(format!("a: &a [x, x]\n{bomb}")).unwrap_err();
     assert_eq!(
         wrong[0].message,
-        "the file has more than 100000 values after its aliases are expanded"
+        "the file has more than 500000 values after its aliases are expanded"
     );
 }
 
 #[test]
 fn files_with_too_much_are_refused_before_all_is_compared() {
-    let services = text((0..3000).map(|i| format!("  s{i}:\n")));
-    let ports = text((1..30_000).map(|i| format!("      - {i}:80\n")));
+    let services = text((0..33_000).map(|i| format!("  s{i}:\n")));
+    let ports = text((1..6).map(|i| format!("      - 10.0.0.{i}:1-60000:1-60000\n")));
     for (file, message) in [
         (
             format!("services:\n{services}"),
-            "the file declares 3000 services, networks and tasks, more than the maximum of 2048",
+            "the file declares 33000 services, networks and tasks, more than the maximum of 32768",
+        ),
+        (
+            format!("services: {{}}\nnetworks:\n{}", text((0..3000).map(|i| format!("  n{i}:\n")))),
+            "the file declares 3000 networks, more than the maximum of 2048",
         ),
         (
             format!("services:\n  web:\n    ports:\n{ports}"),
-            "the file publishes more than 8192 ports",
+            "the file publishes more than 262144 ports",
         ),
         (
             format!("services: {{}}\n# {}", "x".repeat(5 << 20)),

@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex};
 
 use portolan_plane::ConnectTimes;
 use tokio::{runtime::Handle, time::Instant};
-use tokio_util::task::TaskTracker;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     RelayConfig,
     admission::Admission,
     flows::Flows,
+    handover::Handover,
     pool::{BUFFER, Buffers, Pipes},
     quarantine::Quarantine,
     sources::SourceRotation,
@@ -34,8 +35,12 @@ pub(crate) struct Engine {
     /// The limit for UDP flows.
     pub(crate) udp_flows: Admission,
     pub(crate) source_rotation: SourceRotation,
-    /// The tokio tasks that serve several frontends.
-    pub(crate) tasks: TaskTracker,
+    /// The tokio tasks that read from listeners.
+    pub(crate) listening: TaskTracker,
+    /// The place for connections whose frontend closes. It is `None` unless the relay hands over.
+    pub(crate) parking: Mutex<Option<Handover>>,
+    /// Cancelled once the flows of an earlier relay are back.
+    pub(crate) resuming: CancellationToken,
     start: Instant,
 }
 
@@ -54,7 +59,9 @@ impl Engine {
             buffers: Buffers::new(BUFFER),
             bursts: Buffers::new(2 * BUFFER),
             source_rotation: SourceRotation::default(),
-            tasks: TaskTracker::new(),
+            listening: TaskTracker::new(),
+            parking: Mutex::default(),
+            resuming: CancellationToken::new(),
             start: Instant::now(),
         }
     }

@@ -9,6 +9,7 @@
 //!   Replies leave from the address that the client used.
 //! - Virtual addresses: one transparent socket per protocol serves all ports. The caller has to lead the packets there,
 //!   see [`Relay::transparent_port`].
+//! - At a reload, [`Relay::hand_over`] gives all sockets and unsent bytes to the next relay.
 //!
 //! The relay does not decide what to serve. It does not check the health of tasks, and does not know nodes, networks or
 //! records. Tasks see the relay's address instead of the client's, unless the service uses the PROXY protocol. The fast
@@ -20,6 +21,7 @@ mod candidates;
 mod config;
 mod engine;
 mod flows;
+mod handover;
 mod listener;
 mod pool;
 mod proxy_protocol;
@@ -33,5 +35,6 @@ mod vips;
 mod workers;
 
 pub use config::{REPLY_MARK, RelayConfig, raise_open_files};
+pub use handover::{Handover, Luggage, Parked};
 pub use relay::Relay;
 pub use udp::datagram;

@@ -1,9 +1,11 @@
-//! Opens the sockets of a frontend.
+//! Opens the sockets of a frontend, and listens on them.
 
 use std::{
     collections::BTreeSet,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6},
+    os::fd::{AsFd, OwnedFd},
+    sync::Arc,
 };
 
 use nix::ifaddrs::getifaddrs;
@@ -11,11 +13,89 @@ use portolan_model::Protocol;
 use portolan_plane::{Frontend, FrontendAddress, OpError};
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
+use tokio::io::unix::AsyncFd;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::udp::datagram;
+use crate::{
+    engine::Engine,
+    served::Served,
+    tcp,
+    udp::{self, datagram},
+};
 
 /// The maximum number of connections that wait to be accepted. The kernel limits it to net.core.somaxconn.
 pub(crate) const BACKLOG: i32 = 65_535;
+
+/// A socket on which the relay listens. It stays open until this is dropped.
+#[derive(Debug, Clone)]
+pub(crate) enum Listener {
+    Tcp(Arc<AsyncFd<Socket>>),
+    Udp(udp::Listener),
+}
+
+/// The frontend of a listener's clients.
+pub(crate) enum Serves {
+    /// Always the same one.
+    One(Arc<Served>),
+    /// The one at the address that the client has dialled, if there is one.
+    ByAddress(Box<dyn Fn(SocketAddr) -> Option<Arc<Served>> + Send + Sync>),
+}
+
+impl Serves {
+    pub(crate) fn frontend(
+        &self,
+        dialled: impl FnOnce() -> Option<SocketAddr>,
+    ) -> Option<Arc<Served>> {
+        match self {
+            Self::One(served) => Some(Arc::clone(served)),
+            Self::ByAddress(find) => find(dialled()?),
+        }
+    }
+}
+
+impl Listener {
+    /// Reads from a socket until `closing` is cancelled. `tasks` waits for that.
+    pub(crate) fn start(
+        engine: &Arc<Engine>,
+        (socket, protocol): (Socket, Protocol),
+        serves: Serves,
+        (closing, tasks): (&CancellationToken, &TaskTracker),
+    ) -> io::Result<Self> {
+        let closing = closing.clone();
+        match protocol {
+            Protocol::Tcp => {
+                let worker = engine.workers.next();
+                let _runtime = worker.runtime.enter();
+                let listener = Arc::new(tcp::listener(socket)?);
+                let accept =
+                    tcp::accept(Arc::clone(engine), worker.clone(), Arc::clone(&listener), serves);
+                tasks.spawn_on(
+                    engine.listening.track_future(closing.run_until_cancelled_owned(accept)),
+                    &worker.runtime,
+                );
+                Ok(Self::Tcp(listener))
+            }
+            Protocol::Udp => {
+                let _runtime = engine.runtime.enter();
+                let listener = udp::Listener::new(socket)?;
+                let receive = udp::receive(Arc::clone(engine), listener.clone(), serves);
+                tasks.spawn_on(
+                    engine.listening.track_future(closing.run_until_cancelled_owned(receive)),
+                    &engine.runtime,
+                );
+                Ok(Self::Udp(listener))
+            }
+        }
+    }
+
+    /// Returns another descriptor of the socket.
+    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+        match self {
+            Self::Tcp(socket) => socket.as_fd().try_clone_to_owned(),
+            Self::Udp(listener) => listener.socket.as_fd().try_clone_to_owned(),
+        }
+    }
+}
 
 /// Opens all sockets of a frontend, or none if one fails. A virtual address has no sockets of its own.
 pub(crate) fn open(frontend: &Frontend) -> Result<Vec<Socket>, OpError> {

@@ -1,9 +1,10 @@
 //! Outlier ejection: backends that fail are quarantined, and new flows avoid them for a while.
 
 use std::{
+    collections::HashSet,
     io::{self, ErrorKind},
     net::IpAddr,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 
@@ -63,6 +64,8 @@ pub(crate) struct Quarantine {
     targets: DashMap<Target, Quarantined>,
     /// The number of entries. It is usually 0, and then no lock is needed.
     count: AtomicUsize,
+    /// The number of failures of the kind [`Fault::Unreachable`].
+    pub(crate) unanswered: AtomicU64,
 }
 
 impl Quarantine {
@@ -102,6 +105,7 @@ impl Quarantine {
     /// Records a failure. If the frontend accepts every port, a refusal does not count: perhaps no task serves this
     /// one.
     pub(crate) fn failed(&self, backend: &Backend, protocol: Protocol, fault: Fault, now: Instant) {
+        self.unanswered.fetch_add(u64::from(fault == Fault::Unreachable), Ordering::Relaxed);
         let target = match fault {
             Fault::Unreachable => Target::Address(backend.ip),
             Fault::Refused if backend.port == 0 => return,
@@ -139,16 +143,17 @@ impl Quarantine {
     }
 
     /// Removes backends that no frontend uses.
-    pub(crate) fn retain(&self, known: impl Fn(IpAddr) -> bool) {
+    pub(crate) fn retain(&self, known: impl Iterator<Item = IpAddr>) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
         }
+        let known: HashSet<IpAddr> = known.collect();
         let gone: Vec<Target> = self
             .targets
             .iter()
             .map(|entry| *entry.key())
             .filter(|target| match target {
-                Target::Address(ip) | Target::Port(ip, ..) => !known(*ip),
+                Target::Address(ip) | Target::Port(ip, ..) => !known.contains(ip),
             })
             .collect();
         for target in gone {
@@ -233,7 +238,7 @@ mod tests {
     fn removed_backends_leave_the_quarantine() {
         let (quarantine, now) = (Quarantine::default(), Instant::now());
         quarantine.failed(&backend(80), Protocol::Tcp, Fault::Unreachable, now);
-        quarantine.retain(|_| false);
+        quarantine.retain(std::iter::empty());
         assert!(!quarantine.contains(&backend(80), Protocol::Tcp, now));
     }
 }

@@ -1,28 +1,29 @@
 //! The relay as a plane: it applies plans to sockets and rules.
 
+mod succession;
+
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    net::IpAddr,
-    sync::{Arc, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock, atomic::Ordering},
     time::Duration,
 };
 
-use portolan_model::{Protocol, ServiceId};
+use portolan_model::ServiceId;
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op, OpError, Plan, PlaneKind,
     PlaneStats,
 };
 use socket2::Socket;
-use tokio::{net::UdpSocket, runtime::Handle, time::timeout};
+use tokio::{runtime::Handle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     RelayConfig,
     engine::Engine,
-    listener,
+    handover::Handover,
+    listener::{self, Listener, Serves},
     served::{Served, lock},
-    tcp, udp,
     vips::{self, Vips},
 };
 
@@ -54,15 +55,7 @@ impl Relay {
     /// # Errors
     /// Fails if the sockets for virtual addresses cannot be opened. They need the capability `CAP_NET_ADMIN`.
     pub fn new(config: RelayConfig, runtime: Handle) -> io::Result<Self> {
-        let engine = Arc::new(Engine::new(config, runtime));
-        Ok(Self {
-            vips: Vips::open(&engine)?,
-            engine,
-            table: Arc::default(),
-            specs: Frontends::new(),
-            ports: 0,
-            ended: CancellationToken::new(),
-        })
+        Self::resume(config, runtime, Handover::default())
     }
 
     /// Returns the port at 127.0.0.1 that expects the packets for virtual addresses, for TCP and for UDP. Packets
@@ -74,31 +67,9 @@ impl Relay {
         self.vips.port
     }
 
-    /// Refuses new flows, lets open flows continue for `grace`, and then ends them. The relay cannot be used
-    /// afterwards.
-    pub fn shutdown(&self, grace: Duration) {
-        self.vips.close();
-        self.engine.tasks.close();
-        let frontends: Vec<_> = read(&self.table).values().cloned().collect();
-        for served in &frontends {
-            served.closing.cancel();
-            served.tasks.close();
-        }
-        let all = async {
-            for served in &frontends {
-                served.tasks.wait().await;
-            }
-            self.engine.tasks.wait().await;
-        };
-        self.engine.runtime.block_on(async {
-            tokio::pin!(all);
-            if timeout(grace, &mut all).await.is_err() {
-                self.ended.cancel();
-                // Cancelled tasks end at their next `await`. The runtime ends any others.
-                let _ = timeout(END_WAIT, all).await;
-            }
-        });
-        self.ended.cancel();
+    /// Returns the number of times that a backend has not answered.
+    pub fn unanswered(&self) -> u64 {
+        self.engine.quarantine.unanswered.load(Ordering::Relaxed)
     }
 
     fn upsert(&mut self, spec: &Arc<FrontendSpec>) -> Result<(), OpError> {
@@ -121,41 +92,31 @@ impl Relay {
         }
         let served = Arc::new(Served::new(spec, &self.ended));
         let sockets = listener::open(&spec.frontend)?;
-        let listening = sockets.into_iter().try_for_each(|socket| self.listen(&served, socket));
-        if let Err(error) = listening {
+        let listening =
+            sockets.into_iter().try_for_each(|socket| self.listen(&served, socket).map(drop));
+        if let Err(source) = listening {
             // A frontend gets all of its sockets or none.
             self.end(&served);
-            return Err(error);
+            return Err(OpError::Kernel { operation: format!("watch {}", spec.frontend), source });
         }
-        write(&self.table).insert(spec.frontend.clone(), served);
-        self.ports += usize::from(has_sockets);
-        self.specs.insert(spec.frontend.clone(), Arc::clone(spec));
+        self.insert(served);
         Ok(())
     }
 
-    fn listen(&self, served: &Arc<Served>, socket: Socket) -> Result<(), OpError> {
-        let engine = Arc::clone(&self.engine);
-        let whose = Arc::clone(served);
-        let refused =
-            |source| OpError::Kernel { operation: format!("watch {}", served.frontend), source };
-        match served.frontend.protocol {
-            Protocol::Tcp => {
-                let worker = self.engine.workers.next();
-                let _runtime = worker.runtime.enter();
-                let listener = tcp::listener(socket).map_err(refused)?;
-                let accept = tcp::accept(engine, worker.clone(), listener, move |_| {
-                    Some(Arc::clone(&whose))
-                });
-                spawn(served, accept, &worker.runtime);
-            }
-            Protocol::Udp => {
-                let _runtime = self.engine.runtime.enter();
-                let listener = UdpSocket::from_std(socket.into()).map_err(refused)?;
-                let receive = udp::receive(engine, listener, move |_| Some(Arc::clone(&whose)));
-                spawn(served, receive, &self.engine.runtime);
-            }
-        }
-        Ok(())
+    fn insert(&mut self, served: Arc<Served>) {
+        let frontend = served.frontend.clone();
+        self.ports += usize::from(vips::address(&frontend).is_none());
+        self.specs.insert(frontend.clone(), Arc::clone(&served.route().spec));
+        write(&self.table).insert(frontend, served);
+    }
+
+    fn listen(&self, served: &Arc<Served>, socket: Socket) -> io::Result<Listener> {
+        let (socket, serves) =
+            ((socket, served.frontend.protocol), Serves::One(Arc::clone(served)));
+        let listener =
+            Listener::start(&self.engine, socket, serves, (&served.closing, &served.tasks))?;
+        lock(&served.listeners).push(listener.clone());
+        Ok(listener)
     }
 
     fn remove(&mut self, frontend: &Frontend) {
@@ -171,6 +132,7 @@ impl Relay {
     fn end(&self, served: &Served) {
         served.ended.cancel();
         served.tasks.close();
+        lock(&served.listeners).clear();
         let ended =
             self.engine.runtime.block_on(async { timeout(END_WAIT, served.tasks.wait()).await });
         if ended.is_err() {
@@ -182,6 +144,9 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.ended.cancel();
+        for served in read(&self.table).values() {
+            lock(&served.listeners).clear();
+        }
     }
 }
 
@@ -207,12 +172,8 @@ impl DataPlane for Relay {
             }
         }
         self.vips.serve(read(&self.table).values());
-        let routes: Vec<_> = read(&self.table).values().map(|s| s.route()).collect();
-        let known = |ip: IpAddr| {
-            let mut backends = routes.iter().flat_map(|route| &route.spec.backends);
-            backends.any(|backend| backend.ip == ip)
-        };
-        self.engine.quarantine.retain(known);
+        let backends = self.specs.values().flat_map(|spec| &spec.backends);
+        self.engine.quarantine.retain(backends.map(|backend| backend.ip));
         failures
     }
 
@@ -245,12 +206,6 @@ fn small_services_first(plan: &Plan) -> Vec<&Op> {
         Op::Remove(_) => usize::MAX,
     });
     ops
-}
-
-/// Runs a listener until the frontend closes.
-fn spawn(served: &Served, listener: impl Future<Output = ()> + Send + 'static, on: &Handle) {
-    let closing = served.closing.clone();
-    served.tasks.spawn_on(async move { closing.run_until_cancelled(listener).await }, on);
 }
 
 /// Locks the table for reading. Poisoning is impossible, because no code panics while it holds this lock.

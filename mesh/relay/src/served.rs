@@ -1,7 +1,7 @@
 //! A frontend that the relay serves, with its backends and counters.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap, HashSet},
     fmt,
     net::IpAddr,
     sync::{
@@ -16,7 +16,7 @@ use portolan_model::TaskId;
 use portolan_plane::{Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{balance::schedule, quarantine::Quarantine};
+use crate::{balance::schedule, listener::Listener, quarantine::Quarantine};
 
 /// The number of removed tasks whose counters are kept. The limit matters if a service restarts forever.
 const GONE_ROWS: usize = 256;
@@ -32,7 +32,8 @@ pub(crate) struct Served {
     rows: Mutex<BTreeMap<TaskId, Row>>,
     next_row: AtomicU64,
     pub(crate) counters: FrontendCounters,
-    /// Stops the listeners when it is cancelled.
+    pub(crate) listeners: Mutex<Vec<Listener>>,
+    /// Stops the listeners and the TCP connections when it is cancelled.
     pub(crate) closing: CancellationToken,
     /// Ends the listeners and flows when it is cancelled.
     pub(crate) ended: CancellationToken,
@@ -146,6 +147,7 @@ impl Served {
             rows: Mutex::default(),
             next_row: AtomicU64::new(0),
             counters: FrontendCounters::default(),
+            listeners: Mutex::default(),
             closing: ended.child_token(),
             ended,
             tasks: TaskTracker::new(),
@@ -162,27 +164,38 @@ impl Served {
     /// Applies a new spec. Ends flows to backends that were removed or have a new address.
     pub(crate) fn update(&self, spec: &Arc<FrontendSpec>) {
         let old = self.route();
-        let backends: Vec<Arc<LiveBackend>> =
-            spec.backends.iter().map(|backend| self.live(backend, &old)).collect();
+        let mut before: HashMap<_, _> =
+            old.backends.iter().map(|live| (identity(&live.spec), &live.gone)).collect();
+        let backends = spec.backends.iter().map(|backend| {
+            let gone = before
+                .remove(&identity(backend))
+                .map_or_else(|| self.ended.child_token(), Clone::clone);
+            Arc::new(LiveBackend { spec: backend.clone(), counters: self.row(backend), gone })
+        });
+        let backends = backends.collect();
         self.route.store(Arc::new(Route { spec: Arc::clone(spec), tiers: tiers(spec), backends }));
-        for was in &old.backends {
-            if same(&spec.backends, &was.spec).is_none() {
-                was.gone.cancel();
-            }
+        for gone in before.into_values() {
+            gone.cancel();
         }
         self.forget_rows(spec);
     }
 
-    fn live(&self, backend: &Backend, old: &Route) -> Arc<LiveBackend> {
-        let before = old
-            .backends
-            .iter()
-            .find(|live| same(std::slice::from_ref(backend), &live.spec).is_some());
-        Arc::new(LiveBackend {
-            spec: backend.clone(),
-            counters: self.row(backend),
-            gone: before.map_or_else(|| self.ended.child_token(), |live| live.gone.clone()),
-        })
+    /// Reserves the backend of a flow that another relay began. The backend may be gone.
+    pub(crate) fn reserve(&self, backend: &Backend) -> Reserved {
+        let route = self.route.load();
+        let found = route.backends.iter().find(|live| identity(&live.spec) == identity(backend));
+        found.map_or_else(
+            || {
+                let gone = CancellationToken::new();
+                gone.cancel();
+                Reserved::new(&Arc::new(LiveBackend {
+                    spec: backend.clone(),
+                    counters: self.row(backend),
+                    gone,
+                }))
+            },
+            Reserved::new,
+        )
     }
 
     fn row(&self, backend: &Backend) -> Arc<BackendCounters> {
@@ -199,9 +212,11 @@ impl Served {
 
     fn forget_rows(&self, spec: &FrontendSpec) {
         let mut rows = lock(&self.rows);
-        while rows.len() > spec.backends.len() + GONE_ROWS {
-            let oldest = rows.iter().min_by_key(|(_, row)| row.seen).map(|(task, _)| task.clone());
-            oldest.and_then(|task| rows.remove(&task));
+        let excess = rows.len().saturating_sub(spec.backends.len() + GONE_ROWS);
+        if excess > 0 {
+            let mut seen: Vec<u64> = rows.values().map(|row| row.seen).collect();
+            let (_, oldest_kept, _) = seen.select_nth_unstable(excess);
+            rows.retain(|_, row| row.seen >= *oldest_kept);
         }
     }
 
@@ -223,11 +238,10 @@ impl Served {
     /// Returns the counters.
     pub(crate) fn stats(&self, quarantine: &Quarantine) -> FrontendStats {
         let (route, now) = (self.route.load(), Instant::now());
-        let is_quarantined = |task: &TaskId| {
-            let mut backends = route.spec.backends.iter();
-            let backend = backends.find(|backend| backend.task == *task);
-            backend.is_some_and(|b| quarantine.contains(b, self.frontend.protocol, now))
-        };
+        let backends = route.spec.backends.iter();
+        let avoided =
+            backends.filter(|backend| quarantine.contains(backend, self.frontend.protocol, now));
+        let avoided: HashSet<&TaskId> = avoided.map(|backend| &backend.task).collect();
         let refused = Refusal::ALL.iter().zip(&self.counters.refused);
         FrontendStats {
             frontend: self.frontend.clone(),
@@ -236,7 +250,7 @@ impl Served {
             backends: lock(&self.rows)
                 .iter()
                 .map(|(task, row)| {
-                    let quarantined = is_quarantined(task);
+                    let quarantined = avoided.contains(task);
                     let stats = BackendStats { quarantined, ..row.counters.read() };
                     (task.clone(), row.name.clone(), stats)
                 })
@@ -270,10 +284,9 @@ impl BackendCounters {
     }
 }
 
-fn same<'a>(backends: &'a [Backend], like: &Backend) -> Option<&'a Backend> {
-    backends.iter().find(|backend| {
-        (&backend.task, backend.ip, backend.port) == (&like.task, like.ip, like.port)
-    })
+/// Returns the parts of a backend that its flows depend on.
+const fn identity(backend: &Backend) -> (&TaskId, IpAddr, u16) {
+    (&backend.task, backend.ip, backend.port)
 }
 
 fn tiers(spec: &FrontendSpec) -> Vec<Tier> {

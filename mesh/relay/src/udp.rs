@@ -3,13 +3,17 @@
 pub mod datagram;
 mod flow;
 
-use std::{net::SocketAddr, ops::Range, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, ops::Range, sync::Arc, time::Duration};
 
 use dashmap::DashMap;
+use socket2::Socket;
 use tokio::{io::Interest, net::UdpSocket, task::coop::consume_budget};
 
 use crate::{
+    admission::Admitted,
     engine::Engine,
+    handover::{Handover, Luggage, ParkedFlow},
+    listener::Serves,
     pool::BUFFER,
     served::{Refusal, Served},
 };
@@ -30,27 +34,103 @@ struct Key {
 
 type Table = DashMap<Key, Arc<UdpFlow>>;
 
-/// Receives datagrams until the frontend closes. `served` returns the frontend for the first datagram of a flow.
-pub(crate) async fn receive(
-    engine: Arc<Engine>,
-    listener: UdpSocket,
-    served: impl Fn(&Received) -> Option<Arc<Served>>,
-) {
-    let listener = Arc::new(listener);
-    let table: Arc<Table> = Arc::default();
+/// A socket with the flows of its clients.
+#[derive(Clone)]
+pub(crate) struct Listener {
+    pub(crate) socket: Arc<UdpSocket>,
+    table: Arc<Table>,
+}
+
+impl std::fmt::Debug for Listener {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Listener({} flows)", self.table.len())
+    }
+}
+
+impl Listener {
+    /// Registers a socket. The caller must be in the context of the runtime.
+    pub(crate) fn new(socket: Socket) -> io::Result<Self> {
+        Ok(Self { socket: Arc::new(UdpSocket::from_std(socket.into())?), table: Arc::default() })
+    }
+
+    /// Adds the flows to a handover. `place` is that of the socket there.
+    pub(crate) fn park(&self, place: usize, handover: &mut Handover) {
+        let flows: Vec<(Key, Arc<UdpFlow>)> =
+            self.table.iter().map(|it| (*it.key(), Arc::clone(it.value()))).collect();
+        let parked =
+            flows.iter().filter_map(|(key, flow)| flow.park(place, *key, &mut handover.luggage));
+        handover.parked.flows.extend(parked);
+    }
+
+    /// Goes on with a flow of an earlier relay. If that fails, the client's next datagram begins a new one.
+    pub(crate) fn resume(
+        &self,
+        engine: &Arc<Engine>,
+        served: &Arc<Served>,
+        parked: &ParkedFlow,
+        luggage: &mut Luggage,
+    ) {
+        let _runtime = engine.runtime.enter();
+        let key = Key { client: parked.client, destination: parked.destination };
+        if let Ok(flow) = self.flow(engine, served, key, parked.interface)
+            && flow.resume(&parked.upstream, luggage).is_some()
+        {
+            self.run(engine, served, key, flow, engine.udp_flows.admit(served, key.client.ip()));
+        }
+    }
+
+    fn flow(
+        &self,
+        engine: &Arc<Engine>,
+        served: &Arc<Served>,
+        key: Key,
+        interface: u32,
+    ) -> io::Result<UdpFlow> {
+        // Port 0 means that this is an ordinary socket, which can also send the replies. A transparent socket reports the
+        // port, and replies then need a socket that is bound to this address.
+        let (destination, replies) = if key.destination.port() == 0 {
+            let destination = SocketAddr::new(key.destination.ip(), served.frontend.port);
+            (destination, Replies::Listener { listener: Arc::clone(&self.socket), interface })
+        } else {
+            (key.destination, Replies::Own(flow::reply_socket(key.destination)?))
+        };
+        Ok(UdpFlow::new(Arc::clone(engine), Arc::clone(served), key.client, destination, replies))
+    }
+
+    fn run(
+        &self,
+        engine: &Engine,
+        served: &Served,
+        key: Key,
+        flow: UdpFlow,
+        admitted: Option<Admitted>,
+    ) {
+        let (flow, table) = (Arc::new(flow), Arc::clone(&self.table));
+        table.insert(key, Arc::clone(&flow));
+        let life = async move {
+            flow.run(&table, key).await;
+            drop(admitted);
+        };
+        served.tasks.spawn_on(life, &engine.runtime);
+    }
+}
+
+/// Receives datagrams until the frontend closes.
+pub(crate) async fn receive(engine: Arc<Engine>, listener: Listener, serves: Serves) {
+    engine.resuming.cancelled().await;
     loop {
-        if listener.readable().await.is_err() {
+        if listener.socket.readable().await.is_err() {
             tokio::time::sleep(ERROR_WAIT).await;
             continue;
         }
         let mut buffer = engine.bursts.take();
         loop {
-            let burst = take(&listener, &mut buffer);
+            let burst = take(&listener.socket, &mut buffer);
             if burst.is_empty() {
                 break;
             }
             for datagrams in burst.chunk_by(|a, b| a.key == b.key) {
-                forward(&engine, &table, &listener, datagrams, &buffer, &served);
+                forward(&engine, &listener, datagrams, &buffer, &serves);
             }
             consume_budget().await;
         }
@@ -90,11 +170,10 @@ fn take(listener: &UdpSocket, buffer: &mut [u8]) -> Vec<Datagram> {
 /// Forwards datagrams of one flow.
 fn forward(
     engine: &Arc<Engine>,
-    table: &Arc<Table>,
-    listener: &Arc<UdpSocket>,
+    listener: &Listener,
     datagrams: &[Datagram],
     buffer: &[u8],
-    served: impl Fn(&Received) -> Option<Arc<Served>>,
+    serves: &Serves,
 ) {
     let Some(first) = datagrams.first() else {
         return;
@@ -102,14 +181,14 @@ fn forward(
     let payload = |datagram: &Datagram| buffer.get(datagram.payload.clone()).unwrap_or_default();
     let payloads: Vec<&[u8]> = datagrams.iter().map(payload).collect();
     // Hold the guard while sending, so that the flow cannot end meanwhile.
-    let flow = table.get(&first.key);
+    let flow = listener.table.get(&first.key);
     if flow.is_some_and(|flow| flow.forward(&payloads)) {
         return;
     }
-    let Some(served) = served(&first.received) else {
+    let Some(served) = serves.frontend(|| Some(first.key.destination)) else {
         return;
     };
-    let begun = begin(engine, table, listener, first, &served, &payloads);
+    let begun = begin(engine, listener, first, &served, &payloads);
     if let Err(why) = begun {
         served.refuse(why);
     }
@@ -117,8 +196,7 @@ fn forward(
 
 fn begin(
     engine: &Arc<Engine>,
-    table: &Arc<Table>,
-    listener: &Arc<UdpSocket>,
+    listener: &Listener,
     first: &Datagram,
     served: &Arc<Served>,
     payloads: &[&[u8]],
@@ -130,31 +208,9 @@ fn begin(
     }
     let admitted = engine.udp_flows.admit(served, key.client.ip());
     let admitted = admitted.ok_or(Refusal::Limit)?;
-    // Port 0 means that this is an ordinary socket, which can also send the replies. A transparent socket reports the
-    // port, and replies then need a socket that is bound to this address.
-    let (destination, replies) = if key.destination.port() == 0 {
-        let destination = SocketAddr::new(key.destination.ip(), served.frontend.port);
-        let replies =
-            Replies::Listener { listener: Arc::clone(listener), interface: received.interface };
-        (destination, replies)
-    } else {
-        let socket = flow::reply_socket(key.destination).map_err(|_| Refusal::Limit)?;
-        (key.destination, Replies::Own(socket))
-    };
-    let flow = Arc::new(UdpFlow::new(
-        Arc::clone(engine),
-        Arc::clone(served),
-        key.client,
-        destination,
-        replies,
-    ));
+    let flow =
+        listener.flow(engine, served, key, received.interface).map_err(|_| Refusal::Limit)?;
     flow.begin(payloads)?;
-    table.insert(key, Arc::clone(&flow));
-    let table = Arc::clone(table);
-    let life = async move {
-        flow.run(&table, key).await;
-        drop(admitted);
-    };
-    served.tasks.spawn_on(life, &engine.runtime);
+    listener.run(engine, served, key, flow, Some(admitted));
     Ok(())
 }

@@ -12,18 +12,13 @@ use arc_swap::ArcSwap;
 use portolan_model::Protocol;
 use portolan_plane::{Frontend, FrontendAddress};
 use socket2::{Domain, Socket, Type};
-use tokio::net::UdpSocket;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     engine::Engine,
-    listener,
+    listener::{self, Listener, Serves},
     served::Served,
-    tcp,
-    udp::{
-        self,
-        datagram::{self, Received},
-    },
+    udp::datagram,
 };
 
 /// The number of TCP ports that are tried until the UDP port with the same number is free, too.
@@ -38,6 +33,8 @@ pub(crate) struct Vips {
     table: Arc<ArcSwap<Table>>,
     /// The port of both sockets.
     pub(crate) port: u16,
+    /// The sockets for TCP and for UDP.
+    pub(crate) listeners: Vec<Listener>,
     closing: CancellationToken,
 }
 
@@ -50,38 +47,37 @@ pub(crate) fn address(frontend: &Frontend) -> Option<IpAddr> {
 }
 
 impl Vips {
-    /// Opens the sockets in the network namespace of the calling thread.
-    pub(crate) fn open(engine: &Arc<Engine>) -> io::Result<Self> {
-        let (tcp, udp, port) = transparent_pair()?;
-        let vips = Self { table: Arc::default(), port, closing: CancellationToken::new() };
-        let worker = engine.workers.next();
-        let listener = {
-            let _runtime = worker.runtime.enter();
-            tcp::listener(tcp)?
-        };
-        let udp_listener = {
-            let _runtime = engine.runtime.enter();
-            UdpSocket::from_std(udp.into())?
-        };
-        let table = Arc::clone(&vips.table);
-        let accept =
-            tcp::accept(Arc::clone(engine), worker.clone(), listener, move |client: &Socket| {
-                let destination = client.local_addr().ok()?.as_socket()?;
-                find(&table, destination, Protocol::Tcp)
-            });
-        let table = Arc::clone(&vips.table);
-        let receive = udp::receive(Arc::clone(engine), udp_listener, move |received: &Received| {
-            find(&table, received.destination?, Protocol::Udp)
-        });
-        let closing = vips.closing.clone();
-        engine
-            .tasks
-            .spawn_on(async move { closing.run_until_cancelled(accept).await }, &worker.runtime);
-        let closing = vips.closing.clone();
-        engine
-            .tasks
-            .spawn_on(async move { closing.run_until_cancelled(receive).await }, &engine.runtime);
-        Ok(vips)
+    /// Creates the table without any addresses or sockets.
+    pub(crate) fn new() -> Self {
+        Self {
+            table: Arc::default(),
+            port: 0,
+            listeners: Vec::new(),
+            closing: CancellationToken::new(),
+        }
+    }
+
+    /// Listens on the sockets of an earlier relay, or else on new ones in the network namespace of the calling thread.
+    pub(crate) fn listen(
+        &mut self,
+        engine: &Arc<Engine>,
+        inherited: Option<(Socket, Socket)>,
+    ) -> io::Result<()> {
+        let (tcp, udp) = inherited.map_or_else(transparent_pair, Ok)?;
+        self.port = port(&tcp)?;
+        for (socket, protocol) in [(tcp, Protocol::Tcp), (udp, Protocol::Udp)] {
+            let table = Arc::clone(&self.table);
+            let find =
+                move |dialled: SocketAddr| table.load().get(&(dialled.ip(), protocol)).cloned();
+            let until = (&self.closing, &TaskTracker::new());
+            self.listeners.push(Listener::start(
+                engine,
+                (socket, protocol),
+                Serves::ByAddress(Box::new(find)),
+                until,
+            )?);
+        }
+        Ok(())
     }
 
     /// Serves the frontends with virtual addresses among these, and no others.
@@ -93,7 +89,7 @@ impl Vips {
         self.table.store(Arc::new(table.collect()));
     }
 
-    /// Closes the sockets.
+    /// Stops reading from the sockets.
     pub(crate) fn close(&self) {
         self.closing.cancel();
     }
@@ -105,22 +101,17 @@ impl Drop for Vips {
     }
 }
 
-fn find(
-    table: &ArcSwap<Table>,
-    destination: SocketAddr,
-    protocol: Protocol,
-) -> Option<Arc<Served>> {
-    table.load().get(&(destination.ip(), protocol)).cloned()
+fn port(socket: &Socket) -> io::Result<u16> {
+    Ok(socket.local_addr()?.as_socket().map_or(0, |address| address.port()))
 }
 
 /// Opens a TCP and a UDP socket that accept packets for other addresses, on one port of the loopback address.
-fn transparent_pair() -> io::Result<(Socket, Socket, u16)> {
+fn transparent_pair() -> io::Result<(Socket, Socket)> {
     let mut tries = 0..TRIES;
     loop {
         let tcp = transparent(Type::STREAM, 0)?;
-        let port = tcp.local_addr()?.as_socket().map_or(0, |address| address.port());
-        match transparent(Type::DGRAM, port) {
-            Ok(udp) => return Ok((tcp, udp, port)),
+        match transparent(Type::DGRAM, port(&tcp)?) {
+            Ok(udp) => return Ok((tcp, udp)),
             Err(error) if error.kind() == ErrorKind::AddrInUse && tries.next().is_some() => {}
             Err(error) => return Err(error),
         }

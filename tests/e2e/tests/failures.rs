@@ -123,8 +123,8 @@ fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
     let after: Vec<Duration> = loads.iter().map(Load::elapsed).collect();
     for node in [0, 1] {
         let left = Duration::from_secs(5).saturating_sub(begin.elapsed());
-        cluster.wait_within(left, node, "the tasks of n3 are gone", &["tasks"], |all| {
-            rows(all).count() == 2 && rows(all).all(|row| row["node"] != "n3")
+        cluster.wait_within(left, node, "the task of n3 is avoided", &["tasks"], |all| {
+            rows(all).any(|row| row["node"] == "n3" && row["reason"] == "its node does not answer")
         })?;
     }
     // Both sides continue to change, so their tables diverge.

@@ -76,7 +76,6 @@ fn a_killed_agent_ends_only_the_connections_that_it_relayed(plane: Plane) -> Res
         Plane::Ebpf => streams.insert(0, through_killed),
     }
     let go_on = |when: &str| {
-        // Twenty exchanges end before the other nodes consider the node down and reject its packets.
         let each = |stream: &PacedStream| stream.goes_on(20);
         streams.iter().try_for_each(each).with_context(|| when.to_owned())
     };

@@ -123,7 +123,7 @@ fn a_full_or_read_only_disk_stops_no_agent() -> Result<()> {
 }
 
 #[test]
-fn a_stuck_disk_delays_only_confirmations() -> Result<()> {
+fn a_stuck_disk_delays_nothing() -> Result<()> {
     let mut cluster = Cluster::start("stuck", Options::nodes(2))?;
     cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
     let [first, _second] = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 0, "web")?];
@@ -135,16 +135,12 @@ fn a_stuck_disk_delays_only_confirmations() -> Result<()> {
     first.remove()?;
     cluster.wait_served("web", 1)?;
     wait_named(&cluster, 0, "the disk has not answered for 5 s")?;
-    let saved = std::thread::scope(|scope| {
-        let applied = scope.spawn(|| cluster.apply(0, "services: {db: {}}\n"));
-        cluster.wait_for(1, "the new service", &["services"], |services| {
-            services.to_string().contains("db")
-        })?;
-        ensure!(!applied.is_finished(), "confirmed before it was saved");
-        fs::read_to_string(&file)?;
-        applied.join().map_err(|_| anyhow::anyhow!("the thread crashed"))?
+    let applied = cluster.apply(0, "services: {db: {}}\n")?;
+    ensure!(applied.contains("in memory only"), "{applied}");
+    cluster.wait_for(1, "the new service", &["services"], |services| {
+        services.to_string().contains("db")
     })?;
-    ensure!(saved.contains("db"), "{saved}");
+    fs::read_to_string(&file)?;
     wait_well(&cluster, 0)
 }
 

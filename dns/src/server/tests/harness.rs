@@ -59,7 +59,10 @@ impl Running {
         let server = Arc::new(DnsServer::new(config).unwrap());
         let (sender, receiver) = watch::channel(Arc::new(world.snapshot()));
         let cancel = CancellationToken::new();
-        let task = tokio::spawn(Arc::clone(&server).run(receiver, cancel.clone()));
+        let task = {
+            let run = Arc::clone(&server).run(receiver, Vec::new(), cancel.clone());
+            tokio::spawn(async { run.await.map(drop) })
+        };
         Self { server, address, snapshots: Some(sender), cancel, task }
     }
 

@@ -2,10 +2,12 @@
 
 mod bpf_fs;
 mod cgroup;
+pub(super) mod connections;
 pub(super) mod docker_vips;
 pub(super) mod fast_path;
 pub(super) mod firewall;
 pub(super) mod link_changes;
+mod mailbox;
 pub(super) mod overlay;
 pub(super) mod planes;
 mod swarm_mesh;

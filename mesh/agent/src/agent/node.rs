@@ -6,12 +6,15 @@
 
 mod claim;
 mod clone;
+mod containers;
 mod declare;
 mod docker;
 mod driver;
 mod follow;
 pub(super) mod origin;
+mod recover;
 mod repeat;
+mod room;
 pub(super) mod state;
 mod subnets;
 mod tasks;
@@ -24,8 +27,8 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Record, Snapshot, Task,
-    TaskId, TaskState,
+    Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Protocol, Record, Snapshot,
+    Task, TaskId, TaskState,
 };
 
 pub(super) use declare::PortLimit;
@@ -69,6 +72,10 @@ pub(super) struct Node {
     ingress_subnet: Option<Ipv4Network>,
     /// The number of published ports that this node can serve. `None` means no limit.
     port_limit: Option<PortLimit>,
+    /// The number of records of one node that this node can hold.
+    max_records: u32,
+    /// The first published ports at which clients cannot connect to this node.
+    unserved: Vec<(Protocol, u16)>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// True once the catalog is complete, so that a missing record means a removed one.
@@ -107,6 +114,8 @@ impl Node {
             peers: Vec::new(),
             ingress_subnet: None,
             port_limit: None,
+            max_records: u32::MAX,
+            unserved: Vec::new(),
             synced_ms: None,
             settled: false,
             attach,
@@ -180,6 +189,11 @@ impl Node {
         self.ranges = ranges;
     }
 
+    /// Sets the published ports at which clients cannot connect to this node.
+    pub(super) fn set_unserved(&mut self, ports: impl Iterator<Item = (Protocol, u16)>) {
+        self.unserved = ports.take(portolan_model::Node::MAX_UNSERVED).collect();
+    }
+
     /// Starts or ends the node's drain.
     pub(super) fn set_draining(&mut self, draining: bool, now_ms: u64) {
         let since = self.state.draining_since_ms;
@@ -201,6 +215,7 @@ impl Node {
     pub(super) fn refresh(&mut self, now_ms: u64) {
         self.refreshed_ms = now_ms;
         self.mind_the_clock(now_ms);
+        self.yield_ingress_while_alone();
         // A claim changes the snapshot on which the next claim depends. A few rounds settle that.
         // If two nodes keep contesting each other's claims, the next call continues.
         for _ in 0..8 {
@@ -211,6 +226,7 @@ impl Node {
             self.follow_declarations(now_ms);
             self.trust_unchecked();
             self.expire(now_ms);
+            self.make_room();
             self.claim(now_ms);
             if self.state == before {
                 break;
@@ -243,6 +259,8 @@ impl Node {
             ipv6: self.ipv6,
             ranges: self.ranges.clone(),
             peers: self.peers.clone(),
+            max_records: Some(self.max_records),
+            unserved: self.unserved.clone(),
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })

@@ -1,36 +1,37 @@
 //! The runner, the only part of the agent that writes the catalog. It collects input from gossip, health checks,
 //! namespaces and users, lets [`Node`] derive the new state, and passes that on.
 
+mod attachments;
 mod command;
 mod gossip_records;
 mod health;
+mod members;
 mod saver;
 pub(super) mod state_dir;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
-use portolan_overlay::{AttachEndpoint, Attachment, NetnsRef};
+use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use tokio::{
     sync::{mpsc, watch},
-    task::JoinSet,
+    time::{Instant, sleep_until},
 };
 
 use super::{
     kernel::{overlay::OverlayHandle, planes::PlaneHandle},
+    monitor::silence::Silence,
     node::{AttachState, Node, state::LocalTask},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
 use crate::api::{Apply, TaskLocator};
+use attachments::Attachments;
 use command::Refusal;
 pub(super) use command::{Command, Reply};
+pub(super) use saver::Disk;
 use saver::Saver;
 use state_dir::StateDir;
 
@@ -38,8 +39,6 @@ use state_dir::StateDir;
 /// several rounds, for example if nodes contest one another's claims.
 const SHORTEST_REST: Duration = Duration::from_secs(1);
 const LONGEST_REST: Duration = Duration::from_secs(5);
-/// The wait before another attempt after a failed attachment.
-const ATTACH_RETRY: Duration = Duration::from_millis(500);
 
 /// The explanations that the runner gives to the other parts of the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,13 +59,11 @@ pub(super) struct Wires {
     pub commands: mpsc::Receiver<Command>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
+    pub silence: watch::Receiver<Silence>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
     pub beat: watch::Sender<()>,
 }
-
-/// The attached tasks with their places and endpoints. `None` marks what is left of a task that has been removed.
-type Attached = BTreeMap<TaskId, Option<(TaskLocator, Vec<AttachEndpoint>)>>;
 
 pub(super) struct Runner {
     pub(super) node: Node,
@@ -81,15 +78,11 @@ pub(super) struct Runner {
     left_at_work: bool,
     published: Option<Vec<Record>>,
     health: HealthChecks,
-    /// The attachments that exist.
-    attached: Attached,
-    /// The reasons why tasks that serve are not on all of their networks.
-    incomplete: BTreeMap<TaskId, String>,
-    /// The running attachments and detachments, at most one for each task.
-    work: JoinSet<(TaskId, Done)>,
-    busy: BTreeSet<TaskId>,
+    attachments: Attachments,
     /// The users that wait until a task is attached or fails.
     waiting: BTreeMap<TaskId, Reply<TaskId>>,
+    /// The confirmations of changes. They are sent once the saver has the changes.
+    answers: Vec<Box<dyn FnOnce() + Send + Sync>>,
     /// Notices for the operator about this start.
     notices: Vec<String>,
     /// The reasons why some records of this node are not published.
@@ -105,13 +98,6 @@ pub(super) struct PendingStack {
     pub problems: Vec<String>,
 }
 
-enum Done {
-    Attached((TaskLocator, Vec<AttachEndpoint>), Result<(), String>),
-    Detached(Result<(), String>),
-    /// The pause after a failure is over.
-    Rested,
-}
-
 impl Runner {
     pub(super) fn new(
         node: Node,
@@ -124,24 +110,27 @@ impl Runner {
     ) -> Self {
         Self {
             node,
+            gossip_records: GossipRecords::new(state_dir.members().load()),
             saver: Saver::start(state_dir),
             gossip,
             overlay,
             plane,
             wires,
-            gossip_records: GossipRecords::default(),
             left_at_work,
             published: None,
             health: HealthChecks::new(),
-            attached: BTreeMap::new(),
-            incomplete: BTreeMap::new(),
-            work: JoinSet::new(),
-            busy: BTreeSet::new(),
+            attachments: Attachments::default(),
+            answers: Vec::new(),
             waiting: BTreeMap::new(),
             notices: Vec::new(),
             publish_problems: Vec::new(),
             pending_stacks: Vec::new(),
         }
+    }
+
+    /// Returns the progress of the saving.
+    pub(super) fn disk(&self) -> Disk {
+        self.saver.disk()
     }
 
     /// Shows a notice in `status` for as long as this agent runs.
@@ -160,11 +149,8 @@ impl Runner {
         self.find_orphans();
         self.settle();
         let mut rest = SHORTEST_REST;
+        let mut due = self.next_update(rest);
         loop {
-            let deadline = self.node.next_deadline_ms();
-            let until = deadline.map_or(rest, |at| {
-                Duration::from_millis(at.saturating_sub(super::now_ms())).min(rest)
-            });
             let mut has_news = true;
             tokio::select! {
                 changed = views.changed() => {
@@ -183,7 +169,12 @@ impl Runner {
                 changed = planes.changed() => {
                     changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
                 }
-                Some(done) = self.work.join_next() => {
+                Ok(()) = self.wires.silence.changed() => {
+                    if !self.take_silence() {
+                        continue;
+                    }
+                }
+                Some(done) = self.attachments.work.join_next() => {
                     let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
                     self.done(id, done);
                 }
@@ -194,11 +185,18 @@ impl Runner {
                     tracing::info!(task = %id, healthy, "health changed");
                 }
                 () = self.saver.changed() => {}
-                () = tokio::time::sleep(until) => has_news = false,
+                () = sleep_until(due) => has_news = false,
             }
             self.settle();
             rest = if has_news { SHORTEST_REST } else { LONGEST_REST.min(rest * 2) };
+            due = self.next_update(rest);
         }
+    }
+
+    fn next_update(&self, rest: Duration) -> Instant {
+        let deadline = self.node.next_deadline_ms();
+        let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(super::now_ms())));
+        Instant::now() + left.map_or(rest, |left| left.min(rest))
     }
 
     /// Removes the tasks of processes that ended while no agent ran. Their PIDs may belong to other
@@ -218,23 +216,6 @@ impl Runner {
         }
     }
 
-    /// Finds the attachments of an earlier agent that have no task any more, so that [`Self::attach_and_detach`]
-    /// detaches them. Their addresses may be assigned again.
-    fn find_orphans(&mut self) {
-        let (adopted, unplugged) = {
-            let status = self.overlay.status();
-            let status = status.borrow();
-            (status.adopted.clone(), status.unplugged.clone())
-        };
-        self.node.retain_driver_endpoints(&adopted, &unplugged, super::now_ms());
-        for id in adopted {
-            if !self.node.state().tasks.contains_key(&id) && !self.node.is_driver_endpoint(&id) {
-                tracing::info!(task = %id, "detaching what a removed task has left");
-                self.attached.insert(id, None);
-            }
-        }
-    }
-
     /// Updates everything that depends on the latest input.
     pub(super) fn settle(&mut self) {
         self.let_go_of_vanished();
@@ -247,26 +228,30 @@ impl Runner {
         };
         self.node.set_ipv6(!no_ipv6);
         self.node.set_ranges(ranges);
+        self.report_unserved();
+        self.take_silence();
         self.node.settle_attachments();
         self.node.refresh(super::now_ms());
         self.node.store_original_bytes(|record| self.gossip_records.original_bytes(record));
         self.apply_pending_stacks();
         self.answer_waiting();
         self.saver.save(self.node.state());
+        self.saver.save_members(self.gossip_records.take_changes());
         self.publish();
+        self.answers.drain(..).for_each(|answer| answer());
         self.attach_and_detach();
         self.health.set(&self.node);
         self.tell_reasons();
         self.wires.beat.send_replace(());
     }
 
-    /// Answers a user. If this confirms a change, it waits until the change is on disk.
-    fn answer<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Refusal>) {
+    /// Answers a user. A confirmation waits for the next [`Self::settle`].
+    fn answer<T: Send + Sync + 'static>(&mut self, reply: Reply<T>, result: Result<T, Refusal>) {
         // The user may have gone and then needs no answer.
         if result.is_err() {
             drop(reply.send(result));
         } else {
-            self.saver.when_saved(|_| drop(reply.send(result)));
+            self.answers.push(Box::new(|| drop(reply.send(result))));
         }
     }
 
@@ -301,6 +286,25 @@ impl Runner {
         self.gossip_records.apply_to(view, self.node.catalog());
     }
 
+    /// Returns true if the snapshot changes.
+    fn take_silence(&mut self) -> bool {
+        let silence = self.wires.silence.borrow_and_update();
+        self.gossip_records.apply_silence(&silence, self.node.catalog())
+    }
+
+    /// Tells the node at which published ports clients cannot connect.
+    fn report_unserved(&mut self) {
+        let status = self.plane.status();
+        let status = status.borrow();
+        let frontends = status.iter().flat_map(|status| &status.frontends);
+        let unserved = frontends.filter(|(frontend, status)| {
+            frontend.address == FrontendAddress::Node
+                && status.problem.is_some()
+                && status.server != Server::Plane(PlaneKind::Ebpf)
+        });
+        self.node.set_unserved(unserved.map(|(frontend, _)| (frontend.protocol, frontend.port)));
+    }
+
     /// Returns true if other nodes may rely on this node's fast path, or `None` until that is
     /// known.
     fn fast_path(&self) -> Option<bool> {
@@ -311,13 +315,10 @@ impl Runner {
 
     fn publish(&mut self) {
         let snapshot = self.node.snapshot();
-        let news = self.wires.snapshots.send_if_modified(|present| {
-            let changed = !Arc::ptr_eq(present, snapshot);
-            *present = Arc::clone(snapshot);
-            changed
-        });
-        if news {
+        if !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot) {
+            let before = self.wires.snapshots.send_replace(Arc::clone(snapshot));
             self.overlay.reconcile(Arc::clone(snapshot));
+            self.abort_lost(&before);
         }
         if !self.node.is_synced() {
             return;
@@ -348,135 +349,9 @@ impl Runner {
         (self.published, self.publish_problems) = (Some(records), problems);
     }
 
-    fn attach_and_detach(&mut self) {
-        let wanted = self.node.wanted_attachments();
-        for (id, place) in &wanted {
-            if self.busy.contains(id)
-                || self.attached.get(id).is_some_and(|had| had.as_ref() == Some(place))
-            {
-                continue;
-            }
-            self.busy.insert(id.clone());
-            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
-            let (id, place) = (id.clone(), place.clone());
-            self.work.spawn(async move {
-                let result = match attachment(&id, &place) {
-                    Some(attachment) => {
-                        let attached = overlay.attach(attachment).await;
-                        // Wait until the fast path knows the task, before other nodes hear of it.
-                        // Otherwise the fast path could not handle their packets.
-                        plane.configured().await;
-                        attached
-                    }
-                    None => Ok(()),
-                };
-                (id, Done::Attached(place, result))
-            });
-        }
-        let gone =
-            self.attached.keys().filter(|id| !wanted.contains_key(id) && !self.busy.contains(id));
-        for id in gone.cloned().collect::<Vec<_>>() {
-            self.detach(id);
-        }
-    }
-
-    fn done(&mut self, id: TaskId, done: Done) {
-        let result = match done {
-            Done::Rested => {
-                self.busy.remove(&id);
-                return;
-            }
-            Done::Attached(place, Ok(())) => {
-                self.attached.insert(id.clone(), Some(place));
-                self.incomplete.remove(&id);
-                self.node.set_attached(&id, AttachState::Attached);
-                Ok(())
-            }
-            // Nothing was undone. The task still serves on the networks that it had.
-            Done::Attached(place, Err(error)) if self.only_adds_networks(&id, &place) => {
-                let before = self.incomplete.insert(id.clone(), error.clone());
-                if before.as_ref() != Some(&error) {
-                    tracing::warn!(task = %id, error, "cannot attach the task to all of its networks; trying again");
-                }
-                Err(error)
-            }
-            Done::Attached(_, Err(error)) => {
-                self.attached.remove(&id);
-                let pending = AttachState::Pending(error.clone());
-                let news = self.node.set_attached(&id, pending);
-                // A waiting user gets the error, and the task is removed.
-                if news && !self.waiting.contains_key(&id) {
-                    tracing::warn!(task = %id, error, "cannot attach the task; trying again");
-                }
-                Err(error)
-            }
-            Done::Detached(Ok(())) => {
-                self.attached.remove(&id);
-                Ok(())
-            }
-            Done::Detached(Err(error)) => {
-                tracing::warn!(task = %id, error, "cannot detach the task; trying again");
-                Err(error)
-            }
-        };
-        if result.is_ok() {
-            self.busy.remove(&id);
-        } else {
-            let id = id.clone();
-            self.work.spawn(async move {
-                tokio::time::sleep(ATTACH_RETRY).await;
-                (id, Done::Rested)
-            });
-        }
-        if let Some(reply) = self.waiting.remove(&id) {
-            if result.is_err() {
-                self.node.remove_task(&id);
-            }
-            self.answer(reply, result.map(|()| id).map_err(|error| vec![error]));
-        }
-    }
-
-    /// Returns true if the task is already attached at this place, and all its present endpoints are among the wanted
-    /// ones. Ignores the served ports.
-    fn only_adds_networks(
-        &self,
-        id: &TaskId,
-        (place, wanted): &(TaskLocator, Vec<AttachEndpoint>),
-    ) -> bool {
-        let same = |had: &AttachEndpoint, now: &AttachEndpoint| {
-            let (udp, ipv6) = (now.udp.clone(), now.ipv6.clone());
-            *now == AttachEndpoint { udp, ipv6, ..had.clone() }
-        };
-        let had = self.attached.get(id).and_then(Option::as_ref);
-        had.is_some_and(|(there, had)| {
-            there == place && had.iter().all(|had| wanted.iter().any(|now| same(had, now)))
-        })
-    }
-
-    /// Detaches the tasks that have lost a link, probably with their namespace. The overlay reports them until they are
-    /// detached.
-    fn let_go_of_vanished(&mut self) {
-        let vanished = self.overlay.status().borrow().vanished.clone();
-        for id in vanished.difference(&self.busy.clone()) {
-            tracing::info!(task = %id, "the task has lost a network link, probably with its namespace");
-            self.attached.remove(id);
-            self.node.namespace_gone(id);
-            self.detach(id.clone());
-        }
-    }
-
-    fn detach(&mut self, id: TaskId) {
-        self.busy.insert(id.clone());
-        let overlay = self.overlay.clone();
-        self.work.spawn(async move {
-            let result = overlay.detach(id.clone()).await;
-            (id, Done::Detached(result))
-        });
-    }
-
     fn tell_reasons(&mut self) {
         let tasks = &self.node.state().tasks;
-        self.incomplete.retain(|id, _| tasks.contains_key(id));
+        self.attachments.incomplete.retain(|id, _| tasks.contains_key(id));
         let snapshot = self.node.snapshot();
         let tasks = self.node.state().tasks.values();
         let tasks = tasks.filter(|_| snapshot.synced);
@@ -495,8 +370,8 @@ impl Runner {
             AttachState::Attached => None,
         });
         let stacks = self.pending_stacks.iter().flat_map(|stack| &stack.problems);
-        let unsaved = self.saver.problem();
-        let own = self.notices.iter().chain(&unsaved).chain(&self.publish_problems);
+        let states = [self.disk().problem(), self.node.lacks_room(), self.node.recovery_notice()];
+        let own = self.notices.iter().chain(states.iter().flatten()).chain(&self.publish_problems);
         let mut services: BTreeMap<ServiceId, Vec<String>> = BTreeMap::new();
         let mut engine = Vec::new();
         for finding in self.node.docker_findings() {
@@ -508,7 +383,7 @@ impl Runner {
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| Some((id.clone(), self.node.why_waiting(id)?)));
         let reasons = Reasons {
-            tasks: lacking.chain(self.incomplete.clone()).chain(pending).collect(),
+            tasks: lacking.chain(self.attachments.incomplete.clone()).chain(pending).collect(),
             containers: containers.collect(),
             services,
             problems: own.chain(stacks).chain(&engine).cloned().collect(),
@@ -532,16 +407,4 @@ async fn news(docker: &mut Option<watch::Receiver<EngineView>>) -> Arc<EngineSta
         }
     }
     std::future::pending().await
-}
-
-fn attachment(
-    id: &TaskId,
-    (place, endpoints): &(TaskLocator, Vec<AttachEndpoint>),
-) -> Option<Attachment> {
-    let netns = match place {
-        TaskLocator::Netns(path) => NetnsRef::Path(path.clone()),
-        TaskLocator::Pid(pid) => NetnsRef::Pid(*pid),
-        TaskLocator::Address(_) => return None,
-    };
-    Some(Attachment { id: id.clone(), netns, endpoints: endpoints.clone() })
 }

@@ -6,6 +6,7 @@ pub(super) mod http;
 mod metrics;
 mod packets;
 pub(super) mod questions;
+mod readiness;
 mod records;
 mod trace;
 pub(super) mod views;

@@ -18,8 +18,8 @@ use super::{
         overlay::{OverlayHandle, OverlayStatus},
         planes::{PlaneHandle, PlanesStatus},
     },
-    monitor::{history::History, reach::ReachHandle},
-    runner::{Command, Reasons},
+    monitor::{history::History, reach::ReachHandle, silence::Silence},
+    runner::{Command, Disk, Reasons},
 };
 use crate::{api::TraceClient, config::Config};
 
@@ -37,11 +37,15 @@ pub(super) struct Shared {
     /// Asks the agent to leave the cluster and end.
     pub leave: mpsc::Sender<LeaveRequest>,
     pub started: Instant,
-    /// Changes at least once a second while the runner is alive.
+    /// Changes at least every five seconds while the runner is alive.
     pub beat: watch::Receiver<()>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
     pub reach: ReachHandle,
+    pub silence: watch::Receiver<Silence>,
+    pub disk: Disk,
+    /// The reason why the last reload did not happen.
+    pub refused_reload: watch::Sender<Option<String>>,
     /// The status of Docker's own virtual addresses.
     pub docker_vips: watch::Receiver<docker_vips::VipsStatus>,
     /// The latest flows and failures.
@@ -69,6 +73,11 @@ impl Shared {
         Arc::clone(&self.snapshots.borrow())
     }
 
+    /// Returns the nodes that do not answer as usual.
+    pub(super) fn silence(&self) -> Silence {
+        self.silence.borrow().clone()
+    }
+
     /// Returns the observations of the Docker engine.
     pub(super) fn docker_seen(&self) -> Option<EngineView> {
         self.docker.as_ref().map(|seen| seen.borrow().clone())
@@ -86,7 +95,9 @@ impl Shared {
 
     /// Returns the reasons why something does not work as it should.
     pub(super) fn reasons(&self) -> Reasons {
-        self.reasons.borrow().clone()
+        let mut reasons = self.reasons.borrow().clone();
+        reasons.problems.extend(self.refused_reload.borrow().clone());
+        reasons
     }
 
     /// Returns gossip's view of the members and their records.

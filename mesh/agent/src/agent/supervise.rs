@@ -19,6 +19,7 @@ use super::{
     shared::{LeaveRequest, Shared},
     systemd::tell,
 };
+use crate::reload::{self, Checked};
 
 /// The time that the parts have to end.
 const GRACE: Duration = Duration::from_secs(5);
@@ -27,17 +28,15 @@ const GRACE: Duration = Duration::from_secs(5);
 /// some seconds to replace a container, and longer on a slow machine or one with many containers.
 const NEXT: Duration = Duration::from_secs(30);
 
-/// The way in which an agent ended after it was told to.
+/// The way in which the parts ended after the agent was told to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// The node has left the cluster (SIGTERM, SIGINT, `portolan leave`).
+pub(super) enum Ending {
+    /// The node has left the cluster.
     Left,
-    /// The node is still a member and its fast path is at work. The next agent should start soon
-    /// (SIGQUIT).
+    /// The node is still a member, and waits for the next agent.
     Stayed,
-    /// The same as [`End::Stayed`], but the agent must be started again at once: from a possibly
-    /// newer program file (SIGHUP), or with another address.
-    Again,
+    /// The same, but this process becomes the next agent.
+    Again { inherits: bool },
 }
 
 /// The running parts, by name.
@@ -69,21 +68,24 @@ impl Parts {
         mut self,
         shared: Shared,
         mut leave: mpsc::Receiver<LeaveRequest>,
-    ) -> anyhow::Result<End> {
+        mut hang_up: Signal,
+    ) -> anyhow::Result<Ending> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut quit = signal(SignalKind::quit())?;
-        let mut hang_up = signal(SignalKind::hangup())?;
         let request = tokio::select! {
             () = told(&mut terminate, &mut interrupt) => None,
             request = leave.recv() => request,
-            _ = quit.recv() => return Ok(self.stay(shared, End::Stayed).await),
-            _ = hang_up.recv() => return Ok(self.stay(shared, End::Again).await),
+            _ = quit.recv() => return Ok(self.stay(shared, Ending::Stayed).await),
+            inherits = approved_reload(&shared, &mut hang_up) => {
+                return Ok(self.stay(shared, Ending::Again { inherits }).await);
+            }
             vanished = address::vanishes(shared.config.advertise) => {
                 vanished.context("cannot follow the node's addresses")?;
                 let address = shared.config.advertise;
                 tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
-                return Ok(self.stay(shared, End::Again).await);
+                let inherits = check_reload(&shared).await.inherits;
+                return Ok(self.stay(shared, Ending::Again { inherits }).await);
             }
             ended = self.next() => return Err(ended),
         };
@@ -104,10 +106,11 @@ impl Parts {
         let mut failed: Vec<String> =
             docker_vips::clean(&shared.config.bpf_dir).err().into_iter().collect();
         failed.extend(shared.plane.take_down().await.err());
+        // The runner would create again what is removed here.
+        self.stop("the runner").await;
+        shared.overlay.part_from_others(&shared.snapshot()).await;
         if let Some(request) = request {
             if request.clean {
-                // The runner would create again what is removed here.
-                self.stop("the runner").await;
                 failed.extend(clean(&shared).await);
             }
             // The requester may have gone.
@@ -118,19 +121,19 @@ impl Parts {
         }
         drop(shared);
         self.end().await;
-        Ok(End::Left)
+        Ok(Ending::Left)
     }
 
     /// Ends all parts. Leaves the cluster, the overlay and the fast path as they are for the next
     /// agent.
-    async fn stay(mut self, shared: Shared, end: End) -> End {
+    async fn stay(mut self, shared: Shared, end: Ending) -> Ending {
         tracing::info!("stopping without leaving the cluster; the fast path keeps running");
         tell(&[match end {
-            End::Again => sd_notify::NotifyState::Reloading,
-            End::Left | End::Stayed => sd_notify::NotifyState::Stopping,
+            Ending::Again { .. } => sd_notify::NotifyState::Reloading,
+            Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
         }]);
-        // Without this, the other members would declare the node and its tasks dead after two or
-        // three seconds.
+        // Without this, members of the release a160b14 would declare the node and its tasks dead after
+        // two or three seconds.
         shared.gossip.pause(NEXT).await;
         drop(shared);
         self.end().await;
@@ -174,6 +177,24 @@ impl Parts {
         }
         self.tasks.shutdown().await;
     }
+}
+
+/// Waits for a SIGHUP after which the program file would start. Returns true if that program inherits the sockets.
+async fn approved_reload(shared: &Shared, hang_up: &mut Signal) -> bool {
+    loop {
+        hang_up.recv().await;
+        let Checked { inherits, refusal } = check_reload(shared).await;
+        let Some(reason) = refusal else { return inherits };
+        let problem =
+            format!("the last reload was refused, and this agent goes on as it was: {reason}");
+        tracing::error!("{problem}");
+        tell(&[sd_notify::NotifyState::Status(&problem)]);
+        shared.refused_reload.send_replace(Some(problem));
+    }
+}
+
+async fn check_reload(shared: &Shared) -> Checked {
+    reload::check([shared.config.http.port(), shared.config.gossip_port]).await
 }
 
 /// Waits for SIGTERM or SIGINT.

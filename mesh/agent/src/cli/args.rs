@@ -39,8 +39,8 @@ pub(crate) enum Command {
         after_help = "Each option is also a key of the configuration file and a PORTOLAN_* variable. Flags \
                       override variables, and variables override the file.\n\n\
                       SIGTERM and SIGINT: drain, leave the cluster and remove the fast path. \
-                      SIGHUP: restart in place from the current program file, while the fast path keeps \
-                      working. SIGQUIT: stop, but keep the fast path working for the next agent.\n\n\
+                      SIGHUP: check the program file and the configuration, then restart in place; no \
+                      connection ends. SIGQUIT: stop, but keep the fast path working for the next agent.\n\n\
                       Example: portolan agent --advertise 10.0.0.11 --join 10.0.0.12 --key-file /etc/portolan/key"
     )]
     Agent(AgentArgs),
@@ -143,6 +143,9 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentArgs {
+    /// Only checks whether the agent would start in place of one that holds these ports.
+    #[arg(long, hide = true, value_delimiter = ',')]
+    pub(crate) check_reload: Option<Vec<u16>>,
     #[command(flatten)]
     pub(crate) sources: Sources,
 }

@@ -1,8 +1,6 @@
 //! The commands that start and stop an agent.
 
-use std::{os::unix::process::CommandExt, process::Command, sync::Once, time::Duration};
-
-use tracing_subscriber::EnvFilter;
+use std::{sync::Once, time::Duration};
 
 use super::{
     args::{AgentArgs, LeaveArgs, Sources},
@@ -16,44 +14,67 @@ use crate::{
     agent,
     api::Leave,
     client::ClientError,
-    config::{Config, ConfigKey, Flags, LogFormat, ThisMachine},
+    config::{Config, ConfigKey, Flags, ThisMachine},
+    log,
+    reload::{self, Inheritance},
 };
 
 /// The time limit for leaving. The agent waits for the drain times of the node's services.
 const LEAVE: Duration = Duration::from_hours(1);
-/// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
-/// any client can cause. The `log` key can name its crates to show them.
-const QUIET: &str =
-    "hickory_server=error,hickory_net=error,hickory_resolver=error,hickory_proto=error";
 
 /// Runs the agent until a signal or `portolan leave` stops it.
 pub(crate) fn agent(socket: Option<String>, args: AgentArgs) -> Result<(), Failure> {
+    if let Some(held) = args.check_reload {
+        print(&format!("{}\n", reload::INHERITS))?;
+        let config = configuration(socket, args.sources, ThisMachine::default())?;
+        check_stacks(&config)?;
+        log::filter(&config).map_err(Failure::input)?;
+        let checked = runtime()?.block_on(async { agent::check_start(&config, &held) });
+        return checked.map_err(|error| Failure::failed(format!("{error:#}")));
+    }
+    let inheritance = Inheritance::take();
     let machine = ThisMachine { wait: Some(wait_for_network) };
     let config = configuration(socket, args.sources, machine)?;
-    let wrong: Vec<_> = config
-        .stacks
-        .iter()
-        .filter_map(|stack| stack_file(stack).err())
-        .flat_map(|failure| failure.lines())
-        .collect();
-    if !wrong.is_empty() {
-        return Err(Failure::Input(wrong));
+    // At a reload they have just been checked, and connections wait.
+    if inheritance.is_none() {
+        check_stacks(&config)?;
     }
-    log_to_stderr(&config)?;
+    log::start(log::filter(&config).map_err(Failure::input)?, config.log_format)
+        .map_err(Failure::failed)?;
+    let lost = |error: &_| tracing::error!(%error, "cannot take over the sockets of the last agent; relayed connections end");
+    let inheritance =
+        inheritance.and_then(|taken| taken.inspect_err(lost).ok()).unwrap_or_default();
+    let ended = run(config, inheritance);
+    match (log::flush(), ended) {
+        // Writing the reason would block, and the agent would not be started again.
+        (false, Err(_)) => std::process::exit(1),
+        (_, ended) => ended,
+    }
+}
+
+fn check_stacks(config: &Config) -> Result<(), Failure> {
+    let wrong = config.stacks.iter().filter_map(|stack| stack_file(stack).err());
+    let wrong: Vec<_> = wrong.flat_map(|failure| failure.lines()).collect();
+    if wrong.is_empty() { Ok(()) } else { Err(Failure::Input(wrong)) }
+}
+
+fn run(config: Config, inheritance: Inheritance) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))?;
     // A spawned task wakes up on one of the runtime's threads, and the main future on this one.
-    let ended = runtime
-        .block_on(runtime.spawn(agent::run(config)))
+    let ended = runtime.block_on(runtime.spawn(agent::run(config, inheritance)));
+    // A thread may hang in the disk or in a name lookup.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    let ended = ended
         .map_err(|crash| Failure::failed(format!("the agent has crashed: {crash}")))?
         .map_err(|error| Failure::failed(format!("{error:#}")))?;
-    // Release everything that the runtime still holds, so that the next agent can use it.
-    drop(runtime);
     match ended {
         agent::End::Left | agent::End::Stayed => Ok(()),
-        agent::End::Again => Err(start_again()),
+        agent::End::Again(inheritance) => {
+            Err(Failure::failed(reload::start_again(inheritance.map(|it| *it))))
+        }
     }
 }
 
@@ -67,30 +88,6 @@ fn wait_for_network() {
     });
     agent::tell_waiting("waiting for an IPv4 address");
     std::thread::park_timeout(Duration::from_secs(1));
-}
-
-/// Replaces this process by its program file, which may be a newer version by now, with the same
-/// arguments. The process id and the environment stay, so a service manager does not notice.
-fn start_again() -> Failure {
-    let mut arguments = std::env::args_os();
-    let program = arguments.next().unwrap_or_else(|| "portolan".into());
-    let error = Command::new(&program).args(arguments).exec();
-    let program = program.display();
-    Failure::failed(format!("cannot restart {program}: {error}"))
-}
-
-fn log_to_stderr(config: &Config) -> Result<(), Failure> {
-    let filter = EnvFilter::try_new(format!("{QUIET},{}", config.log))
-        .map_err(|error| Failure::input(format!("log: {error}; give a level such as info")))?;
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let started = match config.log_format {
-        LogFormat::Text => {
-            use std::io::IsTerminal;
-            lines.with_ansi(std::io::stderr().is_terminal()).try_init()
-        }
-        LogFormat::Json => lines.json().flatten_event(true).try_init(),
-    };
-    started.map_err(|error| Failure::failed(format!("logging: {error}")))
 }
 
 /// Leaves the cluster. With `--clean` this also works if no agent runs.

@@ -32,7 +32,11 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     line(
         "Ready",
         if status.waiting_for.is_empty() {
-            paint.good("yes")
+            match status.served_elsewhere.as_slice() {
+                [] => paint.good("yes"),
+                [only] => paint.bad(&format!("no, {only}")),
+                [first, more @ ..] => paint.bad(&format!("no, {first} (and {} more)", more.len())),
+            }
         } else {
             paint.bad(&format!("no, waiting for {}", status.waiting_for.join(", ")))
         },
@@ -184,6 +188,7 @@ mod tests {
             state: "up".into(),
             uptime_s: 5,
             waiting_for: vec![],
+            served_elsewhere: vec![],
             members: vec![("alive".into(), 2), ("suspect".into(), 1), ("down".into(), 0)],
             encryption: "key 0a1b2c3d".into(),
             table_hash: "ff00".into(),

@@ -163,7 +163,12 @@ fn run(node: &Arc<Node>, config: &Config) -> JoinHandle<Result<()>> {
     std::thread::spawn(move || {
         // All threads of the runtime and the agent start inside the namespace, and stay there.
         inside.enter(|| {
-            tokio::runtime::Runtime::new()?.block_on(portolan_agent::agent::run(config)).map(drop)
+            tokio::runtime::Runtime::new()?
+                .block_on(portolan_agent::agent::run(
+                    config,
+                    portolan_agent::reload::Inheritance::default(),
+                ))
+                .map(drop)
         })
     })
 }

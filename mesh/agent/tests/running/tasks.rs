@@ -36,7 +36,7 @@ fn a_stack_with_a_task_that_cannot_be_leaves_nothing_behind() -> Result<()> {
 }
 
 #[test]
-fn tasks_that_no_agent_knows_are_detached() -> Result<()> {
+fn tasks_that_outlive_the_state_stay_attached_until_they_are_removed() -> Result<()> {
     let mut agent = Agent::start()?;
     apply(&agent, STACK)?.ok()?;
     let netns = agent.lab.task("orphan")?;
@@ -49,6 +49,10 @@ fn tasks_that_no_agent_knows_are_detached() -> Result<()> {
     };
     ensure!(has()?, "{row}");
     agent.begin_anew()?;
+    let status = agent.ask("GET", "/v1/status", &Value::Null)?.ok()?;
+    ensure!(has()? && status.to_string().contains("has lost its state"), "{status}");
+    let id = row["id"].as_str().context("no id")?;
+    agent.ask("DELETE", &format!("/v1/tasks/{id}"), &Value::Null)?.ok()?;
     wait_until(PATIENCE, "the orphan is detached", || Ok((!has()?).then_some(())))?;
     agent.leave()
 }

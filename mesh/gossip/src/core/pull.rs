@@ -166,7 +166,7 @@ impl Core {
     fn open_pull(&mut self, addr: SocketAddr, peer: Option<NodeId>, full: bool) {
         let message = Message::Open {
             from: self.membership.me(),
-            full,
+            full: full || !self.synced || self.table.has_owners_down(),
             buckets: Box::new(*self.table.buckets()),
         };
         self.stats.pulls.started += 1;

@@ -34,6 +34,7 @@ impl Core {
             members,
             namesakes: self.namesakes(),
             owners: self.table.owners(),
+            departed: self.table.departed(),
             synced: self.synced,
             table_hash: self.hashes.0,
             membership_hash: self.hashes.1,

@@ -59,15 +59,17 @@ fn a_key_is_rotated_without_a_gap() {
     let mut one = DatagramCipher::new(ring(&old), node("one"), 1, 10);
     let mut two = DatagramCipher::new(ring(&old), node("two"), 2, 10);
     assert!(two.open(&one.seal(b"old")).is_ok());
-    for side in [&mut one, &mut two] {
-        side.change_ring(|ring| ring.install(new.clone())).unwrap();
-    }
-    one.change_ring(|ring| ring.use_key(new.id())).unwrap();
+    let mut keys = Keyring::new(old.clone());
+    keys.install(new.clone()).unwrap();
+    two.set_ring(keys.clone());
+    keys.use_key(new.id()).unwrap();
+    one.set_ring(keys.clone());
     assert!(two.open(&one.seal(b"new")).is_ok());
     assert!(one.open(&two.seal(b"old still")).is_ok());
-    two.change_ring(|ring| ring.use_key(new.id())).unwrap();
+    two.set_ring(keys.clone());
     let late = two.seal(b"new");
-    one.change_ring(|ring| ring.remove(old.id())).unwrap();
+    keys.remove(old.id()).unwrap();
+    one.set_ring(keys);
     assert!(one.open(&late).is_ok());
 }
 

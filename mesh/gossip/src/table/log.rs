@@ -59,9 +59,6 @@ pub(crate) struct Log {
     deleted: BTreeMap<u64, Duration>,
     content: u64,
     departed: bool,
-    /// The records from before a restart, and the time until which they are shown instead of the
-    /// incomplete new ones.
-    previous: Option<(Arc<Owner>, Duration)>,
     /// The visible part of `keys`.
     records: OrdMap<Bytes, Bytes>,
     shown: Option<Arc<Owner>>,
@@ -78,27 +75,9 @@ impl Log {
             deleted: BTreeMap::new(),
             content: 0,
             departed: false,
-            previous: None,
             records: OrdMap::new(),
             shown: None,
         }
-    }
-
-    /// Returns an empty log for the owner's next boot. The old records stay visible until `until`
-    /// or until the new ones are complete. Otherwise a restart would look like the loss of all
-    /// records.
-    pub(crate) fn into_next_boot(mut self, boot: u64, until: Option<Duration>) -> Self {
-        let mut next = Self::new(boot);
-        if let Some(until) = until.filter(|_| !self.departed) {
-            let shown = self.owner_view(true);
-            // If this log was not complete either, it still shows older records. Do not keep them
-            // any longer than planned.
-            let until = self.previous.map_or(until, |(_, earlier)| earlier.min(until));
-            if !shown.records.is_empty() {
-                next.previous = Some((shown, until));
-            }
-        }
-        next
     }
 
     pub(crate) fn departed(&self) -> bool {
@@ -289,11 +268,9 @@ impl Log {
         self.apply(change, usize::MAX, keep);
     }
 
-    /// Removes deletes whose retention time is over, and the records from before a restart if their
-    /// time is over. Returns true if it removed the latter.
-    pub(crate) fn expire(&mut self, now: Duration) -> bool {
+    /// Removes deletes whose retention time is over.
+    pub(crate) fn expire(&mut self, now: Duration) {
         while self.forget_delete(now) {}
-        self.previous.take_if(|(_, until)| *until <= now).is_some()
     }
 
     /// Returns true if the log has room for one more key. Forgets deletes to make room, the oldest
@@ -324,23 +301,19 @@ impl Log {
 
     /// Returns the visible state. It is the same `Arc` until something changes.
     pub(crate) fn owner_view(&mut self, visible: bool) -> Arc<Owner> {
-        if let Some((previous, _)) = &mut self.previous {
-            if previous.visible != visible {
-                let mut owner = Owner::clone(previous);
-                owner.visible = visible;
-                *previous = Arc::new(owner);
-            }
-            return Arc::clone(previous);
-        }
-        match &self.shown {
-            Some(shown) if shown.visible == visible => Arc::clone(shown),
-            _ => {
-                let owner =
-                    Arc::new(Owner { boot: self.boot, visible, records: self.records.clone() });
-                self.shown = Some(Arc::clone(&owner));
-                owner
-            }
-        }
+        let complete = self.keys.get(&READY).is_some_and(|entry| entry.seq <= self.contig);
+        let position = self.contig;
+        self.shown.take_if(|shown| (shown.visible, shown.position) != (visible, position));
+        let new = || {
+            Arc::new(Owner {
+                boot: self.boot,
+                visible,
+                complete,
+                position,
+                records: self.records.clone(),
+            })
+        };
+        Arc::clone(self.shown.get_or_insert_with(new))
     }
 
     fn put(&mut self, change: &Change, keep: Duration) {
@@ -384,10 +357,6 @@ impl Log {
                 Some(entry) if entry.prev <= self.contig => self.contig = seq,
                 _ => break,
             }
-        }
-        let ready = self.keys.get(&READY).is_some_and(|entry| entry.seq <= self.contig);
-        if ready && self.previous.take().is_some() {
-            self.shown = None;
         }
     }
 

@@ -7,8 +7,7 @@ use proptest::{collection::vec, prelude::*};
 use super::*;
 
 const NOW: Duration = Duration::from_secs(1);
-const KEEP: Retention =
-    Retention { gone: Duration::from_mins(1), previous: Duration::from_secs(10) };
+const KEEP: Duration = Duration::from_mins(1);
 
 fn table(name: &str, boot: u64) -> Table {
     Table::new(NodeId::of_name(name), boot, Limits::default(), KEEP)
@@ -28,7 +27,7 @@ fn owner() -> NodeId {
 /// Creates the table of a node that considers the owner alive.
 fn viewer() -> Table {
     let mut viewer = table("viewer", 1);
-    viewer.show(owner(), 1, NOW);
+    viewer.show(owner(), 1);
     viewer
 }
 
@@ -65,7 +64,7 @@ fn an_old_delta_does_not_bring_back_what_was_deleted_and_forgotten() {
     one.set_own("owner", records(&[]), NOW);
     pull(&one, &mut viewer);
     assert!(shown(&mut viewer).is_empty());
-    viewer.expire(NOW + KEEP.gone);
+    viewer.expire(NOW + KEEP);
     let delta = Delta { owner: owner(), boot, change: old };
     assert_eq!(viewer.apply(delta, NOW), Applied::Stale);
     assert!(shown(&mut viewer).is_empty());
@@ -78,7 +77,7 @@ fn a_peer_behind_forgotten_deletes_gets_a_snapshot() {
     let mut viewer = viewer();
     pull(&one, &mut viewer);
     one.set_own("owner", records(&[("b", "1")]), NOW);
-    one.expire(NOW + KEEP.gone);
+    one.expire(NOW + KEEP);
     pull(&one, &mut viewer);
     assert_eq!(shown(&mut viewer), records(&[("b", "1")]));
     assert_eq!(pull(&one, &mut viewer), 0);
@@ -117,11 +116,11 @@ fn a_member_down_is_hidden_and_shown_again_as_it_was() {
     assert!(shown(&mut viewer).is_empty());
     assert_eq!(viewer.owners()[&owner()].records.len(), 1);
     assert_ne!(viewer.hash(), hash);
-    viewer.show(owner(), 1, NOW);
+    viewer.show(owner(), 1);
     assert_eq!(viewer.hash(), hash);
     assert_eq!(shown(&mut viewer), records(&[("a", "1")]));
     viewer.hide(owner(), NOW);
-    viewer.expire(NOW + KEEP.gone);
+    viewer.expire(NOW + KEEP);
     assert!(!viewer.owners().contains_key(&owner()));
 }
 
@@ -161,8 +160,8 @@ fn records_of_a_paused_owner_stay_visible_for_the_given_time() {
     let (boot, change) = two.latest(owner(), &keys[0]).unwrap();
     let delta = Delta { owner: owner(), boot, change };
     viewer.apply(delta, NOW);
-    assert_eq!(shown(&mut viewer), a, "not complete");
-    viewer.show(owner(), 2, NOW);
+    assert!(!viewer.owners()[&owner()].complete);
+    viewer.show(owner(), 2);
     pull(&two, &mut viewer);
     viewer.expire(NOW + away);
     assert_eq!(shown(&mut viewer), b);
@@ -171,29 +170,37 @@ fn records_of_a_paused_owner_stay_visible_for_the_given_time() {
 }
 
 #[test]
-fn old_records_stay_visible_until_the_new_ones_are_complete() {
+fn records_are_complete_only_with_the_last_of_the_first_set() {
     let mut one = table("owner", 1);
     one.set_own("owner", records(&[("a", "1"), ("b", "1")]), NOW);
     let mut viewer = viewer();
-    pull(&one, &mut viewer);
-
-    let mut two = table("owner", 2);
-    two.set_own("owner", records(&[("a", "2")]), NOW);
-    viewer.show(owner(), 2, NOW);
-    let changes: Vec<Bytes> = two.own_keys();
-    for key in &changes {
-        assert_eq!(shown(&mut viewer), records(&[("a", "1"), ("b", "1")]));
-        let (boot, change) = two.latest(owner(), key).unwrap();
-        let delta = Delta { owner: owner(), boot, change };
-        viewer.apply(delta, NOW);
+    for boot in [1, 2] {
+        if boot == 2 {
+            one.reboot(boot, NOW);
+        }
+        let complete = one.own_keys().into_iter().map(|key| {
+            let (boot, change) = one.latest(owner(), &key).unwrap();
+            viewer.apply(Delta { owner: owner(), boot, change }, NOW);
+            viewer.owners()[&owner()].complete
+        });
+        assert_eq!(complete.collect::<Vec<_>>(), [false, false, false, true]);
     }
-    assert_eq!(shown(&mut viewer), records(&[("a", "2")]));
+}
 
-    // The old records also expire if the new ones never become complete.
-    viewer.show(owner(), 3, NOW);
-    assert_eq!(shown(&mut viewer), records(&[("a", "2")]));
-    viewer.expire(NOW + KEEP.previous);
-    assert!(shown(&mut viewer).is_empty());
+#[test]
+fn only_a_node_that_has_just_started_gets_the_records_of_an_owner_that_is_down() {
+    let mut one = table("owner", 1);
+    one.set_own("owner", records(&[("a", "1")]), NOW);
+    let mut viewer = viewer();
+    pull(&one, &mut viewer);
+    viewer.hide(owner(), NOW);
+    let (mut new, mut old) = (table("new", 1), table("old", 1));
+    old.set_own("old", records(&[]), NOW);
+    pull(&viewer, &mut new);
+    pull(&viewer, &mut old);
+    let got = &new.owners()[&owner()];
+    assert_eq!((got.visible, got.complete, got.records.len()), (false, true, 1));
+    assert!(!old.owners().contains_key(&owner()));
 }
 
 #[test]
@@ -203,7 +210,7 @@ fn an_owner_that_left_is_gone_at_once_and_for_good() {
     let mut viewer = viewer();
     pull(&one, &mut viewer);
     let mut behind = table("behind", 1);
-    behind.show(owner(), 1, NOW);
+    behind.show(owner(), 1);
     pull(&one, &mut behind);
     one.leave();
     pull(&one, &mut viewer);
@@ -249,7 +256,7 @@ fn records_that_come_and_go_fast_hide_none_that_stay() {
     let mut one = Table::new(owner(), 1, limits, KEEP);
     let [mut by_deltas, mut by_pulls, mut late] = ["a", "b", "c"].map(|name| {
         let mut viewer = Table::new(NodeId::of_name(name), 1, limits, KEEP);
-        viewer.show(owner(), 1, NOW);
+        viewer.show(owner(), 1);
         viewer
     });
     for n in 0..100u32 {
@@ -319,7 +326,7 @@ fn play(history: History) -> Sent {
             }
         }
         if forget {
-            now += KEEP.gone;
+            now += KEEP;
             end.expire(now);
         }
         for base in [0, 3, 7, 20] {

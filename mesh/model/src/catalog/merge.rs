@@ -9,17 +9,24 @@ use imbl::OrdMap;
 
 use super::{Held, Owner};
 use crate::{
-    Network, NetworkName, NetworkView, Node, NodeId, NodeState, Problem, Service, ServiceId,
-    ServiceView, Slice, Snapshot, Task, TaskState, TaskView, claims,
+    Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach, Service,
+    ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
 };
+
+/// A task with its node.
+type Owned<'a> = (NodeId, &'a Owner, &'a Arc<Task>);
 
 /// Merges everything. The result shares unchanged objects with the last snapshot.
 pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapshot {
     let mut snapshot = Snapshot::empty(last.me);
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
-    let mut tasks: Vec<(NodeId, &Arc<Task>)> = Vec::new();
+    let mut tasks: Vec<Owned<'_>> = Vec::new();
     for (&node, owner) in owners {
+        let has_left = owner.has_left();
+        if !has_left && matches!(owner.reach, Reach::Silent { .. }) {
+            snapshot.silent.insert(node);
+        }
         for (key, record) in &owner.records {
             match record {
                 Held::NodeSlices(attach) => snapshot
@@ -27,14 +34,11 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     .entry(attach.network.clone())
                     .or_default()
                     .extend(attach.slices.iter().map(|slice| (node, *slice))),
-                Held::Node(record) if !owner.visible => {
-                    if record.state != NodeState::Leaving {
-                        snapshot.away.insert(node, Arc::clone(record));
-                    }
-                }
-                _ if !owner.visible => {}
+                _ if has_left => {}
                 Held::Node(record) => {
-                    snapshot.nodes.insert(node, Arc::clone(record));
+                    let nodes =
+                        if owner.visible { &mut snapshot.nodes } else { &mut snapshot.away };
+                    nodes.insert(node, Arc::clone(record));
                 }
                 Held::Network(network) => {
                     let by = owner.declares(key).then_some(node);
@@ -44,40 +48,62 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     let by = owner.declares(key).then_some(node);
                     Declared::add(&mut services, service.id.clone(), by, service);
                 }
-                Held::Task(task) => tasks.push((node, task)),
+                Held::Task(task) => tasks.push((node, owner, task)),
                 Held::Repeat => {}
             }
         }
     }
-    // If two nodes have a task with the same id, the task of the smaller node id counts.
-    tasks.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
-    tasks.dedup_by(|(_, later), (_, first)| later.id == first.id);
+    // If two nodes have a task with the same id, that of a node which is not away counts, then that
+    // of the smaller node id.
+    tasks.sort_by_key(|(_, owner, task)| (&task.id, !owner.visible));
+    tasks.dedup_by(|(.., later), (.., first)| later.id == first.id);
     merge_networks(owners, networks, &mut snapshot);
     let (services, removed) = merge_services(services, tasks_by_service(&tasks), &snapshot);
-    let views = tasks.iter().map(|(node, task)| {
-        let view = task_view(*node, task, &snapshot.nodes);
-        (task.id.clone(), view)
-    });
-    snapshot.tasks = renewed(&last.tasks, views);
     snapshot.services = renewed(&last.services, services);
     snapshot.removed_services = renewed(&last.removed_services, removed);
+    let views = tasks.iter().map(|(node, owner, task)| {
+        (task.id.clone(), task_view(*node, owner.reach, task, &snapshot))
+    });
+    snapshot.tasks = renewed(&last.tasks, views);
     snapshot
 }
 
-/// Returns a task with its effective state. A healthy task of a service drains if its node does not
-/// take new flows.
+/// Returns a task with the state and the standing that follow from its node. The snapshot must
+/// have the nodes and the services.
 pub(super) fn task_view(
     node: NodeId,
+    reach: Reach,
     task: &Arc<Task>,
-    nodes: &BTreeMap<NodeId, Arc<Node>>,
+    snapshot: &Snapshot,
 ) -> TaskView {
-    let node_up = nodes.get(&node).is_none_or(|n| n.state == NodeState::Up);
-    let drains = !node_up && task.state == TaskState::Healthy && task.service.is_some();
-    TaskView {
-        task: Arc::clone(task),
-        node,
-        state: if drains { TaskState::Draining } else { task.state },
-    }
+    let node_state = snapshot.node(&node).map_or(NodeState::Up, |node| node.state);
+    let standing = match (reach, node_state) {
+        (Reach::Silent { .. }, _) => {
+            let service = task.service.as_ref().and_then(|id| snapshot.services.get(id));
+            let is_lost = is_lost(reach, service.map(|view| &*view.service));
+            if is_lost { Standing::Lost } else { Standing::Silent }
+        }
+        (_, NodeState::Leaving) => Standing::Leaving,
+        (Reach::Unattended, NodeState::Up) => Standing::Unattended,
+        _ => Standing::Normal,
+    };
+    let drains =
+        task.service.is_some() && (node_state, standing) != (NodeState::Up, Standing::Normal);
+    let state = match task.state {
+        TaskState::Healthy | TaskState::Draining if standing >= Standing::Silent => {
+            TaskState::Unhealthy
+        }
+        TaskState::Healthy if drains => TaskState::Draining,
+        state => state,
+    };
+    TaskView { task: Arc::clone(task), node, state, standing }
+}
+
+/// Returns true if a node has been silent for longer than the connections of a service wait.
+pub(super) fn is_lost(reach: Reach, service: Option<&Service>) -> bool {
+    let timeout = service.and_then(|service| service.node_timeout_ms);
+    let timeout = timeout.unwrap_or(Service::DEFAULT_NODE_TIMEOUT_MS);
+    matches!(reach, Reach::Silent { counted_ms: Some(ms) } if ms >= timeout)
 }
 
 /// Builds a map from sorted entries. It starts from the last map, so that both share unchanged
@@ -104,11 +130,9 @@ fn renewed<K: Ord + Clone, V: PartialEq + Clone>(
 }
 
 /// Returns the tasks of each service in the given order.
-fn tasks_by_service<'a>(
-    tasks: &[(NodeId, &'a Arc<Task>)],
-) -> HashMap<&'a ServiceId, Vec<&'a Task>> {
+fn tasks_by_service<'a>(tasks: &[Owned<'a>]) -> HashMap<&'a ServiceId, Vec<&'a Task>> {
     let mut all: HashMap<&ServiceId, Vec<&Task>> = HashMap::new();
-    for (_, task) in tasks {
+    for (.., task) in tasks {
         if let Some(service) = &task.service {
             all.entry(service).or_default().push(task);
         }
@@ -154,7 +178,7 @@ fn merge_networks(
         }
         let claims = snapshot.claimed.get(&name).map_or(&[][..], Vec::as_slice);
         let slices = uncontested(claims)
-            .filter(|(node, _)| owners.get(node).is_some_and(|o| o.visible))
+            .filter(|(node, _)| owners.get(node).is_some_and(|owner| !owner.has_left()))
             .fold(BTreeMap::<NodeId, Vec<Slice>>::new(), |mut all, (node, slice)| {
                 all.entry(node).or_default().push(slice);
                 all
@@ -170,16 +194,21 @@ fn merge_networks(
 
 /// Returns the valid slices. If two slices overlap, the older claim wins, then the smaller node id.
 fn uncontested(claims: &[(NodeId, Slice)]) -> impl Iterator<Item = (NodeId, Slice)> {
-    claims
-        .iter()
-        .filter(|(node, slice)| {
-            !claims.iter().any(|(other, theirs)| {
-                other != node
-                    && theirs.prefix.overlaps(slice.prefix)
-                    && (theirs.claimed_ms, other) < (slice.claimed_ms, node)
-            })
-        })
-        .copied()
+    // In this order, the prefixes that overlap with one and come after it follow it directly.
+    let mut by_address: Vec<&(NodeId, Slice)> = claims.iter().collect();
+    by_address.sort_by_key(|(_, slice)| (slice.prefix.network(), slice.prefix.prefix()));
+    let mut lost = BTreeSet::new();
+    let mut rest = by_address.as_slice();
+    while let [first, later @ ..] = rest {
+        let overlapping =
+            later.iter().take_while(|(_, slice)| first.1.prefix.overlaps(slice.prefix));
+        for other in overlapping.filter(|(node, _)| *node != first.0) {
+            let age = |(node, slice): &(NodeId, Slice)| (slice.claimed_ms, *node);
+            lost.insert(if age(first) < age(other) { **other } else { **first });
+        }
+        rest = later;
+    }
+    claims.iter().copied().filter(move |claim| !lost.contains(claim))
 }
 
 /// Returns the services, and the removed services whose declarations nodes still publish.
@@ -191,7 +220,7 @@ fn merge_services(
     let (mut services, mut removed) = (BTreeMap::new(), BTreeMap::new());
     let mut by_age: Vec<_> = declared.into_iter().collect();
     by_age.sort_by_key(|(id, d)| (d.age(d.winner.created_ms), id.clone()));
-    let mut taken = PortsTaken::default();
+    let mut taken = PortHolders::<String>::default();
     let mut spellings: HashMap<(String, NetworkName), String> = HashMap::new();
     for (id, declared) in by_age {
         let service = declared.winner;
@@ -203,8 +232,9 @@ fn merge_services(
         let ports = service
             .ports
             .iter()
-            .filter(|port| match taken.holder(port) {
-                Some(holder) => {
+            .filter(|port| match taken.conflicting(**port).find(|(other, _)| port.excludes(other)) {
+                Some((_, holder)) => {
+                    let holder = holder.as_str();
                     let (by, holder) = if holder == service.name {
                         ("an older service of the same name".to_owned(), "the older one")
                     } else {
@@ -249,31 +279,6 @@ fn merge_services(
         );
     }
     (services, removed)
-}
-
-/// The ports published so far and their services, by protocol and published port.
-#[derive(Default)]
-struct PortsTaken(BTreeMap<(crate::Protocol, u16), Vec<(crate::PublishedPort, String)>>);
-
-impl PortsTaken {
-    fn holder(&self, port: &crate::PublishedPort) -> Option<&str> {
-        port.pairs()
-            .filter_map(|(published, _)| self.0.get(&(port.protocol, published)))
-            .flatten()
-            .find(|(other, _)| port.excludes(other))
-            .map(|(_, holder)| holder.as_str())
-    }
-
-    fn add(&mut self, service: &str, ports: &[crate::PublishedPort]) {
-        for port in ports {
-            for (published, _) in port.pairs() {
-                self.0
-                    .entry((port.protocol, published))
-                    .or_default()
-                    .push((*port, service.to_owned()));
-            }
-        }
-    }
 }
 
 /// The declarations of one object: the one that counts, and the nodes that declare it. Nodes that

@@ -122,8 +122,9 @@ fn vips_and_ports_keep_off_those_of_other_services() {
         catalog.set_owner(me, true, records.clone());
         let snapshot = catalog.snapshot(true);
         let open = PublishedPort::new(0, 80, Protocol::Tcp);
-        let vip = vip(&snapshot, &id.parse().unwrap(), &name("app")).unwrap();
-        let published = published_port(&snapshot, &id.parse().unwrap(), &open, &[]).unwrap();
+        let taken = Taken::new(&snapshot);
+        let vip = vip(&snapshot, &taken, &id.parse().unwrap(), &name("app")).unwrap();
+        let published = published_port(&taken, &id.parse().unwrap(), &open, &[]).unwrap();
         assert!(PORT_RANGE.contains(&published));
         records.push(Record::Service(service(&id, Some(vip), published)));
     }
@@ -160,7 +161,7 @@ fn nodes_that_claim_at_once_beside_a_subnet_that_others_hand_out_do_not_meet() {
         assert!(claimed.insert(slice), "{slice} is claimed twice");
     }
     let id = "web".parse().unwrap();
-    assert!(vip_range(range).contains(vip(&snapshot, &id, &app.name).unwrap()));
+    assert!(vip_range(range).contains(vip(&snapshot, &Taken::default(), &id, &app.name).unwrap()));
     // No other network may use addresses of this range.
     let other = Network {
         name: name("other"),
@@ -188,6 +189,8 @@ fn used(ranges: &[&str]) -> Snapshot {
             ipv6: false,
             ranges: vec![range.parse().unwrap()],
             peers: Vec::new(),
+            max_records: None,
+            unserved: Vec::new(),
         });
         catalog.set_owner(NodeId::of_name(&format!("n{i}")), true, [node]);
     }

@@ -36,6 +36,8 @@ fn world() -> Snapshot {
             ipv6: false,
             ranges: Vec::new(),
             peers: Vec::new(),
+            max_records: None,
+            unserved: Vec::new(),
         };
         world.nodes.insert(id(n), Arc::new(node));
     }
@@ -78,7 +80,12 @@ fn task(world: &mut Snapshot, n: u8, address: &str, mac: bool) {
         weight: 1,
         docker: Vec::new(),
     };
-    let view = TaskView { node: id(n), state: task.state, task: Arc::new(task) };
+    let view = TaskView {
+        standing: portolan_model::Standing::Normal,
+        node: id(n),
+        state: task.state,
+        task: Arc::new(task),
+    };
     world.tasks.insert(view.task.id.clone(), view);
 }
 
@@ -125,19 +132,12 @@ fn members_are_all_nodes_but_this() {
 }
 
 #[test]
-fn a_node_that_is_away_is_not_reached_by_other_ways() {
+fn a_node_that_is_away_keeps_its_routes() {
     let mut world = world();
+    let before = ingress(&world);
     let away = world.nodes.remove(&id(3)).unwrap();
     world.away.insert(id(3), away);
-    let view = world.networks.get_mut(&NetworkName::ingress()).unwrap();
-    let slices = view.slices.remove(&id(3)).unwrap();
-    let claims = slices.into_iter().map(|slice| (id(3), slice)).collect();
-    world.claimed.insert(NetworkName::ingress(), claims);
-    assert_eq!(ingress(&world).places.len(), 2);
-    world.synced = true;
-    let network = ingress(&world);
-    assert_eq!(network.places[&net("10.208.3.0/24")], SliceLocation::Away);
-    assert!(!network.neighbours.contains_key(&ip("10.208.3.0")));
+    assert_eq!(ingress(&world), before);
     // The kernel of a node that is away may still forward packets without an agent.
     assert!(Desired::new(&world).members.contains(&underlay(3)));
     world.away.clear();

@@ -60,7 +60,7 @@ use super::{
     FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, mask::AddressMask, remove,
 };
 use crate::{
-    VipSockets,
+    PROBE_PORT, VipSockets,
     names::{self, LINK_GROUP},
 };
 
@@ -309,6 +309,8 @@ table {TABLE} {{
     # Without a port for the DNS server, queries arrive here.
     meta l4proto {{ tcp, udp }} th dport 53 ip daddr @resolvers accept
     ip daddr @processes accept
+    # Other nodes probe this one here, so these packets are not counted.
+    tcp dport {PROBE_PORT} reject with tcp reset
     {from} @asked update @asked {{ {from} }} accept
     icmp type {{ echo-reply, destination-unreachable, time-exceeded, parameter-problem }} accept
     # This includes virtual addresses, because the bridge has them.

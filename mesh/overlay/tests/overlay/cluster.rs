@@ -138,6 +138,8 @@ impl Cluster {
                     ipv6: false,
                     ranges: Vec::new(),
                     peers: Vec::new(),
+                    max_records: None,
+                    unserved: Vec::new(),
                 }),
             );
         }

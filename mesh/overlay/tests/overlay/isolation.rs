@@ -186,7 +186,12 @@ fn a_process_of_a_node_that_is_a_task_is_reached() -> Result<()> {
         weight: 0,
         docker: Vec::new(),
     };
-    let view = TaskView { task: Arc::new(own), node: id(2), state: TaskState::Healthy };
+    let view = TaskView {
+        standing: portolan_model::Standing::Normal,
+        task: Arc::new(own),
+        node: id(2),
+        state: TaskState::Healthy,
+    };
     cluster.world.tasks.insert("process".parse()?, view);
     cluster.reconcile()?;
     for (to, reached) in [("10.224.1.32", true), ("10.224.1.16", false), ("10.208.2.0", false)] {

@@ -66,8 +66,12 @@ fn a_link_that_somebody_else_moves_is_on_the_network() -> Result<()> {
             weight: 0,
             docker: Vec::new(),
         };
-        let view =
-            TaskView { task: std::sync::Arc::new(task), node: id(n), state: TaskState::Healthy };
+        let view = TaskView {
+            standing: portolan_model::Standing::Normal,
+            task: std::sync::Arc::new(task),
+            node: id(n),
+            state: TaskState::Healthy,
+        };
         cluster.world.tasks.insert(name.parse()?, view);
     }
     cluster.reconcile()?;

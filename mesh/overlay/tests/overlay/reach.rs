@@ -184,6 +184,7 @@ fn an_address_from_outside_the_slices_is_reached_where_its_task_is() -> Result<(
     cluster.world.tasks.insert(
         "stray".parse()?,
         TaskView {
+            standing: portolan_model::Standing::Normal,
             task: std::sync::Arc::new(Task {
                 id: "stray".parse()?,
                 service: None,

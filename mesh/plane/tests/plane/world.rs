@@ -38,6 +38,8 @@ impl World {
             ipv6: name != OLD,
             ranges: Vec::new(),
             peers: Vec::new(),
+            max_records: None,
+            unserved: Vec::new(),
         });
         let slice = attach("ingress", &format!("10.208.{at}.0/24"));
         self.nodes.push((name.to_owned(), vec![node, slice]));

@@ -1,9 +1,12 @@
 //! The parts of the file that were already read. Later parts refer to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_NETWORK, NetworkName, PublishedPort, ServiceId};
+use portolan_model::{INGRESS_NETWORK, NetworkName, PortHolders, ServiceId};
 
 use super::{StackNetwork, StaticTask, TaskLocator, undeclared};
 use crate::{cursor::At, diagnostic::Fault};
@@ -21,7 +24,8 @@ pub(super) struct Context {
     pub(super) subnets: Vec<(Ipv4Network, NetworkName)>,
     /// The published ports and the keys of their services, without ports that are still to be
     /// chosen.
-    pub(super) ports: Vec<(PublishedPort, String)>,
+    pub(super) ports: PortHolders<Rc<str>>,
+    pub(super) port_count: usize,
     /// The services by their keys in the file. The value is `None` for invalid names, which were
     /// already reported.
     pub(super) services: BTreeMap<String, Option<ServiceId>>,
@@ -65,8 +69,12 @@ impl Context {
             ));
         }
         if key != DEFAULT_NETWORK {
-            let known: Vec<_> = self.networks.keys().map(String::as_str).collect();
-            return Err(undeclared("network", key, &known, "the top-level `networks`"));
+            return Err(undeclared(
+                "network",
+                key,
+                self.networks.keys(),
+                "the top-level `networks`",
+            ));
         }
         self.default_is_used = true;
         Ok(self.full_name(key).parse().ok())

@@ -17,6 +17,7 @@ pub(crate) const KEYS: &[&str] = &[
     "idle_timeout",
     "ipv6",
     "local_first",
+    "node_timeout",
     "plane",
     "proxy_protocol",
     "tasks",
@@ -54,6 +55,7 @@ pub(crate) fn read_option(
         "drain" => set(&mut service.drain_ms, at.parse(parse_duration)),
         "idle_timeout" => service.tcp_idle_ms = at.parse(parse_duration).filter(|ms| *ms > 0),
         "udp_idle_timeout" => set(&mut service.udp_idle_ms, positive(at)),
+        "node_timeout" => service.node_timeout_ms = node_timeout(at),
         "health" => service.health = read_health(at),
         "proxy_protocol" => {
             service.proxy_protocol =
@@ -94,6 +96,15 @@ fn positive(at: &At<'_>) -> Option<u32> {
     let ms = at.parse(parse_duration)?;
     if ms == 0 {
         at.error("the duration is 0", "write a longer one, such as 30s");
+        return None;
+    }
+    Some(ms)
+}
+
+fn node_timeout(at: &At<'_>) -> Option<u32> {
+    let ms = at.parse(parse_duration)?;
+    if ms > Service::MAX_NODE_TIMEOUT_MS {
+        at.error("the other nodes forget a dead node after 10m", "write 10m or less");
         return None;
     }
     Some(ms)

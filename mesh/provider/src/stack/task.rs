@@ -68,15 +68,11 @@ fn read(at: &At<'_>, within: Option<&str>, context: &Context) -> Option<StaticTa
 /// Finds a service of the file by its key or its full name.
 fn read_service(at: &At<'_>, context: &Context) -> Option<ServiceId> {
     let key = at.text()?;
-    let by_key = context.services.get(&key).cloned();
-    let mut ids = context.services.values();
-    if let Some(found) =
-        by_key.or_else(|| ids.find(|id| id.as_ref().is_some_and(|id| id.as_str() == key)).cloned())
-    {
-        return found;
+    let short = key.strip_prefix(&context.full_name(""));
+    if let Some(found) = context.services.get(&key).or_else(|| context.services.get(short?)) {
+        return found.clone();
     }
-    let known: Vec<_> = context.services.keys().map(String::as_str).collect();
-    at.fault(undeclared("service", &key, &known, "`services`"));
+    at.fault(undeclared("service", &key, context.services.keys(), "`services`"));
     None
 }
 

@@ -4,7 +4,10 @@ use std::{
     future::poll_fn,
     io::{self, ErrorKind},
     net::Shutdown,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -22,12 +25,12 @@ use tokio::{
     task::coop::consume_budget,
     time::{sleep_until, timeout},
 };
-use tokio_util::sync::CancellationToken;
 
 use crate::{
     engine::Engine,
     flows::{Direction, Flow},
     pool::{PIPE, Pipe},
+    served::lock,
 };
 
 /// The number of bytes after which a direction uses a pipe. A pipe does not pay off for less.
@@ -67,6 +70,34 @@ enum Progress {
     Eof,
 }
 
+/// The bytes that were read but not written when [`both_ways`] was dropped. The next call writes them first.
+#[derive(Debug, Default)]
+pub(super) struct Unsent {
+    pub(super) inward: Mutex<Vec<u8>>,
+    pub(super) outward: Mutex<Vec<u8>>,
+}
+
+/// Bytes on their way out of a buffer or a pipe. Dropping this saves the rest.
+struct Writing<'a> {
+    buffered: &'a [u8],
+    piped: Option<(&'a Pipe, usize)>,
+    unsent: &'a Mutex<Vec<u8>>,
+}
+
+impl Drop for Writing<'_> {
+    fn drop(&mut self) {
+        if let Some((pipe, left @ 1..)) = self.piped {
+            let mut rest = vec![0; left];
+            // One read returns all that a pipe has.
+            let count = rustix::io::read(pipe.read(), &mut rest).unwrap_or(0);
+            rest.truncate(count);
+            *lock(self.unsent) = rest;
+        } else if !self.buffered.is_empty() {
+            *lock(self.unsent) = self.buffered.to_vec();
+        }
+    }
+}
+
 /// One direction of a connection.
 struct Leg<'a> {
     engine: &'a Engine,
@@ -74,12 +105,13 @@ struct Leg<'a> {
     direction: Direction,
     from: &'a TcpStream,
     to: &'a TcpStream,
+    unsent: &'a Mutex<Vec<u8>>,
     last_ms: &'a AtomicU64,
     /// True if one of the two directions has ended.
     half_closed: &'a AtomicBool,
 }
 
-/// Moves data in both directions until both sides have closed, one side is reset, the backend is `gone`, or no data has
+/// Moves data in both directions until both sides have closed, one side is reset, the backend is gone, or no data has
 /// moved for `idle`. A side that has closed can still receive. Idle connections hold no buffer or pipe.
 ///
 /// A server may be reset or gone after it has closed its side, while a slow client still receives its answer. Then the
@@ -87,24 +119,25 @@ struct Leg<'a> {
 pub(super) async fn both_ways(
     engine: &Engine,
     flow: &Flow,
-    client: &TcpStream,
-    upstream: &TcpStream,
+    (client, upstream): (&TcpStream, &TcpStream),
+    unsent: &Unsent,
     idle: Option<Duration>,
-    gone: &CancellationToken,
 ) -> End {
+    let gone = &flow.reserved().backend().gone;
     let last_ms = AtomicU64::new(engine.now_ms());
     let half_closed = AtomicBool::new(false);
-    let leg = |direction, from, to| Leg {
+    let leg = |direction, from, to, unsent| Leg {
         engine,
         flow,
         direction,
         from,
         to,
+        unsent,
         last_ms: &last_ms,
         half_closed: &half_closed,
     };
-    let inward = leg(Direction::In, client, upstream).run();
-    let outward = leg(Direction::Out, upstream, client).run();
+    let inward = leg(Direction::In, client, upstream, &unsent.inward).run();
+    let outward = leg(Direction::Out, upstream, client, &unsent.outward).run();
     let idle = idle_for(engine, &last_ms, idle);
     tokio::pin!(inward, outward, idle);
     let (mut in_done, mut out_done, mut server_lost) = (false, false, false);
@@ -192,6 +225,9 @@ async fn broken(stream: &TcpStream) -> io::Error {
 
 impl Leg<'_> {
     async fn run(self) -> io::Result<()> {
+        let inherited = std::mem::take(&mut *lock(self.unsent));
+        self.write_all(&inherited).await?;
+        drop(inherited);
         let mut moved = 0;
         let mut splice_from = SPLICE_AFTER;
         loop {
@@ -235,7 +271,7 @@ impl Leg<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            write_all(self.to, buffer.get(..count).unwrap_or_default()).await?;
+            self.write_all(buffer.get(..count).unwrap_or_default()).await?;
             self.count(count, moved);
             if drained {
                 return Ok(Progress::Drained);
@@ -266,17 +302,31 @@ impl Leg<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            let mut left = count;
-            while left > 0 {
+            let mut writing =
+                Writing { buffered: &[], piped: Some((pipe, count)), unsent: self.unsent };
+            while let Some((_, left @ 1..)) = writing.piped {
                 let write = self.to.async_io(Interest::WRITABLE, || {
                     Ok(splice(pipe.read(), None, self.to, None, left, FLAGS)?)
                 });
-                left = left.saturating_sub(write.await?);
+                writing.piped = Some((pipe, left.saturating_sub(write.await?)));
                 self.mark();
             }
             self.count(count, moved);
             consume_budget().await;
         }
+    }
+
+    /// Writes all bytes, and waits if the receiver is slower.
+    async fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
+        let mut writing = Writing { buffered: bytes, piped: None, unsent: self.unsent };
+        while !writing.buffered.is_empty() {
+            match self.to.try_write(writing.buffered) {
+                Ok(count) => writing.buffered = writing.buffered.get(count..).unwrap_or_default(),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.to.writable().await?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     fn count(&self, bytes: usize, moved: &mut u64) {
@@ -315,16 +365,4 @@ fn at_urgent_data(stream: &TcpStream) -> bool {
     // SAFETY: this request stores an int and does nothing else: `SIOCATMARK` in socket(7).
     let mark = unsafe { ioctl(stream, Getter::<SIOCATMARK, c_int>::new()) };
     mark.is_ok_and(|mark| mark != 0)
-}
-
-/// Writes all bytes, and waits if the receiver is slower.
-pub(super) async fn write_all(to: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {
-    while !bytes.is_empty() {
-        match to.try_write(bytes) {
-            Ok(count) => bytes = bytes.get(count..).unwrap_or_default(),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => to.writable().await?,
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(())
 }

@@ -3,6 +3,7 @@
 use std::{
     io,
     net::SocketAddr,
+    os::fd::AsFd,
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -26,6 +27,7 @@ use crate::{
     config::REPLY_MARK,
     engine::Engine,
     flows::{Direction, OpenFlow},
+    handover::{Luggage, ParkedFlow, ParkedUpstream},
     proxy_protocol,
     quarantine::Fault,
     served::{LiveBackend, Refusal, Reserved, Route, Served, lock},
@@ -111,6 +113,38 @@ impl UdpFlow {
     pub(super) fn begin(&self, payloads: &[&[u8]]) -> Result<(), Refusal> {
         let mut state = lock(&self.state);
         self.advance(&mut state, payloads)
+    }
+
+    /// Describes the flow for the next relay. Returns `None` if it has no backend, or if no descriptor is left.
+    pub(super) fn park(
+        &self,
+        listener: usize,
+        key: Key,
+        luggage: &mut Luggage,
+    ) -> Option<ParkedFlow> {
+        let upstream = lock(&self.state).upstream.clone()?;
+        let address = upstream.socket.peer_addr().ok()?;
+        let socket = luggage.put(upstream.socket.as_fd().try_clone_to_owned().ok()?);
+        Some(ParkedFlow {
+            frontend: self.served.frontend.clone(),
+            listener,
+            client: key.client,
+            destination: key.destination,
+            interface: match self.replies {
+                Replies::Listener { interface, .. } => interface,
+                Replies::Own(_) => 0,
+            },
+            upstream: ParkedUpstream { socket, backend: upstream.live().spec.clone(), address },
+        })
+    }
+
+    /// Takes the backend and the socket that the flow had in an earlier relay.
+    pub(super) fn resume(&self, parked: &ParkedUpstream, luggage: &mut Luggage) -> Option<()> {
+        let socket = UdpSocket::from_std(luggage.take(parked.socket)?.into()).ok()?;
+        let upstream =
+            self.upstream(socket, parked.address, self.served.reserve(&parked.backend), Vec::new());
+        lock(&self.state).upstream = Some(Arc::new(upstream));
+        Some(())
     }
 
     /// Sends datagrams to the backend. If it fails at once, sends them to the next one. Returns false if the flow has
@@ -304,15 +338,25 @@ impl UdpFlow {
         let header = version
             .map(|version| proxy_protocol::for_udp(version, self.client, self.destination))
             .unwrap_or_default();
+        Ok(self.upstream(socket, address, reserved, header))
+    }
+
+    fn upstream(
+        &self,
+        socket: UdpSocket,
+        address: SocketAddr,
+        reserved: Reserved,
+        header: Vec<u8>,
+    ) -> Upstream {
         let flows = &self.engine.flows;
-        Ok(Upstream {
+        Upstream {
             socket,
             open: flows.begin(&self.served, self.client, address, reserved),
             header_sent: AtomicBool::new(header.is_empty()),
             header,
             uses_gso: AtomicBool::new(true),
             unanswered: Mutex::default(),
-        })
+        }
     }
 
     fn socket_to(&self, route: &Route, to: SocketAddr) -> io::Result<UdpSocket> {

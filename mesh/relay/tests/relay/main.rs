@@ -4,6 +4,7 @@
 mod balancing;
 mod contract;
 mod failures;
+mod handover;
 mod ipv6;
 mod load;
 mod support;

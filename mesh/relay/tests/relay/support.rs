@@ -12,13 +12,13 @@ use std::{
 
 use portolan_model::Protocol;
 use portolan_plane::{DataPlane, Failure, FrontendSpec, FrontendStats, Op, Plan, contract};
-use portolan_relay::{Relay, RelayConfig};
+use portolan_relay::{Handover, Relay, RelayConfig};
 use tokio::runtime::Runtime;
 
 /// A relay and its runtime.
 pub(crate) struct Rig {
     pub(crate) relay: Relay,
-    _runtime: Runtime,
+    runtime: Runtime,
 }
 
 impl Rig {
@@ -32,7 +32,20 @@ impl Rig {
             .enable_all()
             .build()
             .unwrap();
-        Self { relay: Relay::new(config, runtime.handle().clone()).unwrap(), _runtime: runtime }
+        Self { relay: Relay::new(config, runtime.handle().clone()).unwrap(), runtime }
+    }
+
+    /// Replaces the relay by the next one, as at a reload. `between` runs while neither serves.
+    pub(crate) fn reload(self, between: impl FnOnce()) -> Self {
+        let Handover { parked, luggage } = self.relay.hand_over();
+        let parked = serde_json::from_str(&serde_json::to_string(&parked).unwrap()).unwrap();
+        between();
+        let relay = Relay::resume(
+            RelayConfig::default(),
+            self.runtime.handle().clone(),
+            Handover { parked, luggage },
+        );
+        Self { relay: relay.unwrap(), runtime: self.runtime }
     }
 
     /// Applies the spec, which must succeed.

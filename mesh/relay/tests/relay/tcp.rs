@@ -487,31 +487,6 @@ fn a_flow_is_listed_with_its_bytes() {
 }
 
 #[test]
-fn shutdown_lets_flows_run_for_the_grace_and_takes_no_new_ones() {
-    let pair = pair();
-    let (mut client, mut backend) = pair.open();
-    std::thread::scope(|scope| {
-        let shutdown = scope.spawn(|| pair.rig.relay.shutdown(Duration::from_secs(5)));
-        let port = pair.spec.frontend.port;
-        until("no one listens", || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok());
-        client.write_all(b"x").unwrap();
-        backend.read_exact(&mut [0]).unwrap();
-        drop((client, backend));
-        let begun = Instant::now();
-        shutdown.join().unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(4), "it ends with the last flow");
-    });
-}
-
-#[test]
-fn after_the_grace_flows_are_reset() {
-    let pair = pair();
-    let (mut client, _backend) = pair.open();
-    pair.rig.relay.shutdown(Duration::ZERO);
-    assert!(is_reset(&client.read(&mut [0])));
-}
-
-#[test]
 fn both_sides_of_a_lasting_connection_are_checked_by_keepalives() {
     let pair = pair();
     for end in <[TcpStream; 2]>::from(pair.open()) {

@@ -1,9 +1,14 @@
 //! A node with Swarm's own routing mesh, for which Docker translates the address of packets to the published ports. The
 //! mesh needs IPVS, which this kernel may not have. So the test adds Docker's rule, and it leads to a program of the test.
 
+use std::{
+    io::{Write, read_to_string},
+    time::Duration,
+};
+
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, PATIENCE, Plane, on_both_planes};
-use portolan_testbed::{Protocol, binary, wait_until};
+use portolan_e2e::{Cluster, Machines, PATIENCE, Plane, on_both_planes, stream::connect};
+use portolan_testbed::{Protocol, Signal, binary, http_get, wait_until};
 use serde_json::Value;
 
 use crate::{answered, start};
@@ -13,7 +18,7 @@ on_both_planes! {
 }
 
 fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane) -> Result<()> {
-    let cluster = start("mesh", 1, Machines::Swarm, plane)?;
+    let mut cluster = start("mesh", 1, Machines::Swarm, plane)?;
     let _mesh = cluster.imitate_mesh(0, 8080)?;
     let mut command = cluster.node(0).command(binary()?);
     command.args(["whoami", "--http", "8081", "--name", "nginx"]);
@@ -39,6 +44,26 @@ fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane
     ensure!(answers(8081)?.contains("nginx"), "the port was taken from its holder");
     let by_docker = answers(8080)?.contains("mesh");
     ensure!(by_docker == (plane == Plane::Relay), "by docker: {by_docker}");
+    if plane == Plane::Relay {
+        return Ok(());
+    }
+    // `docker stack rm` ends the agent in this way.
+    cluster.agent(0)?.signal(Signal::QUIT)?;
+    let at = cluster.node(0).at(8080);
+    wait_until(Duration::from_secs(40), "Swarm's mesh has the port again", || {
+        Ok(http_get(&cluster.client, &at.to_string())?
+            .body
+            .contains("hostname: mesh")
+            .then_some(()))
+    })?;
+    let mut stream = connect(&cluster.client, at)?;
+    cluster.start_agent(0)?;
+    cluster.wait_ready()?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    ensure!(
+        read_to_string(stream)?.contains("hostname: mesh"),
+        "the next agent took a connection of Swarm's mesh"
+    );
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use portolan_docker::EngineView;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
-use portolan_model::{Service, Snapshot, TaskState};
+use portolan_model::{Service, Snapshot, TaskView};
 use portolan_overlay::DOCKER_SANDBOXES;
 use tokio::{
     sync::watch,
@@ -294,23 +294,23 @@ fn vips(snapshot: &Snapshot, overlays: &BTreeSet<DockerOverlay>) -> VipTasks {
     vips
 }
 
-/// Returns the addresses of a service's tasks on a network. Contains draining tasks only if there
-/// are no healthy ones, because a draining task may still answer, and without tasks no connection
+/// Returns the addresses of a service's tasks on a network. Contains other tasks only if there
+/// are no healthy ones, because such a task may still answer, and without tasks no connection
 /// can succeed.
 fn tasks(snapshot: &Snapshot, service: &Service, network: &str) -> BTreeSet<Ipv4Addr> {
-    let in_state = |state: TaskState| -> BTreeSet<Ipv4Addr> {
+    let fitting = |fits: &fn(&TaskView) -> bool| -> BTreeSet<Ipv4Addr> {
         let tasks = snapshot.tasks_of(&service.id);
-        let tasks = tasks.filter(|view| view.state == state && view.task.weight > 0);
+        let tasks = tasks.filter(|view| fits(view) && view.task.weight > 0);
         let addresses = tasks.flat_map(|view| &view.task.docker);
         let there = addresses.filter(|address| address.network == network);
         there.map(|address| address.ip).collect()
     };
-    let healthy = in_state(TaskState::Healthy);
-    if healthy.is_empty() { in_state(TaskState::Draining) } else { healthy }
+    TaskView::PREFERENCE.iter().map(fitting).find(|found| !found.is_empty()).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use portolan_model::TaskState;
     use portolan_model::{Catalog, DockerAddress, NodeId, Record, Task};
 
     use super::*;

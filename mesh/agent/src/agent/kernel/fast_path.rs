@@ -12,7 +12,7 @@ use std::{
 };
 
 use portolan_ebpf::{
-    EbpfError, EbpfPlane, NodeConfig, OpenOptions, Predecessor, TraceFilter, Tracer,
+    EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, TraceFilter, Tracer,
 };
 use portolan_model::{NodeId, PlaneChoice, Snapshot};
 use portolan_overlay::NodeNetwork;
@@ -38,6 +38,11 @@ const DIRECT_SAMPLE: u64 = 8;
 /// The time for which the agent tells other nodes nothing while it does not know the fast
 /// path's configuration.
 const UNKNOWN: Duration = Duration::from_secs(5);
+
+/// The time between two renewals of the programs' lease.
+const RENEWAL: Duration = Duration::from_secs(4);
+/// The lease. It lasts for 30 s after the agent's end, wherever that falls between two renewals.
+const LEASE: Duration = Duration::from_secs(35);
 
 /// The status of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,6 +98,7 @@ pub(crate) struct FastPath {
     /// The time of the next sweep of the flows.
     sweep_at: Instant,
     unswept: Option<String>,
+    renew_at: Instant,
     /// Two counters at the last check: connections whose direct replies were lost, and all
     /// connections to tasks of this node. Without direct server return they stay 0.
     direct: [u64; 2],
@@ -151,6 +157,7 @@ impl FastPath {
             detached: 0,
             sweep_at: Instant::now(),
             unswept: None,
+            renew_at: Instant::now(),
             direct: [0; 2],
             undelivered: None,
         }
@@ -282,6 +289,24 @@ impl FastPath {
             self.sweep_at = Instant::now() + next;
         }
         Some(self.sweep_at)
+    }
+
+    /// Renews the lease of the programs if that is due. Call this at least every second.
+    pub(crate) fn renew<S: DataPlane>(
+        &mut self,
+        planes: &mut Planes<S, EbpfPlane>,
+        relay_port: u16,
+    ) {
+        if Instant::now() < self.renew_at {
+            return;
+        }
+        let shared = planes.shared().clone();
+        if let Some(plane) = planes.fast_path_mut() {
+            self.renew_at = Instant::now() + RENEWAL;
+            if let Err(error) = plane.renew(Lease { time: LEASE, relay_port, shared: &shared }) {
+                self.note(Err(vec![error.into()]));
+            }
+        }
     }
 
     /// Removes the fast path for good. Detaches its programs and removes all pins.

@@ -10,8 +10,12 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{INGRESS_NETWORK, Snapshot, TaskId};
-use portolan_overlay::{Attachment, Counters, Looks, NodeNetwork, Overlay, OverlayError, Plug};
+use portolan_overlay::{
+    Attachment, Counters, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
+};
 use tokio::sync::{oneshot, watch};
+
+use super::mailbox::{Inbox, Mailbox, mailbox};
 
 /// The interval at which the thread asks whether the node's network has changed.
 const LOOK: Duration = Duration::from_millis(500);
@@ -21,14 +25,19 @@ const RETRY: Duration = Duration::from_millis(500);
 /// The interval between two passes if nothing changes. Other programs can remove the overlay's routes and links.
 const RESYNC: Duration = Duration::from_mins(1);
 
+#[derive(Debug, Default)]
+struct Wishes {
+    snapshot: Option<Arc<Snapshot>>,
+    has_fast_path: Option<bool>,
+}
+
+#[derive(Debug)]
 enum Request {
-    Reconcile(Arc<Snapshot>),
-    FastPath(bool),
     Attach(Attachment, oneshot::Sender<Result<(), String>>),
     Plug(Plug, oneshot::Sender<Result<String, String>>),
     Detach(TaskId, oneshot::Sender<Result<(), String>>),
     Compare(oneshot::Sender<Vec<String>>),
-    Count(oneshot::Sender<Counters>),
+    Count(oneshot::Sender<()>),
     Clean(oneshot::Sender<Result<(), Vec<String>>>),
 }
 
@@ -45,6 +54,8 @@ pub(crate) struct OverlayStatus {
     pub vanished: BTreeSet<TaskId>,
     /// The attachments that an earlier agent left.
     pub adopted: BTreeSet<TaskId>,
+    /// The links of these attachments.
+    pub left_links: Vec<LeftLink>,
     /// The adopted attachments whose link was not in a container.
     pub unplugged: BTreeSet<TaskId>,
     /// The reason why tasks of this node cannot have IPv6 addresses, or `None` if they can.
@@ -61,7 +72,8 @@ pub(crate) struct OverlayStatus {
 /// A handle to the thread.
 #[derive(Debug, Clone)]
 pub(crate) struct OverlayHandle {
-    requests: mpsc::Sender<Request>,
+    mailbox: Arc<Mailbox<Wishes, Request>>,
+    counted: watch::Receiver<Counters>,
     status: watch::Receiver<OverlayStatus>,
 }
 
@@ -70,13 +82,15 @@ pub(crate) fn start(
     config: portolan_overlay::Config,
     looks: Looks,
 ) -> Result<(OverlayHandle, JoinHandle<()>), OverlayError> {
-    let (requests, inbox) = mpsc::channel();
+    let (mailbox, inbox) = mailbox();
+    let (counters, counted) = watch::channel(Counters::default());
     let (status, watcher) = watch::channel(OverlayStatus::default());
     let (ready, opened) = mpsc::sync_channel(1);
     let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config) {
         Ok(mut overlay) => {
             status.send_modify(|status| {
                 status.adopted = overlay.attachments();
+                status.left_links = overlay.left_links().unwrap_or_default();
                 status.unplugged = overlay.unplugged().unwrap_or_default();
                 status.no_ipv6 = overlay.no_ipv6();
                 status.ranges = overlay.ranges().unwrap_or_default();
@@ -84,80 +98,82 @@ pub(crate) fn start(
             drop(ready.send(Ok(())));
             let (snapshot, unfinished, all_known) = (None, false, false);
             let last_pass = Instant::now();
-            Worker { overlay, looks, status, snapshot, unfinished, last_pass, all_known }
-                .run(&inbox);
+            Worker { overlay, looks, status, counters, snapshot, unfinished, last_pass, all_known }
+                .run(inbox);
         }
         Err(error) => drop(ready.send(Err(error))),
     });
     if let Ok(Err(error)) = opened.recv() {
         return Err(error);
     }
-    Ok((OverlayHandle { requests, status: watcher }, thread))
+    Ok((OverlayHandle { mailbox, counted, status: watcher }, thread))
 }
 
 impl OverlayHandle {
     /// Programs a snapshot. If several wait, only the last one is programmed.
     pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
-        self.send(Request::Reconcile(snapshot));
+        self.mailbox.wish(|wishes| wishes.snapshot = Some(snapshot));
     }
 
     /// Does the same as [`Overlay::set_fast_path`], and makes a pass.
     pub(crate) fn set_fast_path(&self, is_complete: bool) {
-        self.send(Request::FastPath(is_complete));
+        self.mailbox.wish(|wishes| wishes.has_fast_path = Some(is_complete));
     }
 
     /// Attaches a namespace, after the snapshots that were sent before.
     pub(crate) async fn attach(&self, attachment: Attachment) -> Result<(), String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Attach(attachment, reply));
-        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+        let answer = self.mailbox.ask(|reply| Request::Attach(attachment, reply)).await;
+        answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Creates a veth pair for a namespace that another program creates. Returns the name of the
     /// link that the other program has to move there.
     pub(crate) async fn plug(&self, plug: Plug) -> Result<String, String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Plug(plug, reply));
-        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+        let answer = self.mailbox.ask(|reply| Request::Plug(plug, reply)).await;
+        answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Detaches a namespace.
     pub(crate) async fn detach(&self, id: TaskId) -> Result<(), String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Detach(id, reply));
-        answer.await.unwrap_or_else(|_| Err(ENDED.to_owned()))
+        let answer = self.mailbox.ask(|reply| Request::Detach(id, reply)).await;
+        answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Returns the differences between the kernel and the last snapshot.
     pub(crate) async fn differences(&self) -> Vec<String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Compare(reply));
-        answer.await.unwrap_or_else(|_| vec![ENDED.to_owned()])
+        let answer = self.mailbox.ask(Request::Compare).await;
+        answer.unwrap_or_else(|| vec![ENDED.to_owned()])
     }
 
-    /// Returns the packets that the overlay's packet filter has dropped.
-    pub(crate) async fn counters(&self) -> Counters {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Count(reply));
-        answer.await.unwrap_or_default()
+    /// Returns the packets that the overlay's packet filter has dropped. If the thread does not answer within `time`,
+    /// returns the last known numbers.
+    pub(crate) async fn counters(&self, time: Duration) -> Counters {
+        let _late = tokio::time::timeout(time, self.mailbox.ask(Request::Count)).await;
+        *self.counted.borrow()
+    }
+
+    /// Cuts the overlay off from all other nodes, and waits until that is done. Nodes that do not hear that this one has
+    /// left then find it silent.
+    pub(crate) async fn part_from_others(&self, snapshot: &Snapshot) {
+        let (mut alone, me) = (snapshot.clone(), snapshot.me);
+        alone.nodes.retain(|node, _| *node == me);
+        alone.away.clear();
+        for view in alone.networks.values_mut() {
+            view.slices.retain(|node, _| *node == me);
+        }
+        self.reconcile(Arc::new(alone));
+        self.mailbox.ask(Request::Count).await;
     }
 
     /// Removes all objects of the overlay from the kernel.
     pub(crate) async fn clean(&self) -> Result<(), Vec<String>> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Clean(reply));
-        answer.await.unwrap_or_else(|_| Err(vec![ENDED.to_owned()]))
+        let answer = self.mailbox.ask(Request::Clean).await;
+        answer.unwrap_or_else(|| Err(vec![ENDED.to_owned()]))
     }
 
     /// Returns a receiver of the overlay's status.
     pub(crate) fn status(&self) -> watch::Receiver<OverlayStatus> {
         self.status.clone()
-    }
-
-    fn send(&self, request: Request) {
-        // If the thread has ended, the request is lost. `status` is closed then, which stops the
-        // agent.
-        drop(self.requests.send(request));
     }
 }
 
@@ -167,6 +183,7 @@ struct Worker {
     overlay: Overlay,
     looks: Looks,
     status: watch::Sender<OverlayStatus>,
+    counters: watch::Sender<Counters>,
     snapshot: Option<Arc<Snapshot>>,
     /// True if part of the snapshot could not be programmed.
     unfinished: bool,
@@ -177,32 +194,14 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, inbox: &mpsc::Receiver<Request>) {
-        loop {
-            let wait = if self.unfinished { RETRY } else { LOOK };
-            let mut next = match inbox.recv_timeout(wait) {
-                Ok(request) => Some(request),
-                Err(mpsc::RecvTimeoutError::Timeout) => None,
-                Err(mpsc::RecvTimeoutError::Disconnected) => return,
-            };
-            let mut dirty = self.unfinished || self.last_pass.elapsed() >= RESYNC;
-            while let Some(request) = next.take().or_else(|| inbox.try_recv().ok()) {
-                match request {
-                    Request::Reconcile(snapshot) => {
-                        self.snapshot = Some(snapshot);
-                        dirty = true;
-                    }
-                    Request::FastPath(is_complete) => {
-                        self.overlay.set_fast_path(is_complete);
-                        dirty = true;
-                    }
-                    other => {
-                        if std::mem::take(&mut dirty) {
-                            self.reconcile();
-                        }
-                        self.answer(other);
-                    }
-                }
+    fn run(mut self, mut inbox: Inbox<Wishes, Request>) {
+        while inbox.wait(if self.unfinished { RETRY } else { LOOK }) {
+            let (Wishes { snapshot, has_fast_path }, requests) = inbox.take();
+            let has_news = snapshot.is_some() || has_fast_path.is_some();
+            let dirty = has_news || self.unfinished || self.last_pass.elapsed() >= RESYNC;
+            self.snapshot = snapshot.or(self.snapshot);
+            if let Some(is_complete) = has_fast_path {
+                self.overlay.set_fast_path(is_complete);
             }
             if dirty {
                 self.reconcile();
@@ -215,14 +214,19 @@ impl Worker {
                     self.reconcile();
                 }
             }
+            for request in requests {
+                self.answer(request);
+            }
         }
     }
 
     fn answer(&mut self, request: Request) {
         match request {
-            Request::Reconcile(_) | Request::FastPath(_) => {}
             Request::Compare(reply) => drop(reply.send(self.differences())),
-            Request::Count(reply) => drop(reply.send(self.overlay.counters())),
+            Request::Count(reply) => {
+                self.counters.send_replace(self.overlay.counters());
+                let _unheard = reply.send(());
+            }
             // Update the status before the answer. Otherwise the caller could read an older status
             // that reports a vanished namespace.
             Request::Attach(attachment, reply) => {

@@ -5,7 +5,7 @@ mod log;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, mpsc},
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 use super::{
     fast_path::{FastPath, FastPathStatus},
     firewall,
+    mailbox::{Inbox, Mailbox, mailbox},
     overlay::{OverlayHandle, OverlayStatus},
 };
 use crate::config::Config;
@@ -37,9 +38,15 @@ const LOADING: Duration = Duration::from_millis(20);
 /// Looks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
 const TOGETHER: Duration = Duration::from_millis(250);
 
+#[derive(Debug, Default)]
+struct Wishes {
+    snapshot: Option<Arc<Snapshot>>,
+    configure: bool,
+}
+
+#[derive(Debug)]
 enum Request {
-    Reconcile(Arc<Snapshot>),
-    Configure(Option<oneshot::Sender<()>>),
+    Configure(oneshot::Sender<()>),
     Stats(oneshot::Sender<PlanesStats>),
     Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
     Compare(oneshot::Sender<Vec<String>>),
@@ -104,11 +111,12 @@ impl PlanesStatus {
 /// A handle to the thread.
 #[derive(Debug, Clone)]
 pub(crate) struct PlaneHandle {
-    requests: mpsc::Sender<Request>,
+    mailbox: Arc<Mailbox<Wishes, Request>>,
+    unanswered: watch::Receiver<u64>,
     status: watch::Receiver<Option<PlanesStatus>>,
 }
 
-/// Starts the thread. It ends when the last handle is dropped, and the relay ends with it. The fast
+/// Starts the thread. It ends when the last handle is dropped, and returns the relay. The fast
 /// path's programs stay at work unless they were removed.
 pub(crate) fn start(
     config: Arc<Config>,
@@ -116,8 +124,9 @@ pub(crate) fn start(
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
     looks: Looks,
-) -> (PlaneHandle, JoinHandle<()>) {
-    let (requests, inbox) = mpsc::channel();
+) -> (PlaneHandle, JoinHandle<Relay>) {
+    let (mailbox, inbox) = mailbox();
+    let (unanswered_sender, unanswered) = watch::channel(0);
     let (status, watcher) = watch::channel(None);
     let thread = crate::agent::spawn(c"planes", move || {
         let worker = Worker {
@@ -126,62 +135,55 @@ pub(crate) fn start(
             snapshot,
             overlay,
             status,
+            unanswered: unanswered_sender,
             firewall: firewall::Watcher::start(),
             looks,
             via_docker_user: BTreeSet::new(),
         };
-        worker.run(&inbox);
+        worker.run(inbox)
     });
-    let handle = PlaneHandle { requests, status: watcher };
+    let handle = PlaneHandle { mailbox, unanswered, status: watcher };
     (handle, thread)
 }
 
 impl PlaneHandle {
     /// Serves a snapshot. If several wait, only the last one is served.
     pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
-        self.send(Request::Reconcile(snapshot));
+        self.mailbox.wish(|wishes| wishes.snapshot = Some(snapshot));
     }
 
     /// Configures the fast path for the node's current links, addresses and tasks.
     pub(crate) fn configure(&self) {
-        self.send(Request::Configure(None));
+        self.mailbox.wish(|wishes| wishes.configure = true);
     }
 
     /// Does the same as [`Self::configure`], and waits until that is done or has failed.
     pub(crate) async fn configured(&self) {
-        let (reply, done) = oneshot::channel();
-        self.send(Request::Configure(Some(reply)));
-        // If the thread has ended, the agent stops anyway, so the error does not matter here.
-        let _ended = done.await;
+        self.mailbox.ask(Request::Configure).await;
     }
 
     /// Returns the planes' counters.
     pub(crate) async fn stats(&self) -> PlanesStats {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Stats(reply));
-        answer.await.unwrap_or_default()
+        let answer = self.mailbox.ask(Request::Stats).await;
+        answer.unwrap_or_default()
     }
 
     /// Returns the planes' live flows.
     pub(crate) async fn flows(&self, filter: FlowFilter) -> Vec<ServiceFlow> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Flows(filter, reply));
-        answer.await.unwrap_or_default()
+        let answer = self.mailbox.ask(|reply| Request::Flows(filter, reply)).await;
+        answer.unwrap_or_default()
     }
 
     /// Returns the differences between the eBPF maps and what the fast path was told.
     pub(crate) async fn differences(&self) -> Vec<String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::Compare(reply));
-        answer.await.unwrap_or_default()
+        let answer = self.mailbox.ask(Request::Compare).await;
+        answer.unwrap_or_default()
     }
 
     /// Removes the fast path for good.
     pub(crate) async fn take_down(&self) -> Result<(), String> {
-        let (reply, answer) = oneshot::channel();
-        self.send(Request::TakeDown(reply));
-        let ended = || Err("the planes' thread has ended".to_owned());
-        answer.await.unwrap_or_else(|_| ended())
+        let answer = self.mailbox.ask(Request::TakeDown).await;
+        answer.unwrap_or_else(|| Err("the planes' thread has ended".to_owned()))
     }
 
     /// Returns a receiver of the planes' status, which is `None` until they have a snapshot.
@@ -189,10 +191,9 @@ impl PlaneHandle {
         self.status.clone()
     }
 
-    fn send(&self, request: Request) {
-        // If the thread has ended, the request is lost. `status` is closed then, which stops the
-        // agent.
-        drop(self.requests.send(request));
+    /// Returns a receiver of a number that changes within a second after a task has not answered a new flow.
+    pub(crate) fn unanswered(&self) -> watch::Receiver<u64> {
+        self.unanswered.clone()
     }
 }
 
@@ -238,6 +239,7 @@ struct Worker {
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
     status: watch::Sender<Option<PlanesStatus>>,
+    unanswered: watch::Sender<u64>,
     firewall: firewall::Watcher,
     looks: Looks,
     /// The ports of the relay whose packets pass `DOCKER-USER`.
@@ -245,7 +247,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, inbox: &mpsc::Receiver<Request>) {
+    fn run(mut self, mut inbox: Inbox<Wishes, Request>) -> Relay {
         let mut retry_at: Option<Instant> = None;
         let mut look_at = Instant::now() + LOOK;
         let mut sweep_at: Option<Instant> = None;
@@ -253,19 +255,16 @@ impl Worker {
             let read_at = self.firewall.is_reading().then(|| Instant::now() + LOADING);
             let dues = [retry_at, sweep_at, read_at].into_iter().flatten();
             let next = dues.fold(look_at, Instant::min);
-            let mut next = match inbox.recv_timeout(next.saturating_duration_since(Instant::now()))
-            {
-                Ok(request) => Some(request),
-                Err(mpsc::RecvTimeoutError::Timeout) => None,
-                Err(mpsc::RecvTimeoutError::Disconnected) => return,
-            };
-            let (mut newest, mut look, mut told) = (None, false, Vec::new());
-            while let Some(request) = next.take().or_else(|| inbox.try_recv().ok()) {
+            if !inbox.wait(next.saturating_duration_since(Instant::now())) {
+                return self.planes.into_relay();
+            }
+            let (Wishes { snapshot: newest, configure: mut look }, requests) = inbox.take();
+            let mut told = Vec::new();
+            for request in requests {
                 match request {
-                    Request::Reconcile(snapshot) => newest = Some(snapshot),
                     Request::Configure(reply) => {
                         look = true;
-                        told.extend(reply);
+                        told.push(reply);
                     }
                     Request::TakeDown(reply) => {
                         look = true;
@@ -286,6 +285,7 @@ impl Worker {
                 look_at = Instant::now() + LOOK;
                 look |= self.looks.are_due() || !self.fast.is_settled();
                 self.firewall.check();
+                self.count_unanswered();
             }
             let mut ruled = false;
             if look {
@@ -315,6 +315,8 @@ impl Worker {
                 retry_at = wait.map(|wait| Instant::now() + wait);
             }
             self.fast.settle(&mut self.planes);
+            let relay_port = self.planes.relay().transparent_port();
+            self.fast.renew(&mut self.planes, relay_port);
             if self.snapshot.synced {
                 self.fast.begin();
             }
@@ -331,6 +333,12 @@ impl Worker {
                 let _unheard = reply.send(());
             }
         }
+    }
+
+    fn count_unanswered(&self) {
+        let fast = self.planes.fast_path().map_or(0, EbpfPlane::unanswered);
+        let now = self.planes.relay().unanswered() + fast;
+        self.unanswered.send_if_modified(|before| std::mem::replace(before, now) != now);
     }
 
     /// Programs the kernel with the rules that the planes cannot apply. Returns true if the relay
@@ -350,7 +358,7 @@ impl Worker {
     fn answer(&mut self, request: Request) {
         // If an answer cannot be delivered, nobody waits for it any more.
         match request {
-            Request::Reconcile(_) | Request::Configure(_) | Request::TakeDown(_) => {}
+            Request::Configure(_) | Request::TakeDown(_) => {}
             Request::Stats(reply) => {
                 self.fast.sweep(&mut self.planes, Instant::now(), true);
                 drop(reply.send(self.stats()));

@@ -164,7 +164,8 @@ async fn receive(socket: Option<&(Ipv4Addr, UdpSocket)>, buffer: &mut [u8]) -> (
     }
 }
 
-fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
+/// Returns a node's address on the ingress network.
+pub(super) fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
     snapshot.networks.get(&NetworkName::ingress())?.gateway(node)
 }
 

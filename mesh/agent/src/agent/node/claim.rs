@@ -24,7 +24,9 @@ impl Node {
         self.declare_ingress(now_ms);
         let snapshot = Arc::clone(&self.snapshot);
         self.give_way(&snapshot);
+        self.claim_recovered(now_ms);
         self.ensure_slice(&NetworkName::ingress(), now_ms);
+        self.hold_ingress(now_ms);
         for network in self.driver_networks() {
             if snapshot.networks.contains_key(&network) {
                 self.ensure_slice(&network, now_ms);
@@ -74,7 +76,7 @@ impl Node {
 
     /// Assigns a task an address on each of its networks.
     fn claim_addresses(&mut self, snapshot: &Snapshot, id: &TaskId, now_ms: u64) {
-        let Some(task) = self.state.tasks.get(id).cloned() else {
+        let Some(task) = self.state.tasks.get(id).filter(|task| !task.recovered).cloned() else {
             return;
         };
         let service = task.service.as_ref().and_then(|id| snapshot.services.get(id));
@@ -154,9 +156,10 @@ impl Node {
         let mine: Vec<ServiceId> = snapshot
             .services
             .values()
-            .filter(|view| view.declared_by.first() == Some(&self.identity.id))
+            .filter(|view| snapshot.responsible(&view.declared_by) == Some(self.identity.id))
             .map(|view| view.service.id.clone())
             .collect();
+        let mut taken = None;
         for id in mine {
             let Some(service) = self.state.services.get(&id) else {
                 continue;
@@ -175,12 +178,16 @@ impl Node {
                 {
                     place.vip
                 } else {
-                    claims::vip(snapshot, &id, &place.name).ok()
+                    let taken = taken.get_or_insert_with(|| claims::Taken::new(snapshot));
+                    claims::vip(snapshot, taken, &id, &place.name).ok()
                 };
                 place.vip = vip;
             }
             if changed != *service {
                 changed.spec_version += 1;
+                if let Some(taken) = &mut taken {
+                    taken.replace(snapshot.services.get(&id), &changed);
+                }
                 self.state.services.insert(id, changed);
             }
         }

@@ -1,12 +1,13 @@
 //! Declarations of services and networks: applying a stack file, and removing what it declared.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use ipnetwork::Ipv4Network;
 use portolan_docker::is_of_swarm;
 use portolan_model::{
-    EncodeError, Network, NetworkName, PublishedPort, Record, Service, ServiceNetwork, Snapshot,
-    claims,
+    EncodeError, Network, NetworkName, PublishedPort, Record, Service, ServiceId, ServiceNetwork,
+    Snapshot, Standing,
+    claims::{self, Taken},
 };
 use portolan_provider::{Stack, StackNetwork};
 
@@ -37,6 +38,10 @@ pub(crate) enum DeclareError {
         "the cluster would publish {wanted} ports, but this node can serve only {most}, because its limit of open files is {open_files}; publish fewer ports, or raise the limit on every node (LimitNOFILE= in the unit, --ulimit nofile= in Docker) and restart the agents", most = limit.ports, open_files = limit.open_files
     )]
     TooManyPorts { wanted: usize, limit: PortLimit },
+    #[error(
+        "this node needs {wanted} records for its services, networks and tasks, but node {node} can hold only {most} of one node; {remedy}"
+    )]
+    TooManyRecords { wanted: usize, most: usize, node: String, remedy: &'static str },
     #[error(
         "network {name}: subnet {subnet} overlaps {other_subnet} of network {other}; choose another subnet"
     )]
@@ -88,10 +93,11 @@ impl Node {
             }
             self.rebuild(now_ms);
         }
+        let mut taken = Taken::new(&self.snapshot);
         for service in &stack.services {
-            self.apply_service(service, now_ms, &mut applied, &mut errors);
-            self.rebuild(now_ms);
+            self.apply_service(service, &mut taken, now_ms, &mut applied, &mut errors);
         }
+        self.rebuild(now_ms);
         if prune && errors.is_empty() {
             self.prune(stack, now_ms, &mut applied);
             self.rebuild(now_ms);
@@ -139,8 +145,9 @@ impl Node {
                 return Err(DeclareError::Unknown(name.to_owned()));
             }
         }
+        let going = services.iter().map(|service| &service.id).collect();
         for network in &networks {
-            if let Some(user) = user_of(&snapshot, network, &services) {
+            if let Some(user) = user_of(&snapshot, network, &going) {
                 return Err(DeclareError::NetworkUsed { network: network.name.to_string(), user });
             }
         }
@@ -151,12 +158,14 @@ impl Node {
         for service in services {
             self.remove_service(&service, now_ms);
         }
+        self.drop_tasks_of_removed();
         for network in networks {
             self.remove_network(&network, now_ms);
         }
         Ok(removed)
     }
 
+    /// Notes the removal of a service. Call [`Self::drop_tasks_of_removed`] afterwards.
     pub(super) fn remove_service(&mut self, service: &Service, now_ms: u64) {
         let gone = Service {
             removed: true,
@@ -166,7 +175,6 @@ impl Node {
         let key = service_key(&gone.id);
         self.declare_here(&key);
         self.state.removals.insert(key, now_ms);
-        self.state.tasks.retain(|_, task| task.service.as_ref() != Some(&gone.id));
         self.state.services.insert(gone.id.clone(), gone);
     }
 
@@ -196,17 +204,17 @@ impl Node {
             return;
         };
         let snapshot = Arc::clone(&self.snapshot);
-        let mut gone = Vec::new();
+        let kept: BTreeSet<&ServiceId> = stack.services.iter().map(|service| &service.id).collect();
+        let mut gone = BTreeSet::new();
         for view in snapshot.services.values() {
             let service = &view.service;
-            if service.stack.as_deref() == Some(name)
-                && stack.services.iter().all(|s| s.id != service.id)
-            {
+            if service.stack.as_deref() == Some(name) && !kept.contains(&service.id) {
                 applied.removed.push(format!("service {}", service.name));
-                gone.push(Arc::clone(service));
+                gone.insert(&service.id);
                 self.remove_service(service, now_ms);
             }
         }
+        self.drop_tasks_of_removed();
         for view in snapshot.networks.values() {
             let network = &view.network;
             let kept = stack.networks.iter().any(|n| n.name == network.name);
@@ -320,6 +328,7 @@ impl Node {
     fn apply_service(
         &mut self,
         wanted: &Service,
+        taken: &mut Taken,
         now_ms: u64,
         applied: &mut Applied,
         errors: &mut Vec<DeclareError>,
@@ -336,32 +345,26 @@ impl Node {
             ..wanted.clone()
         };
         for place in &mut service.networks {
-            match vip(&snapshot, present.as_deref(), wanted, place) {
+            match vip(&snapshot, taken, present.as_deref(), wanted, place) {
                 Ok(vip) => place.vip = vip,
                 Err(error) => errors.push(error.into()),
             }
         }
-        match ports(&snapshot, present.as_deref(), wanted) {
+        match ports(taken, present.as_deref(), wanted) {
             Ok(ports) => service.ports = ports,
             Err(error) => errors.push(error.into()),
         }
         for port in &service.ports {
-            // A declaration that is only repeated gives up its ports.
-            let others = snapshot
-                .services
-                .values()
-                .filter(|view| view.service.id != wanted.id && !view.declared_by.is_empty());
-            let holder =
-                others.into_iter().find(|v| v.ports.iter().any(|other| other.excludes(port)));
-            if let Some(holder) = holder {
-                errors.push(DeclareError::PortTaken {
-                    service: wanted.name.clone(),
-                    port: *port,
-                    holder: holder.service.name.clone(),
-                });
+            if let Some(holder) = taken.port_holder(&wanted.id, *port) {
+                let (service, holder) = (wanted.name.clone(), holder.to_owned());
+                errors.push(DeclareError::PortTaken { service, port: *port, holder });
             }
         }
-        errors.extend(check_name(&snapshot, &service).err());
+        errors.extend(taken.namesake(&service).map(|(holder, network)| DeclareError::NameTaken {
+            service: service.name.clone(),
+            holder: holder.to_owned(),
+            network: network.to_string(),
+        }));
         let name = format!("service {}", service.name);
         let chosen =
             wanted.ports.iter().zip(&service.ports).filter(|(wanted, _)| wanted.published == 0);
@@ -379,31 +382,10 @@ impl Node {
             let list = if present.is_some() { &mut applied.updated } else { &mut applied.created };
             list.push(name);
         }
+        taken.replace(snapshot.services.get(&service.id), &service);
         self.declare_here(&service_key(&service.id));
         self.state.services.insert(service.id.clone(), service);
     }
-}
-
-/// Returns an error if another service on a network has the same name except for upper and lower
-/// case.
-pub(super) fn check_name(snapshot: &Snapshot, service: &Service) -> Result<(), DeclareError> {
-    let others = snapshot.services.values();
-    let others = others.filter(|view| !view.declared_by.is_empty());
-    let others = others.map(|view| &view.service);
-    let mut alike = others
-        .filter(|other| other.id != service.id && other.name.eq_ignore_ascii_case(&service.name));
-    let met = alike.find_map(|other| {
-        let mut places = other.networks.iter();
-        let place = places.find(|place| service.networks.iter().any(|own| own.name == place.name));
-        Some((other, place?))
-    });
-    met.map_or(Ok(()), |(holder, place)| {
-        Err(DeclareError::NameTaken {
-            service: service.name.clone(),
-            holder: holder.name.clone(),
-            network: place.name.to_string(),
-        })
-    })
 }
 
 /// Returns true if a service is declared by labels of containers.
@@ -426,6 +408,7 @@ pub(super) fn next_version(present: u64, now_ms: u64) -> u64 {
 /// Returns the VIP of a service on a network. Chooses a new one if the service has none.
 pub(super) fn vip(
     snapshot: &Snapshot,
+    taken: &Taken,
     present: Option<&Service>,
     wanted: &Service,
     place: &ServiceNetwork,
@@ -436,19 +419,19 @@ pub(super) fn vip(
     let before = present.into_iter().flat_map(|s| &s.networks);
     match before.into_iter().find(|n| n.name == place.name).and_then(|n| n.vip) {
         Some(vip) => Ok(Some(vip)),
-        None => claims::vip(snapshot, &wanted.id, &place.name).map(Some),
+        None => claims::vip(snapshot, taken, &wanted.id, &place.name).map(Some),
     }
 }
 
 /// Returns the ports of a service, with a published port chosen where none is given. A port that is
 /// otherwise unchanged keeps its published port.
 pub(super) fn ports(
-    snapshot: &Snapshot,
+    taken: &Taken,
     present: Option<&Service>,
     wanted: &Service,
 ) -> Result<Vec<PublishedPort>, claims::Exhausted> {
     let given = wanted.ports.iter().filter(|port| port.published != 0);
-    let mut taken: Vec<PublishedPort> = given.copied().collect();
+    let mut own: Vec<PublishedPort> = given.copied().collect();
     let mut before: Vec<PublishedPort> = present.map(|s| s.ports.clone()).unwrap_or_default();
     wanted
         .ports
@@ -463,10 +446,10 @@ pub(super) fn ports(
             };
             let published = match before.iter().position(same) {
                 Some(at) => before.swap_remove(at).published,
-                None => claims::published_port(snapshot, &wanted.id, port, &taken)?,
+                None => claims::published_port(taken, &wanted.id, port, &own)?,
             };
             let chosen = PublishedPort { published, ..*port };
-            taken.push(chosen);
+            own.push(chosen);
             Ok(chosen)
         })
         .collect()
@@ -474,14 +457,15 @@ pub(super) fn ports(
 
 /// Returns a service or an attached task that uses a network. Ignores the services in `going`,
 /// which are removed with it.
-fn user_of(snapshot: &Snapshot, network: &Network, going: &[Arc<Service>]) -> Option<String> {
-    let going = |id: &portolan_model::ServiceId| going.iter().any(|s| s.id == *id);
+fn user_of(snapshot: &Snapshot, network: &Network, going: &BTreeSet<&ServiceId>) -> Option<String> {
+    let going = |id: &ServiceId| going.contains(id);
     let services = snapshot.services.values().map(|view| &view.service);
     let service = services
         .into_iter()
         .find(|s| !going(&s.id) && s.networks.iter().any(|n| n.name == network.name));
     service.map(|s| format!("service {}", s.name)).or_else(|| {
-        let tasks = snapshot.tasks.values().map(|view| &view.task);
+        let tasks = snapshot.tasks.values().filter(|view| view.standing != Standing::Lost);
+        let tasks = tasks.map(|view| &view.task);
         let task = tasks.into_iter().find(|task| {
             task.service.as_ref().is_none_or(|id| !going(id))
                 && task.endpoint(network.name.as_str()).is_some()

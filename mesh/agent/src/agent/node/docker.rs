@@ -1,28 +1,22 @@
-//! The containers and services of a Docker engine as tasks and declarations of this node. They
-//! follow the engine's latest state.
+//! The services and networks of a Docker engine as declarations of this node. They follow the engine's latest state.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 use portolan_docker::{
-    DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, Origin, Sandbox, is_of_swarm,
-    is_same_state, next_state,
+    DesiredDriverNetwork, DesiredService, DesiredState, Origin, is_of_swarm, is_same_state,
+    next_state,
 };
 use portolan_model::{
-    EndpointMode, Network, NetworkName, NetworkView, NodeId, Protocol, Record, Service, ServiceId,
-    TaskId, TaskState, claims,
+    EndpointMode, Network, NetworkName, NetworkView, NodeId, Record, Service, ServiceId, Standing,
+    claims::{self, Taken},
 };
 
 use super::{
-    AttachState, Node,
+    Node,
     claim::swarm_gives_vip,
     declare::{DeclareError, ports, vip},
     repeat::{network_key, service_key},
-    state::{DockerTask, LocalTask},
 };
-use crate::api::TaskLocator;
-
-/// The maximum number of ports of a task that are probed until one accepts connections.
-const TRIED: usize = 16;
 
 /// The maximum number of containers that a message names.
 const NAMED: usize = 3;
@@ -75,12 +69,13 @@ impl Node {
             let declared = self.declare_labelled_network(name, now_ms);
             self.note(declared, None);
         }
+        let mut taken = Taken::new(&self.snapshot);
         for service in &wanted.services {
             if self.yields(service, wanted) {
                 self.state.docker.services.remove(&service.service.id);
                 continue;
             }
-            let declared = self.declare_service(service);
+            let declared = self.declare_service(service, &mut taken);
             self.note(declared, Some(&service.service.id));
             let by = declarer(service.origin, swarm);
             let marks = &mut self.state.docker.services;
@@ -126,7 +121,11 @@ impl Node {
         true
     }
 
-    fn declare_service(&mut self, wanted: &DesiredService) -> Result<(), DeclareError> {
+    fn declare_service(
+        &mut self,
+        wanted: &DesiredService,
+        taken: &mut Taken,
+    ) -> Result<(), DeclareError> {
         let snapshot = Arc::clone(&self.snapshot);
         let (id, asked) = (&wanted.service.id, wanted.service.spec_version);
         let view = snapshot.services.get(id);
@@ -157,7 +156,7 @@ impl Node {
             // declaration.
             turn: turn(present.or(removed).map(AsRef::as_ref), wanted.origin)
                 + if of_new_swarm { 2 } else { 0 },
-            ports: ports(&snapshot, present.map(AsRef::as_ref), &wanted.service)?,
+            ports: ports(taken, present.map(AsRef::as_ref), &wanted.service)?,
             ..wanted.service.clone()
         };
         for place in &mut service.networks {
@@ -165,7 +164,7 @@ impl Node {
             if place.vip.is_none() && !swarms && service.endpoint_mode == EndpointMode::Vip {
                 let before = present.or(removed).map(AsRef::as_ref);
                 // If the network is not declared yet, the service gets its VIP later.
-                place.vip = vip(&snapshot, before, &wanted.service, place).unwrap_or(None);
+                place.vip = vip(&snapshot, taken, before, &wanted.service, place).unwrap_or(None);
             }
         }
         if let Some(present) = present
@@ -179,6 +178,9 @@ impl Node {
             }
         }
         Record::Service(service.clone()).encode()?;
+        if present.is_none_or(|present| **present != service) {
+            taken.replace(view, &service);
+        }
         self.declare_here(&service_key(id));
         self.state.services.insert(id.clone(), service);
         Ok(())
@@ -187,8 +189,8 @@ impl Node {
     /// Returns true if another manager decides about a declaration. During an upgrade, managers may translate the same
     /// state of Docker differently. They would overrule one another for ever.
     fn another_decides(&self, of: Origin, declared_by: Option<&BTreeSet<NodeId>>) -> bool {
-        let first = declared_by.and_then(BTreeSet::first);
-        of == Origin::Swarm && first.is_some_and(|first| *first != self.identity.id)
+        let first = declared_by.and_then(|by| self.snapshot.responsible(by));
+        of == Origin::Swarm && first.is_some_and(|first| first != self.identity.id)
     }
 
     fn declare_network(
@@ -306,7 +308,9 @@ impl Node {
     }
 
     fn others_declare(&self, declared_by: &BTreeSet<NodeId>) -> bool {
-        declared_by.iter().any(|node| *node != self.identity.id)
+        declared_by
+            .iter()
+            .any(|node| *node != self.identity.id && !self.snapshot.away.contains_key(node))
     }
 
     /// Removes the services that this engine declared and does not declare any more. A service that
@@ -314,8 +318,10 @@ impl Node {
     /// left. If the node has left the Swarm of a service, it leaves the declaration to other nodes.
     fn withdraw_services(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
         let snapshot = Arc::clone(&self.snapshot);
+        let declared: BTreeSet<&ServiceId> =
+            wanted.services.iter().map(|it| &it.service.id).collect();
         for (id, by) in self.state.docker.services.clone() {
-            if wanted.services.iter().any(|w| w.service.id == id) {
+            if declared.contains(&id) {
                 continue;
             }
             let view = snapshot.services.get(&id);
@@ -340,6 +346,7 @@ impl Node {
                 self.remove_service(&view.service, now_ms);
             }
         }
+        self.drop_tasks_of_removed();
     }
 
     /// Does the same as [`Self::withdraw_services`] for networks. A network that a service uses
@@ -383,147 +390,9 @@ impl Node {
 
     fn uses_network(&self, name: &NetworkName) -> bool {
         let mut services = self.snapshot.services.values();
-        let mut tasks = self.snapshot.tasks.values();
+        let mut tasks = self.snapshot.tasks.values().filter(|view| view.standing != Standing::Lost);
         services.any(|view| view.service.networks.iter().any(|n| n.name == *name))
             || tasks.any(|view| view.endpoint(name.as_str()).is_some())
-    }
-
-    /// Turns this node's containers into tasks.
-    fn follow_containers(&mut self, wanted: &DesiredState) {
-        let snapshot = Arc::clone(&self.snapshot);
-        let gateway = snapshot
-            .networks
-            .get(&NetworkName::ingress())
-            .and_then(|view| view.gateway(&self.identity.id));
-        let mut here = BTreeSet::new();
-        for task in &wanted.tasks {
-            let service = task.service.as_ref();
-            let networks: Vec<NetworkName> = match service.map(|id| snapshot.services.get(id)) {
-                // The service is not one of ours, or not known yet.
-                Some(None) => continue,
-                Some(Some(view)) if is_intruder(task, &view.service) => {
-                    self.docker_refusals.push(intruder(task, &view.service));
-                    continue;
-                }
-                Some(Some(view)) => view.service.task_networks().collect(),
-                None => task.endpoints.iter().map(|e| e.network.clone()).collect(),
-            };
-            let place = match (&task.place, gateway) {
-                (Sandbox::Netns(path), _) => TaskLocator::Netns(path.clone()),
-                (Sandbox::Pid(pid), _) => TaskLocator::Pid(*pid),
-                (Sandbox::Node, Some(gateway)) => TaskLocator::Address(IpAddr::V4(gateway)),
-                (Sandbox::Node, None) => continue,
-            };
-            here.insert(task.id.clone());
-            self.follow_container(task, place, networks);
-        }
-        let tasks = &mut self.state.tasks;
-        tasks.retain(|id, task| task.docker.is_none() || here.contains(id));
-    }
-
-    fn follow_container(
-        &mut self,
-        task: &DesiredTask,
-        place: TaskLocator,
-        networks: Vec<NetworkName>,
-    ) {
-        let docker = DockerTask {
-            name: task.name.clone(),
-            started_ms: task.started_ms,
-            given: task.endpoints.clone(),
-            addresses: task.docker.clone(),
-            state: task.state,
-            checked: task.checked,
-            reason: task.reason.clone(),
-        };
-        let slot = self.slot_of(task);
-        if let Some(present) = self.state.tasks.get_mut(&task.id) {
-            let before = present.docker.as_ref().map(|docker| docker.started_ms);
-            let again = present.place != place || before != Some(task.started_ms);
-            if again {
-                present.healthy = None;
-                let reason = "its container was restarted".to_owned();
-                let pending = AttachState::Pending(reason);
-                self.attach.insert(task.id.clone(), pending);
-            }
-            present.place = place;
-            present.service.clone_from(&task.service);
-            present.slot = slot;
-            present.weight = task.weight.unwrap_or(1);
-            present.docker = Some(docker);
-            return;
-        }
-        // A new task that drains has no connections to finish.
-        if task.state == TaskState::Draining {
-            return;
-        }
-        let new = LocalTask {
-            id: task.id.clone(),
-            service: task.service.clone(),
-            slot,
-            weight: task.weight.unwrap_or(1),
-            place,
-            pid_started: None,
-            networks,
-            endpoints: Vec::new(),
-            file: None,
-            docker: Some(docker),
-            healthy: None,
-            drain_until_ms: None,
-        };
-        self.state.tasks.insert(task.id.clone(), new);
-    }
-
-    /// Returns the slot of a task. Docker assigns no slots to tasks of global services, so the node
-    /// chooses one. If two nodes choose the same at once, the task with the greater ID gets another
-    /// one.
-    fn slot_of(&self, task: &DesiredTask) -> u32 {
-        let (Some(service), None) = (&task.service, task.slot) else {
-            return task.slot.unwrap_or_default();
-        };
-        let present = self.state.tasks.get(&task.id).map(|present| present.slot);
-        let taken = |slot: u32| {
-            let mut others = self.snapshot.tasks_of(service).map(|view| &view.task);
-            others.any(|other| other.slot == slot && other.id < task.id)
-        };
-        match present {
-            Some(slot) if !taken(slot) => slot,
-            _ => self.free_slot(service),
-        }
-    }
-
-    /// Returns the TCP ports of which one must accept connections before the task gets flows. This
-    /// applies only if neither the container has a HEALTHCHECK nor the service a health check. The
-    /// result is empty if the task is known to be ready, or if that cannot be found out.
-    pub(crate) fn awaited_ports(&self, task: &LocalTask) -> Vec<u16> {
-        let unchecked = task.docker.as_ref().is_some_and(|docker| !docker.checked);
-        let service = task.service.as_ref();
-        let view = service.and_then(|id| self.snapshot.services.get(id));
-        let Some(view) = view.filter(|_| unchecked && task.healthy != Some(true)) else {
-            return Vec::new();
-        };
-        if view.service.health.is_some() {
-            return Vec::new();
-        }
-        let ports = view.service.ports.iter();
-        let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
-        let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
-        targets.take(TRIED).collect()
-    }
-
-    /// Returns the reason why Docker or the task itself keeps a task of this node out of rotation.
-    pub(crate) fn why_waiting(&self, id: &TaskId) -> Option<String> {
-        let task = self.state.tasks.get(id)?;
-        let docker = task.docker.as_ref()?;
-        if let Some(reason) = &docker.reason {
-            return Some(reason.clone());
-        }
-        let ports = self.awaited_ports(task);
-        let first = ports.first()?;
-        Some(match ports.len() {
-            1 => format!("nothing accepts connections on its port {first} yet"),
-            _ => format!("nothing accepts connections on its port {first} or its other ports yet"),
-        })
     }
 }
 
@@ -531,21 +400,6 @@ impl Node {
 /// declares it.
 fn goes_before_labels(service: &Service) -> bool {
     is_of_swarm(service.spec_version) || service.is_operators()
-}
-
-/// Returns true if a container's label names a service of the Swarm although the Swarm did not
-/// start the container.
-fn is_intruder(task: &DesiredTask, service: &Service) -> bool {
-    task.origin == Origin::Engine && is_of_swarm(service.spec_version)
-}
-
-fn intruder(task: &DesiredTask, service: &Service) -> Finding {
-    let text = format!(
-        "container {}: its label portolan.service names service {} of the Swarm, but only the Swarm can start tasks of that service; \
-         change the label, or scale the service",
-        task.name, service.name
-    );
-    Finding { service: None, text }
 }
 
 /// Returns the [`Service::turn`] of a declaration by Docker. Labels take over a service that an

@@ -41,9 +41,9 @@ impl Node {
             }
             if winner.removed {
                 self.state.removals.entry(key).or_insert(now_ms);
-                self.state.tasks.retain(|_, task| task.service.as_ref() != Some(&id));
             }
         }
+        self.drop_tasks_of_removed();
         let mut used = self.driver_networks();
         let tasks = self.state.tasks.values();
         used.extend(tasks.flat_map(|task| task.networks.iter().cloned()));
@@ -75,6 +75,13 @@ impl Node {
                 self.state.slices.remove(&name);
             }
         }
+    }
+
+    /// Removes the tasks whose services are removed.
+    pub(super) fn drop_tasks_of_removed(&mut self) {
+        let services = &self.state.services;
+        let is_removed = |id: &ServiceId| services.get(id).is_some_and(|service| service.removed);
+        self.state.tasks.retain(|_, task| !task.service.as_ref().is_some_and(is_removed));
     }
 
     /// Marks tasks that serve without a health check as healthy. If the service gets a health check
@@ -125,11 +132,12 @@ impl Node {
                 || !over(removals.get(&format!("network {name}")))
                 || catalog.repeats_older_network(me, name, network.spec_version)
         });
-        let (services, networks) = (&self.state.services, &self.state.networks);
-        self.state.removals.retain(|key, _| {
-            services.values().any(|s| s.removed && *key == format!("service {}", s.id))
-                || networks.values().any(|n| n.removed && *key == format!("network {}", n.name))
-        });
+        let services = self.state.services.values().filter(|service| service.removed);
+        let networks = self.state.networks.values().filter(|network| network.removed);
+        let noted: BTreeSet<String> = (services.map(|service| service_key(&service.id)))
+            .chain(networks.map(|network| network_key(&network.name)))
+            .collect();
+        self.state.removals.retain(|key, _| noted.contains(key));
         let tasks = self.state.tasks.values();
         let mut used = self.driver_networks();
         used.extend(tasks.flat_map(|task| task.networks.iter().cloned()));

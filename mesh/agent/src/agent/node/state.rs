@@ -49,6 +49,30 @@ pub(crate) struct LocalTask {
     pub healthy: Option<bool>,
     /// The end of the drain, in Unix milliseconds. The task is removed then.
     pub drain_until_ms: Option<u64>,
+    /// True if only the kernel knew of the task, because the state was lost. The agent leaves its links as they are.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub recovered: bool,
+}
+
+impl LocalTask {
+    /// Creates a task without a service and without networks.
+    pub(crate) const fn new(id: TaskId, place: TaskLocator) -> Self {
+        Self {
+            id,
+            service: None,
+            slot: 0,
+            weight: 0,
+            place,
+            pid_started: None,
+            networks: Vec::new(),
+            endpoints: Vec::new(),
+            file: None,
+            docker: None,
+            healthy: None,
+            drain_until_ms: None,
+            recovered: false,
+        }
+    }
 }
 
 /// A container of Docker's that is a task.

@@ -8,6 +8,9 @@ use super::{
     declare::{DeclareError, next_version},
 };
 
+/// An addition to the times of a declaration and of claims that makes them lose against all others, in milliseconds.
+const YIELDS: u64 = 1 << 52;
+
 impl Node {
     /// Uses this subnet for the ingress network if the cluster has none yet.
     pub(crate) fn with_ingress_subnet(self, subnet: Option<Ipv4Network>) -> Self {
@@ -37,6 +40,47 @@ impl Node {
         let ingress = Network { subnet, created_ms, spec_version: 1, ..built_in };
         self.state.networks.insert(name, ingress);
         self.rebuild(now_ms);
+    }
+
+    /// Lowers the rank of the ingress network and its slices while this node is alone and has no tasks. Otherwise their age
+    /// would renumber the cluster that the node joins later.
+    pub(super) fn yield_ingress_while_alone(&mut self) {
+        if !self.is_alone_and_empty() {
+            return;
+        }
+        let name = NetworkName::ingress();
+        if let Some(network) = self.state.networks.get_mut(&name) {
+            (network.spec_version, network.created_ms) = (1, network.created_ms | YIELDS);
+        }
+        for slice in self.state.slices.get_mut(&name).into_iter().flat_map(|held| &mut held.slices)
+        {
+            slice.claimed_ms |= YIELDS;
+        }
+    }
+
+    /// Gives those that have survived their normal rank, once the node has company or tasks.
+    pub(super) fn hold_ingress(&mut self, now_ms: u64) {
+        if self.is_alone_and_empty() {
+            return self.yield_ingress_while_alone();
+        }
+        let name = NetworkName::ingress();
+        let slices = self.state.slices.get_mut(&name).into_iter().flat_map(|held| &mut held.slices);
+        let declared = self.state.networks.get_mut(&name).map(|network| &mut network.created_ms);
+        for since in slices
+            .map(|slice| &mut slice.claimed_ms)
+            .chain(declared)
+            .filter(|since| **since >= YIELDS)
+        {
+            *since = now_ms;
+        }
+    }
+
+    fn is_alone_and_empty(&self) -> bool {
+        let state = &self.state;
+        state.tasks.is_empty()
+            && state.missing.is_empty()
+            && state.nodes.iter().all(|name| *name == self.identity.name)
+            && self.catalog.owners().all(|node| *node == self.identity.id)
     }
 
     /// Gives a network another subnet. Chooses one if none is given. All nodes claim new slices in

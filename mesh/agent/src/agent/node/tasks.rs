@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use portolan_model::{
-    Endpoint, NetworkName, Protocol, Service, ServiceId, TaskId, TaskState, claims,
+    Endpoint, NetworkName, Protocol, Service, ServiceId, Standing, TaskId, TaskState, claims,
 };
 
 use portolan_overlay::{AttachEndpoint, PortRange};
@@ -72,7 +72,8 @@ pub(crate) enum TaskError {
 }
 
 impl Node {
-    /// Adds a task to a service. `id` must be new. The task gets its addresses at the next refresh.
+    /// Adds a task to a service. `id` must be new, or that of a recovered attachment. The task gets its addresses at the next
+    /// refresh.
     pub(crate) fn add_task(
         &mut self,
         id: TaskId,
@@ -102,23 +103,21 @@ impl Node {
             }
             None => self.free_slot(&service.id),
         };
-        self.state.tasks.insert(
-            id.clone(),
-            LocalTask {
-                id,
-                slot,
-                weight: weight.unwrap_or(1),
-                place,
-                networks: service.task_networks().collect(),
-                service: Some(service.id.clone()),
-                endpoints: Vec::new(),
-                file,
-                docker: None,
-                pid_started: None,
-                healthy: None,
-                drain_until_ms: None,
-            },
-        );
+        let task = LocalTask {
+            slot,
+            weight: weight.unwrap_or(1),
+            networks: service.task_networks().collect(),
+            service: Some(service.id.clone()),
+            endpoints: self
+                .state
+                .tasks
+                .remove(&id)
+                .map(|recovered| recovered.endpoints)
+                .unwrap_or_default(),
+            file,
+            ..LocalTask::new(id.clone(), place)
+        };
+        self.state.tasks.insert(id, task);
         Ok(())
     }
 
@@ -147,20 +146,7 @@ impl Node {
         if let Some(task) = there {
             return Err(TaskError::PlaceTaken { task: task.id.clone(), place: describe(&place) });
         }
-        let task = LocalTask {
-            id: id.clone(),
-            service: None,
-            slot: 0,
-            weight: 0,
-            place,
-            networks: vec![name],
-            endpoints: Vec::new(),
-            file: None,
-            docker: None,
-            pid_started: None,
-            healthy: None,
-            drain_until_ms: None,
-        };
+        let task = LocalTask { networks: vec![name], ..LocalTask::new(id.clone(), place) };
         self.state.tasks.insert(id, task);
         Ok(())
     }
@@ -180,7 +166,7 @@ impl Node {
             let place = task.place.clone();
             let id = static_id(&me, file, &task.service, &place);
             kept.insert(id.clone());
-            if let Some(present) = self.state.tasks.get_mut(&id) {
+            if let Some(present) = self.state.tasks.get_mut(&id).filter(|task| !task.recovered) {
                 present.slot = task.slot.unwrap_or(present.slot);
                 present.weight = task.weight.unwrap_or(1);
                 present.drain_until_ms = None;
@@ -286,7 +272,7 @@ impl Node {
         // A container whose ports Docker itself serves needs no address.
         let some = !task.endpoints.is_empty() || task.docker.is_some() && task.networks.is_empty();
         let complete = some && task.networks.iter().all(there);
-        (!complete).then(|| self.why_no_address(task))
+        (!complete && !task.recovered).then(|| self.why_no_address(task))
     }
 
     /// Returns the desired attachments of all tasks. If a network is unavailable, the task is still
@@ -295,7 +281,8 @@ impl Node {
         &self,
     ) -> BTreeMap<TaskId, (TaskLocator, Vec<AttachEndpoint>)> {
         let tasks = self.state.tasks.values();
-        let attachable = tasks.filter(|task| !matches!(task.place, TaskLocator::Address(_)));
+        let attachable =
+            tasks.filter(|task| !task.recovered && !matches!(task.place, TaskLocator::Address(_)));
         attachable
             .filter_map(|task| {
                 let endpoints = task.endpoints.iter().filter(|e| !is_given(task, e));
@@ -470,13 +457,16 @@ impl Node {
             view.node != self.identity.id
                 && view.task.slot == slot
                 && view.state != TaskState::Draining
+                && view.standing < Standing::Silent
         })?;
         let node = self.snapshot.node_name(&elsewhere.node);
         Some((elsewhere.task.id.clone(), node))
     }
 
     pub(super) fn free_slot(&self, service: &ServiceId) -> u32 {
-        let elsewhere = self.snapshot.tasks_of(service).map(|view| view.task.slot);
+        let elsewhere =
+            self.snapshot.tasks_of(service).filter(|view| view.standing != Standing::Lost);
+        let elsewhere = elsewhere.map(|view| view.task.slot);
         let here = self.state.tasks.values().filter(|t| t.service.as_ref() == Some(service));
         let taken: BTreeSet<u32> = elsewhere.chain(here.map(|t| t.slot)).collect();
         (1..u32::MAX).find(|slot| !taken.contains(slot)).unwrap_or(u32::MAX)

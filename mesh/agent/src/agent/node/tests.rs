@@ -11,6 +11,7 @@ mod docker;
 mod driver;
 mod labels;
 mod repeat;
+mod room;
 mod subnets;
 mod time;
 

@@ -50,13 +50,10 @@ pub(in crate::agent) enum Command {
 impl Runner {
     pub(super) fn command(&mut self, command: Command) {
         match command {
-            Command::Apply(apply, reply) => match self.change(|r| r.apply(&apply)) {
-                Ok(mut applied) => self.saver.when_saved(|unsaved| {
-                    applied.problems.extend(unsaved);
-                    drop(reply.send(Ok(applied)));
-                }),
-                refused => self.answer(reply, refused),
-            },
+            Command::Apply(apply, reply) => {
+                let applied = self.change(|r| r.apply(&apply));
+                self.answer(reply, applied);
+            }
             Command::Remove(name, reply) => {
                 let removed = self.change(|r| r.node.remove(&name, agent::now_ms()).map_err(one));
                 self.answer(reply, removed);
@@ -171,6 +168,7 @@ impl Runner {
         let AddTask { service, place, slot, weight } = add;
         let result = self.change(|r| {
             let (id, started) = (new_task_id().map_err(|e| vec![e])?, pid_started(&place));
+            let id = r.node.recovered_at(&place, &portolan_overlay::processes()).unwrap_or(id);
             r.node.add_task(id.clone(), &service, place, slot, weight, None).map_err(one)?;
             r.node.set_pid_started(&id, started);
             Ok(id)
@@ -200,7 +198,7 @@ impl Runner {
     fn apply(&mut self, apply: &Apply) -> Result<Applied, Refusal> {
         let stack = portolan_provider::parse(&apply.text, &apply.source, apply.name.as_deref())
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-        let now_ms = agent::now_ms();
+        let (now_ms, records) = (agent::now_ms(), self.node.needed_records());
         let mut applied = self
             .node
             .apply(&stack, apply.prune, now_ms)
@@ -210,6 +208,7 @@ impl Runner {
         self.node
             .set_static_tasks(&file, &stack.tasks, now_ms)
             .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>())?;
+        self.node.check_room(records).map_err(one)?;
         self.node.refresh(now_ms);
         let snapshot = self.node.snapshot();
         let state = self.node.state();
@@ -218,12 +217,8 @@ impl Runner {
             .filter_map(|task| snapshot.tasks.get(&task.id))
             .map(|view| snapshot.task_name(&view.task))
             .collect();
-        let named =
-            |service: &portolan_model::Service| stack.services.iter().any(|s| s.id == service.id);
-        applied.problems = snapshot
-            .services
-            .values()
-            .filter(|view| named(&view.service))
+        applied.problems = (stack.services.iter())
+            .filter_map(|service| snapshot.services.get(&service.id))
             .flat_map(|view| {
                 view.problems.iter().map(|p| format!("service {}: {p}", view.service.name))
             })

@@ -1,36 +1,118 @@
 //! Updates the catalog with the records of other nodes from gossip. Only changed records are passed
 //! on, because a node may have thousands of tasks and change one.
+//!
+//! Silence removes nothing here. A node's records stay until it replaces them by a complete set, until it leaves, or
+//! until it has been silent for a long time.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use portolan_gossip::{Owner, View};
-use portolan_model::{Catalog, NodeId, Record, RecordKey};
+use portolan_model::{Catalog, NodeId, Reach, Record, RecordKey, Service};
+
+use super::members::Members;
+use crate::agent::monitor::silence::Silence;
+
+/// The time for which a node stays after gossip has forgotten it, unless it is known to be dead.
+const KEEP_UNATTENDED: Duration = Duration::from_hours(7 * 24);
 
 /// The last records that were passed to the catalog, by node.
 #[derive(Debug, Default)]
-pub(crate) struct GossipRecords(BTreeMap<NodeId, Arc<Owner>>);
+pub(crate) struct GossipRecords {
+    held: Members,
+    /// The records that the last agent knew. They count from the first exchange on, if gossip has no later ones.
+    remembered: Members,
+    /// The nodes that gossip does not know, with the time since which that is so.
+    unlisted: BTreeMap<NodeId, Instant>,
+    /// The nodes whose records have changed since [`Self::take_changes`].
+    changed: BTreeSet<NodeId>,
+}
 
 impl GossipRecords {
+    pub(crate) fn new(remembered: Members) -> Self {
+        Self { remembered, ..Self::default() }
+    }
+
     /// Passes all changes to the catalog. Nothing else may write the records of other nodes.
     pub(crate) fn apply_to(&mut self, view: &View, catalog: &mut Catalog) {
-        let others = || view.owners.iter().filter(|(id, _)| **id != view.me);
-        let nothing = OrdMap::new();
-        for (id, owner) in others() {
-            let known = self.0.get(id);
-            if known.is_some_and(|known| Arc::ptr_eq(known, owner)) {
-                continue;
+        if view.synced {
+            for (id, owner) in std::mem::take(&mut self.remembered) {
+                if view.owners.get(&id).is_none_or(|now| !replaces(now, &owner)) {
+                    self.hold(id, &owner, false, catalog);
+                }
             }
-            let before = known.map_or(&nothing, |known| &known.records);
-            let changes = changes(*id, before, &owner.records);
-            catalog.change_owner(*id, owner.visible, changes);
         }
-        for id in self.0.keys().filter(|id| !view.owners.contains_key(id)) {
-            catalog.remove_owner(id);
+        for (id, owner) in view.owners.iter().filter(|(id, _)| **id != view.me) {
+            self.unlisted.remove(id);
+            match self.held.get(id) {
+                Some(held) if Arc::ptr_eq(held, owner) => {}
+                Some(held) if !replaces(owner, held) => {
+                    catalog.change_owner(*id, owner.visible, []);
+                }
+                _ => self.hold(*id, owner, owner.visible, catalog),
+            }
         }
-        self.0 = others().map(|(id, owner)| (*id, Arc::clone(owner))).collect();
+        let unlisted = self.held.iter().filter(|(id, _)| !view.owners.contains_key(id));
+        for (id, boot) in unlisted.map(|(id, held)| (*id, held.boot)).collect::<Vec<_>>() {
+            if view.departed.get(&id).is_some_and(|left| *left >= boot) {
+                self.forget(id, catalog);
+            } else {
+                self.unlisted.entry(id).or_insert_with(Instant::now);
+                catalog.change_owner(id, false, []);
+            }
+        }
     }
+
+    /// Passes the reach of all nodes to the catalog, and forgets those that have been silent for too long. Returns true
+    /// if the snapshot changes.
+    pub(crate) fn apply_silence(&mut self, silence: &Silence, catalog: &mut Catalog) -> bool {
+        let revision = catalog.revision();
+        let reach = |id: &NodeId| silence.reach.get(id).copied().unwrap_or_default();
+        for id in self.held.keys() {
+            catalog.set_reach(*id, reach(id));
+        }
+        let over = self.unlisted.iter().filter(|(id, since)| match reach(id) {
+            Reach::Silent { counted_ms: Some(ms) } if ms > Service::MAX_NODE_TIMEOUT_MS => true,
+            _ => since.elapsed() >= KEEP_UNATTENDED,
+        });
+        for id in over.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.forget(id, catalog);
+        }
+        catalog.revision() != revision
+    }
+
+    /// Returns the records of the nodes that have changed since the last call. `None` marks a forgotten node.
+    pub(crate) fn take_changes(&mut self) -> BTreeMap<NodeId, Option<Arc<Owner>>> {
+        let changed = std::mem::take(&mut self.changed);
+        changed.into_iter().map(|id| (id, self.held.get(&id).cloned())).collect()
+    }
+
+    fn hold(&mut self, id: NodeId, owner: &Arc<Owner>, visible: bool, catalog: &mut Catalog) {
+        let before = self.held.insert(id, Arc::clone(owner));
+        let before = before.map_or_else(OrdMap::new, |before| before.records.clone());
+        catalog.change_owner(id, visible, changes(id, &before, &owner.records));
+        self.changed.insert(id);
+    }
+
+    fn forget(&mut self, id: NodeId, catalog: &mut Catalog) {
+        self.held.remove(&id);
+        self.unlisted.remove(&id);
+        self.changed.insert(id);
+        catalog.remove_owner(&id);
+    }
+}
+
+/// Returns true if gossip's records of a node are to replace the known ones.
+fn replaces(new: &Owner, known: &Owner) -> bool {
+    // A living node is right even with a lower boot number. Its clock may have gone back.
+    let is_later = (new.boot, new.position) >= (known.boot, known.position)
+        || new.visible && new.boot != known.boot;
+    !known.complete || new.complete && is_later
 }
 
 impl GossipRecords {
@@ -38,7 +120,7 @@ impl GossipRecords {
     pub(crate) fn original_bytes(&self, record: &Record) -> Option<Vec<u8>> {
         let key = record.key();
         let encoded = key.encode();
-        let all = self.0.values();
+        let all = self.held.values();
         let mut all = all.filter_map(|owner| owner.records.get(encoded.as_slice()));
         let same = |bytes: &&Bytes| Record::decode(&key, bytes).is_ok_and(|it| it == *record);
         all.find(same).map(|bytes| bytes.to_vec())
@@ -91,7 +173,7 @@ mod tests {
 
     fn view(owners: impl IntoIterator<Item = (&'static str, OrdMap<Bytes, Bytes>)>) -> View {
         let owners = owners.into_iter().map(|(name, records)| {
-            let owner = Owner { boot: 1, visible: true, records };
+            let owner = Owner { boot: 1, visible: true, complete: true, position: 1, records };
             (NodeId::of_name(name), Arc::new(owner))
         });
         View {
@@ -99,6 +181,7 @@ mod tests {
             members: BTreeMap::new(),
             namesakes: BTreeMap::new(),
             owners: owners.collect(),
+            departed: BTreeMap::new(),
             synced: true,
             table_hash: 0,
             membership_hash: 0,
@@ -130,9 +213,37 @@ mod tests {
 
         records.apply_to(&view([("n1", changed.without(&t1.0))]), &mut catalog);
         assert_eq!(tasks(&mut catalog), [draining]);
-        records.apply_to(&view([]), &mut catalog);
+        let departed = [(NodeId::of_name("n1"), 1)].into();
+        records.apply_to(&View { departed, ..view([]) }, &mut catalog);
         assert_eq!(tasks(&mut catalog), []);
         assert_eq!(catalog.owners().count(), 0);
+    }
+
+    #[test]
+    fn records_stay_until_a_complete_set_or_a_long_silence() {
+        let (n1, mut catalog) = (NodeId::of_name("n1"), Catalog::new(NodeId::of_name("me")));
+        let first = view([("n1", OrdMap::from_iter([task("t1", TaskState::Healthy)]))]);
+        let mut records = GossipRecords::new(first.owners);
+        records.apply_to(&view([]), &mut catalog);
+        assert_eq!(tasks(&mut catalog), [("t1".to_owned(), TaskState::Healthy)]);
+
+        let restarted = |complete| {
+            let records = OrdMap::from_iter([task("t2", TaskState::Healthy)]);
+            let owner = Owner { boot: 2, visible: true, complete, position: 1, records };
+            View { owners: [(n1, Arc::new(owner))].into(), ..view([]) }
+        };
+        records.apply_to(&restarted(false), &mut catalog);
+        assert_eq!(tasks(&mut catalog), [("t1".to_owned(), TaskState::Healthy)]);
+        records.apply_to(&restarted(true), &mut catalog);
+        assert_eq!(tasks(&mut catalog), [("t2".to_owned(), TaskState::Healthy)]);
+
+        records.apply_to(&view([]), &mut catalog);
+        for (counted_ms, left) in [(None, 1), (Some(599_000), 1), (Some(601_000), 0)] {
+            let reach = [(n1, Reach::Silent { counted_ms })].into();
+            records.apply_silence(&Silence { reach, ..Silence::default() }, &mut catalog);
+            assert_eq!(tasks(&mut catalog).len(), left, "{counted_ms:?}");
+        }
+        assert_eq!(records.take_changes(), [(n1, None)].into());
     }
 
     #[test]

@@ -1,132 +1,191 @@
-//! The thread that saves the node's state. A disk can need seconds for that, for example while Docker stores an image.
-//! Meanwhile, other nodes must hear of ended tasks.
+//! The thread that writes the state directory. A disk can need seconds for that, for example while Docker stores an
+//! image, or never answer. Meanwhile, other nodes must hear of ended tasks.
 
 use std::{
-    sync::mpsc,
-    thread::JoinHandle,
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
     time::{Duration, Instant},
 };
 
-use tokio::sync::watch;
+use portolan_gossip::Owner;
+use portolan_model::NodeId;
+use tokio::{sync::watch, time::timeout};
 
 use super::state_dir::StateDir;
 use crate::agent::{node::state::LocalState, with_causes};
 
 /// The time after which a save counts as stuck.
 const STUCK: Duration = Duration::from_secs(5);
+/// The wait before another attempt after a failure, and the shortest time between two saves of other nodes' records.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The time after which the thread notes on disk that an agent runs.
+const IDLE: Duration = Duration::from_mins(1);
 
-/// A call that gets the reason why the changes are not on disk, or `None` if they are.
-type Answer = Box<dyn FnOnce(Option<String>) + Send>;
-
-/// A handle to the thread. Dropping it waits for the last save.
+/// The runner's handle to the thread. Dropping it waits for the last save, unless the disk is stuck.
 pub(super) struct Saver {
+    unsaved: Arc<Mutex<Unsaved>>,
     /// `None` only while the handle is dropped.
-    jobs: Option<mpsc::Sender<(LocalState, Vec<Answer>)>>,
-    thread: Option<JoinHandle<()>>,
-    status: watch::Receiver<Status>,
-    /// The last state that the thread got. It is `None` at first, so that the start shows whether the disk can be
-    /// written.
-    given: Option<LocalState>,
-    answers: Vec<Answer>,
+    wake: Option<mpsc::SyncSender<()>>,
+    /// Disconnects when the thread has ended.
+    ended: Mutex<mpsc::Receiver<()>>,
+    status: watch::Sender<Status>,
+    /// The problem that [`Self::changed`] has last reported.
+    told: Option<String>,
 }
 
+/// The work of the thread. Later versions replace earlier ones.
 #[derive(Default)]
+struct Unsaved {
+    state: Option<Arc<LocalState>>,
+    members: BTreeMap<NodeId, Option<Arc<Owner>>>,
+}
+
+#[derive(Debug, Default)]
 struct Status {
+    /// The latest state. It is `None` at first, so that the start shows whether the disk can be written.
+    given: Option<Arc<LocalState>>,
+    /// The time since which the disk has neither taken nor refused all changes.
+    waits_since: Option<Instant>,
     problem: Option<String>,
-    saves_since: Option<Instant>,
+}
+
+/// The progress of the saving, for the other parts of the agent.
+#[derive(Debug, Clone)]
+pub(crate) struct Disk(watch::Receiver<Status>);
+
+impl Disk {
+    /// Returns the reason why changes are in memory only.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let status = self.0.borrow();
+        let is_stuck = status.waits_since.is_some_and(|since| since.elapsed() >= STUCK);
+        let stuck = || in_memory(&format!("the disk has not answered for {} s", STUCK.as_secs()));
+        status.problem.clone().or_else(|| is_stuck.then(stuck))
+    }
+
+    /// Waits until the disk has taken or refused all changes so far, or is stuck.
+    pub(crate) async fn settled(&self) {
+        let Some(since) = self.0.borrow().waits_since else { return };
+        let (mut status, now) = (self.0.clone(), Instant::now());
+        let done = status.wait_for(|status| status.waits_since.is_none_or(|since| since > now));
+        let _stuck = timeout(STUCK.saturating_sub(since.elapsed()), done).await;
+    }
+
+    /// Returns the state if the disk does not have it.
+    pub(crate) fn unsaved(&self) -> Option<Arc<LocalState>> {
+        let status = self.0.borrow();
+        status.given.clone().filter(|_| status.waits_since.is_some() || status.problem.is_some())
+    }
 }
 
 impl Saver {
     pub(super) fn start(dir: StateDir) -> Self {
-        let (jobs, inbox) = mpsc::channel();
-        let (sender, status) = watch::channel(Status::default());
-        let thread = crate::agent::spawn(c"saver", move || run(&dir, &inbox, &sender));
-        let (jobs, thread) = (Some(jobs), Some(thread));
-        Self { jobs, thread, status, given: None, answers: Vec::new() }
+        let ((wake, woken), (alive, ended)) = (mpsc::sync_channel(1), mpsc::sync_channel(0));
+        let (unsaved, status) = (Arc::<Mutex<Unsaved>>::default(), watch::Sender::default());
+        let (work, progress) = (Arc::clone(&unsaved), status.clone());
+        crate::agent::spawn(c"saver", move || {
+            run(&dir, &woken, &work, &progress);
+            drop::<mpsc::SyncSender<()>>(alive);
+        });
+        Self { unsaved, wake: Some(wake), ended: Mutex::new(ended), status, told: None }
     }
 
-    /// Saves the state if it has changed, or if the disk refused it before.
-    pub(super) fn save(&mut self, state: &LocalState) {
-        let is_new = self.given.as_ref() != Some(state);
-        if !is_new && self.answers.is_empty() && self.status.borrow().problem.is_none() {
+    pub(super) fn disk(&self) -> Disk {
+        Disk(self.status.subscribe())
+    }
+
+    /// Saves the state if it has changed.
+    pub(super) fn save(&self, state: &LocalState) {
+        let given = self.status.borrow().given.clone();
+        if given.as_deref() == Some(state) {
             return;
         }
-        if is_new {
-            self.given = Some(state.clone());
-        }
-        let job = (state.clone(), std::mem::take(&mut self.answers));
-        if let Some(jobs) = &self.jobs {
-            // The thread ends only with this handle.
-            drop(jobs.send(job));
+        let state = Arc::new(state.clone());
+        self.status.send_modify(|status| {
+            status.given = Some(Arc::clone(&state));
+            status.waits_since.get_or_insert_with(Instant::now);
+            lock(&self.unsaved).state = Some(state);
+        });
+        self.wake();
+    }
+
+    /// Saves the changed records of other nodes soon.
+    pub(super) fn save_members(&self, changed: BTreeMap<NodeId, Option<Arc<Owner>>>) {
+        if !changed.is_empty() {
+            lock(&self.unsaved).members.extend(changed);
+            self.wake();
         }
     }
 
-    /// Calls `answer` after the next [`Self::save`], once the disk has taken or refused the state.
-    pub(super) fn when_saved(&mut self, answer: impl FnOnce(Option<String>) + Send + 'static) {
-        self.answers.push(Box::new(answer));
-    }
-
-    /// Waits until [`Self::problem`] has changed, except that a stuck save causes no change.
+    /// Waits until the disk has begun or ceased to refuse the state.
     pub(super) async fn changed(&mut self) {
-        if self.status.changed().await.is_err() {
-            std::future::pending::<()>().await;
+        let mut status = self.status.subscribe();
+        if let Ok(status) = status.wait_for(|status| status.problem != self.told).await {
+            self.told.clone_from(&status.problem);
         }
     }
 
-    /// Returns the reason why changes are in memory only.
-    pub(super) fn problem(&self) -> Option<String> {
-        let status = self.status.borrow();
-        let is_stuck = status.saves_since.is_some_and(|since| since.elapsed() > STUCK);
-        let stuck = || in_memory(&format!("the disk has not answered for {} s", STUCK.as_secs()));
-        status.problem.clone().or_else(|| is_stuck.then(stuck))
+    fn wake(&self) {
+        // The thread may be about to wake up already.
+        let _ = self.wake.as_ref().map(|wake| wake.try_send(()));
     }
 }
 
 impl Drop for Saver {
     fn drop(&mut self) {
-        drop(self.jobs.take());
-        drop(self.thread.take().map(JoinHandle::join));
+        drop(self.wake.take());
+        let waited =
+            self.status.borrow().waits_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let _stuck = lock(&self.ended).recv_timeout(STUCK.saturating_sub(waited));
     }
 }
 
 fn run(
     dir: &StateDir,
-    inbox: &mpsc::Receiver<(LocalState, Vec<Answer>)>,
+    woken: &mpsc::Receiver<()>,
+    unsaved: &Mutex<Unsaved>,
     status: &watch::Sender<Status>,
 ) {
-    let mut saved = None;
-    while let Ok((mut state, mut answers)) = inbox.recv() {
-        // Only the last state counts.
-        for (newer, more) in inbox.try_iter() {
-            state = newer;
-            answers.extend(more);
-        }
-        let mut problem = None;
-        if saved.as_ref() != Some(&state) {
-            status.send_if_modified(|status| {
-                status.saves_since = Some(Instant::now());
-                false
+    let files = dir.members();
+    let (mut wait, mut members_at) = (IDLE, Instant::now());
+    loop {
+        let ends = woken.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Disconnected);
+        let (began, state) = (Instant::now(), lock(unsaved).state.take());
+        if let Some(state) = state {
+            let problem = dir.save(&state).err().map(|error| in_memory(&with_causes(&error)));
+            status.send_modify(|status| {
+                let mut unsaved = lock(unsaved);
+                status.waits_since = unsaved.state.as_ref().map(|_| began);
+                match (&status.problem, &problem) {
+                    (None, Some(problem)) => tracing::error!("{problem}"),
+                    (Some(_), None) => tracing::info!("all changes are saved to disk again"),
+                    _ => {}
+                }
+                if problem.is_some() {
+                    unsaved.state.get_or_insert(state);
+                }
+                status.problem = problem;
             });
-            match dir.save(&state) {
-                Ok(()) => saved = Some(state),
-                Err(error) => problem = Some(in_memory(&with_causes(&error))),
-            }
         }
-        status.send_if_modified(|status| {
-            status.saves_since = None;
-            match (&status.problem, &problem) {
-                (None, Some(problem)) => tracing::error!("{problem}"),
-                (Some(_), None) => tracing::info!("all changes are saved to disk again"),
-                _ => {}
+        if ends || members_at <= began {
+            let members = std::mem::take(&mut lock(unsaved).members);
+            members_at = began + if members.is_empty() { Duration::ZERO } else { PAUSE };
+            for (id, owner) in members {
+                if files.save(id, owner.as_deref()).is_err() {
+                    lock(unsaved).members.entry(id).or_insert(owner);
+                }
             }
-            let changed = status.problem != problem;
-            status.problem.clone_from(&problem);
-            changed
-        });
-        for answer in answers {
-            answer(problem.clone());
+            files.touch();
         }
+        if ends {
+            return;
+        }
+        let left = lock(unsaved);
+        wait = if left.state.is_none() && left.members.is_empty() { IDLE } else { PAUSE };
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn in_memory(reason: &str) -> String {

@@ -1,7 +1,7 @@
 //! The state directory.
 //!
 //! The state is one JSON file there. Each change replaces the whole file and syncs it. If the disk is
-//! full or read-only, the agent continues with the state in memory.
+//! full or read-only, the agent continues with the state in memory. A copy stands in if the file is damaged.
 
 use std::{
     fs::{self, File},
@@ -16,9 +16,13 @@ use std::{
 use rustix::fs::FlockOperation;
 use serde::Deserialize;
 
+use super::members::MemberFiles;
 use crate::agent::node::state::{FORMAT, LocalState};
 
 const FILE: &str = "node.json";
+const COPY: &str = "node.json.copy";
+const DAMAGED: &str = "node.json.damaged";
+const MEMBERS: &str = "members";
 
 /// A reason why the state cannot be read or saved.
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +36,9 @@ pub(crate) enum StateError {
         source: io::Error,
     },
     /// The file is damaged or not a state file.
-    #[error("{path} is not a valid state file; restore it, or move it away to start without state")]
+    #[error(
+        "{path} is not a valid state file; restore it, or move it away to start without state; tasks stay attached, and `portolan task add` puts them into their services again"
+    )]
     Damaged {
         path: PathBuf,
         #[source]
@@ -91,6 +97,9 @@ impl StateDir {
     pub(crate) fn remove(path: &Path) -> Result<(), StateError> {
         for (file, removed) in [
             (path.join(FILE), fs::remove_file(path.join(FILE))),
+            (path.join(COPY), fs::remove_file(path.join(COPY))),
+            (path.join(DAMAGED), fs::remove_file(path.join(DAMAGED))),
+            (path.join(MEMBERS), fs::remove_dir_all(path.join(MEMBERS))),
             // Earlier versions created this file.
             (path.join("lock"), fs::remove_file(path.join("lock"))),
             (path.join("gossip"), fs::remove_dir_all(path.join("gossip"))),
@@ -106,12 +115,38 @@ impl StateDir {
         Ok(())
     }
 
-    /// Returns the last saved state, or the default if there is none.
-    pub(crate) fn load(&self) -> Result<LocalState, StateError> {
-        let path = self.0.join(FILE);
+    /// Returns the files with the records of other nodes.
+    pub(crate) fn members(&self) -> MemberFiles {
+        MemberFiles(self.0.join(MEMBERS))
+    }
+
+    /// Returns the last saved state, or `None` if there is none. If the copy stands in, also returns a notice.
+    pub(crate) fn load(&self) -> Result<Option<(LocalState, Option<String>)>, StateError> {
+        match self.read(FILE) {
+            Err(error @ (StateError::Damaged { .. } | StateError::Io { .. })) => {
+                let copy = self.copy().ok_or(error)?;
+                let (path, kept) = (self.0.join(FILE), self.0.join(DAMAGED));
+                // The next save replaces the file. The disk may refuse that as well as this.
+                drop(fs::copy(&path, &kept));
+                let (path, kept) = (path.display(), kept.display());
+                let notice =
+                    format!("{path} was damaged, and is kept as {kept}; its copy took its place");
+                Ok(Some((copy, Some(notice))))
+            }
+            state => Ok(state?.map(|state| (state, None))),
+        }
+    }
+
+    /// Returns the state in the copy, if that can be read.
+    pub(crate) fn copy(&self) -> Option<LocalState> {
+        self.read(COPY).ok().flatten()
+    }
+
+    fn read(&self, name: &str) -> Result<Option<LocalState>, StateError> {
+        let path = self.0.join(name);
         let text = match fs::read(&path) {
             Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(LocalState::default()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(io_error("read", &path)(e)),
         };
         let format = serde_json::from_slice::<FormatOnly>(&text);
@@ -120,7 +155,9 @@ impl StateDir {
         {
             return Err(StateError::Newer { path, found });
         }
-        serde_json::from_slice(&text).map_err(|source| StateError::Damaged { path, source })
+        serde_json::from_slice(&text)
+            .map(Some)
+            .map_err(|source| StateError::Damaged { path, source })
     }
 
     /// Saves the state. It is synced to disk when this returns.
@@ -140,7 +177,13 @@ impl StateDir {
         }
         fs::rename(&new, &path).map_err(io_error("replace", &path))?;
         let dir = File::open(&self.0).map_err(io_error("open", &self.0))?;
-        dir.sync_all().map_err(io_error("sync", &self.0))
+        dir.sync_all().map_err(io_error("sync", &self.0))?;
+        let copy = self.0.join(COPY);
+        if fs::write(&new, &text).and_then(|()| fs::rename(&new, &copy)).is_err() {
+            // An outdated copy would bring back what was removed.
+            drop((fs::remove_file(new), fs::remove_file(copy)));
+        }
+        Ok(())
     }
 }
 
@@ -164,12 +207,18 @@ mod tests {
     fn saved_state_is_loaded() {
         let dir = tempfile::tempdir().unwrap();
         let state_dir = StateDir::new(&dir.path().join("deep/er"));
-        assert_eq!(state_dir.load().unwrap(), LocalState::default());
+        assert_eq!(state_dir.load().unwrap(), None);
         let mut state = LocalState::default();
         let service = Service::new("web".parse().unwrap());
         state.services.insert(service.id.clone(), service);
         state_dir.save(&state).unwrap();
-        assert_eq!(state_dir.load().unwrap(), state);
+        assert_eq!(state_dir.load().unwrap(), Some((state.clone(), None)));
+
+        fs::write(state_dir.0.join(FILE), "{").unwrap();
+        let (copy, notice) = state_dir.load().unwrap().unwrap();
+        assert_eq!(copy, state);
+        assert!(notice.unwrap().contains(DAMAGED));
+        assert_eq!(fs::read(state_dir.0.join(DAMAGED)).unwrap(), b"{");
     }
 
     #[test]

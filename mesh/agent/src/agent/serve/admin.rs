@@ -12,15 +12,17 @@ mod trace;
 
 use axum::{
     Json, Router,
-    extract::{DefaultBodyLimit, Query, State, rejection::QueryRejection},
-    http::{Method, StatusCode, Uri},
+    extract::{DefaultBodyLimit, Query, Request, State, rejection::QueryRejection},
+    http::{HeaderName, HeaderValue, Method, StatusCode, Uri},
+    middleware::{self, Next},
+    response::Response,
     routing::{delete, get, post},
 };
 use serde::Deserialize;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
-pub(in crate::agent) use socket::bind;
+pub(in crate::agent) use socket::{bind, remove};
 
 use super::{
     http::connections::{self, Limits},
@@ -31,7 +33,7 @@ use crate::{
         kernel::planes::{FlowFilter, ServiceFlow},
         shared::Shared,
     },
-    api::{Joining, NetworkRow, NodeRow, ServiceRow, Status, TaskRow},
+    api::{Joining, NetworkRow, NodeRow, ServiceRow, Status, TaskRow, WARNING},
 };
 use refusal::Refusal;
 
@@ -43,35 +45,35 @@ const FLOWS: (usize, usize) = (100, 100_000);
 /// Requests have no time limit, because some wait for a drain.
 const LIMITS: Limits = Limits { connections: 128, lifetime: None };
 
-/// Serves until cancelled, then removes the socket.
+/// Serves until cancelled.
 ///
 /// # Errors
-/// Fails if the socket cannot be removed.
+/// Returns no errors at present.
 pub(crate) async fn serve(
     shared: Shared,
     listener: UnixListener,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let path = shared.config.socket.clone();
     connections::serve(listener, router(shared), LIMITS, &cancel).await;
-    socket::remove(&path)
+    Ok(())
 }
 
 fn router(shared: Shared) -> Router {
     Router::new()
-        .route("/v1/status", get(status))
-        .route("/v1/nodes", get(nodes))
-        .route("/v1/networks", get(networks))
         .route("/v1/networks/{name}/move", post(commands::move_network))
-        .route("/v1/services", get(services))
         .route("/v1/tasks", get(tasks).post(commands::add_task))
         .route("/v1/tasks/{id}", delete(commands::remove_task))
         .route("/v1/tasks/{id}/drain", post(commands::drain_task))
-        .route("/v1/apply", post(commands::apply))
         .route("/v1/rm", post(commands::remove))
         .route("/v1/attach", post(commands::attach))
         .route("/v1/node/drain", post(commands::drain_node))
         .route("/v1/node/activate", post(commands::activate_node))
+        .route_layer(middleware::from_fn_with_state(shared.clone(), warn_if_unsaved))
+        .route("/v1/apply", post(commands::apply))
+        .route("/v1/status", get(status))
+        .route("/v1/nodes", get(nodes))
+        .route("/v1/networks", get(networks))
+        .route("/v1/services", get(services))
         .route("/v1/leave", post(commands::leave))
         .route("/v1/keys", get(commands::keys))
         .route("/v1/keys/install", post(commands::install_key))
@@ -90,6 +92,17 @@ fn router(shared: Shared) -> Router {
         .fallback(unknown)
         .layer(DefaultBodyLimit::max(MAX_BODY))
         .with_state(shared)
+}
+
+/// Adds [`WARNING`] to the confirmation of a change that is in memory only.
+async fn warn_if_unsaved(State(shared): State<Shared>, request: Request, next: Next) -> Response {
+    let changes = request.method() != Method::GET;
+    let mut response = next.run(request).await;
+    let problem = shared.disk.problem().filter(|_| changes && response.status().is_success());
+    let text =
+        problem.and_then(|text| HeaderValue::try_from(text.replace(char::is_control, " ")).ok());
+    response.headers_mut().extend(text.map(|text| (HeaderName::from_static(WARNING), text)));
+    response
 }
 
 async fn status(State(shared): State<Shared>) -> Json<Status> {

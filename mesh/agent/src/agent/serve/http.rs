@@ -33,7 +33,7 @@ use serde::Serialize;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{metrics, views::Facts};
+use super::{metrics, readiness, views::Facts};
 use crate::{
     agent::shared::Shared,
     api::{NetworkRow, NodeRow, ServiceRow, Status, TaskRow},
@@ -184,10 +184,12 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
     if leaving {
         return (StatusCode::SERVICE_UNAVAILABLE, "the node is leaving\n".to_owned());
     }
-    if waits.is_empty() {
+    let waits = waits.iter().map(|what| format!("waiting for {what}"));
+    let elsewhere = readiness::served_only_elsewhere(&snapshot, &pages.shared.silence());
+    let lines: String = waits.chain(elsewhere).map(|line| line + "\n").collect();
+    if lines.is_empty() {
         return (StatusCode::OK, "ready\n".to_owned());
     }
-    let lines: String = waits.iter().map(|what| format!("waiting for {what}\n")).collect();
     (StatusCode::SERVICE_UNAVAILABLE, lines)
 }
 

@@ -7,7 +7,7 @@ mod process;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context;
 use portolan_dns::DnsStats;
@@ -17,6 +17,7 @@ use portolan_plane::{
     ConnectTimes, Frontend, FrontendAddress, FrontendStats, PlaneKind, PlaneStatus,
 };
 use prometheus::TextEncoder;
+use tokio::time::timeout;
 
 use super::views::{Facts, member_word, task_word};
 use crate::agent::{kernel::planes::PlanesStats, shared::Shared};
@@ -25,6 +26,9 @@ use exposition::Exposition;
 use portolan_gossip::{MemberState, Stats};
 use process::Process;
 
+/// The time for which a scrape waits for a thread that programs the kernel.
+const PATIENCE: Duration = Duration::from_secs(4);
+
 /// Returns all metrics of this moment.
 ///
 /// # Errors
@@ -32,8 +36,8 @@ use process::Process;
 pub(crate) async fn text(shared: &Shared) -> anyhow::Result<String> {
     let counted = Counted {
         facts: Facts::gather(shared).await,
-        dropped: shared.overlay.counters().await,
-        plane: shared.plane.stats().await,
+        dropped: shared.overlay.counters(PATIENCE).await,
+        plane: timeout(PATIENCE, shared.plane.stats()).await.unwrap_or_default(),
         gossip: shared.gossip.stats().await,
         dns: shared.dns.stats(),
         process: Process::read(),
@@ -72,7 +76,15 @@ impl Counted {
 
     fn expose_cluster(&self, to: &mut Exposition) {
         let (facts, snapshot) = (&self.facts, &self.facts.snapshot);
-        to.add(&d::NODE_READY, &[], facts.waiting_for.is_empty());
+        to.add(
+            &d::NODE_READY,
+            &[],
+            facts.waiting_for.is_empty() && facts.served_only_elsewhere().is_empty(),
+        );
+        to.add(&d::NODE_ISOLATED, &[], facts.silence.isolated);
+        to.add(&d::LOG_DROPPED, &[], crate::log::dropped_lines());
+        to.add(&d::CLUSTER_SILENT_NODES, &["agent"], snapshot.away.len());
+        to.add(&d::CLUSTER_SILENT_NODES, &["data_path"], snapshot.silent.len());
         to.add(&d::NODE_PROBLEMS, &[], facts.problems().len());
         to.add(&d::CLUSTER_NODES, &[], snapshot.nodes.len());
         to.add(&d::CLUSTER_NETWORKS, &[], snapshot.networks.len());

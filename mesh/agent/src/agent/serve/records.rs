@@ -74,8 +74,9 @@ mod tests {
     fn view(hash: u64, records: &[(&'static str, &'static str)]) -> View {
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         let records = records.iter().map(|(key, value)| (bytes(key), bytes(value))).collect();
-        let owner = Owner { boot: 1, visible: true, records };
+        let owner = Owner { boot: 1, visible: true, complete: true, position: 1, records };
         View {
+            departed: [].into(),
             me: NodeId::of_name("n1"),
             members: BTreeMap::new(),
             namesakes: BTreeMap::new(),

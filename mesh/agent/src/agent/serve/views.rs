@@ -26,7 +26,7 @@ pub(in crate::agent) use rows::task_word;
 use crate::{
     agent::{
         kernel::{docker_vips, overlay::OverlayStatus, planes::PlanesStatus},
-        monitor::reach::LostPeers,
+        monitor::{reach::LostPeers, silence::Silence},
         runner::Reasons,
         shared::Shared,
     },
@@ -54,6 +54,7 @@ pub(crate) struct Facts {
     pub dns_problems: Vec<String>,
     /// The members whose overlay packets do not arrive.
     pub lost_peers: LostPeers,
+    pub silence: Silence,
     /// The key that encrypts outgoing gossip, or `None` without keys.
     pub key: Option<KeyId>,
     /// The reasons why the node is not ready.
@@ -78,6 +79,7 @@ impl Facts {
             docker_vips: shared.docker_vips.borrow().clone(),
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
+            silence: shared.silence(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
         }
@@ -92,6 +94,7 @@ impl Facts {
             state: self.own_state().to_owned(),
             uptime_s: self.uptime.as_secs(),
             waiting_for: self.waiting_for.clone(),
+            served_elsewhere: self.served_only_elsewhere(),
             members: self.members(),
             encryption: self.key.map_or_else(|| "off".to_owned(), |key| format!("on, key {key}")),
             table_hash: format!("{:016x}", self.view.table_hash),
@@ -121,6 +124,11 @@ impl Facts {
             data_path_port: config.data_path_port,
             swarm: self.is_in_swarm(),
         }
+    }
+
+    /// Returns the services whose clients another node would serve, but not this one.
+    pub(crate) fn served_only_elsewhere(&self) -> Vec<String> {
+        super::readiness::served_only_elsewhere(&self.snapshot, &self.silence)
     }
 
     fn own_state(&self) -> &'static str {

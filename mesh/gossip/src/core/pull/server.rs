@@ -28,6 +28,7 @@ impl Core {
                     self.outputs.push(Output::Close { stream });
                     return;
                 }
+                let full = full || self.table.has_owners_down();
                 let differing = if full { u64::MAX } else { self.table.differing(&buckets) };
                 let known = self.latest_identity(from);
                 if known.is_some_and(|(known, alive)| alive && known.addr != from.addr) {

@@ -12,8 +12,8 @@ use crate::{
 const KEYS: &[&str] =
     &["app_protocol", "host_ip", "mode", "name", "protocol", "published", "target"];
 
-/// The maximum number of ports. It is limited because each port is compared with all others.
-const MAX_PORTS: usize = 8192;
+/// The maximum number of ports, with each port of a range: all ports of both protocols, twice.
+const MAX_PORTS: usize = 1 << 18;
 
 pub(super) fn read_all(at: &At<'_>, service: &str, context: &mut Context) -> Vec<PublishedPort> {
     let mut ports = Vec::new();
@@ -22,17 +22,18 @@ pub(super) fn read_all(at: &At<'_>, service: &str, context: &mut Context) -> Vec
         let Some(port) = port else { continue };
         // Ports that are still to be chosen cannot collide.
         if port.published > 0 {
-            if context.ports.len() >= MAX_PORTS {
+            context.port_count += usize::from(port.count.max(1));
+            if context.port_count > MAX_PORTS {
                 item.error(
                     format!("the file publishes more than {MAX_PORTS} ports"),
-                    "split it into several stacks, or use ranges",
+                    "split it into several stacks",
                 );
                 break;
             }
             if is_taken(&item, &port, service, context) {
                 continue;
             }
-            context.ports.push((port, service.to_owned()));
+            context.ports.add(&service.into(), &[port]);
         }
         ports.push(port);
     }
@@ -91,18 +92,15 @@ fn read_long(at: &At<'_>) -> Option<PublishedPort> {
 
 /// Reports a port that the file already publishes, and returns true if there is one.
 fn is_taken(at: &At<'_>, port: &PublishedPort, service: &str, context: &Context) -> bool {
-    let mut others = context.ports.iter();
-    let taken =
-        others.find(
-            |(other, holder)| {
-                if holder == service { port.conflicts(other) } else { port.excludes(other) }
-            },
-        );
+    let mut others = context.ports.conflicting(*port);
+    let taken = others.find(|(other, holder)| {
+        if **holder == *service { port.conflicts(other) } else { port.excludes(other) }
+    });
     let Some((other, holder)) = taken else {
         return false;
     };
     let contested = port.published.max(other.published);
-    let by = if holder == service {
+    let by = if **holder == *service {
         "by this service".to_owned()
     } else {
         format!("by service {holder}")

@@ -29,7 +29,8 @@ pub(super) fn node_config(
         _ => None,
     });
     let peers: BTreeMap<_, _> = peers.collect();
-    let away = snapshot.away.keys().filter_map(|id| peers.get(id)).copied().collect();
+    let away = snapshot.away.keys().chain(&snapshot.silent);
+    let away = away.filter_map(|id| peers.get(id)).copied().collect();
     // Packets that the programs take out of the tunnel pass no firewall, so it has to let in all of them.
     let tunnel = node_network.tunnel.clone().filter(|(_, port)| {
         let verdict = firewall.verdict(Protocol::Udp, *port);
@@ -79,6 +80,8 @@ mod tests {
                 ipv6: fast_path,
                 ranges: Vec::new(),
                 peers: Vec::new(),
+                max_records: None,
+                unserved: Vec::new(),
             };
             catalog.set_owner(NodeId::of_name(name), true, [Record::Node(node)]);
         }

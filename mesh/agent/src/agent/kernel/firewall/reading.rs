@@ -9,7 +9,7 @@ use std::{
 };
 
 use portolan_firewall::{Family, Rules};
-use portolan_overlay::{filter_fingerprint, run_filter_program};
+use portolan_overlay::{filter_fingerprint, run_filter_program_within};
 
 use super::Port;
 use crate::agent::kernel::swarm_mesh;
@@ -57,6 +57,10 @@ pub(super) struct BackEnd {
     tables: Option<&'static str>,
 }
 
+/// The time that a program has to print the rules. Sets with millions of addresses take minutes.
+const TIMEOUT: Duration = Duration::from_mins(5);
+/// The same time in the first reading, for which the planes wait.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wait between two readings because of expired elements, as a multiple of the duration of a reading.
 const REST: u32 = 100;
 
@@ -151,7 +155,8 @@ impl Reading {
         optional: bool,
         before: Option<&Self>,
     ) -> Option<Arc<str>> {
-        let output = match run_filter_program(program, args, "") {
+        let timeout = if before.is_some() { TIMEOUT } else { FIRST_TIMEOUT };
+        let output = match run_filter_program_within(program, args, "", timeout) {
             Ok(output) => Arc::from(output),
             Err(error) if optional && error.kind() == ErrorKind::NotFound => return None,
             Err(error) => {

@@ -171,9 +171,10 @@ fn a_removal_waits_for_members_that_are_away() {
 fn newer(record: &Record) -> Vec<u8> {
     let mut bytes = record.encode().unwrap();
     // An array of fewer than 24 elements (RFC 8949, section 3).
-    assert!((0x80..0x97).contains(&bytes[0]), "{:x}", bytes[0]);
-    bytes[0] += 1;
-    bytes.push(7);
+    assert!((0x80..0x96).contains(&bytes[0]), "{:x}", bytes[0]);
+    // The last known field is optional, and was left out.
+    bytes[0] += 2;
+    bytes.extend([0xf6, 7]);
     bytes
 }
 

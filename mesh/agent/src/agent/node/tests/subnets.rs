@@ -129,3 +129,22 @@ fn a_network_moves_with_all_its_addresses() {
     let refused = nodes[0].move_network("none", None, NOW + 9).unwrap_err();
     assert!(refused.to_string().contains("there is no network 'none'"));
 }
+
+#[test]
+fn an_empty_node_that_ran_alone_takes_the_subnet_of_the_cluster() {
+    let alone = told("n0", "10.96.0.0/16", &[], NOW);
+    // An earlier version has saved the real times.
+    let mut state = alone.state().clone();
+    state.networks.values_mut().for_each(|network| network.created_ms = 1);
+    for alone in [alone, restarted("n0", state)] {
+        let mut cluster =
+            [told("n1", "10.112.0.0/16", &[], NOW + 1000), told("n2", "", &[], NOW + 2000)];
+        exchange(&mut cluster, NOW + 2000);
+        let slices = cluster[0].state().slices.clone();
+        let [n1, n2] = cluster;
+        let mut nodes = [n1, n2, alone];
+        exchange(&mut nodes, NOW + 9000);
+        assert!(nodes.iter().all(|node| ingress(node) == net("10.112.0.0/16")));
+        assert_eq!(nodes[0].state().slices, slices);
+    }
+}

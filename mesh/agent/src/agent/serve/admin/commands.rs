@@ -40,12 +40,9 @@ pub(super) async fn apply(
             errors: wrong.iter().map(ToString::to_string).collect(),
         },
     )?;
-    let mut beat = shared.beat.clone();
-    beat.mark_unchanged();
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
-    let applied = applied.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
-    // If the agent ends meanwhile, the change has been applied nevertheless.
-    drop(timeout(SHOWS, beat.changed()).await);
+    let mut applied = applied.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
+    applied.problems.extend(shared.disk.problem());
     Ok(Json(applied))
 }
 
@@ -58,19 +55,7 @@ pub(super) async fn remove(
         found(has_named(&snapshot, &remove.name))
     };
     let removed = ask(&shared, |reply| Command::Remove(remove.name, reply)).await?;
-    let removed = removed.map_err(|errors| Refusal { status, errors })?;
-    let gone = |snapshot: &Snapshot| {
-        removed
-            .services
-            .iter()
-            .all(|name| snapshot.services.values().all(|v| v.service.name != *name))
-            && removed
-                .networks
-                .iter()
-                .all(|name| snapshot.networks.keys().all(|n| n.as_str() != name))
-    };
-    shows(&shared, gone).await;
-    Ok(Json(removed))
+    removed.map(Json).map_err(|errors| Refusal { status, errors })
 }
 
 pub(super) async fn move_network(
@@ -219,14 +204,18 @@ fn listed(mut keys: Vec<KeyEntry>) -> Answer<Keys> {
     Ok(Json(Keys { ids: keys.iter().map(|key| key.id.to_string()).collect() }))
 }
 
-/// Sends a command to the runner and waits for its answer.
+/// Sends a command to the runner and waits for its answer, and until the disk has taken or refused the change.
 pub(super) async fn ask<T>(
     shared: &Shared,
     command: impl FnOnce(Reply<T>) -> Command,
 ) -> Result<Result<T, Vec<String>>, Refusal> {
     let (reply, answer) = oneshot::channel();
     shared.commands.send(command(reply)).await.map_err(|_| Refusal::ending())?;
-    answer.await.map_err(|_| Refusal::ending())
+    let answer = answer.await.map_err(|_| Refusal::ending())?;
+    if answer.is_ok() {
+        shared.disk.settled().await;
+    }
+    Ok(answer)
 }
 
 /// Waits until a change shows in the snapshot.

@@ -34,7 +34,7 @@ pub(in crate::agent) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 /// Removes the socket. Accepts that it may be gone already.
-pub(super) fn remove(path: &Path) -> anyhow::Result<()> {
+pub(in crate::agent) fn remove(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("socket: cannot remove {}", path.display()))

@@ -3,7 +3,10 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{Router, serve::Listener};
-use hyper::server::conn::http1;
+use hyper::{
+    server::conn::http1,
+    service::{Service, service_fn},
+};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     service::TowerToHyperService,
@@ -24,6 +27,8 @@ const MAX_HEADERS: usize = 64;
 const MAX_HEAD: usize = 16 * 1024;
 /// The time that running requests have to finish once the agent ends.
 const GRACE: Duration = Duration::from_secs(2);
+/// The time that a client which has just connected has for its request then.
+const FIRST_REQUEST: Duration = Duration::from_millis(250);
 
 /// The limits of a server.
 #[derive(Debug, Clone, Copy)]
@@ -76,7 +81,11 @@ async fn connection(
         .header_read_timeout(HEAD_TIMEOUT)
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_HEAD);
-    let service = TowerToHyperService::new(router);
+    let (router, asked) = (TowerToHyperService::new(router), CancellationToken::new());
+    let service = service_fn(|request| {
+        asked.cancel();
+        router.call(request)
+    });
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
     let expired = async {
         match limits.lifetime {
@@ -87,7 +96,10 @@ async fn connection(
     tokio::select! {
         _ = connection.as_mut() => return,
         () = expired => {}
-        () = cancel.cancelled() => {}
+        () = async {
+            cancel.cancelled().await;
+            drop(timeout(FIRST_REQUEST, asked.cancelled()).await);
+        } => {}
     }
     connection.as_mut().graceful_shutdown();
     drop(timeout(GRACE, connection).await);

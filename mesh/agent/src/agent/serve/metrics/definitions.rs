@@ -42,13 +42,19 @@ definitions! {
         "Always 1. The labels show the agent's version and the compiler that built it.";
 
     NODE_READY = Gauge "portolan_node_ready" []
-        "1 if the node serves as it should, 0 while it waits for something. /readyz shows what it waits for.";
+        "1 if the node serves as it should, otherwise 0. /readyz shows why.";
+    NODE_ISOLATED = Gauge "portolan_node_isolated" []
+        "1 if most other nodes fell silent together, so that the fault is probably on this one.";
+    LOG_DROPPED = Counter "portolan_log_dropped_lines_total" []
+        "Lines of the log that were lost, because standard error refused them or took them too slowly.";
     NODE_PROBLEMS = Gauge "portolan_node_problems" []
         "Known problems, of this node and of the cluster's services and networks. `portolan status` lists them.";
     NODE_TASKS = Gauge "portolan_node_tasks" ["state"]
         "Tasks and attachments of this node, by state.";
     CLUSTER_NODES = Gauge "portolan_cluster_nodes" []
         "Current members, as this node sees them.";
+    CLUSTER_SILENT_NODES = Gauge "portolan_cluster_silent_nodes" ["part"]
+        "Other nodes of which a part does not answer: agent or data_path.";
     CLUSTER_NETWORKS = Gauge "portolan_cluster_networks" []
         "Networks of the cluster, including the built-in one.";
     CLUSTER_SERVICES = Gauge "portolan_cluster_services" []

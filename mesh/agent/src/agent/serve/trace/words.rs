@@ -142,7 +142,7 @@ impl Names {
     }
 
     fn node_at(&self, underlay: Ipv4Addr) -> String {
-        let nodes = self.snapshot.nodes.values();
+        let nodes = self.snapshot.nodes.values().chain(self.snapshot.away.values());
         let mut found = nodes.filter(|node| node.underlay == underlay);
         found.next().map_or_else(|| underlay.to_string(), |node| node.name.clone())
     }

@@ -39,7 +39,7 @@ impl Facts {
     }
 
     fn why_no_ipv6(&self, backend: &Backend) -> String {
-        let node = self.snapshot.nodes.get(&backend.node);
+        let node = self.snapshot.node(&backend.node);
         if node.is_some_and(|node| node.ipv6) {
             "has no IPv6 address, because it has no link of its own".to_owned()
         } else {

@@ -1,10 +1,10 @@
 //! Problems with other members, above all packets that firewalls drop.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use portolan_firewall::Firewall;
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{NodeId, Protocol};
+use portolan_model::{NodeId, Protocol, Reach};
 
 use super::Facts;
 use crate::{agent::monitor::reach::Lost, api::Arrived};
@@ -13,11 +13,12 @@ impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.
     pub(super) fn member_problems(&self) -> Vec<String> {
         let others = self.view.members.iter().filter(|(node, _)| **node != self.view.me);
+        let down = others.clone().filter(|(_, member)| member.state == MemberState::Down);
         let others: Vec<&Member> = others.map(|(_, member)| member).collect();
         let has_witness = others.iter().any(|member| member.state.is_active());
-        let down = others.iter().filter(|member| member.state == MemberState::Down);
         let mut problems: Vec<String> =
-            down.map(|member| self.down_problem(member, has_witness)).collect();
+            down.map(|(_, member)| self.down_problem(member, has_witness)).collect();
+        problems.extend(self.silence_problems());
         problems.extend(self.nobody_to_join(&others));
         problems.extend(others.iter().flat_map(|member| self.gossip_problems(member)));
         problems.extend(self.overlay_problems());
@@ -39,6 +40,28 @@ impl Facts {
             "{name} has been down for {down}: either it has stopped, or a firewall drops gossip (port {port}, UDP and TCP); to let it through this node's firewall: {}",
             self.openers(ip, port)
         )
+    }
+
+    /// Says what becomes of the tasks of nodes that are silent in some way.
+    fn silence_problems(&self) -> Vec<String> {
+        if self.silence.isolated {
+            let count = self.silence.silent().count();
+            return vec![format!(
+                "{count} nodes do not answer through the overlay, so the fault is probably on this node; check its network; it resets no connections meanwhile"
+            )];
+        }
+        let with_tasks: BTreeSet<NodeId> =
+            self.snapshot.tasks.values().map(|view| view.node).collect();
+        let problems = with_tasks.iter().filter_map(|node| {
+            let problem = match self.silence.reach.get(node) {
+                Some(Reach::Silent { .. }) => "it does not answer through the overlay; new flows avoid its tasks",
+                Some(Reach::Unattended) => "its agent has been silent for 10 minutes, so new flows avoid its tasks; start the agent, or run `portolan leave --clean` there",
+                _ if self.snapshot.away.contains_key(node) => "its agent is silent, but its tasks still answer and get flows",
+                _ => return None,
+            };
+            Some(format!("node {}: {problem}", self.snapshot.node_name(node)))
+        });
+        problems.collect()
     }
 
     /// Describes a node that knows no other member although it should join some.

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
+use portolan_gossip::MemberState;
 use portolan_model::{
-    EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, NodeState, PublishMode, ServiceView,
-    TaskId, TaskState, TaskView,
+    EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, PublishMode, ServiceView, Standing, TaskId,
+    TaskState, TaskView,
 };
 
 use super::{Facts, docker::Images, member_word, state_word};
@@ -13,8 +14,13 @@ use crate::api::{NetworkRow, NodeRow, ServiceRow, TaskRow};
 impl Facts {
     /// Returns all members, and all nodes that have a record, sorted by name.
     pub(in crate::agent) fn nodes(&self) -> Vec<NodeRow> {
-        let ids: BTreeSet<&NodeId> =
-            self.view.members.keys().chain(self.snapshot.nodes.keys()).collect();
+        let ids: BTreeSet<&NodeId> = self
+            .view
+            .members
+            .keys()
+            .chain(self.snapshot.nodes.keys())
+            .chain(self.snapshot.away.keys())
+            .collect();
         let mut rows: Vec<NodeRow> = ids.into_iter().map(|id| self.node(id)).collect();
         rows.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         rows
@@ -26,15 +32,17 @@ impl Facts {
     }
 
     fn node(&self, id: &NodeId) -> NodeRow {
-        let (member, record) = (self.view.members.get(id), self.snapshot.nodes.get(id));
+        let (member, record) = (self.view.members.get(id), self.snapshot.node(id));
         let name = record.map(|r| r.name.clone()).or_else(|| member.map(|m| m.name.clone()));
         let address = record.map(|r| r.underlay).or_else(|| member.map(|m| m.addr.ip()));
+        // Gossip forgets a member sooner than the catalog.
+        let away = self.snapshot.away.get(id).map(|_| MemberState::Down);
         let (swarm, availability) = self.swarm_part(id, address);
         NodeRow {
             id: id.to_string(),
             name: name.unwrap_or_default(),
             address: address.map(|address| address.to_string()).unwrap_or_default(),
-            membership: member.map_or("", |m| member_word(m.state)).to_owned(),
+            membership: member.map(|m| m.state).or(away).map_or("", member_word).to_owned(),
             state: state_word(record.map(|r| r.state)).to_owned(),
             tasks: self.snapshot.tasks.values().filter(|task| task.node == *id).count(),
             version: record.map(|r| r.version.clone()).unwrap_or_default(),
@@ -121,8 +129,12 @@ impl Facts {
 
     /// Returns a problem if a service has tasks but none of them takes new flows.
     pub(super) fn without_tasks(&self, view: &ServiceView) -> Option<String> {
+        let tasks: Vec<&TaskView> = self.snapshot.tasks_of(&view.service.id).collect();
         match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
             (0, _) | (_, 1..) => None,
+            _ if Standing::of_last_resort(tasks.into_iter()).is_some() => {
+                Some("new flows go to tasks on nodes that are silent or leaving, because it has no others".to_owned())
+            }
             (1, 0) => Some("its only task takes no new flows".to_owned()),
             (tasks, 0) => Some(format!("none of its {tasks} tasks takes new flows")),
         }
@@ -195,6 +207,10 @@ impl Facts {
         let checked = service.flatten().is_some_and(|view| view.service.health.is_some());
         match view.state {
             _ if service == Some(None) => "its service is not declared".to_owned(),
+            _ if view.standing == Standing::Lost => {
+                "its node does not answer; its connections were reset".to_owned()
+            }
+            _ if view.standing == Standing::Silent => "its node does not answer".to_owned(),
             TaskState::Starting if checked => "not checked yet".to_owned(),
             TaskState::Starting if view.node == self.snapshot.me => "not attached yet".to_owned(),
             TaskState::Starting => {
@@ -202,9 +218,11 @@ impl Facts {
             }
             TaskState::Unhealthy => "failing its health check; look at the task's log".to_owned(),
             TaskState::Draining if task.state == TaskState::Draining => "draining".to_owned(),
-            TaskState::Draining => match self.snapshot.nodes.get(&view.node).map(|node| node.state)
-            {
-                Some(NodeState::Leaving) => "its node is leaving".to_owned(),
+            TaskState::Draining => match view.standing {
+                Standing::Leaving => "its node is leaving".to_owned(),
+                Standing::Unattended => {
+                    "its node's agent has been silent for 10 minutes".to_owned()
+                }
                 _ => "its node is draining".to_owned(),
             },
             TaskState::Healthy if service.is_some() && task.weight == 0 => {

@@ -55,6 +55,8 @@ pub(super) fn node(name: &str, state: NodeState) -> Record {
         ipv6: false,
         ranges: Vec::new(),
         peers: Vec::new(),
+        max_records: None,
+        unserved: Vec::new(),
     })
 }
 
@@ -149,6 +151,7 @@ pub(in crate::agent) fn facts() -> Facts {
         uptime: Duration::from_millis(61_500),
         snapshot,
         view: Arc::new(View {
+            departed: BTreeMap::new(),
             me: n1,
             members: members.into(),
             namesakes: BTreeMap::new(),
@@ -164,6 +167,7 @@ pub(in crate::agent) fn facts() -> Facts {
         docker_vips: docker_vips::VipsStatus::default(),
         dns_problems: Vec::new(),
         lost_peers: LostPeers::new(),
+        silence: Silence::default(),
         key: None,
         waiting_for: Vec::new(),
     }

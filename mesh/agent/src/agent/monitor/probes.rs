@@ -1,0 +1,125 @@
+//! Sends the probes that [`super::silence`] asks for, and passes on its judgement.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{Ipv4Addr, TcpStream},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use portolan_gossip::{MemberState, View};
+use portolan_model::{NodeId, Snapshot};
+use portolan_overlay::{PROBE_PORT, probe_socket};
+use tokio::{
+    net::TcpSocket,
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    reach::gateway,
+    silence::{Peer, Silence, Watches},
+};
+
+/// The time for which a probe waits. It ends before the kernel would repeat it.
+const PATIENCE: Duration = Duration::from_millis(950);
+
+/// The parts of the agent that know of other nodes.
+pub(crate) struct Sources {
+    pub snapshots: watch::Receiver<Arc<Snapshot>>,
+    pub members: watch::Receiver<Arc<View>>,
+    /// Changes when a task has not answered a plane.
+    pub unanswered: watch::Receiver<u64>,
+}
+
+/// Probes until it is told to end.
+pub(crate) async fn follow(
+    mut sources: Sources,
+    silence: watch::Sender<Silence>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut watches = Watches::default();
+    let mut waiting = FuturesUnordered::new();
+    let mut last = Instant::now();
+    loop {
+        let (mut answered, mut has_news, mut has_failures) = (None, false, false);
+        tokio::select! {
+            biased;
+            () = ends.cancelled() => return Ok(()),
+            Some(answer) = waiting.next() => answered = answer,
+            Ok(()) = sources.members.changed() => has_news = true,
+            Ok(()) = sources.snapshots.changed() => has_news = true,
+            Ok(()) = sources.unanswered.changed() => has_failures = true,
+            () = sleep(watches.rest()) => {}
+        }
+        let now = Instant::now();
+        watches.pass(now - std::mem::replace(&mut last, now));
+        let snapshot = Arc::clone(&sources.snapshots.borrow());
+        if let Some(node) = answered {
+            watches.answered(node);
+        } else if has_news {
+            watches.set_peers(peers(&snapshot, &sources.members.borrow()));
+        } else if has_failures {
+            watches.suspect_all();
+        }
+        for (node, to) in watches.probes() {
+            match gateway(&snapshot, &snapshot.me).map(probe_socket).zip(to) {
+                Some((Ok(socket), to)) => waiting.push(probe(socket.into(), node, to)),
+                _ => watches.unsent(node),
+            }
+        }
+        let now = watches.silence();
+        silence.send_if_modified(|before| {
+            log_changes(before, &now, &snapshot);
+            std::mem::replace(before, now) != *before
+        });
+    }
+}
+
+/// Returns the node if its kernel answers.
+async fn probe(socket: TcpStream, node: NodeId, to: Ipv4Addr) -> Option<NodeId> {
+    let connect = TcpSocket::from_std_stream(socket).connect((to, PROBE_PORT).into());
+    match timeout(PATIENCE, connect).await.ok()? {
+        Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => None,
+        _ => Some(node),
+    }
+}
+
+fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, Peer> {
+    let others = snapshot.nodes.iter().chain(&snapshot.away).filter(|(id, _)| **id != snapshot.me);
+    let peers = others.map(|(id, node)| {
+        let peer = Peer {
+            gateway: gateway(snapshot, id),
+            underlay: node.underlay,
+            agent_answers: view.members.get(id).is_some_and(|it| it.state == MemberState::Alive),
+            expects_probes: node.max_records.is_some(),
+        };
+        (*id, peer)
+    });
+    peers.collect()
+}
+
+fn log_changes(before: &Silence, now: &Silence, snapshot: &Snapshot) {
+    for node in now.silent().filter(|node| !before.is_silent(node)) {
+        let node = snapshot.node_name(node);
+        tracing::warn!(
+            node,
+            "the node does not answer through the overlay; new flows avoid its tasks"
+        );
+    }
+    let known = |node: &&NodeId| snapshot.node(node).is_some();
+    for node in before.silent().filter(|node| !now.is_silent(node)).filter(known) {
+        tracing::info!(
+            node = snapshot.node_name(node),
+            "the node answers through the overlay again"
+        );
+    }
+    if now.isolated && !before.isolated {
+        tracing::warn!(
+            "most nodes fell silent together, so the fault is probably here; resetting no connections"
+        );
+    }
+}

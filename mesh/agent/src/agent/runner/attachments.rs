@@ -1,0 +1,230 @@
+//! Attaches and detaches the node's tasks, and resets their connections to lost tasks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use portolan_model::{Snapshot, TaskId};
+use portolan_overlay::{AttachEndpoint, Attachment, NetnsRef};
+use tokio::task::JoinSet;
+
+use super::Runner;
+use crate::{
+    agent::{kernel::connections::LostTasks, node::AttachState},
+    api::TaskLocator,
+};
+
+/// The wait before another attempt after a failed attachment.
+const ATTACH_RETRY: Duration = Duration::from_millis(500);
+
+/// The attached tasks with their places and endpoints. `None` marks what is left of a task that has been removed.
+type Attached = BTreeMap<TaskId, Option<(TaskLocator, Vec<AttachEndpoint>)>>;
+
+/// The attachments that exist, and the work on them.
+#[derive(Default)]
+pub(super) struct Attachments {
+    attached: Attached,
+    /// The tasks that an earlier agent has attached, and this one not yet again.
+    inherited: BTreeSet<TaskId>,
+    /// The reasons why tasks that serve are not attached as wanted.
+    pub incomplete: BTreeMap<TaskId, String>,
+    /// The running attachments and detachments, at most one for each task.
+    pub work: JoinSet<(TaskId, Done)>,
+    busy: BTreeSet<TaskId>,
+}
+
+pub(super) enum Done {
+    Attached((TaskLocator, Vec<AttachEndpoint>), Result<(), String>),
+    Detached(Result<(), String>),
+    /// The pause after a failure is over.
+    Rested,
+}
+
+impl Runner {
+    /// Finds the attachments of an earlier agent that have no task any more, so that [`Self::attach_and_detach`]
+    /// detaches them. Their addresses may be assigned again.
+    pub(super) fn find_orphans(&mut self) {
+        let (adopted, unplugged) = {
+            let status = self.overlay.status();
+            let status = status.borrow();
+            (status.adopted.clone(), status.unplugged.clone())
+        };
+        self.node.retain_driver_endpoints(&adopted, &unplugged, crate::agent::now_ms());
+        // The links of these tasks ended while no agent ran, for example with a reboot.
+        for id in self.node.wanted_attachments().keys().filter(|id| !adopted.contains(id)) {
+            self.node.set_attached(id, AttachState::Pending("not attached yet".to_owned()));
+        }
+        for id in adopted {
+            if self.node.state().tasks.contains_key(&id) {
+                self.attachments.inherited.insert(id);
+            } else if !self.node.is_driver_endpoint(&id) {
+                tracing::info!(task = %id, "detaching what a removed task has left");
+                self.attachments.attached.insert(id, None);
+            }
+        }
+    }
+
+    pub(super) fn attach_and_detach(&mut self) {
+        let wanted = self.node.wanted_attachments();
+        let Attachments { inherited, attached, .. } = &mut self.attachments;
+        let removed = inherited.extract_if(.., |id| !self.node.state().tasks.contains_key(id));
+        attached.extend(removed.map(|id| (id, None)));
+        for (id, place) in &wanted {
+            if self.attachments.busy.contains(id)
+                || self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place))
+            {
+                continue;
+            }
+            self.attachments.busy.insert(id.clone());
+            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
+            let (id, place) = (id.clone(), place.clone());
+            self.attachments.work.spawn(async move {
+                let result = match attachment(&id, &place) {
+                    Some(attachment) => {
+                        let attached = overlay.attach(attachment).await;
+                        // Wait until the fast path knows the task, before other nodes hear of it.
+                        // Otherwise the fast path could not handle their packets.
+                        plane.configured().await;
+                        attached
+                    }
+                    None => Ok(()),
+                };
+                (id, Done::Attached(place, result))
+            });
+        }
+        let gone = self
+            .attachments
+            .attached
+            .keys()
+            .filter(|id| !wanted.contains_key(id) && !self.attachments.busy.contains(id));
+        for id in gone.cloned().collect::<Vec<_>>() {
+            self.detach(id);
+        }
+    }
+
+    pub(super) fn done(&mut self, id: TaskId, done: Done) {
+        let result = match done {
+            Done::Rested => {
+                self.attachments.busy.remove(&id);
+                return;
+            }
+            Done::Attached(place, Ok(())) => {
+                self.attachments.attached.insert(id.clone(), Some(place));
+                self.attachments.incomplete.remove(&id);
+                self.attachments.inherited.remove(&id);
+                self.node.set_attached(&id, AttachState::Attached);
+                Ok(())
+            }
+            // Nothing was undone. The task still serves on the networks that it had.
+            Done::Attached(place, Err(error))
+                if self.attachments.inherited.contains(&id)
+                    || self.only_adds_networks(&id, &place) =>
+            {
+                let before = self.attachments.incomplete.insert(id.clone(), error.clone());
+                if before.as_ref() != Some(&error) {
+                    tracing::warn!(task = %id, error, "cannot attach the task to all of its networks; trying again");
+                }
+                Err(error)
+            }
+            Done::Attached(_, Err(error)) => {
+                self.attachments.attached.remove(&id);
+                let pending = AttachState::Pending(error.clone());
+                let news = self.node.set_attached(&id, pending);
+                // A waiting user gets the error, and the task is removed.
+                if news && !self.waiting.contains_key(&id) {
+                    tracing::warn!(task = %id, error, "cannot attach the task; trying again");
+                }
+                Err(error)
+            }
+            Done::Detached(Ok(())) => {
+                self.attachments.attached.remove(&id);
+                Ok(())
+            }
+            Done::Detached(Err(error)) => {
+                tracing::warn!(task = %id, error, "cannot detach the task; trying again");
+                Err(error)
+            }
+        };
+        if result.is_ok() {
+            self.attachments.busy.remove(&id);
+        } else {
+            let id = id.clone();
+            self.attachments.work.spawn(async move {
+                tokio::time::sleep(ATTACH_RETRY).await;
+                (id, Done::Rested)
+            });
+        }
+        if let Some(reply) = self.waiting.remove(&id) {
+            if result.is_err() {
+                self.node.remove_task(&id);
+            }
+            self.answer(reply, result.map(|()| id).map_err(|error| vec![error]));
+        }
+    }
+
+    /// Returns true if the task is already attached at this place, and all its present endpoints are among the wanted
+    /// ones. Ignores the served ports.
+    fn only_adds_networks(
+        &self,
+        id: &TaskId,
+        (place, wanted): &(TaskLocator, Vec<AttachEndpoint>),
+    ) -> bool {
+        let same = |had: &AttachEndpoint, now: &AttachEndpoint| {
+            let (udp, ipv6) = (now.udp.clone(), now.ipv6.clone());
+            *now == AttachEndpoint { udp, ipv6, ..had.clone() }
+        };
+        let had = self.attachments.attached.get(id).and_then(Option::as_ref);
+        had.is_some_and(|(there, had)| {
+            there == place && had.iter().all(|had| wanted.iter().any(|now| same(had, now)))
+        })
+    }
+
+    /// Detaches the tasks that have lost a link, probably with their namespace. The overlay reports them until they are
+    /// detached.
+    pub(super) fn let_go_of_vanished(&mut self) {
+        let vanished = self.overlay.status().borrow().vanished.clone();
+        for id in vanished.difference(&self.attachments.busy.clone()) {
+            tracing::info!(task = %id, "the task has lost a network link, probably with its namespace");
+            self.attachments.attached.remove(id);
+            self.attachments.inherited.remove(id);
+            self.node.namespace_gone(id);
+            self.detach(id.clone());
+        }
+    }
+
+    fn detach(&mut self, id: TaskId) {
+        self.attachments.busy.insert(id.clone());
+        let overlay = self.overlay.clone();
+        self.attachments.work.spawn(async move {
+            let result = overlay.detach(id.clone()).await;
+            (id, Done::Detached(result))
+        });
+    }
+
+    /// Aborts the connections to the tasks that are lost since an earlier snapshot.
+    pub(super) fn abort_lost(&self, before: &Snapshot) {
+        let snapshot = self.node.snapshot();
+        if let Some(lost) = LostTasks::between(before, snapshot) {
+            let tasks = self.node.state().tasks.values();
+            lost.abort(tasks.filter_map(|task| {
+                Some((netns(&task.place)?, &*snapshot.tasks.get(&task.id)?.task))
+            }));
+        }
+    }
+}
+
+fn netns(place: &TaskLocator) -> Option<NetnsRef> {
+    match place {
+        TaskLocator::Netns(path) => Some(NetnsRef::Path(path.clone())),
+        TaskLocator::Pid(pid) => Some(NetnsRef::Pid(*pid)),
+        TaskLocator::Address(_) => None,
+    }
+}
+
+fn attachment(
+    id: &TaskId,
+    (place, endpoints): &(TaskLocator, Vec<AttachEndpoint>),
+) -> Option<Attachment> {
+    Some(Attachment { id: id.clone(), netns: netns(place)?, endpoints: endpoints.clone() })
+}

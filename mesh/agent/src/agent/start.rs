@@ -1,0 +1,131 @@
+//! The things that an agent needs before its parts can run, and the check whether it would get them.
+
+use std::{
+    io::ErrorKind,
+    net::SocketAddr,
+    os::{fd::OwnedFd, unix::fs::FileTypeExt},
+};
+
+use anyhow::Context;
+use portolan_dns::{DnsConfig, DnsServer, Upstreams};
+use portolan_gossip::Keyring;
+use portolan_model::TaskId;
+use portolan_overlay::VipSockets;
+use socket2::SockRef;
+use tokio::net::{TcpListener, UnixListener};
+
+use super::{node::state::LocalState, runner::state_dir::StateDir, serve::admin};
+use crate::config::Config;
+
+/// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
+/// Call this in the context of a runtime.
+///
+/// # Errors
+/// Returns the first obstacle.
+pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
+    StateDir::new(&config.state_dir).load()?;
+    config.key_file.as_deref().map(Keyring::load).transpose()?;
+    DnsServer::new(dns_config(config))?;
+    let gossip = SocketAddr::new(config.advertise, config.gossip_port);
+    let binds = [
+        ("http", config.http, std::net::TcpListener::bind(config.http).err()),
+        ("gossip", gossip, std::net::TcpListener::bind(gossip).err()),
+        ("gossip", gossip, std::net::UdpSocket::bind(gossip).err()),
+    ];
+    for (what, address, error) in binds {
+        let is_held = |kind| kind == ErrorKind::AddrInUse && held.contains(&address.port());
+        if let Some(error) = error.filter(|error| !is_held(error.kind())) {
+            return Err(error).context(format!("{what}: cannot listen on {address}"));
+        }
+    }
+    if !std::fs::metadata(&config.socket).is_ok_and(|file| file.file_type().is_socket()) {
+        drop(admin::bind(&config.socket)?);
+        admin::remove(&config.socket)?;
+    }
+    Ok(())
+}
+
+/// Returns the listener of the admin API. It is the inherited one if that has the right path.
+pub(super) fn admin_listener(
+    config: &Config,
+    inherited: Option<OwnedFd>,
+) -> anyhow::Result<UnixListener> {
+    if let Some(socket) = inherited
+        && let Some(path) = SockRef::from(&socket).local_addr()?.as_pathname()
+    {
+        if path == config.socket && path.exists() {
+            return Ok(UnixListener::from_std(socket.into())?);
+        }
+        admin::remove(path)?;
+    }
+    admin::bind(&config.socket)
+}
+
+/// Does the same for the HTTP server.
+pub(super) async fn http_listener(
+    config: &Config,
+    inherited: Option<OwnedFd>,
+) -> anyhow::Result<TcpListener> {
+    let inherited = inherited.map(std::net::TcpListener::from);
+    if let Some(listener) =
+        inherited.filter(|listener| listener.local_addr().ok() == Some(config.http))
+    {
+        return Ok(TcpListener::from_std(listener)?);
+    }
+    TcpListener::bind(config.http).await.with_context(|| {
+        format!("http: cannot listen on {}; choose another address with --http", config.http)
+    })
+}
+
+/// Returns the state that the last agent had, or `None` if nothing is known, and a notice if it does not come from the
+/// usual place. `is_attached` is true for the tasks whose links the kernel has.
+pub(super) fn state(
+    dir: &StateDir,
+    inherited: Option<serde_json::Value>,
+    is_attached: impl Fn(&TaskId) -> bool,
+) -> anyhow::Result<Option<(LocalState, Option<String>)>> {
+    if let Some(state) = inherited.and_then(|state| serde_json::from_value(state).ok()) {
+        return Ok(Some((state, None)));
+    }
+    Ok(dir.load()?.or_else(|| {
+        let copy = dir.copy().filter(|copy| copy.tasks.keys().chain(copy.driver.endpoints.keys()).any(is_attached))?;
+        let notice = "the state file was missing while its tasks were attached, so its copy took its place; to start without state, run `portolan leave --clean`";
+        Some((copy, Some(notice.to_owned())))
+    }))
+}
+
+pub(super) fn overlay_config(
+    config: &Config,
+    vip_sockets: Option<VipSockets>,
+) -> portolan_overlay::Config {
+    portolan_overlay::Config {
+        underlay: config.advertise,
+        data_path_port: config.data_path_port,
+        node_address: config.dns_address,
+        resolver_port: resolver_port(config),
+        vip_sockets,
+    }
+}
+
+/// Returns the port on which the DNS server listens if clients query port 53, which stays free for
+/// published ports. With another `dns_port` the server listens on that port itself, and this is
+/// `None`.
+fn resolver_port(config: &Config) -> Option<u16> {
+    const BESIDE_53: u16 = 7953;
+    (config.dns_port == 53).then_some(BESIDE_53)
+}
+
+pub(super) fn dns_config(config: &Config) -> DnsConfig {
+    let upstreams = if config.dns_upstream.is_empty() {
+        Upstreams::default()
+    } else {
+        Upstreams::Explicit(config.dns_upstream.clone())
+    };
+    DnsConfig {
+        port: config.dns_port,
+        listen_port: resolver_port(config),
+        node_address: config.dns_address,
+        upstreams,
+        ..DnsConfig::default()
+    }
+}

@@ -1,0 +1,63 @@
+//! The effect of a node's silence on its tasks. Silence is not removal: the records of a silent node stay, and only the
+//! choice of backends changes.
+
+use crate::{TaskState, TaskView};
+
+/// The reach of another node's kernel through the overlay, as this node sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Reach {
+    /// The data path answers.
+    #[default]
+    Answers,
+    /// The data path answers, but the agent has been silent for so long that its records may be wrong.
+    Unattended,
+    /// The data path does not answer.
+    Silent {
+        /// The time of the silence that counts towards a reset, in milliseconds. It is `None` if the fault may be on this
+        /// node.
+        counted_ms: Option<u32>,
+    },
+}
+
+/// The standing of a task that follows from its node. Earlier values are preferred for new flows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// The task's own state decides.
+    #[default]
+    Normal,
+    /// The node is [`Reach::Unattended`]. The task keeps its flows, and is a last resort.
+    Unattended,
+    /// The node is about to leave. The task keeps its flows, and is a last resort.
+    Leaving,
+    /// The node does not answer. The task keeps its TCP connections, and is a last resort.
+    Silent,
+    /// The node has not answered for the service's `node_timeout`. The task's connections are reset.
+    Lost,
+}
+
+impl Standing {
+    /// Returns the standing of the tasks that take new flows because no task is healthy, or `None` if one is healthy or
+    /// none can stand in.
+    pub fn of_last_resort<'a>(tasks: impl Iterator<Item = &'a TaskView> + Clone) -> Option<Self> {
+        let weighted = tasks.filter(|view| view.task.weight > 0);
+        if weighted.clone().any(|view| view.state == TaskState::Healthy) {
+            return None;
+        }
+        weighted.filter(|view| view.is_last_resort()).map(|view| view.standing).min()
+    }
+}
+
+impl TaskView {
+    /// The tests for the tasks to which a name may lead. The first test that some task passes counts.
+    pub const PREFERENCE: [fn(&Self) -> bool; 3] = [
+        |view| view.state == TaskState::Healthy,
+        |view| view.state == TaskState::Draining,
+        Self::is_last_resort,
+    ];
+
+    /// Returns true if only its node keeps the task from new flows, so that it is better than no task.
+    pub fn is_last_resort(&self) -> bool {
+        self.task.state == TaskState::Healthy
+            && !matches!(self.standing, Standing::Normal | Standing::Lost)
+    }
+}

@@ -1,0 +1,127 @@
+//! Everything that one relay passes to the next: its sockets, and what it has read but not yet written.
+//!
+//! The next relay may be of a later version. So a new field needs a default, and no field may change its meaning.
+
+use std::{collections::HashMap, net::SocketAddr, ops::Range, os::fd::OwnedFd};
+
+use portolan_plane::{Backend, Clients, Frontend, FrontendSpec};
+use serde::{Deserialize, Serialize};
+use socket2::Socket;
+
+/// A relay at rest. The kernel queues what arrives meanwhile.
+#[derive(Debug, Default)]
+pub struct Handover {
+    /// The description.
+    pub parked: Parked,
+    /// The things to which it refers by their places.
+    pub luggage: Luggage,
+}
+
+/// Sockets and bytes.
+#[derive(Debug, Default)]
+pub struct Luggage {
+    /// The sockets. `None` marks one that was taken.
+    pub sockets: Vec<Option<OwnedFd>>,
+    /// The unsent bytes of all connections.
+    pub bytes: Vec<u8>,
+}
+
+/// The frontends and flows of a relay.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Parked {
+    /// The transparent sockets for TCP and for UDP.
+    pub(crate) vips: Option<(usize, usize)>,
+    /// The lists of allowed clients. Thousands of ports may share a long one.
+    pub(crate) lists: Vec<Clients>,
+    pub(crate) frontends: Vec<ParkedFrontend>,
+    pub(crate) connections: Vec<ParkedConnection>,
+    pub(crate) flows: Vec<ParkedFlow>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ParkedFrontend {
+    /// The spec without its allowed clients.
+    pub spec: FrontendSpec,
+    pub list: usize,
+    pub listeners: Vec<usize>,
+}
+
+/// A TCP connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ParkedConnection {
+    pub frontend: Frontend,
+    pub client: usize,
+    pub peer: SocketAddr,
+    pub phase: Phase,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Phase {
+    /// No backend has answered, and nothing was read from the client.
+    Connecting,
+    Open {
+        upstream: ParkedUpstream,
+        to_backend: Range<usize>,
+        to_client: Range<usize>,
+    },
+    /// The server is gone, and the client still receives its answer.
+    Answered,
+}
+
+/// A socket that is connected to a backend.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ParkedUpstream {
+    pub socket: usize,
+    pub backend: Backend,
+    pub address: SocketAddr,
+}
+
+/// A UDP flow.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ParkedFlow {
+    pub frontend: Frontend,
+    /// The socket at which the client's datagrams arrive.
+    pub listener: usize,
+    pub client: SocketAddr,
+    /// The destination as that socket reports it.
+    pub destination: SocketAddr,
+    pub interface: u32,
+    pub upstream: ParkedUpstream,
+}
+
+impl Luggage {
+    /// Adds a socket, and returns its place.
+    pub fn put(&mut self, socket: impl Into<OwnedFd>) -> usize {
+        self.sockets.push(Some(socket.into()));
+        self.sockets.len() - 1
+    }
+
+    /// Takes a socket out.
+    pub fn take(&mut self, place: usize) -> Option<Socket> {
+        self.sockets.get_mut(place)?.take().map(Socket::from)
+    }
+
+    pub(crate) fn put_bytes(&mut self, bytes: &[u8]) -> Range<usize> {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(bytes);
+        start..self.bytes.len()
+    }
+}
+
+impl Parked {
+    /// Adds a frontend. `lists` has the places of the lists so far.
+    pub(crate) fn add<'a>(
+        &mut self,
+        spec: &'a FrontendSpec,
+        listeners: Vec<usize>,
+        lists: &mut HashMap<&'a Clients, usize>,
+    ) {
+        let mut bare = spec.clone();
+        let allow = std::mem::take(&mut bare.policy.allow);
+        let list = *lists.entry(&spec.policy.allow).or_insert_with(|| {
+            self.lists.push(allow);
+            self.lists.len() - 1
+        });
+        self.frontends.push(ParkedFrontend { spec: bare, list, listeners });
+    }
+}
