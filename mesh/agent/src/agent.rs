@@ -194,6 +194,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         commands,
         leave,
         started: Instant::now(),
+        follows_ready: inheritance.was_ready,
         beat: beat.clone(),
         docker: docker.clone(),
         reach: ReachHandle { arrivals, greetings },
@@ -204,7 +205,9 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         history,
         tracing: Arc::default(),
     };
-    state_notice.into_iter().for_each(|notice| runner.notice(notice));
+    if let Some(notice) = state_notice {
+        runner.notice(notice);
+    }
     if copied {
         runner.notice(format!(
             "the state in {} was copied from another machine; this node keeps its services and networks, and has given its tasks new IDs and addresses",
@@ -273,7 +276,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));
     let ended = parts.run_until_told(shared, leave_inbox, hang_up).await;
     drop((overlay, plane));
-    let inherits = ended.as_ref().is_ok_and(|ending| *ending == Ending::Again { inherits: true });
+    let inherits = matches!(ended, Ok(Ending::Again { inherits: true, .. }));
     let relay = tokio::task::spawn_blocking(move || {
         let relay = overlay_thread.join().and(plane_thread.join());
         let relay = relay.inspect_err(|_| tracing::warn!("a thread of the agent had crashed"));
@@ -282,6 +285,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     if let Ok(Some(relay)) = relay.await {
         return Ok(End::Again(Some(Box::new(Inheritance {
             relay,
+            was_ready: matches!(ended, Ok(Ending::Again { was_ready: true, .. })),
             admin: Some(listeners.0),
             http: Some(listeners.1),
             dns: dns_sockets.try_recv().unwrap_or_default(),

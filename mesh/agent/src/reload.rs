@@ -93,6 +93,9 @@ pub(crate) fn start_again(inheritance: Option<Inheritance>) -> String {
     if left.is_some() {
         // The signal would end the next agent before it has a handler. Blocking a valid signal does not fail.
         let _ = SigSet::from(Signal::SIGHUP).thread_block();
+    } else {
+        // This thread may have inherited the block, and a program that takes no inheritance would keep it.
+        unblock();
     }
     let exec = |path: &OsStr| {
         crate::log::flush();

@@ -75,9 +75,10 @@ fn a_node_of_an_older_version_has_what_it_knew() {
     record.ranges = vec!["10.0.5.0/24".parse().unwrap()];
     record.peers = record.ranges.clone();
     let new = Record::Node(record.clone()).encode().unwrap();
-    // The record is an array of eight fields. Older versions wrote four, five or six of them.
+    // The record is an array of ten fields. Older versions wrote four, five, six or eight of them.
     let ranges = [0x81, 0x82, 0x1a, 10, 0, 5, 0, 0x18, 24];
-    assert_eq!(new[0], 0x88);
+    assert_eq!(new[0], 0x8a);
+    let new = new.strip_suffix(&[0xf6, 0x80]).expect("no limit of records, no unserved ports");
     let (before, last) = new.split_at(new.len() - 2 * ranges.len());
     assert_eq!(last, [ranges, ranges].concat());
     assert!(before.ends_with(&[0xf5, 0xf5]));
@@ -194,7 +195,7 @@ fn an_operators_declaration_goes_before_later_labels() {
 }
 
 #[test]
-fn on_a_draining_node_every_task_drains_and_on_an_absent_one_none_is_there() {
+fn on_a_draining_node_every_task_drains_and_on_an_absent_one_they_stay_until_it_leaves() {
     let (a, b) = (NodeId::of_name("a"), NodeId::of_name("b"));
     let mut catalog = Catalog::new(a);
     catalog.set_owner(b, true, [node("b", NodeState::Draining), task("t1", "web")]);
@@ -204,6 +205,8 @@ fn on_a_draining_node_every_task_drains_and_on_an_absent_one_none_is_there() {
     catalog.set_owner(b, false, [node("b", NodeState::Up), task("t1", "web")]);
     let snapshot = catalog.snapshot(true);
     assert!(snapshot.away.contains_key(&b) && !snapshot.nodes.contains_key(&b));
+    assert_eq!(state(&mut catalog), [TaskState::Healthy]);
+    catalog.set_owner(b, false, [node("b", NodeState::Leaving), task("t1", "web")]);
     assert_eq!(state(&mut catalog), []);
 }
 

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{Arc, Mutex},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use portolan_dns::DnsServer;
@@ -23,6 +23,9 @@ use super::{
 };
 use crate::{api::TraceClient, config::Config};
 
+/// The time for which the readiness of the last agent counts after a reload.
+const TAKEOVER: Duration = Duration::from_secs(30);
+
 /// Handles to all parts of a running agent. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Shared {
@@ -37,6 +40,8 @@ pub(super) struct Shared {
     /// Asks the agent to leave the cluster and end.
     pub leave: mpsc::Sender<LeaveRequest>,
     pub started: Instant,
+    /// True if this agent has replaced a ready one by a reload.
+    pub follows_ready: bool,
     /// Changes at least every five seconds while the runner is alive.
     pub beat: watch::Receiver<()>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
@@ -103,6 +108,11 @@ impl Shared {
     /// Returns gossip's view of the members and their records.
     pub(super) fn view(&self) -> Arc<View> {
         Arc::clone(&self.gossip.view().borrow())
+    }
+
+    /// Returns true while the node serves with what the last agent has left, whatever this one still waits for.
+    pub(super) fn is_taking_over(&self) -> bool {
+        self.follows_ready && self.started.elapsed() < TAKEOVER
     }
 
     /// Returns what keeps the node from serving as configured. The set is empty when the node is

@@ -36,7 +36,7 @@ pub(super) enum Ending {
     /// The node is still a member, and waits for the next agent.
     Stayed,
     /// The same, but this process becomes the next agent.
-    Again { inherits: bool },
+    Again { inherits: bool, was_ready: bool },
 }
 
 /// The running parts, by name.
@@ -78,14 +78,15 @@ impl Parts {
             request = leave.recv() => request,
             _ = quit.recv() => return Ok(self.stay(shared, Ending::Stayed).await),
             inherits = approved_reload(&shared, &mut hang_up) => {
-                return Ok(self.stay(shared, Ending::Again { inherits }).await);
+                let was_ready = shared.is_taking_over() || shared.waiting_for().is_empty();
+                return Ok(self.stay(shared, Ending::Again { inherits, was_ready }).await);
             }
             vanished = address::vanishes(shared.config.advertise) => {
                 vanished.context("cannot follow the node's addresses")?;
                 let address = shared.config.advertise;
                 tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
                 let inherits = check_reload(&shared).await.inherits;
-                return Ok(self.stay(shared, Ending::Again { inherits }).await);
+                return Ok(self.stay(shared, Ending::Again { inherits, was_ready: false }).await);
             }
             ended = self.next() => return Err(ended),
         };

@@ -30,6 +30,8 @@ pub struct Inheritance {
     pub(crate) dns: Vec<OwnedFd>,
     /// The node's state if the disk has refused it.
     pub(crate) state: Option<serde_json::Value>,
+    /// True if the last agent was ready. What it has left serves until this one is.
+    pub(crate) was_ready: bool,
 }
 
 /// An [`Inheritance`] whose sockets are places in the list of descriptors.
@@ -40,6 +42,7 @@ struct Manifest {
     admin: Option<usize>,
     dns: Vec<usize>,
     state: Option<serde_json::Value>,
+    was_ready: bool,
 }
 
 impl Inheritance {
@@ -54,6 +57,7 @@ impl Inheritance {
             admin,
             dns: self.dns.into_iter().map(put).collect(),
             state: self.state,
+            was_ready: self.was_ready,
         };
         let mut file = BufWriter::new(File::from(memfd_create(FILE_NAME, MemfdFlags::CLOEXEC)?));
         let sockets: Vec<OwnedFd> = luggage.sockets.into_iter().flatten().collect();
@@ -89,12 +93,13 @@ impl Inheritance {
         let mut luggage = Luggage { sockets: descriptors.collect(), bytes: Vec::new() };
         line.clear();
         file.read_line(&mut line)?;
-        let Manifest { relay: parked, http, admin, dns, state } = serde_json::from_str(&line)?;
+        let Manifest { relay: parked, http, admin, dns, state, was_ready } =
+            serde_json::from_str(&line)?;
         file.read_to_end(&mut luggage.bytes)?;
         let mut take = |place| luggage.take(place).map(OwnedFd::from);
         let (http, admin) = (http.and_then(&mut take), admin.and_then(&mut take));
         let dns = dns.into_iter().filter_map(take).collect();
-        Ok(Self { relay: Handover { parked, luggage }, http, admin, dns, state })
+        Ok(Self { relay: Handover { parked, luggage }, http, admin, dns, state, was_ready })
     }
 }
 

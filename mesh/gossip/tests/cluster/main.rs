@@ -127,10 +127,11 @@ async fn a_node_restarted_with_its_state_replaces_its_records() {
     two.kill().await;
     let two = setup.node("two", 22).joining(&[&one]).start().await;
     one.until("the new life", |view| view.members[&two.id].boot > boot).await;
-    // The old records stay visible until the node has published new ones.
-    assert!(one.view().owners[&two.id].records.contains_key(&b"old"[..]));
+    // Until the node has published records, the lack of them is not taken for its word.
+    assert!(one.view().owners.get(&two.id).is_none_or(|owner| !owner.complete));
     two.gossip.set_records(records(&[("kept", "1")])).unwrap();
     one.sees(&two, &[("kept", "1")]).await;
+    one.until("all records", |view| view.owners[&two.id].complete).await;
     assert!(one.view().owners[&two.id].boot > boot);
 }
 

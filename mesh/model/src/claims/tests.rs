@@ -98,10 +98,10 @@ fn a_contested_slice_stays_with_the_older_claim() {
     let snapshot = catalog.snapshot(true);
     let slices = &snapshot.networks[&name("app")].slices;
     assert!(slices.contains_key(&b) && !slices.contains_key(&a));
-    // An absent node keeps its claim, but gets no routes.
+    // An absent node keeps its claim and its routes.
     catalog.set_owner(b, false, [attach(10)]);
     let snapshot = catalog.snapshot(true);
-    assert!(snapshot.networks[&name("app")].slices.is_empty());
+    assert_eq!(Vec::from_iter(snapshot.networks[&name("app")].slices.keys()), [&b]);
     let next = slice(&snapshot, a, &name("app"), 30).unwrap();
     assert!(!next.prefix.overlaps(prefix));
 }

@@ -21,7 +21,8 @@ impl<'a> LostTasks<'a> {
         snapshot.silent.first()?;
         let is_lost = |view: &&TaskView| view.standing == Standing::Lost;
         let lost = snapshot.tasks.values().filter(is_lost);
-        let new = lost.filter(|view| before.tasks.get(&view.task.id).filter(is_lost).is_none());
+        let new =
+            lost.filter(|view| !before.tasks.get(&view.task.id).as_ref().is_some_and(is_lost));
         let tasks: Vec<&TaskView> = new.collect();
         (!tasks.is_empty()).then_some(Self { snapshot, tasks })
     }
@@ -44,7 +45,7 @@ impl<'a> LostTasks<'a> {
                         "aborted connections to the tasks of a silent node"
                     ),
                     Err(error) if netns.is_none() => {
-                        tracing::warn!(%error, "cannot abort the connections of this node's processes to a silent node; the kernel needs CONFIG_INET_DIAG_DESTROY")
+                        tracing::warn!(%error, "cannot abort the connections of this node's processes to a silent node; the kernel needs CONFIG_INET_DIAG_DESTROY");
                     }
                     // The task may have ended.
                     Err(error) => tracing::debug!(%error, "cannot abort the connections of a task"),

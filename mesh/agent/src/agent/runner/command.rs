@@ -168,7 +168,7 @@ impl Runner {
         let AddTask { service, place, slot, weight } = add;
         let result = self.change(|r| {
             let (id, started) = (new_task_id().map_err(|e| vec![e])?, pid_started(&place));
-            let id = r.node.recovered_at(&place, &portolan_overlay::processes()).unwrap_or(id);
+            let id = r.node.recovered_at(&place, portolan_overlay::processes()).unwrap_or(id);
             r.node.add_task(id.clone(), &service, place, slot, weight, None).map_err(one)?;
             r.node.set_pid_started(&id, started);
             Ok(id)

@@ -184,7 +184,10 @@ async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
     if leaving {
         return (StatusCode::SERVICE_UNAVAILABLE, "the node is leaving\n".to_owned());
     }
-    let waits = waits.iter().map(|what| format!("waiting for {what}"));
+    let waits = waits
+        .iter()
+        .filter(|_| !pages.shared.is_taking_over())
+        .map(|what| format!("waiting for {what}"));
     let elsewhere = readiness::served_only_elsewhere(&snapshot, &pages.shared.silence());
     let lines: String = waits.chain(elsewhere).map(|line| line + "\n").collect();
     if lines.is_empty() {

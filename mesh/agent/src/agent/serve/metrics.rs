@@ -79,7 +79,8 @@ impl Counted {
         to.add(
             &d::NODE_READY,
             &[],
-            facts.waiting_for.is_empty() && facts.served_only_elsewhere().is_empty(),
+            (facts.is_taking_over || facts.waiting_for.is_empty())
+                && facts.served_only_elsewhere().is_empty(),
         );
         to.add(&d::NODE_ISOLATED, &[], facts.silence.isolated);
         to.add(&d::LOG_DROPPED, &[], crate::log::dropped_lines());

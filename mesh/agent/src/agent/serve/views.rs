@@ -59,6 +59,8 @@ pub(crate) struct Facts {
     pub key: Option<KeyId>,
     /// The reasons why the node is not ready.
     pub waiting_for: Vec<String>,
+    /// The same as [`Shared::is_taking_over`].
+    pub is_taking_over: bool,
 }
 
 impl Facts {
@@ -80,6 +82,7 @@ impl Facts {
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
             silence: shared.silence(),
+            is_taking_over: shared.is_taking_over(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
         }

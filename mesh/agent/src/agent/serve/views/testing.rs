@@ -168,6 +168,7 @@ pub(in crate::agent) fn facts() -> Facts {
         dns_problems: Vec::new(),
         lost_peers: LostPeers::new(),
         silence: Silence::default(),
+        is_taking_over: false,
         key: None,
         waiting_for: Vec::new(),
     }
