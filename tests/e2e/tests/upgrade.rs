@@ -6,7 +6,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, Plane, answers::each};
+use portolan_e2e::{
+    Cluster, Options, Plane,
+    answers::each,
+    stream::{connect, echo, echo_server},
+};
 use portolan_testbed::{Load, LoadOptions, Protocol, binary};
 
 /// Returns a stack with one service.
@@ -28,13 +32,30 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
     }
     cluster.wait_ready()?;
     cluster.apply(0, &stack("web", 8080))?;
+    cluster.apply(0, "services:\n  echo:\n    ports: ['9000:90']\n")?;
+    let task = cluster.task("e1", 0, "echo")?;
+    let _echo = echo_server(&task.netns, 90)?;
+    cluster.wait_served("echo", 1)?;
+    let streams = (0..3).map(|node| connect(&cluster.client, cluster.node(node).at(9000)));
+    let mut streams = streams.collect::<Result<Vec<_>>>()?;
     let _web = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a3", 2, "web")?];
     cluster.wait_served("web", 2)?;
     let start = |node| cluster.load(cluster.node(node).at(8080), LoadOptions::per_second(100));
     let loads = (0..3).map(start).collect::<Result<Vec<Load>>>()?;
     for node in 0..3 {
         replace_agent(&mut cluster, node, &binary()?)?;
+        if node == 0 {
+            let many: String = (0..4100)
+                .map(|number| format!("  s{number}: {{deploy: {{endpoint_mode: dnsrr}}}}\n"))
+                .collect();
+            let refusal = cluster
+                .apply(0, &format!("services:\n{many}"))
+                .err()
+                .context("too many were applied")?;
+            ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
+        }
     }
+    streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;
     for load in loads {
         load.stop()?.without_failures()?;
     }
@@ -43,8 +64,10 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
         let lost = counters.keys().find(|name| name.starts_with("drop") || *name == "retried");
         ensure!(lost.is_none(), "n{}: {counters:?}", node + 1);
     }
-    // Back to the earlier version.
-    replace_agent(&mut cluster, 1, &previous)
+    // Back to the earlier version and forward again, after an agent that has inherited from one of its own version.
+    cluster.reload(1)?;
+    replace_agent(&mut cluster, 1, &previous)?;
+    replace_agent(&mut cluster, 1, &binary()?)
 }
 
 /// Replaces a node's agent in place by another version. Checks that the node and its neighbour then learn of each
