@@ -100,7 +100,7 @@ test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual 
 	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= 0ef2759
+PREVIOUS ?= a160b14
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: test-upgrade
@@ -115,13 +115,25 @@ test-upgrade: root build ## Upgrade a cluster under load from the earlier versio
 	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan \
 	    $(CARGO) nextest run --locked -p portolan-e2e --test upgrade --run-ignored only
 
+# The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
+CHAOS_SECONDS ?= 180
+CHAOS_SEED ?=
+
+.PHONY: test-chaos
+test-chaos: root build ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
+	@.ci/deps demo test
+	CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) \
+	    $(CARGO) nextest run --locked $(TESTS) -E 'binary(chaos)' --run-ignored only --no-capture --retries 0
+
 .PHONY: test-packages
 test-packages: root build packages ## Install, upgrade and remove the packages on machines with systemd
 	@.ci/deps demo test
 	@$(CARGO) nextest run --locked -p portolan-e2e --test unit --run-ignored only
 
 .PHONY: lint
-lint: ## Check format, clippy and docs
+lint: ## Check format, clippy, docs and scripts
+	@.ci/deps lint
+	shellcheck bench/many-services
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
@@ -168,6 +180,11 @@ bench-scale: root ## Measure only the fast path with 10,000 services
 	@.ci/deps build demo
 	@page=bench/results/$$(date -u +%F)-scale-$(MACHINE).md; \
 	    $(CARGO) bench --locked -p portolan-ebpf --bench scale >"$$page.part" && mv "$$page.part" "$$page" && cat "$$page"
+
+.PHONY: bench-services
+bench-services: root release ## Measure an agent that gets 10,000 services from one stack file
+	@.ci/deps demo
+	bench/many-services $(or $(CARGO_TARGET_DIR),target)/release/portolan $(or $(ARGS),10000)
 
 .PHONY: clean
 clean: ## Remove all build results

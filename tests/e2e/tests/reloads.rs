@@ -64,10 +64,8 @@ fn a_reload_closes_no_listener_and_ends_no_connection(plane: Plane) -> Result<()
         PacedStream::start(&cluster.client, cluster.node(0).at(9000))?,
         PacedStream::start(&guest, vip)?,
     ];
-    let targets = [
-        cluster.node(0).at(8080).to_string(),
-        format!("{}/healthz", cluster.node(0).at(HTTP_PORT)),
-    ];
+    let targets =
+        [cluster.node(0).at(8080).to_string(), format!("{}/readyz", cluster.node(0).at(HTTP_PORT))];
     let loads =
         targets.map(|target| Load::start(&cluster.client, &target, LoadOptions::per_second(100)));
     let script = "while getent hosts web; do :; done";
@@ -222,9 +220,9 @@ fn tasks_outlive_a_torn_or_lost_state() -> Result<()> {
     for (is_torn, notice) in [(true, "was damaged"), (false, "was missing")] {
         cluster.kill_agent(1)?;
         if is_torn {
-            fs::write(&file, "{\"form")?
+            fs::write(&file, "{\"form")?;
         } else {
-            fs::remove_file(&file)?
+            fs::remove_file(&file)?;
         }
         cluster.start_agent(1)?;
         cluster.wait_ready()?;

@@ -1,0 +1,108 @@
+//! Five agents under steady traffic, with several faults at once. Every connection is recorded, and the record is held
+//! against the promises in `docs/operate.md`.
+//!
+//! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length.
+
+#![expect(
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    reason = "what is not there fails the test, which prints its report"
+)]
+
+mod check;
+mod schedule;
+mod traffic;
+mod world;
+
+use std::{
+    env,
+    hash::{BuildHasher, RandomState},
+    thread::park_timeout,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use rand::{SeedableRng, rngs::SmallRng};
+
+use schedule::Event;
+use traffic::Traffic;
+use world::World;
+
+/// The number of broken promises that a failure shows.
+const SHOWN: usize = 12;
+
+fn setting(name: &str) -> Result<Option<u64>> {
+    let given = env::var(name).ok().filter(|text| !text.is_empty());
+    given.map(|text| text.parse().with_context(|| format!("{name} is not a number"))).transpose()
+}
+
+#[test]
+#[ignore = "takes minutes: `make test-chaos` runs it"]
+fn the_promises_hold_under_faults() -> Result<()> {
+    let seed =
+        setting("CHAOS_SEED")?.unwrap_or_else(|| RandomState::new().hash_one(()) % 1_000_000);
+    let length = Duration::from_secs(setting("CHAOS_SECONDS")?.unwrap_or(180));
+    println!("seed {seed}");
+    run(seed, length).with_context(|| format!("repeat it with: make test-chaos CHAOS_SEED={seed}"))
+}
+
+fn run(seed: u64, length: Duration) -> Result<()> {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut world = World::start()?;
+    let traffic = Traffic::start(&world.cluster)?;
+    let (mut events, mut shown) = (Vec::new(), 0);
+    for round in 0.. {
+        let planned = schedule::round(round, &mut random);
+        let happened = play(&mut world, &traffic, &planned)?;
+        let told: Vec<String> = happened.iter().map(ToString::to_string).collect();
+        println!("round {round}: {}", told.join(", "));
+        events.extend(happened);
+        world.agrees().with_context(|| format!("after round {round}: {}", told.join(", ")))?;
+        // A long run shows what it finds at once.
+        let broken = check::broken_promises(&traffic.record(), &events, traffic.now());
+        broken.iter().skip(shown).take(SHOWN).for_each(|line| println!("  {line}"));
+        shown = broken.len();
+        if traffic.now() >= length {
+            break;
+        }
+    }
+    let (record, end) = traffic.stop()?;
+    println!("{}", check::summary(&record, &events));
+    let broken = check::broken_promises(&record, &events, end);
+    let first = &broken[..broken.len().min(SHOWN)];
+    ensure!(
+        broken.is_empty(),
+        "{} broken promises, among them:\n{}",
+        broken.len(),
+        first.join("\n")
+    );
+    Ok(())
+}
+
+/// Begins and ends the faults of a round on time. Returns them with the times at which that really happened.
+fn play(world: &mut World, traffic: &Traffic, planned: &[Event]) -> Result<Vec<Event>> {
+    let steps = planned
+        .iter()
+        .enumerate()
+        .flat_map(|(at, event)| [(event.from, false, at), (event.until, true, at)]);
+    let mut steps: Vec<_> = steps.collect();
+    steps.sort();
+    let (start, mut happened) = (Instant::now(), planned.to_vec());
+    for (due, ends, at) in steps {
+        while let Some(left) = due.checked_sub(start.elapsed()) {
+            park_timeout(left);
+        }
+        let event = &mut happened[at];
+        if ends {
+            world.end(event.fault, event.node).with_context(|| format!("at the end of {event}"))?;
+            event.until = traffic.now();
+        } else {
+            event.from = traffic.now();
+            world
+                .begin(event.fault, event.node)
+                .with_context(|| format!("at the start of {event}"))?;
+            event.begun = traffic.now();
+        }
+    }
+    Ok(happened)
+}

@@ -1,0 +1,134 @@
+//! The faults, and the rounds in which they are drawn.
+
+use std::{fmt, time::Duration};
+
+use rand::{
+    RngExt,
+    rngs::SmallRng,
+    seq::{IndexedRandom, SliceRandom},
+};
+
+use crate::world::{FAST_NODES, NODES};
+
+/// Something that happens to one node for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// The agent is stopped by SIGSTOP.
+    Pause,
+    Kill,
+    /// The agent ends by SIGQUIT.
+    Restart,
+    Reload,
+    /// A reload with a typing error in the configuration.
+    BadReload,
+    /// The agent ends by SIGTERM.
+    Leave,
+    /// The agent is killed, and stays away for longer than its lease. Another program listens on one of the ports.
+    Abandon,
+    /// The switch drops all packets of the node.
+    Cut,
+    /// The node's cable is pulled.
+    Cable,
+    /// The node and the next one do not reach the other three.
+    Split,
+    NoGossip,
+    NoTunnel,
+    /// The agent is killed, and the node is cut off for longer than connections wait.
+    Death,
+    StalledLog,
+    RefusingDisk,
+    HangingNft,
+    /// The node has one more task, which is drained at the end.
+    ExtraTask,
+    /// The node declares another service, and changes one that serves.
+    ExtraService,
+}
+
+use Fault::{
+    Abandon, BadReload, Cable, Cut, Death, ExtraService, ExtraTask, HangingNft, Kill, Leave,
+    NoGossip, NoTunnel, Pause, RefusingDisk, Reload, Restart, Split, StalledLog,
+};
+
+const OF_AGENT: &[Fault] = &[Pause, Kill, Restart, Reload, Reload, BadReload];
+const OF_NETWORK: &[Fault] = &[Cut, Cable, Split, NoGossip, NoTunnel];
+const OF_MACHINE: &[Fault] = &[StalledLog, RefusingDisk, HangingNft];
+const CHANGES: &[Fault] = &[ExtraTask, ExtraService];
+/// The time within which all faults of a short round happen, in seconds. Together they stay below the promised 25 s.
+const SHORT: f64 = 23.0;
+
+/// A fault with its times.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Event {
+    pub fault: Fault,
+    pub node: usize,
+    /// The times before and after the command that begins the fault.
+    pub from: Duration,
+    pub begun: Duration,
+    pub until: Duration,
+}
+
+impl Event {
+    fn new(fault: Fault, node: usize, from: f64, until: f64) -> Self {
+        let from = Duration::from_secs_f64(from);
+        Self { fault, node, from, begun: from, until: Duration::from_secs_f64(until) }
+    }
+
+    /// Returns true if the fault keeps the overlay's packets from passing between two nodes.
+    pub(crate) fn separates(&self, a: usize, b: usize) -> bool {
+        let is_inside = |node: usize| {
+            node == self.node || self.fault == Split && node == (self.node + 1) % NODES
+        };
+        matches!(self.fault, Cut | Cable | Split | NoTunnel | Death) && is_inside(a) != is_inside(b)
+    }
+
+    /// Returns true if the fault keeps clients outside from a node.
+    pub(crate) fn hides(&self, node: usize) -> bool {
+        self.node == node && matches!(self.fault, Cut | Cable | Death)
+    }
+
+    /// Returns true if the fault ends the process of a node's agent.
+    pub(crate) fn ends_agent(&self, node: usize) -> bool {
+        self.node == node && matches!(self.fault, Kill | Restart | Leave | Abandon | Death)
+    }
+
+    /// Returns true if a node's agent does not work during the fault.
+    pub(crate) fn stops_agent(&self, node: usize) -> bool {
+        self.ends_agent(node) || self.node == node && self.fault == Pause
+    }
+}
+
+impl fmt::Display for Event {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (from, until) = (self.from.as_secs_f64(), self.until.as_secs_f64());
+        write!(f, "{:?} of n{} from {from:.1} to {until:.1}", self.fault, self.node + 1)
+    }
+}
+
+/// Draws the faults of a round, with times from its start. Every few rounds have one long fault.
+pub(crate) fn round(number: usize, random: &mut SmallRng) -> Vec<Event> {
+    let mut nodes: Vec<usize> = (0..NODES).collect();
+    nodes.shuffle(random);
+    if number % 8 == 3 {
+        nodes.sort_by_key(|node| *node >= FAST_NODES);
+    }
+    let any = random.random_range(0..NODES);
+    let mut short = |faults: &[Fault], node: usize| {
+        let fault = faults.choose(random).copied().unwrap_or(Reload);
+        let from = random.random_range(0.0..SHORT / 3.0);
+        Event::new(fault, node, from, random.random_range(from + 2.0..SHORT))
+    };
+    let mut events = vec![short(CHANGES, nodes[1]), short(OF_MACHINE, nodes[2])];
+    events.extend(match number % 8 {
+        1 => vec![Event::new(Death, nodes[0], 1.0, 43.0), short(OF_AGENT, nodes[3])],
+        3 => vec![Event::new(Abandon, nodes[0], 0.0, 40.0), short(OF_NETWORK, nodes[3])],
+        5 => vec![Event::new(Leave, nodes[0], 1.0, 10.0), short(&[Reload], nodes[3])],
+        6 => vec![
+            short(OF_NETWORK, nodes[0]),
+            short(OF_NETWORK, nodes[3]),
+            short(&[Reload], nodes[2]),
+        ],
+        7 => [0, 3, 4].map(|at| short(OF_AGENT, nodes[at])).into(),
+        _ => vec![short(OF_AGENT, nodes[0]), short(OF_AGENT, nodes[3]), short(OF_NETWORK, any)],
+    });
+    events
+}

@@ -1,0 +1,333 @@
+//! The servers in the tasks, the clients, and the record of what the clients saw.
+
+use std::{
+    fs::File,
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    os::fd::AsFd,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, anyhow};
+use portolan_e2e::{Cluster, HTTP_PORT};
+use portolan_testbed::Namespace;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream, UdpSocket},
+    task::JoinSet,
+    time::{interval, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::world::{NODES, SERVICES};
+
+/// The time after which a new connection counts as failed. It covers three repetitions of a SYN.
+const CONNECT: Duration = Duration::from_secs(9);
+/// The same time for a datagram, and for `/readyz`.
+const ANSWER: Duration = Duration::from_secs(6);
+/// The time that an open connection has for its last exchange. TCP may just have begun to wait for a repetition.
+const LAST: Duration = Duration::from_secs(130);
+/// The pause between two new connections, datagrams or exchanges of one client.
+const PACE: Duration = Duration::from_millis(250);
+/// The number of open connections from outside to each service through each node. Each node has a few of its own.
+const OPEN: usize = 18;
+
+/// The way to a service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Way {
+    pub entry: usize,
+    /// The place in [`SERVICES`].
+    pub service: usize,
+    /// True if the client is a process of the entry node.
+    pub is_local: bool,
+    to: SocketAddr,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A connection that is closed after the server's greeting.
+    Short,
+    /// A connection that is kept.
+    Open,
+    Datagram,
+}
+
+/// The server's greeting.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Answer {
+    pub at: Duration,
+    pub node: usize,
+    pub is_extra: bool,
+    /// True if the server sees another address than the client's.
+    pub is_relayed: bool,
+}
+
+/// A connection or a datagram.
+#[derive(Debug, Clone)]
+pub(crate) struct Attempt {
+    pub kind: Kind,
+    pub way: Way,
+    pub began: Duration,
+    pub answer: Option<Answer>,
+    pub failure: Option<(Duration, String)>,
+}
+
+/// A question to `/readyz`: the node, the time, and the response or the error.
+pub(crate) type Readiness = (usize, Duration, String);
+
+#[derive(Debug, Default)]
+pub(crate) struct Record {
+    pub attempts: Vec<Attempt>,
+    pub readiness: Vec<Readiness>,
+}
+
+#[derive(Clone)]
+struct Recorder {
+    start: Instant,
+    record: Arc<Mutex<Record>>,
+    stop: CancellationToken,
+}
+
+/// All clients.
+pub(crate) struct Traffic {
+    recorder: Recorder,
+    threads: Vec<JoinHandle<io::Result<()>>>,
+}
+
+/// A server that greets each client with its node and the client's address, and then echoes. It ends when dropped.
+pub(crate) struct Server {
+    pub is_extra: bool,
+    _running: tokio_util::sync::DropGuard,
+}
+
+/// Runs a future on a thread in a namespace.
+fn inside<F: Future<Output = io::Result<()>>>(
+    netns: &Namespace,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> Result<JoinHandle<io::Result<()>>> {
+    let netns = File::open(netns.path())?;
+    Ok(thread::spawn(move || {
+        move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work())
+    }))
+}
+
+pub(crate) fn serve(netns: &Namespace, node: usize, is_extra: bool) -> Result<Server> {
+    let running = CancellationToken::new();
+    let (ended, greeting) =
+        (running.clone(), move |client: SocketAddr| format!("{node} {is_extra} {}\n", client.ip()));
+    inside(netns, async move || {
+        let (udp, tcp) =
+            (UdpSocket::bind("0.0.0.0:80").await?, TcpListener::bind("0.0.0.0:80").await?);
+        let (mut connections, mut datagram) = (JoinSet::new(), [0; 8]);
+        loop {
+            tokio::select! {
+                () = ended.cancelled() => return Ok(()),
+                Some(_) = connections.join_next() => {}
+                Ok((_, client)) = udp.recv_from(&mut datagram) => {
+                    drop(udp.send_to(&[&datagram, greeting(client).as_bytes()].concat(), client).await);
+                }
+                Ok((mut stream, client)) = tcp.accept() => drop(connections.spawn(async move {
+                    stream.write_all(greeting(client).as_bytes()).await?;
+                    let (mut from, mut to) = stream.split();
+                    tokio::io::copy(&mut from, &mut to).await
+                })),
+            }
+        }
+    })?;
+    netns.wait_listening(portolan_testbed::Protocol::Tcp, 80)?;
+    Ok(Server { is_extra, _running: running.drop_guard() })
+}
+
+impl Traffic {
+    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+        let recorder = Recorder {
+            start: Instant::now(),
+            record: Arc::default(),
+            stop: CancellationToken::new(),
+        };
+        let mut threads = Vec::new();
+        for (entry, is_local) in (0..NODES).flat_map(|entry| [(entry, false), (entry, true)]) {
+            let (recorder, node) = (recorder.clone(), cluster.node(entry));
+            let address = if is_local { Ipv4Addr::LOCALHOST } else { node.ipv4() };
+            threads.push(inside(if is_local { node } else { &cluster.client }, async move || {
+                let mut clients = JoinSet::new();
+                for (service, (_, port, _)) in SERVICES.into_iter().enumerate() {
+                    let way = Way { entry, service, is_local, to: (address, port).into() };
+                    clients.spawn(recorder.clone().connect_steadily(way));
+                    clients.spawn(recorder.clone().send_steadily(way));
+                    for number in 0..if is_local { 4 } else { OPEN } {
+                        clients.spawn(recorder.clone().keep_open(way, number % 3 == 0));
+                    }
+                }
+                if is_local {
+                    clients.spawn(recorder.ask_readiness(entry));
+                }
+                clients.join_all().await.into_iter().collect()
+            })?);
+        }
+        Ok(Self { recorder, threads })
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.recorder.start.elapsed()
+    }
+
+    pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
+        self.recorder.record()
+    }
+
+    /// Has each open connection make a last exchange. Returns the record, and the time of its end.
+    pub(crate) fn stop(mut self) -> Result<(Record, Duration)> {
+        self.recorder.stop.cancel();
+        for thread in self.threads.drain(..) {
+            thread.join().map_err(|_| anyhow!("a client has crashed"))??;
+        }
+        Ok((std::mem::take(&mut *self.record()), self.now()))
+    }
+}
+
+impl Recorder {
+    fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn begin(&self, kind: Kind, way: Way) -> usize {
+        let attempts = &mut self.record().attempts;
+        attempts.push(Attempt {
+            kind,
+            way,
+            began: self.start.elapsed(),
+            answer: None,
+            failure: None,
+        });
+        attempts.len() - 1
+    }
+
+    fn answered(&self, attempt: usize, greeting: &str, own: SocketAddr) -> io::Result<()> {
+        let [node, is_extra, seen] = greeting.split_whitespace().collect::<Vec<_>>()[..] else {
+            return Err(io::Error::other(format!("the greeting is {greeting:?}")));
+        };
+        let (node, is_relayed) =
+            (node.parse().map_err(io::Error::other)?, seen != own.ip().to_string());
+        let answer =
+            Answer { at: self.start.elapsed(), node, is_extra: is_extra == "true", is_relayed };
+        self.record().attempts[attempt].answer = Some(answer);
+        Ok(())
+    }
+
+    fn end(&self, attempt: usize, result: io::Result<()>) {
+        self.record().attempts[attempt].failure =
+            result.err().map(|error| (self.start.elapsed(), error.to_string()));
+    }
+
+    async fn connect(&self, attempt: usize, way: Way) -> io::Result<BufReader<TcpStream>> {
+        timeout(CONNECT, async {
+            let (mut stream, mut greeting) =
+                (BufReader::new(TcpStream::connect(way.to).await?), String::new());
+            stream.read_line(&mut greeting).await?;
+            self.answered(attempt, &greeting, stream.get_ref().local_addr()?)?;
+            Ok(stream)
+        })
+        .await?
+    }
+
+    async fn connect_steadily(self, way: Way) -> io::Result<()> {
+        let (mut pace, mut running) =
+            (interval(if way.is_local { 4 * PACE } else { PACE }), JoinSet::new());
+        while self.stop.run_until_cancelled(pace.tick()).await.is_some() {
+            let (this, attempt) = (self.clone(), self.begin(Kind::Short, way));
+            running.spawn(
+                async move { this.end(attempt, this.connect(attempt, way).await.map(drop)) },
+            );
+            while running.try_join_next().is_some() {}
+        }
+        running.join_all().await;
+        Ok(())
+    }
+
+    /// Keeps a connection open, and opens the next one when it ends.
+    async fn keep_open(self, way: Way, is_idle: bool) -> io::Result<()> {
+        while !self.stop.is_cancelled() {
+            let attempt = self.begin(Kind::Open, way);
+            self.end(
+                attempt,
+                async { self.talk(self.connect(attempt, way).await?, is_idle).await }.await,
+            );
+            sleep(4 * PACE).await;
+        }
+        Ok(())
+    }
+
+    async fn talk(&self, mut stream: BufReader<TcpStream>, is_idle: bool) -> io::Result<()> {
+        for number in 0_u64.. {
+            tokio::select! {
+                () = sleep(4 * PACE), if !is_idle => {}
+                () = self.stop.cancelled() => {}
+                read = stream.read_u8() => return Err(read.err().unwrap_or_else(|| io::Error::other("a byte too many"))),
+            }
+            let is_last = self.stop.is_cancelled();
+            stream.write_u64(number).await?;
+            let echo = tokio::select! {
+                echo = stream.read_u64() => echo?,
+                () = async { self.stop.cancelled().await; sleep(LAST).await } => return Err(io::Error::other("it hangs")),
+            };
+            if echo != number {
+                return Err(io::Error::other(format!("sent {number}, got {echo}")));
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends datagrams of one flow, each after the answer to the last one.
+    async fn send_steadily(self, way: Way) -> io::Result<()> {
+        let socket = UdpSocket::bind("0.0.0.0:0").await?;
+        while self.stop.run_until_cancelled(sleep(2 * PACE)).await.is_some() {
+            let attempt = self.begin(Kind::Datagram, way);
+            let exchange = async {
+                let (number, mut answer) = ((attempt as u64).to_be_bytes(), [0; 64]);
+                socket.send_to(&number, way.to).await?;
+                loop {
+                    let length = socket.recv(&mut answer).await?;
+                    if let Some(greeting) = answer[..length].strip_prefix(&number) {
+                        return self.answered(
+                            attempt,
+                            &String::from_utf8_lossy(greeting),
+                            socket.local_addr()?,
+                        );
+                    }
+                }
+            };
+            self.end(attempt, async { timeout(ANSWER, exchange).await? }.await);
+        }
+        Ok(())
+    }
+
+    async fn ask_readiness(self, node: usize) -> io::Result<()> {
+        while self.stop.run_until_cancelled(sleep(2 * PACE)).await.is_some() {
+            let asked = self.start.elapsed();
+            let ask = timeout(2 * ANSWER, async {
+                let (mut stream, mut response) =
+                    (TcpStream::connect(("127.0.0.1", HTTP_PORT)).await?, String::new());
+                stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
+                stream.read_to_string(&mut response).await?;
+                let (head, body) =
+                    response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+                io::Result::Ok(format!(
+                    "{} {}",
+                    head.split(' ').nth(1).unwrap_or_default(),
+                    body.trim()
+                ))
+            });
+            let response = async { ask.await? }.await.unwrap_or_else(|error| error.to_string());
+            self.record().readiness.push((node, asked, response));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,247 @@
+//! The cluster, and the faults as commands.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::Write,
+    net::TcpListener,
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, stream};
+use portolan_testbed::{Process, Signal, wait_until};
+
+use crate::{
+    schedule::Fault,
+    traffic::{Server, serve},
+};
+
+pub(crate) const NODES: usize = 5;
+/// The first nodes have the fast path.
+pub(crate) const FAST_NODES: usize = 3;
+
+/// A service with traffic: its name, its port, and the nodes of its lasting tasks. The fast path leaves `mixed` to the
+/// relay, because some of its tasks run on nodes without one.
+pub(crate) const SERVICES: [(&str, u16, &[usize]); 3] =
+    [("fast", 8001, &[0, 1, 2]), ("mixed", 8002, &[1, 3, 4]), ("lone", 8003, &[2])];
+/// The port of a service without traffic.
+const SPARE: u16 = 8004;
+
+/// Starts an agent with the configuration, the log and the programs of its node's directory.
+const WRAPPER: &str =
+    r#"dir=${4%/key}; PATH=$dir/bin:$PATH exec "$@" --config "$dir/config.toml" 2>>"$dir/fifo""#;
+/// An `nft` that does not answer while a file exists.
+const NFT: &str =
+    "#!/bin/sh\nwhile [ -e \"$0.hangs\" ]; do sleep 0.2; done\nPATH=${PATH#*:} exec nft \"$@\"\n";
+
+pub(crate) struct World {
+    /// The servers and their tasks. The last one may be an extra task.
+    tasks: Vec<(Server, Task)>,
+    /// Each agent's log, and the program that copies it to a file.
+    logs: Vec<(File, Process)>,
+    other_listener: Option<TcpListener>,
+    made: usize,
+    pub cluster: Cluster,
+}
+
+fn stack(name: &str, port: u16, options: &str) -> String {
+    format!(
+        "services:\n  {name}:\n    ports: ['{port}:80', '{port}:80/udp']\n    x-portolan: {{drain: 1s, {options}}}\n"
+    )
+}
+
+impl World {
+    pub(crate) fn start() -> Result<Self> {
+        let under = ["sh", "-c", WRAPPER, "sh"].map(str::to_owned).into();
+        let mut cluster = Cluster::prepare("chaos", Options::nodes(NODES).under(under))?;
+        let mut logs = Vec::new();
+        for node in 0..NODES {
+            cluster.set_plane(node, if node < FAST_NODES { Plane::Ebpf } else { Plane::Relay });
+            let [config, bin, nft, fifo] =
+                ["config.toml", "bin", "bin/nft", "fifo"].map(|name| cluster.file(node, name));
+            fs::write(config, "")?;
+            fs::create_dir(bin)?;
+            fs::write(&nft, NFT)?;
+            fs::set_permissions(nft, fs::Permissions::from_mode(0o755))?;
+            let machine = cluster.node(node);
+            machine.run(["mkfifo".as_ref(), fifo.as_os_str()])?;
+            let log = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .custom_flags(libc::O_NONBLOCK)
+                .open(&fifo)?;
+            logs.push((log, machine.spawn(machine.command("cat").arg(fifo))?));
+            cluster.start_agent(node)?;
+        }
+        cluster.wait_ready()?;
+        let mut world = Self { tasks: Vec::new(), logs, other_listener: None, made: 0, cluster };
+        for (name, port, nodes) in SERVICES.into_iter().chain([("spare", SPARE, &[0][..])]) {
+            world.cluster.apply(0, &stack(name, port, ""))?;
+            world.cluster.wait_healthy_everywhere(name, 0)?;
+            nodes.iter().try_for_each(|node| world.add_task(name, *node, false))?;
+        }
+        world.agrees()?;
+        Ok(world)
+    }
+
+    fn add_task(&mut self, service: &str, node: usize, is_extra: bool) -> Result<()> {
+        self.made += 1;
+        let netns = self.cluster.lab.task(&format!("t{}", self.made))?;
+        let server = serve(&netns, node, is_extra)?;
+        self.tasks.push((server, self.cluster.add_task(netns, node, service)?));
+        Ok(())
+    }
+
+    pub(crate) fn begin(&mut self, fault: Fault, node: usize) -> Result<()> {
+        let cluster = &mut self.cluster;
+        match fault {
+            Fault::Pause => cluster.agent(node)?.signal(Signal::STOP),
+            Fault::Kill => cluster.kill_agent(node),
+            Fault::Restart => cluster.agent(node)?.signal(Signal::QUIT),
+            Fault::Reload => cluster.agent(node)?.signal(Signal::HUP),
+            Fault::Leave => cluster.agent(node)?.signal(Signal::TERM),
+            Fault::BadReload => {
+                fs::write(cluster.file(node, "config.toml"), "log_formt = 'json'\n")?;
+                cluster.agent(node)?.signal(Signal::HUP)
+            }
+            Fault::Abandon => {
+                cluster.kill_agent(node)?;
+                self.other_listener = Some(stream::listen(cluster.node(node), SPARE)?);
+                Ok(())
+            }
+            Fault::Cable => cluster.lab.link_down(cluster.node(node)),
+            Fault::Cut | Fault::Split | Fault::NoGossip | Fault::NoTunnel => {
+                self.drop_packets(fault, node)
+            }
+            Fault::Death => {
+                self.drop_packets(fault, node)?;
+                self.cluster.kill_agent(node)
+            }
+            Fault::StalledLog => {
+                let (log, reader) = &mut self.logs[node];
+                reader.signal(Signal::STOP)?;
+                let is_full = (0..1000).any(|_| log.write(&[b'\n'; 1024]).is_err());
+                ensure!(is_full, "the log's pipe does not fill");
+                Ok(())
+            }
+            // The agent cannot create the file of this name.
+            Fault::RefusingDisk => wait_until(PATIENCE, "no save is in progress", || {
+                Ok(Some(fs::create_dir(cluster.file(node, "state/node.json.new"))?))
+            }),
+            Fault::HangingNft => Ok(fs::write(cluster.file(node, "bin/nft.hangs"), "")?),
+            Fault::ExtraTask => {
+                self.add_task(if node < FAST_NODES { "fast" } else { "mixed" }, node, true)
+            }
+            Fault::ExtraService => {
+                cluster.apply(node, &stack("extra", 8005, ""))?;
+                cluster.apply(node, &stack("mixed", 8002, "udp_idle_timeout: 1m")).map(drop)
+            }
+        }
+    }
+
+    pub(crate) fn end(&mut self, fault: Fault, node: usize) -> Result<()> {
+        let cluster = &mut self.cluster;
+        match fault {
+            Fault::Pause => cluster.agent(node)?.signal(Signal::CONT),
+            Fault::Kill => cluster.start_agent(node),
+            Fault::Restart | Fault::Leave => {
+                let status = cluster.agent(node)?.wait(PATIENCE)?;
+                ensure!(status.success(), "the agent ended with {status}");
+                cluster.start_agent(node)
+            }
+            Fault::Reload => Ok(()),
+            Fault::BadReload => {
+                cluster.wait_for(node, "the refusal", &["status"], |status| {
+                    status.to_string().contains("log_formt")
+                })?;
+                Ok(fs::write(cluster.file(node, "config.toml"), "")?)
+            }
+            Fault::Abandon => {
+                let listener = self.other_listener.take().context("no listener")?;
+                let _client = stream::connect(&cluster.client, cluster.node(node).at(SPARE))?;
+                listener.set_nonblocking(true)?;
+                wait_until(Duration::from_secs(2), "the other listener gets the port", || {
+                    Ok(listener.accept().ok())
+                })?;
+                drop(listener);
+                cluster.start_agent(node)
+            }
+            Fault::Cable => cluster.lab.link_up(cluster.node(node)),
+            Fault::Cut | Fault::Split | Fault::NoGossip | Fault::NoTunnel => {
+                self.pass_packets(fault, node)
+            }
+            Fault::Death => {
+                self.pass_packets(fault, node)?;
+                self.cluster.start_agent(node)
+            }
+            Fault::StalledLog => self.logs[node].1.signal(Signal::CONT),
+            Fault::RefusingDisk => Ok(fs::remove_dir(cluster.file(node, "state/node.json.new"))?),
+            Fault::HangingNft => Ok(fs::remove_file(cluster.file(node, "bin/nft.hangs"))?),
+            Fault::ExtraTask => {
+                let (_, task) = self.tasks.last().context("no task")?;
+                cluster.cli(node, &["task", "drain", &task.id]).map(drop)
+            }
+            Fault::ExtraService => {
+                cluster.cli(node, &["rm", "extra"])?;
+                cluster.apply(node, &stack("mixed", 8002, "")).map(drop)
+            }
+        }
+    }
+
+    /// Makes the switch drop the packets of a fault, in a table of its own.
+    fn drop_packets(&self, fault: Fault, node: usize) -> Result<()> {
+        let names = |nodes: std::ops::Range<usize>| {
+            nodes.map(|at| format!("n{}", at % NODES + 1)).collect::<Vec<_>>().join(", ")
+        };
+        let (inside, outside) = match fault {
+            Fault::Split => (names(node..node + 2), names(node + 2..node + NODES)),
+            _ => (names(node..node + 1), names(node + 1..node + NODES) + ", c1"),
+        };
+        let which = match fault {
+            Fault::NoGossip => "meta l4proto { tcp, udp } th dport 7946",
+            Fault::NoTunnel => "udp dport 4789",
+            _ => "",
+        };
+        let rule = |from, to| format!("iifname {{ {from} }} oifname {{ {to} }} {which} drop;");
+        let rules = rule(&inside, &outside) + &rule(&outside, &inside);
+        let table = format!(
+            "table bridge {fault:?}{node} {{ chain faults {{ type filter hook forward priority 0; {rules} }}; }}"
+        );
+        self.cluster.lab.switch().run(["nft", &table]).map(drop)
+    }
+
+    fn pass_packets(&self, fault: Fault, node: usize) -> Result<()> {
+        self.cluster
+            .lab
+            .switch()
+            .run(["nft", &format!("delete table bridge {fault:?}{node}")])
+            .map(drop)
+    }
+
+    /// Waits until all nodes are ready, have the same records, and serve all lasting tasks.
+    pub(crate) fn agrees(&mut self) -> Result<()> {
+        let cluster = &self.cluster;
+        let agreed = cluster.wait_ready().and_then(|()| {
+            SERVICES.iter().try_for_each(|(name, _, nodes)| {
+                if nodes.iter().all(|node| *node < FAST_NODES) {
+                    cluster.wait_served(name, nodes.len())
+                } else {
+                    cluster.wait_healthy_everywhere(name, nodes.len())
+                }
+            })?;
+            wait_until(PATIENCE, "all nodes agree", || {
+                let seen = |node| Ok((cluster.table_hash(node)?, cluster.json(node, &["tasks"])?));
+                let all = (0..NODES).map(seen).collect::<Result<Vec<_>>>()?;
+                ensure!(all.iter().all(|seen| *seen == all[0]), "{all:?}");
+                Ok((!all[0].1.to_string().contains("draining")).then_some(()))
+            })
+        });
+        let logs = || {
+            self.logs.iter().map(|(_, reader)| reader.log_tail()).collect::<Vec<_>>().join("\n\n")
+        };
+        agreed.with_context(logs)?;
+        self.tasks.retain(|(server, _)| !server.is_extra);
+        Ok(())
+    }
+}
