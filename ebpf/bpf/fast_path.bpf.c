@@ -293,15 +293,18 @@ __noinline int skip_bridging(struct __sk_buff *skb)
 	return task && task->ifindex == skb->ifindex && task->bridge ? bpf_redirect(task->bridge, BPF_F_INGRESS) : TCX_NEXT;
 }
 
+/* The results of `unpack`, besides 0. */
+enum { UNPACKED = 1, FOR_THE_LINK };
+
 /* Takes a packet of another node's fast path out of the tunnel. Otherwise the kernel would do it later, after its packet
- * filters and a route lookup, which takes a fifth of the time of a request. Returns false if the packet is not such a
+ * filters and a route lookup, which takes a fifth of the time of a request. Returns 0 if the packet is not such a
  * packet, or if the kernel has to unpack it. */
 __noinline int unpack(struct __sk_buff *skb)
 {
 	__u32 key = 0;
 	struct host *node = bpf_map_lookup_elem(&host, &key);
 	struct scratch *scratch = get_scratch();
-	if (!node || !scratch || skb->ifindex != node->underlay_link || skb->vlan_present || node->handover != HANDOVER_DONE)
+	if (!node || !scratch || skb->ifindex != node->underlay_link || skb->vlan_present)
 		return 0;
 	/* If the network card has joined several packets, only the kernel can unpack them. */
 	if (skb->protocol != htons(ETH_P_IP) || skb->gso_size || !reach(skb, L4 + 8))
@@ -332,6 +335,10 @@ __noinline int unpack(struct __sk_buff *skb)
 	struct network *network = id ? bpf_map_lookup_elem(&networks, id) : 0;
 	if (!network || ntohl(ip->daddr) != network->underlay || !bpf_map_lookup_elem(&peers, &from))
 		return 0;
+	/* Either build may know the flow, and only at the VXLAN link can both look at the packet. The other build's program on
+	 * the card would unpack it, and drop it if it does not know the flow. */
+	if (node->handover != HANDOVER_DONE)
+		return FOR_THE_LINK;
 	scratch->origin = (struct origin){from, *id};
 	struct label copy = *label;
 	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) && !bpf_skb_store_bytes(skb, 0, &copy, sizeof(copy), 0);
@@ -377,7 +384,10 @@ __noinline int examine(struct __sk_buff *skb)
 	struct scratch *scratch = get_scratch();
 	if (!scratch || handover_step() == HANDOVER_PREPARED)
 		return TCX_NEXT;
-	return handle(skb, scratch, unpack(skb) ? FROM_MESH : FROM_OUTSIDE);
+	int unpacked = unpack(skb);
+	if (unpacked == FOR_THE_LINK)
+		return TCX_PASS;
+	return handle(skb, scratch, unpacked == UNPACKED ? FROM_MESH : FROM_OUTSIDE);
 }
 
 SEC("classifier")

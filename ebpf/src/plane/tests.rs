@@ -44,6 +44,7 @@ use crate::{
 };
 
 const NEXT: u32 = u32::MAX;
+const PASS: u32 = 0;
 const DROP: u32 = 2;
 const REDIRECT: u32 = 7;
 

@@ -10,7 +10,6 @@ use rustix::net::{
 use super::*;
 use crate::links::FROM_AGENT;
 
-const PASS: u32 = 0;
 /// `ETH_P_ALL` (`linux/if_ether.h`), in the network's order.
 const ALL: u32 = 0x0003_u16.to_be() as u32;
 

@@ -1,6 +1,7 @@
 //! Tests of packets that the program on the card takes out of the tunnel itself, without the VXLAN link.
 
 use super::*;
+use crate::layout::HANDOVER_RUNNING;
 
 const MEMBER: [u8; 4] = [10, 77, 0, 12];
 const TUNNEL_PORT: u16 = 4789;
@@ -38,6 +39,18 @@ fn a_packet_arrives_the_same_with_and_without_the_vxlan_link() {
         assert_eq!(verdict, REDIRECT);
         assert_eq!(out[..frame.len()], by_link.1);
         assert_eq!(rig.flow(REMOTE, CLIENT, 6).unwrap().node, host_order(MEMBER.into()));
+    });
+}
+
+/// The programs of the other build come next. They would unpack the packet, and drop it if only this build knows its flow.
+#[test]
+fn during_a_handover_the_packet_goes_to_the_vxlan_link_at_once() {
+    only(V4, |rig| {
+        rig.serve(Protocol::Tcp, &[REMOTE]);
+        let packet = packed(MEMBER, 4096, &tunnelled(rig));
+        unpack_on_lo(rig);
+        rig.plane.write_handover(HANDOVER_RUNNING).unwrap();
+        assert_eq!(rig.run_alone("lo", FROM_OUTSIDE, &packet, 0), (PASS, packet));
     });
 }
 

@@ -101,7 +101,7 @@ fn a_contested_slice_stays_with_the_older_claim() {
     // An absent node keeps its claim and its routes.
     catalog.set_owner(b, false, [attach(10)]);
     let snapshot = catalog.snapshot(true);
-    assert_eq!(Vec::from_iter(snapshot.networks[&name("app")].slices.keys()), [&b]);
+    assert_eq!(snapshot.networks[&name("app")].slices.keys().collect::<Vec<_>>(), [&b]);
     let next = slice(&snapshot, a, &name("app"), 30).unwrap();
     assert!(!next.prefix.overlaps(prefix));
 }
