@@ -9,7 +9,7 @@ pub enum Reach {
     /// The data path answers.
     #[default]
     Answers,
-    /// The data path answers, but the agent has been silent for so long that its records may be wrong.
+    /// The data path answers, but the records may be wrong: the agent has been silent for long, or the node is just back.
     Unattended,
     /// The data path does not answer.
     Silent {

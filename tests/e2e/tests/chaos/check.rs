@@ -163,7 +163,12 @@ fn missed_effects(event: &Event, record: &Record, events: &[Event]) -> Vec<Strin
                 .failure
                 .as_ref()
                 .is_some_and(|(at, _)| *at < event.begun + seconds(30) + 2 * NOTICE);
-            attempt.kind == Kind::Open && is_there && is_sound(attempt.way.entry) && !has_ended
+            // An idle client may not know yet that an earlier fault has ended its connection.
+            attempt.kind == Kind::Open
+                && is_there
+                && is_sound(attempt.way.entry)
+                && !has_ended
+                && !may_end(attempt, event.from, events)
         });
         missed.extend(outlived.map(|attempt| format!("not reset in time: {attempt}")));
         let is_slow = |attempt: &&Attempt| {

@@ -28,6 +28,10 @@ const TOGETHER: Duration = Duration::from_secs(10);
 const SUSPICION: Duration = Duration::from_secs(4);
 /// The silence of an agent after which its node's tasks are a last resort.
 const UNATTENDED: Duration = Duration::from_mins(10);
+/// The time for which the tasks of a node that is back stay a last resort, because some may have ended unheard. Gossip
+/// finds the node's agent within it, and then needs [`EXCHANGE`] for its records.
+const RETURN: Duration = Duration::from_secs(5);
+const EXCHANGE: Duration = Duration::from_millis(300);
 
 /// The knowledge about another node that does not come from probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +95,8 @@ struct Watch {
     /// The part of it since the agent has last been silent.
     with_agent: Duration,
     agent_silence: Duration,
+    /// The time for which the node's records may still be those from before its silence.
+    doubt: Duration,
     /// True if the node has ever answered. If not, a filter may drop only the probes.
     has_answered: bool,
 }
@@ -105,6 +111,7 @@ impl Watch {
             counted: Duration::ZERO,
             with_agent: Duration::ZERO,
             agent_silence: Duration::ZERO,
+            doubt: Duration::ZERO,
             has_answered: false,
         }
     }
@@ -116,6 +123,7 @@ impl Watch {
     fn clear(&mut self) {
         *self = Self {
             agent_silence: self.agent_silence,
+            doubt: self.doubt,
             has_answered: self.has_answered,
             due: (!self.peer.agent_answers).then_some(WATCHFUL),
             ..Self::new(self.peer)
@@ -132,6 +140,7 @@ impl Watches {
             let before = std::mem::replace(&mut watch.peer, peer);
             if peer.agent_answers {
                 watch.agent_silence = Duration::ZERO;
+                watch.doubt = watch.doubt.min(EXCHANGE);
             }
             if (before.gateway, before.underlay) != (peer.gateway, peer.underlay) {
                 watch.clear();
@@ -153,6 +162,9 @@ impl Watches {
     /// Notes an answer of a node's kernel.
     pub(super) fn answered(&mut self, node: NodeId) {
         if let Some(watch) = self.all.get_mut(&node) {
+            if watch.is_silent() && !watch.peer.agent_answers {
+                watch.doubt = RETURN;
+            }
             watch.has_answered = true;
             watch.clear();
         }
@@ -165,9 +177,10 @@ impl Watches {
         }
     }
 
-    /// Returns the time until [`Self::probes`] has work.
+    /// Returns the time until [`Self::probes`] has work or a doubt ends.
     pub(super) fn rest(&self) -> Duration {
-        let dues = self.all.values().filter_map(|watch| watch.due);
+        let doubts = self.all.values().map(|watch| watch.doubt).filter(|left| !left.is_zero());
+        let dues = self.all.values().filter_map(|watch| watch.due).chain(doubts);
         dues.chain(self.is_suspicious.then_some(self.calm)).fold(self.round, Duration::min)
     }
 
@@ -179,6 +192,7 @@ impl Watches {
         self.calm = self.calm.saturating_sub(time);
         for watch in self.all.values_mut() {
             watch.due = watch.due.map(|due| due.saturating_sub(time));
+            watch.doubt = watch.doubt.saturating_sub(time);
             let of = |counts: bool| if counts { time } else { Duration::ZERO };
             let (waits, agent) = (watch.unanswered > 0, watch.peer.agent_answers);
             watch.agent_silence += of(!agent);
@@ -224,7 +238,7 @@ impl Watches {
                 if together.contains(node) || watch.with_agent >= SUSPICION {
                     silence.cut_off.insert(*node);
                 }
-            } else if watch.agent_silence >= UNATTENDED {
+            } else if watch.agent_silence >= UNATTENDED || !watch.doubt.is_zero() {
                 silence.reach.insert(*node, Reach::Unattended);
             }
         }

@@ -74,8 +74,19 @@ fn a_dead_node_is_silent_soon_and_its_time_counts_from_the_first_probe() {
     let silence = world.run(28.5);
     assert_eq!(counted(&silence, 1), Some(30_000));
     assert!(silence.cut_off.is_empty() && !silence.isolated);
-    world.set(&[1], &[]);
-    assert_eq!(world.run(0.3), Silence::default());
+}
+
+#[test]
+fn a_node_that_is_back_is_a_last_resort_until_its_agent_is_heard_or_for_five_seconds() {
+    for (no_agent, seconds) in [(&[][..], 0.4), (&[1], 4.2)] {
+        let mut world = World::new(4);
+        world.set(&[1], &[1]);
+        world.run(10.0);
+        world.set(&[1], &[]);
+        assert_eq!(world.run(1.1).reach, [(id(1), Reach::Unattended)].into());
+        world.set(no_agent, &[]);
+        assert_eq!(world.run(seconds), Silence::default());
+    }
 }
 
 #[test]

@@ -55,7 +55,7 @@ impl Facts {
         let problems = with_tasks.iter().filter_map(|node| {
             let problem = match self.silence.reach.get(node) {
                 Some(Reach::Silent { .. }) => "it does not answer through the overlay; new flows avoid its tasks",
-                Some(Reach::Unattended) => "its agent has been silent for 10 minutes, so new flows avoid its tasks; start the agent, or run `portolan leave --clean` there",
+                Some(Reach::Unattended) => "its agent is silent and its records may be outdated, so new flows avoid its tasks; if this lasts, start the agent, or run `portolan leave --clean` there",
                 _ if self.snapshot.away.contains_key(node) => "its agent is silent, but its tasks still answer and get flows",
                 _ => return None,
             };

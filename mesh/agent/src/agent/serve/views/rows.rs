@@ -221,7 +221,7 @@ impl Facts {
             TaskState::Draining => match view.standing {
                 Standing::Leaving => "its node is leaving".to_owned(),
                 Standing::Unattended => {
-                    "its node's agent has been silent for 10 minutes".to_owned()
+                    "its node's agent is silent, and the task may have ended".to_owned()
                 }
                 _ => "its node is draining".to_owned(),
             },
