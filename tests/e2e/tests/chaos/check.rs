@@ -62,6 +62,17 @@ fn during(
     events.iter().filter(move |event| event.from <= to && from <= event.until + after)
 }
 
+/// Returns the nodes that have left and returned while the `nft` of another one hung. Their routes wait there.
+fn unrouted<'a>(
+    node: usize,
+    faults: impl Iterator<Item = &'a Event>,
+    events: &'a [Event],
+) -> impl Iterator<Item = usize> {
+    let hangs = faults.filter(move |event| event.fault == Fault::HangingNft && event.node == node);
+    let near = hangs.flat_map(|hang| during(events, hang.from, hang.until, NOTICE));
+    near.filter(|event| event.fault == Fault::Leave).map(|event| event.node)
+}
+
 /// Returns true if a connection that a task had answered may end at this time.
 fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     let (entry, Some(answer)) = (attempt.way.entry, attempt.answer) else { return false };
@@ -87,17 +98,20 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     let is_separated = |task: &usize| {
         faults.clone().any(|event| {
             event.separates(way.entry, *task) || event.fault == Fault::Leave && event.node == *task
-        })
+        }) || unrouted(way.entry, faults.clone(), events).any(|node| node == *task)
     };
     let is_fast = way.entry < FAST_NODES && tasks.iter().all(|node| *node < FAST_NODES);
     // Only a relay, or a fast path that sees the client's SYN again, can try another task.
     let cannot_retry = attempt.kind == Kind::Datagram || way.is_local && is_fast;
     let is_stale = faults.clone().any(|event| event.stops_agent(way.entry));
+    // A new agent that hears no gossip waits for it some seconds, and is not ready meanwhile.
+    let is_new = during(events, attempt.began, at, 2 * NOTICE).any(|it| it.ends_agent(way.entry));
     let allows = |event: &Event| {
         let separates = (0..NODES).any(|task| event.separates(way.entry, task));
         let late = if cannot_retry { NOTICE } else { Duration::from_millis(100) };
         !way.is_local && event.hides(way.entry)
             || event.stops_agent(way.entry) && (!is_fast || event.fault == Fault::Leave)
+            || is_new && !is_fast && event.fault == Fault::NoGossip && event.node == way.entry
             || separates && (attempt.began <= event.begun + late || cannot_retry && is_stale)
             || attempt.kind == Kind::Datagram
                 && matches!(event.fault, Fault::ExtraTask | Fault::Leave)
@@ -136,10 +150,11 @@ fn is_right(node: usize, at: Duration, response: &str, events: &[Event]) -> bool
             });
     }
     // A dead node makes no other one unready, even if it had the only task.
-    let mut faults = during(events, at, at + NOTICE, NOTICE);
+    let faults = during(events, at, at + NOTICE, NOTICE);
     let is_cut_off = faults
+        .clone()
         .any(|event| (0..NODES).any(|other| event.separates(node, other) && !event.hides(other)));
-    response.starts_with("503") && is_cut_off
+    response.starts_with("503") && (is_cut_off || unrouted(node, faults, events).next().is_some())
 }
 
 /// Returns the effects that a fault must have, and did not.
