@@ -99,6 +99,8 @@ pub(crate) struct FastPath {
     sweep_at: Instant,
     unswept: Option<String>,
     renew_at: Instant,
+    /// The ports of Swarm's mesh at the last renewal.
+    shared: BTreeSet<portolan_plane::Frontend>,
     /// Two counters at the last check: connections whose direct replies were lost, and all
     /// connections to tasks of this node. Without direct server return they stay 0.
     direct: [u64; 2],
@@ -158,6 +160,7 @@ impl FastPath {
             sweep_at: Instant::now(),
             unswept: None,
             renew_at: Instant::now(),
+            shared: BTreeSet::new(),
             direct: [0; 2],
             undelivered: None,
         }
@@ -291,13 +294,14 @@ impl FastPath {
         Some(self.sweep_at)
     }
 
-    /// Renews the lease of the programs if that is due. Call this at least every second.
+    /// Renews the lease of the programs if that is due, or if Swarm's mesh has other ports: the agent may end before
+    /// the next renewal. Call this at least every second.
     pub(crate) fn renew<S: DataPlane>(
         &mut self,
         planes: &mut Planes<S, EbpfPlane>,
         relay_port: u16,
     ) {
-        if Instant::now() < self.renew_at {
+        if Instant::now() < self.renew_at && self.shared == *planes.shared() {
             return;
         }
         let shared = planes.shared().clone();
@@ -306,6 +310,7 @@ impl FastPath {
             if let Err(error) = plane.renew(Lease { time: LEASE, relay_port, shared: &shared }) {
                 self.note(Err(vec![error.into()]));
             }
+            self.shared = shared;
         }
     }
 
