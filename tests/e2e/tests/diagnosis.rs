@@ -163,8 +163,15 @@ fn kernel(cluster: &mut Cluster) -> Result<()> {
     let n1 = cluster.node(0);
     let routes = n1.run(["ip", "route", "show", "dev", "ptvx"])?.stdout;
     let to = routes.split_whitespace().next().context("no route to n2")?;
-    n1.run(["ip", "route", "del", to])?;
-    wait_says(cluster, 0, &["verify"], 1, &[&format!("route {to} is missing"), "SIGHUP"])?;
+    // Any change in the cluster makes the agent restore the route, and the task's failure is still spreading.
+    wait_until(PATIENCE, "verify names the missing route", || {
+        n1.output(["ip", "route", "del", to])?;
+        let Output { status, stdout, stderr, .. } = cluster.try_cli(0, &["verify"])?;
+        let said = stdout + &stderr;
+        let named = said.contains(&format!("route {to} is missing")) && said.contains("SIGHUP");
+        ensure!(status.code() == Some(1) && named, "{said}");
+        Ok(Some(()))
+    })?;
     // Apply the remedy that the message names.
     cluster.agent(0)?.signal(Signal::HUP)?;
     wait_says(cluster, 0, &["verify"], 0, &["agree"])
