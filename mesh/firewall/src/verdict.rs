@@ -23,6 +23,10 @@ pub struct Node {
     pub own: Clients,
     /// The bridges to which Docker forwards packets for published ports, with their subnets.
     pub containers: Vec<Link>,
+    /// The link that leads to the gate, with the addresses behind it.
+    pub gate: Option<Link>,
+    /// The clients whose packets the kernel forwards, by the name of their link: all of IPv4, of IPv6, or of both.
+    pub forwarding: BTreeMap<String, Clients>,
 }
 
 /// A link on which clients' packets arrive.
@@ -49,6 +53,8 @@ pub struct Firewall {
 pub struct Verdict {
     /// Clients that certainly get in, because no rule keeps them out.
     pub open: Clients,
+    /// Clients whose packets the kernel judges on their way to the gate as it would on their way to a container of Docker.
+    pub gated: Clients,
     /// The clients in `open` whose packets certainly reach a process on the node. Default policies may keep out the
     /// others, but do not concern published ports on the fast path.
     pub let_in: Clients,
@@ -210,6 +216,7 @@ impl Firewall {
             relay_can_ask: same && !unsure.is_empty(),
             relay_is_shut: !is_named && v4.meets(&shut_out.closed),
             let_in: open.less(&shut_out.closed).less(&shut_out.unsure),
+            gated: Clients::all().less(&here_closed).less(&here_unsure),
             by_docker_user: unsure,
             open,
             closing: here.closing.into_iter().chain(forwarded.closing).collect(),

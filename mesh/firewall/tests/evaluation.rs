@@ -38,6 +38,7 @@ fn node(cards: &[&str]) -> Node {
             name: "docker_gwbridge".to_owned(),
             clients: clients("172.18.0.0/16"),
         }],
+        ..Node::default()
     }
 }
 

@@ -232,7 +232,12 @@ fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
     let Some(node_network) = node_network else {
         let links = subnets.keys().filter(|name| *name != "lo");
         let links = links.map(|name| Link { name: name.clone(), clients: Clients::all() });
-        return Node { links: links.collect(), own: Clients::none(), containers };
+        return Node {
+            links: links.collect(),
+            own: Clients::none(),
+            containers,
+            ..Node::default()
+        };
     };
     let near = node_network.containers.iter().copied().map(IpNetwork::V4);
     let near: Clients = near.collect();
@@ -253,7 +258,7 @@ fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
     // Clients outside the node cannot reach the DNS server's address.
     let own = node_network.own.iter().copied();
     let own = own.filter(|ip| node_network.resolver.is_none_or(|resolver| *ip != resolver));
-    Node { links: links.collect(), own: own.collect(), containers }
+    Node { links: links.collect(), own: own.collect(), containers, ..Node::default() }
 }
 
 #[cfg(test)]
