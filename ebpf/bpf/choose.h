@@ -173,6 +173,11 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 		int doubtful = backend->ejected > now || (caller->avoided && backend->node == caller->avoided);
 		if (doubtful && !by_table && try < LAST_TRIES)
 			continue;
+		/* The relay gives the flow to this backend. There is no way from the gate to the relay. */
+		if (backend->beyond && p->gated)
+			continue;
+		if (backend->beyond)
+			return -TO_RELAY_NO_BACKEND;
 		/* A packet cannot leave by the link on which it arrived, so the fast path cannot connect a task to
 		 * itself. */
 		if (caller->link && !backend->node && backend->ifindex == caller->link) {

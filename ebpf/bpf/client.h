@@ -2,7 +2,7 @@
 /* The client's node: forwards clients' packets to tasks, and the replies to clients. */
 #pragma once
 #include "deliver.h"
-#include "lease.h"
+#include "foreign.h"
 #include "too_big.h"
 
 /* Converts an idle timeout to seconds for a label, rounded up. Returns 0 (no timeout) if it does not fit. */
@@ -25,7 +25,7 @@ __noinline int forward(struct __sk_buff *skb)
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
 	if (!network)
 		return drop(DROP_FAILED);
-	struct label label = {.local = 2, .kind = to->asked ? ASK_TASK : TO_TASK, .task = to->key.saddr.word[3], .source = 2, .asked = to->asked, .port = to->key.sport, .idle = to->asked ? htons(to->asked >> 8) : seconds(to->idle_ms)};
+	struct label label = {.local = 2, .kind = to->asked ? ASK_TASK : TO_TASK, .task = to->key.saddr.word[3], .source = 2, .asked = to->asked ? to->asked : to->flags, .port = to->key.sport, .idle = to->asked ? htons(to->asked >> 8) : seconds(to->idle_ms)};
 	clamp_mss(skb, p, network);
 	return encapsulate(skb, id, to->node, &label) ? drop(DROP_FAILED) : set_exit(scratch, network->ifindex, BY_LINK);
 }
@@ -38,6 +38,7 @@ static __always_inline void set_delivery(struct scratch *scratch, const struct p
 	to->network = f->network;
 	to->idle_ms = f->idle_ms;
 	to->asked = 0;
+	to->flags = (f->state & GATED ? DELIVER_NO_DIRECT : 0) | (has_task_as_client(f) ? DELIVER_FROM_TASK : 0);
 }
 
 /* The reasons why a client's packet begins a new flow. */
@@ -150,26 +151,14 @@ static __always_inline __u32 exceeded_mtu(struct __sk_buff *skb, const struct pa
 	return network && is_too_big(skb, p, mtu_of(network, p)) ? mtu_of(network, p) : 0;
 }
 
-/* Returns true if an outside client's packet without a flow belongs to Swarm's mesh or to another listener, because the
- * lease has run out. Takes the tuple from `scratch`. */
-__noinline int yields(struct __sk_buff *skb)
+/* Leaves a new flow to the relay, or to Swarm's mesh. A socket shows the relay's connections, and nothing shows the
+ * others. */
+static __always_inline int leave_flow(const struct scratch *scratch, enum counter reason)
 {
-	struct scratch *scratch = get_scratch();
-	if (!scratch)
-		return 0;
 	const struct tuple *t = &scratch->tuple;
-	int midway = t->proto == IPPROTO_TCP && !is_syn(&scratch->packet);
-	if (midway && bpf_map_lookup_elem(&yielded, t))
-		return 1;
-	const struct host *node = abandoned(scratch->packet.now);
-	if (!node)
-		return 0;
-	if (!has_port(&shared_ports, t->proto, t->dport))
-		return !midway && has_other_listener(skb, node, t->proto, &t->daddr, t->dport);
-	__u32 present = 1;
-	if (t->proto == IPPROTO_TCP)
-		bpf_map_update_elem(&yielded, t, &present, BPF_ANY);
-	return 1;
+	if (t->proto == IPPROTO_TCP && has_port(&shared_ports, t->proto, t->dport))
+		note_foreign(t, scratch->packet.now);
+	return leave(reason);
 }
 
 /* Handles a packet to a frontend that belongs to no live flow. `link` is the calling task's link, and 0 for a client
@@ -194,31 +183,42 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		bpf_map_delete_elem(&flows, &scratch->tuple);
 		bpf_map_delete_elem(&opening, &scratch->tuple);
 	}
-	if (!link && yields(skb))
-		return leave(NO_AGENT);
+	scratch->back = skb->ifindex;
+	int left = link || p->gated ? 0 : leave_if_foreign(skb);
+	if (left)
+		return left;
 	if (!frontend->slots)
-		return leave(TO_RELAY_NO_BACKEND);
+		return leave_flow(scratch, TO_RELAY_NO_BACKEND);
 	if (p->v6 && !(frontend->flags & FRONTEND_IPV6))
 		return leave(TO_RELAY_NO_IPV6);
 	if (midway && is_relayed(skb, p))
 		return leave(TO_RELAY_FLOW);
-	int may_begin = allows(frontend, p);
-	if (midway && (!may_begin || (p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK))
-		return drop(DROP_NO_FLOW);
-	if (!may_begin)
-		return leave(TO_RELAY_NOT_ALLOWED);
-	if (midway && !link)
+	if (midway && (p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK)
+		return !link && may_be_tracked(&scratch->tuple) ? leave(FOREIGN) : drop(DROP_NO_FLOW);
+	/* The program on the card has already searched for the connection of a packet that comes through the gate. */
+	if (midway && !link && !p->gated)
 		return NOT_KNOWN;
-	int calm = midway || is_calm();
+	/* The gate's rule has the list of clients. */
+	if (!p->gated && !allows(frontend, p))
+		return leave_flow(scratch, TO_RELAY_NOT_ALLOWED);
+	/* Without an entry, replies would not find the gate. */
+	int calm = midway || is_calm() || p->gated;
 	/* For a connection that this node does not know, the Maglev table gives the same backend on every node. */
 	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || !calm};
 	int chosen = choose(p, frontend, &caller);
+	/* Otherwise each datagram of the flow would take a turn of its own. */
+	if (chosen == -TO_RELAY_NO_BACKEND && p->tuple.proto == IPPROTO_UDP && frontend->flags & FRONTEND_PARTIAL)
+		note_foreign(&scratch->tuple, p->now);
 	if (chosen <= 0)
-		return midway ? drop(DROP_NO_FLOW) : leave(-chosen);
+		return midway ? drop(DROP_NO_FLOW) : leave_flow(scratch, -chosen);
 	__u32 index = chosen - 1;
 	if (make_entry(index))
 		return drop(DROP_FAILED);
-	add_client(skb, scratch, skb->ifindex);
+	if (link)
+		add_client(skb, scratch, link);
+	else
+		scratch->flow.ifindex = scratch->back;
+	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0);
 	set_delivery(scratch, p, &scratch->flow);
 	__u32 mtu = exceeded_mtu(skb, p, &scratch->flow);
 	if (mtu)
@@ -230,20 +230,41 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	count_bytes(index, p->data, CLIENT);
 	/* Without an entry, a UDP client seems new with each datagram. That alone would keep up a flood. */
 	if (!caller.by_table || (p->tuple.proto == IPPROTO_UDP && !(bpf_get_prandom_u32() & 15))) {
-		scratch->flow.state = reason == AGAIN ? RETRIED_ONCE : 0;
 		track(&scratch->flow, p, CLIENT);
 		if (bpf_map_update_elem(&opening, &scratch->tuple, &scratch->flow, BPF_ANY))
 			return drop(DROP_FAILED);
 	}
 	/* Count after the entry exists, because the agent looks for entries when the count has changed. */
 	count_flow(index);
+	if (p->gated)
+		count(GATE_FLOW);
 	return forward(skb);
+}
+
+/* Returns a verdict on a packet whose connection no task knows, or 0 if it goes to a task nevertheless. The task then
+ * accepts a connection that began in a flood, and resets any other. */
+__noinline int judge_unknown(void)
+{
+	struct scratch *scratch = get_scratch();
+	const struct pace *now = present_pace();
+	if (!scratch || !now)
+		return drop(DROP_FAILED);
+	const struct packet *p = &scratch->packet;
+	int is_allowed = allows(&scratch->frontend, p);
+	if (is_allowed && (now->flows > now->calm || now->before > now->calm))
+		return 0;
+	if (!may_be_tracked(&scratch->tuple))
+		return is_allowed ? 0 : drop(DROP_NO_FLOW);
+	/* Swarm's mesh may have begun it before the fast path took the port. A packet that has been in the tunnel cannot go
+	 * back to the card, so the kernel gets its repetition. */
+	note_foreign(&scratch->tuple, p->now);
+	return scratch->origin.node ? drop(DROP_NO_FLOW) : leave(FOREIGN);
 }
 
 /* Sends a packet to one backend of the frontend in `scratch`, which is the next one after `asked` others. The first is the
  * one in the Maglev table, because it has the connections that began in a flood. The backends in the slots from `start` on
  * follow, and behind the slots those that get no new flows. Only a task that knows the connection gets the packet. If there
- * is no other backend, the packet goes to the first one in any case, so that the client learns that its connection is gone.
+ * is no other backend, `judge_unknown` may send the packet to the first one in any case.
  * Returns READY, NOT_KNOWN or a verdict. */
 __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 {
@@ -261,6 +282,9 @@ __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 		index = found ? *found : 0;
 	}
 	int is_last = by_table && asked && asked != ONLY_ONE;
+	int verdict = is_last ? judge_unknown() : 0;
+	if (verdict)
+		return verdict;
 	if (is_last)
 		count(MAGLEV);
 	if ((by_table && !maglev_lookup(frontend, maglev_hash(frontend, &scratch->tuple), &index)) || make_entry(index))
@@ -270,6 +294,9 @@ __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
 	if (!network || is_on(network, &p->tuple.saddr))
 		return drop(DROP_NO_FLOW);
+	/* The backend is out of reach. */
+	if (!id)
+		return NOT_KNOWN;
 	set_delivery(scratch, p, &scratch->flow);
 	if (!is_last)
 		scratch->delivery.asked = (start & 0xffff) << 8 | (asked == ONLY_ONE ? ONLY_ONE : asked + 1);
@@ -297,7 +324,7 @@ static __always_inline int continue_flow(struct __sk_buff *skb, const struct pac
 		return send_too_big(skb, p, mtu, &p->tuple.daddr, 0);
 	/* The kernel does not tell the route to an IPv6 client, and anyone can send with the client's address through
 	 * another link. So the flow keeps its link as long as that exists. */
-	if (track(f, p, CLIENT) && !has_task_as_client(f) && (!p->v6 || is_gone(skb, f->ifindex)))
+	if (track(f, p, CLIENT) && !has_task_as_client(f) && !p->gated && (!p->v6 || is_gone(skb, f->ifindex)))
 		f->ifindex = link_to_client(skb, &scratch->tuple, skb->ifindex);
 	count_bytes(f->backend, p->data, CLIENT);
 	set_delivery(scratch, p, f);
@@ -400,7 +427,10 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 	if (p->tuple.proto == IPPROTO_UDP && is_idle(f, now))
 		return drop(DROP_IDLE);
 	if (refuses(p, f, backend)) {
-		eject(index, now);
+		/* A closed port answers without options. Multipath TCP uses one to refuse a subflow of a connection that
+		 * another task has (RFC 8684, section 3.6). */
+		if (!p->has_options)
+			eject(index, now);
 		/* Drop the refusal: the client repeats its packet, and another backend may accept it. If that one
 		 * refuses too, the client gets the refusal. */
 		if (backend->others && !(f->state & RETRIED_ONCE) && f != &scratch->flow) {
@@ -425,7 +455,7 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 	int to_task = has_task_as_client(f);
 	if (to_task && put(skb, 0, f->macs))
 		return drop(DROP_FAILED);
-	set_exit(scratch, f->ifindex, to_task ? INTO_TASK : TO_NEIGHBOUR);
+	set_exit(scratch, f->ifindex, to_task ? INTO_TASK : f->state & GATED ? INTO_GATE : TO_NEIGHBOUR);
 	if (is_to_move(f))
 		move(&scratch->tuple, f);
 	return READY;

@@ -2,40 +2,10 @@
 /* The task's node: delivers clients' packets to tasks. */
 #pragma once
 #include "choose.h"
+#include "exit.h"
 
-/* Not a verdict: the packet is ready to leave by the link and the exit in `scratch`. */
-#define READY 0x7fffffff
 /* Not a verdict: the task does not know the connection, and the packet is unchanged. */
 #define NOT_KNOWN 0x7ffffffd
-
-enum exit {
-	BY_LINK,
-	INTO_TASK, /* directly to the task's end of its veth pair */
-	TO_NEIGHBOUR, /* by a link; the kernel finds the next hop */
-};
-
-static __always_inline int set_exit(struct scratch *scratch, __u32 link, enum exit exit)
-{
-	scratch->link = link;
-	scratch->exit = exit;
-	return READY;
-}
-
-/* Sends a packet on its way if it is READY. Returns the final verdict. */
-static __always_inline int leave_if_ready(struct __sk_buff *skb, const struct scratch *scratch, int verdict)
-{
-	if (verdict != READY)
-		return verdict;
-	if (scratch->exit == BY_LINK)
-		return bpf_redirect(scratch->link, 0);
-	if (scratch->exit == TO_NEIGHBOUR)
-		return bpf_redirect_neigh(scratch->link, 0, 0, 0);
-	/* A packet from the tunnel has the Ethernet address of another host, and the kernel marks it so. Kernels before
-	 * 6.12.29 keep that mark on the way to the task, whose network stack then drops the packet. */
-	if (skb->pkt_type != PACKET_HOST)
-		bpf_skb_change_type(skb, PACKET_HOST);
-	return bpf_redirect_peer(scratch->link, 0);
-}
 
 static __always_inline int is_flow_of(const struct flow *f, const struct packet *p)
 {
@@ -47,16 +17,31 @@ static __always_inline int is_flow_of(const struct flow *f, const struct packet 
 
 enum port { PORT_NONE, PORT_KNOWN, PORT_FREE };
 
+/* Returns the source port under which a task sees another task that dialled a virtual address. The caller's kernel may use
+ * its own port for a direct connection to the same task, so this one differs, and lies below the ports that Linux chooses
+ * (`ip_local_port_range`). */
+static __always_inline __be16 shifted(__be16 port)
+{
+	return htons(1024 + ntohs(port) % (32768 - 1024));
+}
+
 /* Finds the source port under which a task sees a client, and writes it to the key of the delivery. It is the client's
- * own port, unless the task already has a connection from there that came through another published port or another
- * node. All packets of a client get the same port. The caller has looked at the client's own port, and passes it as
- * `vacant` if it is free. Returns an `enum port`. */
+ * own port or the shifted one, unless the task already has a connection from there that came through another published
+ * port or another node. All packets of a client get the same port. The caller has looked at that first choice, and passes
+ * it as `vacant` if it is free. Returns an `enum port`. */
 __noinline int find_port(__u32 vacant)
 {
 	struct scratch *scratch = get_scratch();
 	if (!scratch)
 		return PORT_NONE;
 	const struct packet *p = &scratch->packet;
+	/* Flows that an earlier build began have the caller's own port. */
+	if (scratch->delivery.flags & DELIVER_FROM_TASK) {
+		scratch->delivery.key.dport = p->tuple.sport;
+		struct flow *f = find(&scratch->delivery.key);
+		if (f && is_flow_of(f, p) && !(f->state & CLOSED && is_syn(p)))
+			return PORT_KNOWN;
+	}
 	__u32 hash = mix(digest(&p->tuple.daddr)) ^ ((__u32)p->tuple.dport << 16 | p->tuple.sport);
 	for (__u32 i = 1; i <= PORTS; i++) {
 		hash = mix(hash + i);
@@ -95,6 +80,7 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 	f->network = to->network;
 	f->ifindex = task->ifindex;
 	f->idle_ms = to->idle_ms;
+	f->direct = to->flags & DELIVER_NO_DIRECT ? LOOPBACK_IFINDEX : 0;
 	__builtin_memcpy(f->macs, task->macs, sizeof(f->macs));
 	bpf_map_delete_elem(&flows, &to->key);
 	return bpf_map_update_elem(&opening, &to->key, f, BPF_ANY) ? drop(DROP_FAILED) : READY;
@@ -109,6 +95,8 @@ __noinline int deliver(struct __sk_buff *skb)
 		return drop(DROP_FAILED);
 	const struct packet *p = &scratch->packet;
 	struct delivery *to = &scratch->delivery;
+	if (to->flags & DELIVER_FROM_TASK)
+		to->key.dport = shifted(p->tuple.sport);
 	struct flow *f = find(&to->key);
 	if (!f || !is_flow_of(f, p)) {
 		int port = find_port(!f || is_over(f, p->now) ? to->key.dport : 0);

@@ -8,6 +8,8 @@
  * A task can also be the client, of a virtual address. Its packets then come through `from_task`. All other packets go
  * to the next program and to the kernel. IPv4 and IPv6 are treated alike, and neither is translated into the other. */
 #include "client.h"
+#include "gate.h"
+#include "proof.h"
 #include "trace.h"
 
 /* Not a verdict: the packet is no reply. */
@@ -87,6 +89,9 @@ __noinline int reply(struct __sk_buff *skb)
 	__u32 direct = node ? direct_link(skb, p, f, network, after_silence) : 0;
 	if (node && !direct)
 		direct = link_past_node(skb, scratch, f, network);
+	/* Only the client's node can tell the task that the packet is too big. */
+	if (direct && exceeded_link_mtu(skb, p, direct))
+		direct = 0;
 	/* The complement of a checksum change reverses it. */
 	struct nat nat = {.ip = f->ip, .port = f->port, .ip_delta = ~f->ip_delta, .port_delta = f->port_delta ? ~f->port_delta : 0};
 	__be16 client_port = f->client_port;
@@ -148,7 +153,12 @@ __noinline int handle_from_outside(struct __sk_buff *skb)
 	const struct packet *p = &scratch->packet;
 	if (p->what == OPTIONS)
 		return leave(TO_RELAY_OPTIONS);
-	if (p->what == FRAGMENT)
+	if (p->what == FRAGMENT) {
+		if (bpf_map_lookup_elem(&own, &p->tuple.daddr))
+			remember(p, 0);
+		return leave(TO_RELAY_FRAGMENT);
+	}
+	if (p->first && is_overtaken(p))
 		return leave(TO_RELAY_FRAGMENT);
 	/* Containers often send to other hosts at a port that is published too, such as 443. */
 	if (p->what == NOT_OURS || (!is_uplink(skb) && !bpf_map_lookup_elem(&own, &p->tuple.daddr)))
@@ -159,7 +169,11 @@ __noinline int handle_from_outside(struct __sk_buff *skb)
 	if (f) {
 		if (f->kind != FLOW_ENTRY || has_task_as_client(f))
 			return drop(DROP_MISDIRECTED);
-		reason = new_flow_reason(p, f, scratch);
+		/* Connection tracking has to see all packets of the flow. */
+		int is_at_card = f->state & GATED && !p->gated;
+		if (is_at_card && (p->tuple.proto == IPPROTO_TCP ? !(f->state & CLOSED && is_syn(p)) : !is_idle(f, p->now)))
+			return leave(TO_GATE);
+		reason = is_at_card ? NEW : new_flow_reason(p, f, scratch);
 		if (!reason)
 			return continue_flow(skb, p, f, scratch);
 	}
@@ -195,6 +209,8 @@ __noinline int handle_from_mesh(struct __sk_buff *skb)
 		set_tuple(&scratch->tuple, &p->tuple.daddr, &p->tuple.saddr, p->tuple.dport, p->tuple.sport, p->tuple.proto);
 		return answer_client(skb, label.task, from.node);
 	}
+	if (label.kind == NOT_HERE && !label.task)
+		return accept_probe(&scratch->origin);
 	if (label.kind == NOT_HERE) {
 		scratch->tuple = p->tuple;
 		struct frontend *frontend = addressed(skb, &scratch->tuple);
@@ -212,12 +228,13 @@ __noinline int handle_from_mesh(struct __sk_buff *skb)
 	to->network = id;
 	to->idle_ms = ntohs(label.idle) * 1000;
 	to->asked = label.kind == ASK_TASK ? label.asked : 0;
+	to->flags = label.kind == TO_TASK ? label.asked : 0;
 	int verdict = deliver(skb);
 	if (verdict != NOT_KNOWN)
 		return verdict;
 	if (label.asked == ONLY_ONE)
 		return drop(DROP_NO_FLOW);
-	if (!bpf_map_lookup_elem(&peers, &from.node))
+	if (from.node != network->underlay && !bpf_map_lookup_elem(&peers, &from.node))
 		return drop(DROP_NOT_MEMBER);
 	label.kind = NOT_HERE;
 	return encapsulate(skb, id, from.node, &label) ? drop(DROP_FAILED) : set_exit(scratch, network->ifindex, BY_LINK);
@@ -339,29 +356,41 @@ __noinline int unpack(struct __sk_buff *skb)
 	 * the card would unpack it, and drop it if it does not know the flow. */
 	if (node->handover != HANDOVER_DONE)
 		return FOR_THE_LINK;
-	scratch->origin = (struct origin){from, *id};
+	scratch->origin = (struct origin){from, *id, 0};
 	struct label copy = *label;
 	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) && !bpf_skb_store_bytes(skb, 0, &copy, sizeof(copy), 0);
 }
 
-/* Tells the task if its datagram does not fit the link to the client, also if the datagram may be fragmented: the task's
- * node then does that. TCP segments fit, because the client has told the task its MSS. Returns the new verdict. */
+/* Tells the task if its packet does not fit the link to the client, also if the packet may be fragmented: the task then
+ * does that. Returns the new verdict. */
 static __always_inline int check_size(struct __sk_buff *skb, const struct scratch *scratch, int verdict)
 {
 	const struct packet *p = &scratch->packet;
-	if (__builtin_expect(skb->len <= IPV6_MIN_MTU + ETH_HLEN || p->tuple.proto != IPPROTO_UDP, 1))
+	if (skb->len <= IPV4_MIN_MTU + ETH_HLEN || verdict != READY || scratch->exit != TO_NEIGHBOUR)
 		return verdict;
-	__u32 mtu = 0;
-	if (verdict != READY || scratch->exit != TO_NEIGHBOUR || bpf_check_mtu(skb, scratch->link, &mtu, 0, 0) < 0)
-		return verdict;
-	return exceeds(skb, p, mtu) ? send_too_big(skb, p, mtu, &p->tuple.daddr, scratch->link) : verdict;
+	__u32 mtu = exceeded_link_mtu(skb, p, scratch->link);
+	return mtu ? send_too_big(skb, p, mtu, &p->tuple.daddr, scratch->link) : verdict;
 }
 
-/* Handles a packet, and sends it on its way. */
+/* Notes if a task accepts or refuses a connection that the kernel carries, for the programs on sockets. */
+__noinline int note_listener(const struct packet *p)
+{
+	if (!p || p->v6 || !(p->tcp & TCP_ACK))
+		return 0;
+	struct listener key = {.ip = p->tuple.saddr.word[3], .port = p->tuple.sport};
+	__u64 now = p->now;
+	if (p->tcp & TCP_SYN)
+		bpf_map_update_elem(&listeners, &key, &now, BPF_ANY);
+	/* The answer of a closed port (RFC 9293, section 3.10.7.1). */
+	else if (!p->seq)
+		bpf_map_delete_elem(&listeners, &key);
+	return 0;
+}
+
+/* Handles a parsed packet, and sends it on its way. */
 static __always_inline int handle(struct __sk_buff *skb, struct scratch *scratch, enum program program)
 {
-	struct packet *p = &scratch->packet;
-	parse(skb, p);
+	const struct packet *p = &scratch->packet;
 	int verdict;
 	if (program == FROM_OUTSIDE)
 		verdict = handle_from_outside(skb);
@@ -369,24 +398,37 @@ static __always_inline int handle(struct __sk_buff *skb, struct scratch *scratch
 		verdict = handle_from_mesh(skb);
 	else
 		verdict = handle_from_task(skb);
-	verdict = leave_if_ready(skb, scratch, check_size(skb, scratch, verdict));
-	if (__builtin_expect(p->first, 0) && verdict == TCX_REDIRECT)
-		remember(p);
-	/* The mark is the VNI. Only the overlay's packet filter needs it. */
-	if (program == FROM_MESH && verdict == TCX_REDIRECT)
+	verdict = check_size(skb, scratch, verdict);
+	int is_for_gate = verdict == READY && scratch->exit == INTO_GATE;
+	verdict = leave_if_ready(skb, scratch, verdict, program == FROM_MESH && scratch->origin.has_key);
+	if (__builtin_expect(p->first, 0) && (verdict == TCX_REDIRECT || program == FROM_OUTSIDE))
+		remember(p, verdict == TCX_REDIRECT);
+	if (program != FROM_OUTSIDE && verdict == TCX_NEXT && p->tcp & (TCP_SYN | TCP_RST))
+		note_listener(p);
+	/* The mark is the VNI. Only the overlay's packet filter needs it. Marks of the firewall are for the way to the gate. */
+	if ((program == FROM_MESH || p->gated) && verdict == TCX_REDIRECT)
 		skb->mark = 0;
-	return conclude(skb, p, program, verdict);
+	verdict = conclude(skb, p, program, verdict);
+	/* This comes last, so that traces show the address that the client dialled. */
+	return is_for_gate && enter_gate(skb) ? (signed char)drop(DROP_FAILED) : verdict;
 }
 
 /* A function of its own, so that `from_outside` has few registers to save for other traffic. */
 __noinline int examine(struct __sk_buff *skb)
 {
+	__u32 key = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &key);
 	struct scratch *scratch = get_scratch();
-	if (!scratch || handover_step() == HANDOVER_PREPARED)
+	if (!node || !scratch || node->handover == HANDOVER_PREPARED)
 		return TCX_NEXT;
+	scratch->origin.node = 0;
 	int unpacked = unpack(skb);
 	if (unpacked == FOR_THE_LINK)
 		return TCX_PASS;
+	parse(skb, &scratch->packet);
+	/* The kernel drops what the programs leave at the far end, because it has the Ethernet address of the other end. */
+	if (skb->ifindex == node->gate_link && !leave_gate(skb))
+		return TCX_NEXT;
 	return handle(skb, scratch, unpacked == UNPACKED ? FROM_MESH : FROM_OUTSIDE);
 }
 
@@ -402,7 +444,11 @@ int from_mesh(struct __sk_buff *skb)
 	struct scratch *scratch = get_scratch();
 	if (!scratch || handover_step() == HANDOVER_PREPARED)
 		return TCX_NEXT;
-	scratch->origin = origin_of(skb);
+	read_origin(skb, &scratch->origin);
+	__u32 link = onward_link(skb, &scratch->origin);
+	if (link)
+		return bpf_redirect_neigh(link, 0, 0, 0);
+	parse(skb, &scratch->packet);
 	return handle(skb, scratch, FROM_MESH);
 }
 
@@ -413,12 +459,13 @@ int from_task(struct __sk_buff *skb)
 	struct scratch *scratch = get_scratch();
 	if (!scratch || step == HANDOVER_PREPARED)
 		return TCX_NEXT;
+	parse(skb, &scratch->packet);
 	int verdict = handle(skb, scratch, FROM_TASK);
 	return verdict == TCX_NEXT && step == HANDOVER_DONE ? skip_bridging(skb) : verdict;
 }
 
-/* Forwards a packet of the agent as if a flow's client had sent it. The agent runs this program with
- * BPF_PROG_TEST_RUN. */
+/* Forwards a packet of the agent as if a flow's client had sent it, or a datagram as a probe. The agent runs this
+ * program with BPF_PROG_TEST_RUN. */
 SEC("classifier")
 int from_agent(struct __sk_buff *skb)
 {
@@ -427,6 +474,8 @@ int from_agent(struct __sk_buff *skb)
 		return TCX_DROP;
 	struct packet *p = &scratch->packet;
 	parse(skb, p);
+	if (p->tuple.proto == IPPROTO_UDP)
+		return send_probe(skb, scratch) ? TCX_DROP : TCX_PASS;
 	struct flow *f = find(&p->tuple);
 	if (p->what != SEGMENT || !f || f->kind != FLOW_ENTRY)
 		return TCX_DROP;

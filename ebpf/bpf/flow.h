@@ -20,6 +20,7 @@ struct delivery {
 	__u32 node;	  /* the other end of the tunnel, host order; 0 is none */
 	__u32 network, idle_ms;
 	__u32 asked; /* 0 unless this is a question: the `asked` of its label, and 256 times the slot where the search began */
+	__u32 flags; /* DELIVER_ bits */
 };
 
 /* The packet that a CPU is handling, and buffers that do not fit the stack, which has 512 bytes for a program and all
@@ -34,6 +35,7 @@ struct scratch {
 	/* The link by which a READY packet leaves, and how (enum exit). */
 	__u32 link, exit;
 	__u32 avoided; /* the node of a backend that did not answer the client; 0 is none */
+	__u32 back;    /* the link by which replies reach a new client outside */
 	struct origin origin; /* of a packet from the tunnel */
 };
 
@@ -270,14 +272,10 @@ static __always_inline int is_gone(struct __sk_buff *skb, __u32 ifindex)
 	return bpf_fib_lookup(skb, route, sizeof(*route), 0) == -ENODEV;
 }
 
-/* Returns the link by which the node's routes and rules send replies to a client. `tuple` is that of the client's
- * packets. Returns `otherwise` if the kernel does not tell, and for IPv6. */
-static __always_inline __u32 link_to_client(struct __sk_buff *skb, const struct tuple *tuple, __u32 otherwise)
+/* Looks up the route of replies to an IPv4 client. `tuple` is that of the client's packets. Returns 0 on success, and
+ * the kernel's result otherwise. */
+static __always_inline long find_route(struct __sk_buff *skb, const struct tuple *tuple, struct bpf_fib_lookup *route)
 {
-	struct scratch *scratch = get_scratch();
-	if (!scratch || tuple->saddr.word[0] || tuple->saddr.word[2] != MAPPED)
-		return otherwise;
-	struct bpf_fib_lookup *route = &scratch->route;
 	__builtin_memset(route, 0, sizeof(*route));
 	route->family = AF_INET;
 	route->l4_protocol = tuple->proto;
@@ -288,5 +286,15 @@ static __always_inline __u32 link_to_client(struct __sk_buff *skb, const struct 
 	route->dst.word[0] = tuple->saddr.word[3];
 	/* The next hop's Ethernet address is not needed, but kernels before 6.3 always look it up. */
 	long result = bpf_fib_lookup(skb, route, sizeof(*route), 0);
-	return result && result != BPF_FIB_LKUP_RET_NO_NEIGH ? otherwise : route->ifindex;
+	return result == BPF_FIB_LKUP_RET_NO_NEIGH ? 0 : result;
+}
+
+/* Returns the link by which the node's routes and rules send replies to a client. Returns `otherwise` if the kernel does
+ * not tell, and for IPv6. */
+static __always_inline __u32 link_to_client(struct __sk_buff *skb, const struct tuple *tuple, __u32 otherwise)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch || tuple->saddr.word[0] || tuple->saddr.word[2] != MAPPED)
+		return otherwise;
+	return find_route(skb, tuple, &scratch->route) ? otherwise : scratch->route.ifindex;
 }

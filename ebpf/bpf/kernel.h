@@ -42,7 +42,7 @@ enum { LIBBPF_PIN_BY_NAME = 1 };
 enum { BPF_F_NO_PREALLOC = 1 };
 enum { BPF_ANY = 0, BPF_NOEXIST = 1 };
 enum { TCX_NEXT = -1, TCX_PASS = 0, TCX_DROP = 2, TCX_REDIRECT = 7 };
-enum { BPF_F_PSEUDO_HDR = 0x10, BPF_F_MARK_MANGLED_0 = 0x20, BPF_F_IPV6 = 0x80 };
+enum { BPF_F_RECOMPUTE_CSUM = 1, BPF_F_PSEUDO_HDR = 0x10, BPF_F_MARK_MANGLED_0 = 0x20, BPF_F_IPV6 = 0x80 };
 enum { BPF_F_ZERO_CSUM_TX = 2 };
 enum { BPF_F_INGRESS = 1 };
 enum { BPF_FIB_LKUP_RET_NOT_FWDED = 4, BPF_FIB_LKUP_RET_NO_NEIGH = 7 };
@@ -52,7 +52,7 @@ enum { ENODEV = 19 };
 enum { PACKET_HOST = 0 };
 enum { BPF_ADJ_ROOM_MAC = 1 };
 enum { BPF_F_CURRENT_NETNS = -1 };
-enum { IPPROTO_ICMP = 1, IPPROTO_TCP = 6, IPPROTO_UDP = 17, IPPROTO_ICMPV6 = 58 };
+enum { IPPROTO_ICMP = 1, IPPROTO_TCP = 6, IPPROTO_UDP = 17, IPPROTO_FRAGMENT = 44, IPPROTO_ICMPV6 = 58 };
 enum { ETH_P_IP = 0x0800, ETH_P_IPV6 = 0x86dd };
 enum { BPF_TCP_LISTEN = 10 };
 
@@ -115,6 +115,14 @@ struct bpf_tunnel_key {
 	};
 };
 
+/* The size of that struct before Linux 5.19, which had no local address. Older kernels refuse more at run time. */
+#define SHORT_TUNNEL_KEY offsetof(struct bpf_tunnel_key, local_ipv4)
+
+struct bpf_redir_neigh {
+	__u32 family;
+	struct address next_hop; /* IPv4 uses the first word */
+};
+
 struct bpf_fib_lookup {
 	__u8 family, l4_protocol;
 	__be16 sport, dport;
@@ -140,6 +148,13 @@ struct iphdr {
 	__u8 ttl, protocol;
 	__u16 check;
 	__be32 saddr, daddr;
+};
+
+/* RFC 8200, section 4.5. */
+struct frag_hdr {
+	__u8 nexthdr, reserved;
+	__be16 frag_off;
+	__be32 id;
 };
 
 struct udphdr {

@@ -54,6 +54,8 @@ enum flow_kind {
 #define DIRECT_WORKS 512
 /* FLOW_TASK: the last repetition left directly to the client, because its node does not answer. */
 #define PAST_NODE 1024
+/* FLOW_ENTRY: the flow's packets pass the kernel and the gate (gate.h). */
+#define GATED 2048
 /* The task closed first. For a minute it refuses new connections with the same addresses and ports (TIME_WAIT). */
 #define TASK_WAITS 256
 
@@ -107,6 +109,8 @@ struct frontend {
 #define FRONTEND_SOURCE 4
 /* All backends that take new flows have IPv6 addresses too. */
 #define FRONTEND_IPV6 8
+/* Some of them are out of reach. */
+#define FRONTEND_PARTIAL 16
 
 /* A client or a prefix of clients on a list. */
 struct listed {
@@ -138,6 +142,7 @@ struct slot_key {
 struct backend {
 	__u64 ejected;  /* the time until which it gets no new flows */
 	__u64 answered;	   /* the last time it answered a new flow */
+	__u64 since;	   /* the time at which it got its index */
 	struct address ip;
 	struct address ip6; /* for IPv6 clients; may be none */
 	__be16 port; /* 0 means the dialled port */
@@ -148,6 +153,8 @@ struct backend {
 	__u32 generation;
 	__u32 network, weight;
 	__u32 others; /* nonzero if another backend of its frontend takes flows */
+	__u32 beyond; /* nonzero if it is out of reach, so that only the relay can give it new flows */
+	__u32 pad;
 };
 
 struct backend_counters {
@@ -212,6 +219,22 @@ struct host {
 	__be16 relay_port;   /* a port at 127.0.0.1 on which only the agent's relay listens */
 	__u64 uplinks; /* the links to other machines: bit N is set if there is one whose index modulo 64 is N */
 	__u64 lease;   /* the time from which the programs count as abandoned (lease.h); 0 is never */
+	__u32 gate_link; /* the far end of the gate (gate.h); 0 is none */
+	__u32 forwards;	 /* nonzero if the kernel forwards packets from outside, and so has connections without sockets */
+};
+
+/* Bits in the map `cards`. */
+/* The link leads only to containers of this node. */
+#define CARD_CONTAINERS 1
+/* The kernel refuses packets from addresses to which it has no route (`rp_filter`, ip-sysctl). */
+#define CARD_CHECKS_SOURCE 2
+/* That route also has to lead through this link. */
+#define CARD_STRICT 4
+
+/* A TCP port of a task. */
+struct listener {
+	__be32 ip;
+	__be16 port, pad;
 };
 
 /* The steps in which these programs replace those of a build with other map layouts. The other build's programs are
@@ -272,8 +295,17 @@ MAP(BPF_MAP_TYPE_LRU_HASH, opening, struct tuple, struct flow, 65536);
 MAP(BPF_MAP_TYPE_ARRAY, published, __u32, __u64, 2 * PORT_WORDS);
 /* The published ports that Swarm's own mesh serves too, in the same form. */
 MAP(BPF_MAP_TYPE_ARRAY, shared_ports, __u32, __u64, 2 * PORT_WORDS);
-/* The connections that were left to Swarm's mesh while the lease had run out. No socket shows that they exist. */
-MAP(BPF_MAP_TYPE_LRU_HASH, yielded, struct tuple, __u32, 8192);
+/* The flows at published ports that belong to the kernel, with the time of their last packet (foreign.h). */
+MAP(BPF_MAP_TYPE_LRU_HASH, foreign, struct tuple, __u64, 8192);
+/* The properties of the links on which clients' packets arrive, by their index. Links without any are missing. */
+SPARSE(BPF_MAP_TYPE_HASH, cards, __u32, __u32, 4096);
+/* The address behind the gate that stands for each of the node's own, and the other way round. */
+SPARSE(BPF_MAP_TYPE_HASH, gate_of, struct address, struct address, 256);
+SPARSE(BPF_MAP_TYPE_HASH, own_of, struct address, struct address, 256);
+/* The last time a task accepted a connection that the kernel carries, unless it has refused one since. */
+MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u64, 4096);
+/* The nodes that have returned a probe (proof.h), by their underlay address in host order. */
+SPARSE(BPF_MAP_TYPE_HASH, proven, __u32, __u32, 4096);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */
 struct pace {
 	__u64 slice;

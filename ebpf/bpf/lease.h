@@ -39,9 +39,15 @@ static __always_inline int has_listener(void *ctx, __u8 proto, const struct addr
 	return 1;
 }
 
+/* Returns true if an agent runs, or hangs. */
+static __always_inline int has_relay(void *ctx, const struct host *node)
+{
+	struct address loopback = {{0, 0, MAPPED, htonl(0x7f000001)}};
+	return has_listener(ctx, IPPROTO_TCP, &loopback, node->relay_port);
+}
+
 /* Returns true if such a socket exists and is not the relay's. An agent that hangs still has its listeners. */
 static __always_inline int has_other_listener(void *ctx, const struct host *node, __u8 proto, const struct address *ip, __be16 port)
 {
-	struct address loopback = {{0, 0, MAPPED, htonl(0x7f000001)}};
-	return has_listener(ctx, proto, ip, port) && !has_listener(ctx, IPPROTO_TCP, &loopback, node->relay_port);
+	return has_listener(ctx, proto, ip, port) && !has_relay(ctx, node);
 }

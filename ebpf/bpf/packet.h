@@ -18,6 +18,8 @@
 
 /* Every link carries IPv6 packets of this size (RFC 8200, section 5). */
 #define IPV6_MIN_MTU 1280
+/* Every host takes IPv4 packets of this size (RFC 791, section 3.1). */
+#define IPV4_MIN_MTU 576
 
 /* In the TOS field: both bits mean that a router on the way was congested (RFC 3168). */
 #define ECN 3
@@ -50,9 +52,12 @@ struct packet {
 	__u8 unreachable; /* an ICMP error of the type "unreachable", but not because of the packet's size */
 	__be32 seq, ack; /* TCP */
 	__u32 data; /* bytes of payload, without headers */
-	__be16 id;  /* of a first fragment */
+	__be32 id;  /* of a fragment */
 	__u8 first; /* the first fragment of a packet; others follow */
-	__u8 pad;
+	__u8 extension; /* IPv6: the size of the fragment header before the ports, also inside an ICMP error */
+	__u8 has_options; /* TCP */
+	__u8 gated; /* the packet came through the gate */
+	__u32 pad;
 	__u64 now; /* the time of its arrival */
 };
 
@@ -128,10 +133,18 @@ static __always_inline void parse_icmpv6(struct __sk_buff *skb, struct packet *p
 	/* Unreachable, too big, time exceeded, parameter problem (RFC 4443). */
 	if (type < 1 || type > 4 || is_special(&inner->saddr) || is_special(&inner->daddr))
 		return;
-	if (inner->nexthdr != IPPROTO_TCP && inner->nexthdr != IPPROTO_UDP)
+	const struct frag_hdr *fragment = data + INNER_L4_OF_V6;
+	__u8 proto = inner->nexthdr;
+	if (proto == IPPROTO_FRAGMENT && !(fragment->frag_off & FRAGMENT_OFFSET_V6)) {
+		proto = fragment->nexthdr;
+		p->extension = sizeof(*fragment);
+	}
+	if (proto != IPPROTO_TCP && proto != IPPROTO_UDP)
 		return;
-	const __be16 *ports = data + INNER_L4_OF_V6;
-	p->tuple = (struct tuple){.saddr = inner->daddr, .daddr = inner->saddr, .sport = ports[1], .dport = ports[0], .proto = inner->nexthdr};
+	p->tuple = (struct tuple){.saddr = inner->daddr, .daddr = inner->saddr, .proto = proto};
+	__u32 l4 = INNER_L4_OF_V6 + p->extension;
+	if (bpf_skb_load_bytes(skb, l4, &p->tuple.dport, 2) || bpf_skb_load_bytes(skb, l4 + 2, &p->tuple.sport, 2))
+		return;
 	p->unreachable = type == ICMPV6_UNREACHABLE;
 	p->what = ICMP_ERROR;
 }
@@ -149,10 +162,95 @@ static __always_inline void parse_segment(struct __sk_buff *skb, struct packet *
 		p->tcp = *(__u8 *)(data + l4 + 13);
 		p->seq = *(__be32 *)(data + l4 + 4);
 		p->ack = *(__be32 *)(data + l4 + 8);
-		headers = l4 - ETH_HLEN + (*(__u8 *)(data + l4 + 12) >> 4) * 4;
+		__u32 words = *(__u8 *)(data + l4 + 12) >> 4;
+		p->has_options = words > 5;
+		headers = l4 - ETH_HLEN + words * 4;
 	}
 	p->data = length > headers ? length - headers : 0;
 	p->what = SEGMENT;
+}
+
+static __always_inline struct fragmented fragmented(const struct packet *p)
+{
+	return (struct fragmented){.saddr = p->tuple.saddr, .daddr = p->tuple.daddr, .id = p->id, .proto = p->tuple.proto};
+}
+
+/* Completes a later fragment with the ports of the first one, if the fast path took that. */
+static __always_inline void find_ports(struct packet *p)
+{
+	struct fragmented key = fragmented(p);
+	struct ports *ports = bpf_map_lookup_elem(&fragments, &key);
+	if (!ports || !ports->dport)
+		return;
+	p->tuple.sport = ports->sport;
+	p->tuple.dport = ports->dport;
+	p->what = REST;
+}
+
+/* Parses an IPv4 fragment that is not the first one of its packet. */
+__noinline int parse_rest(struct __sk_buff *skb, struct packet *p)
+{
+	if (!p)
+		return 0;
+	struct iphdr ip;
+	p->what = FRAGMENT;
+	if (bpf_skb_load_bytes(skb, ETH_HLEN, &ip, sizeof(ip)))
+		return 0;
+	p->tuple = (struct tuple){.saddr = mapped(ip.saddr), .daddr = mapped(ip.daddr), .proto = ip.protocol};
+	p->id = ip.id;
+	p->data = ntohs(ip.tot_len) - 20;
+	find_ports(p);
+	return 0;
+}
+
+/* Parses an IPv6 fragment. TCP sends none, so only those of UDP can belong to a flow. */
+__noinline int parse_fragment_v6(struct __sk_buff *skb, struct packet *p)
+{
+	if (!p)
+		return 0;
+	struct frag_hdr fragment;
+	__be16 length;
+	p->what = FRAGMENT;
+	if (bpf_skb_load_bytes(skb, L4_OF_V6, &fragment, sizeof(fragment)) || fragment.nexthdr != IPPROTO_UDP)
+		return 0;
+	if (bpf_skb_load_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, payload_len), &length, sizeof(length)) || ntohs(length) < sizeof(fragment))
+		return 0;
+	/* A tuple begins with the addresses too. */
+	if (bpf_skb_load_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, saddr), &p->tuple, 2 * sizeof(struct address)))
+		return 0;
+	p->tuple.proto = IPPROTO_UDP;
+	p->id = fragment.id;
+	p->extension = sizeof(fragment);
+	p->data = ntohs(length) - sizeof(fragment);
+	if (fragment.frag_off & FRAGMENT_OFFSET_V6) {
+		find_ports(p);
+	} else if (p->data >= 8 && !bpf_skb_load_bytes(skb, L4_OF_V6 + sizeof(fragment), &p->tuple.sport, 4)) {
+		p->data -= 8;
+		p->first = 1;
+		p->what = SEGMENT;
+	}
+	return 0;
+}
+
+/* Stores who gets the later fragments of a packet: the flow of this one if `is_ours`, and the kernel otherwise. */
+__noinline int remember(const struct packet *p, int is_ours)
+{
+	if (!p)
+		return 0;
+	struct fragmented key = fragmented(p);
+	struct ports ports = {is_ours ? p->tuple.sport : 0, is_ours ? p->tuple.dport : 0};
+	bpf_map_update_elem(&fragments, &key, &ports, BPF_ANY);
+	return 0;
+}
+
+/* Returns true if the kernel got another fragment of the packet before this first one. */
+__noinline int is_overtaken(const struct packet *p)
+{
+	if (!p)
+		return 0;
+	struct fragmented key = fragmented(p);
+	struct ports *ports = bpf_map_lookup_elem(&fragments, &key);
+	return ports && !ports->dport;
 }
 
 static __always_inline void parse_ipv6(struct __sk_buff *skb, struct packet *p)
@@ -173,8 +271,8 @@ static __always_inline void parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	case IPPROTO_ICMPV6:
 		parse_icmpv6(skb, p);
 		return;
-	case 44:
-		p->what = FRAGMENT;
+	case IPPROTO_FRAGMENT:
+		parse_fragment_v6(skb, p);
 		return;
 	/* Hop-by-hop options, routing, authentication, destination options, mobility. */
 	case 0:
@@ -191,36 +289,6 @@ static __always_inline void parse_ipv6(struct __sk_buff *skb, struct packet *p)
 	__u32 length = ip->payload_len ? 40 + ntohs(ip->payload_len) : skb->len - ETH_HLEN;
 	p->tuple = (struct tuple){.saddr = ip->saddr, .daddr = ip->daddr, .sport = ports[0], .dport = ports[1], .proto = ip->nexthdr};
 	parse_segment(skb, p, L4_OF_V6, length);
-}
-
-/* Parses a fragment that is not the first one of its packet. */
-__noinline int parse_rest(struct __sk_buff *skb, struct packet *p)
-{
-	if (!p)
-		return 0;
-	struct iphdr ip;
-	p->what = FRAGMENT;
-	if (bpf_skb_load_bytes(skb, ETH_HLEN, &ip, sizeof(ip)))
-		return 0;
-	struct fragmented key = fragmented(&ip);
-	struct ports *ports = bpf_map_lookup_elem(&fragments, &key);
-	if (!ports)
-		return 0;
-	p->tuple = (struct tuple){.saddr = mapped(ip.saddr), .daddr = mapped(ip.daddr), .sport = ports->sport, .dport = ports->dport, .proto = ip.protocol};
-	p->data = ntohs(ip.tot_len) - 20;
-	p->what = REST;
-	return 0;
-}
-
-/* Stores the ports of a first fragment for the later ones. */
-__noinline int remember(const struct packet *p)
-{
-	if (!p)
-		return 0;
-	struct fragmented key = {.saddr = p->tuple.saddr.word[3], .daddr = p->tuple.daddr.word[3], .id = p->id, .proto = p->tuple.proto};
-	struct ports ports = {p->tuple.sport, p->tuple.dport};
-	bpf_map_update_elem(&fragments, &key, &ports, BPF_ANY);
-	return 0;
 }
 
 static __always_inline void parse(struct __sk_buff *skb, struct packet *p)
@@ -327,9 +395,9 @@ static __always_inline int rewrite_segment(struct __sk_buff *skb, const struct p
 	__u64 flags = p->tuple.proto == IPPROTO_UDP ? BPF_F_MARK_MANGLED_0 : 0;
 	if (p->v6) {
 		__u32 ip = ETH_HLEN + (end == DESTINATION ? offsetof(struct ipv6hdr, daddr) : offsetof(struct ipv6hdr, saddr));
-		if (put(skb, ip, to->ip) || put(skb, L4_OF_V6 + 2 * end, to->port))
+		if (put(skb, ip, to->ip) || put(skb, L4_OF_V6 + p->extension + 2 * end, to->port))
 			return -1;
-		at += L4_OF_V6;
+		at += L4_OF_V6 + p->extension;
 		/* A card may have summed up the whole packet. In IPv4, the header's checksum cancels out the change of
 		 * the address in that sum. IPv6 has no such checksum, and BPF_F_IPV6 tells the kernel so. Kernels
 		 * before 6.16 do not have this flag. */
@@ -402,7 +470,7 @@ static __always_inline int rewrite_icmpv6(struct __sk_buff *skb, const struct pa
 		check = checksum(check, to->ip_delta);
 	}
 	check = checksum(checksum(check, to->ip_delta), to->port_delta);
-	return put(skb, INNER_IPV6 + (end == DESTINATION ? saddr : daddr), to->ip) || put(skb, INNER_L4_OF_V6 + 2 * !end, to->port) || put(skb, L4_OF_V6 + 2, check);
+	return put(skb, INNER_IPV6 + (end == DESTINATION ? saddr : daddr), to->ip) || put(skb, INNER_L4_OF_V6 + p->extension + 2 * !end, to->port) || put(skb, L4_OF_V6 + 2, check);
 }
 
 /* Gives one end of a packet its new address and port. Returns 0 on success. The function is global, so the kernel
@@ -412,8 +480,10 @@ __noinline int rewrite(struct __sk_buff *skb, const struct packet *p, const stru
 	if (!p || !to)
 		return -1;
 	enum end which = end == SOURCE ? SOURCE : DESTINATION;
+	/* A later fragment has no ports. */
+	if (p->what == REST && p->v6)
+		return bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct ipv6hdr, saddr) + which * sizeof(to->ip), &to->ip, sizeof(to->ip), BPF_F_RECOMPUTE_CSUM);
 	if (p->what == REST)
-		/* A later fragment has no ports. */
 		return rewrite_header(skb, ETH_HLEN, to, which);
 	if (p->what != ICMP_ERROR)
 		return rewrite_segment(skb, p, to, which);
@@ -487,16 +557,19 @@ static __always_inline __u32 network_of(__u32 ifindex)
 /* The node that sent a packet through the tunnel, in host order, and the network of the packet's VNI. 0 means none. */
 struct origin {
 	__u32 node, network;
+	__u32 has_key; /* the kernel has attached the tunnel's metadata to the packet */
 };
 
-static __always_inline struct origin origin_of(struct __sk_buff *skb)
+static __always_inline void read_origin(struct __sk_buff *skb, struct origin *origin)
 {
 	struct bpf_tunnel_key key = {};
 	/* Packets of the VXLAN link always have a key. Tests run the programs on packets without one. */
-	if (bpf_skb_get_tunnel_key(skb, &key, sizeof(key), 0))
-		return (struct origin){skb->mark, network_of(skb->ifindex)};
+	if (bpf_skb_get_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, 0)) {
+		*origin = (struct origin){skb->mark, network_of(skb->ifindex), 0};
+		return;
+	}
 	__u32 *network = bpf_map_lookup_elem(&vnis, &key.tunnel_id);
-	return (struct origin){key.remote_ipv4, network ? *network : 0};
+	*origin = (struct origin){key.remote_ipv4, network ? *network : 0, 1};
 }
 
 /* Returns true if an address belongs to a node, a task or a service on the network. */
@@ -538,7 +611,7 @@ struct label {
 	__u8 local, kind; /* 02, and TO_TASK, TO_CLIENT, ASK_TASK or NOT_HERE */
 	__be32 task;	  /* the task's IPv4 address */
 	__u8 source; /* 02, because a source must not be a multicast address */
-	__u8 asked; /* ASK_TASK and NOT_HERE: the number of backends that were asked; see `search` in client.h */
+	__u8 asked; /* ASK_TASK and NOT_HERE: the number of backends that were asked; see `search` in client.h. TO_TASK: DELIVER_ bits. */
 	__be16 port;	  /* the task's port */
 	__be16 idle;	  /* the idle timeout in seconds; 0 is none. ASK_TASK and NOT_HERE: the slot where the search began. */
 } __attribute__((packed, aligned(2)));
@@ -549,6 +622,12 @@ struct label {
 #define NOT_HERE 0x73
 /* Only for a task that knows the connection. */
 #define ASK_TASK 0x74
+/* Never in the tunnel: the packet passes the VXLAN link once more, and leaves by the link in `task` (exit.h). */
+#define ONWARD 0x75
+/* Replies must pass the client's node. */
+#define DELIVER_NO_DIRECT 1
+/* The client is a task that dialled a virtual address. */
+#define DELIVER_FROM_TASK 2
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
 
@@ -569,5 +648,8 @@ __noinline int encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const st
 		.local_ipv4 = network->underlay,
 		.tunnel_ttl = 64,
 	};
-	return bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) || put(skb, 0, *label);
+	/* With the short key the kernel chooses the source address. proof.h finds out if the other node accepts that. */
+	if (bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) && bpf_skb_set_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, BPF_F_ZERO_CSUM_TX))
+		return -1;
+	return put(skb, 0, *label);
 }

@@ -111,6 +111,7 @@ struct target {
 	__be32 ip;
 	__be16 port;
 	__u32 index, generation, network;
+	__u64 since; /* the time since which the backend exists, or 0 if there is no other one */
 };
 
 /* Takes the next turn of round robin, from the same counters as packets. Returns 0 if the backend did not answer
@@ -134,6 +135,7 @@ static __always_inline int take_turn(const struct frontend *frontend, __be16 por
 	to->port = backend->port ? backend->port : port;
 	to->generation = backend->generation;
 	to->network = backend->network;
+	to->since = backend->others ? backend->since : 0;
 	return 1;
 }
 
@@ -145,12 +147,26 @@ static __always_inline void book_flow(__u32 index)
 	tally(SOCKET_FLOW);
 }
 
+/* Returns true if a backend may not listen yet, and the relay can try it and then the others. */
+static __always_inline int needs_trial(struct bpf_sock_addr *ctx, const struct target *to)
+{
+	struct listener key = {.ip = to->ip, .port = to->port};
+	const __u64 *accepted = bpf_map_lookup_elem(&listeners, &key);
+	if (!to->since || (accepted && *accepted >= to->since))
+		return 0;
+	__u32 first = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &first);
+	return node && !abandoned(bpf_ktime_get_coarse_ns()) && has_relay(ctx, node);
+}
+
 /* Chooses the backend of a connection. Returns 0 if none is available. */
 static __always_inline int connect(struct bpf_sock_addr *ctx, const struct frontend *frontend, struct dialled *dialled, struct target *to)
 {
 	for (int i = 0; i < TRIES; i++) {
 		if (!take_turn(frontend, dialled->port, to))
 			continue;
+		if (needs_trial(ctx, to))
+			break;
 		struct socket_key key = {.cookie = bpf_get_socket_cookie(ctx), .ip = to->ip, .port = to->port};
 		/* If this fails, the process sees the task as its peer. That is better than no connection. */
 		bpf_map_update_elem(&tcp_dialled, &key, dialled, BPF_ANY);

@@ -42,6 +42,15 @@ static __always_inline int exceeds(struct __sk_buff *skb, const struct packet *p
 	return skb->gso_size + headers > mtu;
 }
 
+/* Returns the MTU of a link if the packet exceeds it, and 0 otherwise. */
+__noinline int exceeded_link_mtu(struct __sk_buff *skb, const struct packet *p, __u32 link)
+{
+	__u32 mtu = 0;
+	if (!p || bpf_check_mtu(skb, link, &mtu, 0, 0) < 0)
+		return 0;
+	return exceeds(skb, p, mtu) ? mtu : 0;
+}
+
 /* Returns true if a packet does not fit the tunnel and must not be fragmented. IPv6 packets must never be fragmented. If an
  * IPv4 packet may be, the tunnel fragments it and the other end reassembles it. */
 static __always_inline int is_too_big(struct __sk_buff *skb, const struct packet *p, __u32 mtu)
@@ -122,7 +131,8 @@ __noinline int send_too_big_v6(struct __sk_buff *skb, __u32 mtu, const struct ad
 		return drop(DROP_FAILED);
 	const struct ipv6hdr *about = (const struct ipv6hdr *)e.about;
 	__u32 length = 48;
-	if (about->nexthdr == IPPROTO_TCP) {
+	/* The sender of a fragment needs the ports behind the fragment header. */
+	if (about->nexthdr == IPPROTO_TCP || about->nexthdr == IPPROTO_FRAGMENT) {
 		if (bpf_skb_load_bytes(skb, ETH_HLEN, e.about, 60))
 			return drop(DROP_FAILED);
 		length = 60;

@@ -34,6 +34,9 @@ const MAPS: [&str; 16] = [
     "frontend_labels",
 ];
 
+/// The maps that are copied too if the other build has them.
+const NEWER_MAPS: [&str; 4] = ["gate_of", "own_of", "foreign", "listeners"];
+
 /// The maps of the node's own sockets. They exist only if programs connect the node's processes.
 pub(crate) const SOCKETS: [&str; 3] = ["tcp_dialled", "udp_dialled", "udp_chosen"];
 
@@ -45,8 +48,9 @@ pub(crate) const SOCKETS: [&str; 3] = ["tcp_dialled", "udp_dialled", "udp_chosen
 pub(crate) fn all(from: &Path, to: &Path) -> io::Result<()> {
     // The flows are copied later, but have to be readable.
     FLOWS.iter().try_for_each(|name| Copy::new(from, to, name).map(drop))?;
+    let names = MAPS.iter().chain(NEWER_MAPS.iter().filter(|name| from.join(name).exists()));
     let copies: Vec<Copy> =
-        MAPS.iter().map(|name| Copy::new(from, to, name)).collect::<io::Result<_>>()?;
+        names.map(|name| Copy::new(from, to, name)).collect::<io::Result<_>>()?;
     copies.iter().try_for_each(|copy| copy.run(Table::write))
 }
 

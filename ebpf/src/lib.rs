@@ -15,8 +15,8 @@
 //! translated to the other family. IPv6 clients reach the tasks' IPv6 addresses, on ports where all tasks have one.
 //!
 //! The relay has the listeners, and serves what the fast path does not carry: other IPv6 clients, the PROXY protocol,
-//! clients' packets with IP options or extension headers, IPv6 fragments, and IPv4 fragments that arrive before the
-//! first one of their packet. Such packets from a task to an outside client are dropped.
+//! and clients' packets with IP options or extension headers. Such packets from a task to an outside client are dropped.
+//! Flows that have to pass the kernel first come back to the programs through the gate (see `bpf/gate.h`).
 //!
 //! The fast path otherwise behaves like the relay (`portolan_plane::contract::traffic` tests both), with these
 //! differences:
@@ -53,7 +53,7 @@ pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
 pub use node_config::NodeConfig;
-pub use plane::{EbpfPlane, Lease, OpenOptions, Predecessor, Swept};
+pub use plane::{EbpfPlane, Intake, Lease, OpenOptions, Predecessor, Proof, Swept};
 pub use sockets::cgroup2_root;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
 
@@ -69,6 +69,6 @@ pub(crate) static DOCKER_VIPS: &[u8] =
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v11";
+pub(crate) const ABI: &str = "v12";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

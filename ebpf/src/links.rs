@@ -24,12 +24,14 @@ use crate::{
     error::{Cause, Doing},
     maps,
     netdev::index,
-    pins::{self, PRIORITY, filter, handle, of_pin},
+    pins::{self, PRIORITY, direction, filter, handle, of_pin},
 };
 
 pub(crate) const FROM_OUTSIDE: &str = "from_outside";
 pub(crate) const FROM_MESH: &str = "from_mesh";
 pub(crate) const FROM_TASK: &str = "from_task";
+/// The only program on the way out.
+pub(crate) const TO_OUTSIDE: &str = "to_outside";
 /// The program that is on no link. The agent runs it.
 pub(crate) const FROM_AGENT: &str = "from_agent";
 
@@ -78,7 +80,7 @@ pub(crate) fn is_detached(pin: &Path, attached: &[u32]) -> bool {
 /// Attaches a program by TCX. Returns true if there was a pin, but someone had detached the program.
 fn attach_link(program: &mut SchedClassifier, link: &str, pin: &Path) -> Result<bool, Cause> {
     let own = program.info()?;
-    let attached = || SchedClassifier::query_tcx(link, TcAttachType::Ingress).map(|(_, all)| all);
+    let attached = || SchedClassifier::query_tcx(link, direction(pin)).map(|(_, all)| all);
     let mut was_detached = false;
     if pin.exists() {
         let ids: Vec<u32> = attached()?.iter().map(ProgramInfo::id).collect();
@@ -103,11 +105,7 @@ fn attach_link(program: &mut SchedClassifier, link: &str, pin: &Path) -> Result<
         LinkOrder::before_program_id(id)
     });
     // aya's `attach` would decide by the kernel's version.
-    let id = program.attach_with_options(
-        link,
-        TcAttachType::Ingress,
-        TcAttachOptions::TcxOrder(order),
-    )?;
+    let id = program.attach_with_options(link, direction(pin), TcAttachOptions::TcxOrder(order))?;
     FdLink::try_from(program.take_link(id)?)?.pin(pin)?;
     Ok(was_detached)
 }
@@ -122,11 +120,7 @@ fn attach_filter(program: &mut SchedClassifier, link: &str, pin: &Path) -> Resul
         // The qdisc may exist already. If it cannot be created, attaching fails too.
         let _ = tc::qdisc_add_clsact(link);
         let options = NlOptions { priority: PRIORITY, handle: handle(pin), classid: None };
-        program.attach_with_options(
-            link,
-            TcAttachType::Ingress,
-            TcAttachOptions::Netlink(options),
-        )?
+        program.attach_with_options(link, direction(pin), TcAttachOptions::Netlink(options))?
     };
     // Dropping the link would detach the program.
     std::mem::forget(program.take_link(attached)?);

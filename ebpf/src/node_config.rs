@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use portolan_model::{NetworkLink, NetworkName, NodeId, TaskLink};
+use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, NodeId, TaskLink};
 
 /// The node's links, addresses and networks, and the cluster's other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,6 +26,10 @@ pub struct NodeConfig {
     pub outside: BTreeSet<String>,
     /// The links among them that lead to other machines, and not only to containers.
     pub uplinks: BTreeSet<String>,
+    /// The way in which the kernel treats packets from these links.
+    pub cards: BTreeMap<String, Card>,
+    /// The gate, if the node has one.
+    pub gate: Option<GateLinks>,
     /// The node's own addresses, including those of its overlay.
     pub own: BTreeSet<IpAddr>,
     /// The own address on which the DNS server answers, besides the gateways.
@@ -33,8 +37,8 @@ pub struct NodeConfig {
     /// The root cgroup, for the programs on sockets ([`crate::cgroup2_root`]). Without it, processes of the node are
     /// left to the relay.
     pub cgroup: Option<PathBuf>,
-    /// The other nodes that have the fast path, with their underlay addresses. A frontend with a backend on any
-    /// other node is left to the relay.
+    /// The other nodes that have the fast path, with their underlay addresses. Flows to backends on any other
+    /// node are left to the relay.
     pub peers: BTreeMap<NodeId, Ipv4Addr>,
     /// The underlay addresses of the peers that do not answer.
     pub away: BTreeSet<Ipv4Addr>,

@@ -17,7 +17,7 @@ use aya::{
 };
 use portolan_plane::OpError;
 
-use crate::{ABI, error::Doing, hooks, netdev};
+use crate::{ABI, error::Doing, hooks, links::TO_OUTSIDE, netdev};
 
 /// Returns the pins of this build below `root`. Those that attach programs come first.
 pub fn list(root: &Path) -> Vec<PathBuf> {
@@ -117,8 +117,16 @@ pub(crate) fn handle(pin: &Path) -> TcHandle {
     TcHandle::new(0, 0x7000 + pin.parent().and_then(version).map_or(0, u16::from))
 }
 
+/// Returns the packets of its network link that a pin's program gets.
+pub(crate) fn direction(pin: &Path) -> TcAttachType {
+    match of_pin(pin) {
+        Some((TO_OUTSIDE, _)) => TcAttachType::Egress,
+        _ => TcAttachType::Ingress,
+    }
+}
+
 pub(crate) fn filter(link: &str, pin: &Path) -> std::io::Result<SchedClassifierLink> {
-    SchedClassifierLink::attached(link, TcAttachType::Ingress, PRIORITY, handle(pin), None)
+    SchedClassifierLink::attached(link, direction(pin), PRIORITY, handle(pin), None)
 }
 
 /// Removes the filter that a pin records. There is none if the kernel has TCX, or if the network link is gone.

@@ -4,10 +4,12 @@ mod adopt;
 mod allow;
 mod backends;
 mod choice;
+mod gate;
 mod lease;
 mod life;
 mod node_config;
 mod open;
+mod proof;
 mod served;
 mod sweep;
 #[cfg(test)]
@@ -24,6 +26,7 @@ use std::{
 
 use aya::Ebpf;
 use ipnetwork::Ipv4Network;
+use portolan_model::Card;
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
     PlaneKind, PlaneStats, Unavailable,
@@ -34,15 +37,18 @@ use crate::{
     error::Doing,
     flow_table::{FlowTable, MAPS},
     layout::{Address, BackendValue, address},
-    links::{self, FROM_MESH, FROM_OUTSIDE, FROM_TASK},
+    links::{self, FROM_MESH, FROM_OUTSIDE, FROM_TASK, TO_OUTSIDE},
     maps::Maps,
     reset::Resets,
     sockets::{self, Sockets},
 };
 use allow::Lists;
 use choice::Choice;
+pub use gate::Intake;
 pub use lease::Lease;
 pub use open::{OpenOptions, Predecessor};
+pub use proof::Proof;
+use proof::Proofs;
 use served::Served;
 use sweep::Sweep;
 pub use sweep::Swept;
@@ -78,6 +84,7 @@ pub struct EbpfPlane {
     outdated: BTreeMap<u32, Vec<(u32, Choice)>>,
     totals: Totals,
     resets: Resets,
+    proofs: Proofs,
     predecessor: Predecessor,
     /// The pins of programs that someone had detached, since [`EbpfPlane::take_detached`] was last called.
     detached: Vec<PathBuf>,
@@ -115,23 +122,36 @@ impl EbpfPlane {
             true
         });
         if moved {
-            let served = self.served.values();
-            let frontends: Vec<_> = served.map(|served| Arc::clone(&served.spec)).collect();
-            for spec in frontends {
-                errors.extend(self.upsert(&spec).err().map(EbpfError::Failed));
-            }
+            errors.extend(self.place_again().into_iter().map(EbpfError::Failed));
         }
+        errors.extend(self.settle_links());
+        self.settle_sockets();
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
+    }
+
+    /// Attaches the programs to the configured links, and to no others. Returns the errors.
+    fn settle_links(&mut self) -> Vec<EbpfError> {
+        let node_config = &self.node_config;
         let tasks = node_config.tasks.values().map(|task| task.link.clone());
         let overlay = node_config.networks.values().map(|network| network.link.clone());
+        let gate = node_config.gate.iter().map(|gate| gate.far_end.clone());
+        // The program on the way out costs all traffic something, and only published UDP ports need it.
+        let has_udp = self.served.keys().any(sockets::needs_udp_hooks);
+        let forwards = |link: &&String| node_config.cards.get(*link).is_some_and(Card::forwards);
+        let exits = node_config.uplinks.iter().filter(|link| has_udp && forwards(link));
         let wanted = BTreeMap::from([
-            (FROM_OUTSIDE, node_config.outside.clone()),
+            (FROM_OUTSIDE, node_config.outside.iter().cloned().chain(gate).collect()),
+            (TO_OUTSIDE, exits.cloned().collect()),
             (FROM_MESH, overlay.collect()),
             (FROM_TASK, tasks.collect()),
         ]);
-        let Self { object, pins, detached, .. } = self;
-        errors.extend(links::settle(object, links::has_tcx(), pins, &wanted, detached));
-        self.settle_sockets();
-        if errors.is_empty() { Ok(()) } else { Err(errors) }
+        links::settle(&mut self.object, links::has_tcx(), &self.pins, &wanted, &mut self.detached)
+    }
+
+    /// Writes all frontends again, because their backends may have moved. Returns the errors.
+    fn place_again(&mut self) -> Vec<OpError> {
+        let specs: Vec<_> = self.served.values().map(|served| Arc::clone(&served.spec)).collect();
+        specs.iter().filter_map(|spec| self.upsert(spec).err()).collect()
     }
 
     /// Configures and attaches the programs on sockets. If this fails, the relay serves the node's own processes, and
@@ -210,6 +230,9 @@ impl DataPlane for EbpfPlane {
     }
 
     fn apply(&mut self, plan: &Plan) -> Vec<Failure> {
+        let has_udp = |plane: &Self| plane.served.keys().any(sockets::needs_udp_hooks);
+        let had_udp =
+            plan.ops.iter().all(|op| !sockets::needs_udp_hooks(op.frontend())) || has_udp(self);
         let mut failures = Vec::new();
         for op in &plan.ops {
             let done = match op {
@@ -218,6 +241,10 @@ impl DataPlane for EbpfPlane {
             };
             failures
                 .extend(done.err().map(|error| Failure { frontend: op.frontend().clone(), error }));
+        }
+        if !had_udp && self.node_config.cards.values().any(Card::forwards) {
+            // The next call of `configure` reports the errors.
+            drop(self.settle_links());
         }
         failures
     }

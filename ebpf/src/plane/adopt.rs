@@ -14,8 +14,8 @@ use super::{EbpfPlane, served::Served};
 use crate::{
     error::Doing,
     layout::{
-        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LISTED, FRONTEND_SOURCE, FrontendKey,
-        FrontendLabel, FrontendValue, protocol, read_address, read_text,
+        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LISTED, FRONTEND_PARTIAL, FRONTEND_SOURCE,
+        FrontendKey, FrontendLabel, FrontendValue, protocol, read_address, read_text,
     },
     maps::read,
 };
@@ -154,6 +154,7 @@ impl EbpfPlane {
             list,
             indexes,
             choice,
+            is_partial: value.flags & FRONTEND_PARTIAL != 0,
         }))
     }
 }

@@ -8,6 +8,7 @@ use super::{
     BackendLocation, EbpfPlane,
     choice::takes_flows,
     served::{Changes, full},
+    sweep::now,
 };
 use crate::{
     error::Doing,
@@ -54,6 +55,7 @@ impl EbpfPlane {
                 value.generation = value.generation.wrapping_add(1);
                 value.ejected = 0;
                 value.answered = 0;
+                value.since = now();
                 self.reset_stats(index)?;
                 (index, value, None)
             };
@@ -63,6 +65,7 @@ impl EbpfPlane {
         }
         let generation = before.generation;
         // A backend that is out of reach for now keeps its place and its flows.
+        let beyond = place.is_none().into();
         let place = place.or(was).unwrap_or_default();
         if was.is_some_and(|was| was != place && was != BackendLocation::default()) {
             // Flows know the old place. They have to end, as the task there has.
@@ -78,6 +81,7 @@ impl EbpfPlane {
             draining: (!takes_flows(backend)).into(),
             weight: backend.weight.into(),
             others: others.into(),
+            beyond,
             node: place.node,
             network: place.network,
             ifindex: place.ifindex,

@@ -7,7 +7,7 @@ use std::{
 
 use aya::maps::lpm_trie::Key;
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkName, Protocol, TaskLink, ipv6_of, ipv6_prefix};
+use portolan_model::{Card, NetworkName, Protocol, SourceCheck, TaskLink, ipv6_of, ipv6_prefix};
 use portolan_plane::{Backend, Frontend, FrontendAddress, OpError};
 
 use super::{BackendLocation, EbpfPlane, served::port_bit};
@@ -15,8 +15,8 @@ use crate::{
     EbpfError, NodeConfig,
     error::Doing,
     layout::{
-        Address, FLOW_TASK, Host, MAX_NETWORKS, Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY,
-        Ranged, Task, address, array, host_order,
+        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_STRICT, FLOW_TASK, Host, MAX_NETWORKS,
+        Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, address, array, host_order,
     },
     maps::fill,
     netdev,
@@ -29,10 +29,13 @@ impl EbpfPlane {
         let mut errors = Vec::new();
         let host = self.maps.host.get(&0, 0).doing("read the settings")?;
         let uplinks = node_config.uplinks.iter().filter_map(|link| netdev::index(link).ok());
+        let gate = node_config.gate.as_ref();
         let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
             uplinks: uplinks.fold(0, |bits, index| bits | 1 << (index % 64)),
+            gate_link: gate.and_then(|gate| netdev::index(&gate.far_end).ok()).unwrap_or(0),
+            forwards: node_config.cards.values().any(Card::forwards).into(),
             ..host
         };
         if let Some((link, port)) = &node_config.tunnel {
@@ -53,6 +56,9 @@ impl EbpfPlane {
             own.map(|ip| (address(*ip), if resolvers.contains(ip) { OWN_RESOLVER } else { OWN }));
         let own = own.collect();
         fill(&mut self.maps.own, &own, "own addresses")?;
+        let cards = node_config.cards.iter();
+        let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(card))));
+        fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
         let peers = node_config.peers.values();
         let state = |ip| if node_config.away.contains(ip) { PEER_AWAY } else { PEER };
         let peers = peers.map(|ip| (host_order(*ip), state(ip))).collect();
@@ -204,6 +210,9 @@ impl EbpfPlane {
         let IpAddr::V4(ip) = backend.ip else {
             return None;
         };
+        if !self.proofs.allow(backend.node) {
+            return None;
+        }
         let place = if backend.local {
             let task = self.task(self.node_config.tasks.get(&ip)?).ok()?;
             BackendLocation {
@@ -234,6 +243,17 @@ impl EbpfPlane {
         let network = self.node_config.networks.get(name)?;
         self.places.get(&network.vni).copied()
     }
+}
+
+/// Returns the value of a link in the map `cards`.
+const fn bits(card: &Card) -> u32 {
+    let containers = if card.has_containers { CARD_CONTAINERS } else { 0 };
+    containers
+        | match card.source_check {
+            SourceCheck::None => 0,
+            SourceCheck::Loose => CARD_CHECKS_SOURCE,
+            SourceCheck::Strict => CARD_CHECKS_SOURCE | CARD_STRICT,
+        }
 }
 
 /// The number of bits before the address in a key of the trie.

@@ -8,7 +8,7 @@ use std::{
 use aya::maps::Array;
 use portolan_plane::{Frontends, OpError};
 
-use super::{EbpfPlane, Free, allow::Lists, sweep::Sweep, totals::Totals};
+use super::{EbpfPlane, Free, allow::Lists, proof::Proofs, sweep::Sweep, totals::Totals};
 use crate::{
     ABI, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
     error::Doing,
@@ -110,7 +110,8 @@ impl EbpfPlane {
         }
         let mut maps = Maps::take(&mut object)?;
         let handover = if predecessor.pins().is_some() { HANDOVER_PREPARED } else { HANDOVER_DONE };
-        let host = Host { netns, handover, ..Host::default() };
+        // The programs of an earlier agent go on serving the gate.
+        let host = Host { netns, handover, gate_link: host.gate_link, ..Host::default() };
         maps.host.set(0, host, 0).doing("write the network namespace")?;
         // With this limit, `opening` has room for the flows that begin and end in 2 s.
         let calm = Pace {
@@ -140,6 +141,7 @@ impl EbpfPlane {
             shared_ports: None,
             totals: Totals::default(),
             resets,
+            proofs: Proofs::default(),
             predecessor,
             detached: Vec::new(),
         };

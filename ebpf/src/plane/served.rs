@@ -18,8 +18,8 @@ use crate::{
     error::Doing,
     layout::{
         BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LISTED,
-        FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS, address, number,
-        text,
+        FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS,
+        address, number, text,
     },
     maps::read,
     sockets,
@@ -40,6 +40,8 @@ pub(super) struct Served {
     pub(super) indexes: BTreeMap<TaskId, u32>,
     /// The choice of backends for new flows. If it is empty, they are left to the relay.
     pub(super) choice: Choice,
+    /// True if the fast path does not reach all backends that take flows.
+    pub(super) is_partial: bool,
 }
 
 /// The changes that have to be undone if a later step fails.
@@ -80,6 +82,7 @@ impl EbpfPlane {
             list: None,
             indexes: BTreeMap::new(),
             choice: Choice::default(),
+            is_partial: false,
         };
         self.write(spec, key, &new).inspect_err(|_| {
             // The label may not exist.
@@ -153,6 +156,9 @@ impl EbpfPlane {
             id,
             generation,
             list: changes.list,
+            is_partial: places
+                .values()
+                .any(|(at, place)| place.is_none() && choice.slots.contains(at)),
             indexes: places.into_iter().map(|(task, (index, _))| (task, index)).collect(),
             choice,
         };
@@ -175,7 +181,7 @@ impl EbpfPlane {
             generation: *generation,
             slots: choice.slots.len() as u32,
             network: self.network(&spec.frontend).unwrap_or(NOWHERE),
-            flags: flags(spec),
+            flags: flags(spec) | if served.is_partial { FRONTEND_PARTIAL } else { 0 },
             idle_ms: idle_ms(spec),
             table: choice.table.len() as u32,
             list: list.unwrap_or(0),
@@ -378,7 +384,7 @@ fn is_ipv6(frontend: &Frontend) -> bool {
 }
 
 /// Returns true if all backends that take flows have IPv6 addresses.
-fn have_ipv6(spec: &FrontendSpec) -> bool {
+pub(super) fn have_ipv6(spec: &FrontendSpec) -> bool {
     let mut active = spec.backends.iter().filter(|backend| takes_flows(backend));
     active.all(|backend| backend.ipv6.is_some())
 }

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     error::Doing,
     flow_table::{Cursor, MAPS, Slice},
-    layout::{CLOSED, FLOW_ENTRY, Flow, REFUSED, SETTLED, Tuple, read_end},
+    layout::{CLOSED, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple, read_end},
     links::FROM_AGENT,
     maps::Maps,
     reset,
@@ -254,16 +254,23 @@ impl EbpfPlane {
         let frontend = read_end(tuple.daddr, tuple.dport);
         let (by_client, by_task) =
             (u32::from_be_bytes(flow.ack_in), u32::from_be_bytes(flow.ack_out));
+        // Connection tracking translates the gate's address, and knows the real address of a container.
+        let gate = self.maps.gate_of.get(&tuple.daddr, 0).ok().filter(|_| flow.state & GATED != 0);
+        let source = gate.map_or(frontend, |gate| read_end(gate, tuple.dport));
         // An end that has acknowledged nothing has no connection to reset.
-        let client_told = by_client == 0 || self.resets.send(frontend, client, by_client).is_ok();
+        let client_told = by_client == 0 || self.resets.send(source, client, by_client).is_ok();
         let task_told = by_task == 0 || self.reset_as_client(client, frontend, by_task);
         u64::from(!client_told) + u64::from(!task_told)
     }
 
     /// Resets a flow at its task, with a packet like one of the client. Returns true on success.
     fn reset_as_client(&self, client: SocketAddr, frontend: SocketAddr, sequence: u32) -> bool {
-        let Ok(frame) = reset::frame(client, frontend, sequence) else { return false };
-        let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::new() };
+        reset::frame(client, frontend, sequence).is_ok_and(|frame| self.send(&frame))
+    }
+
+    /// Gives a packet to the program `from_agent`. Returns true if the program has sent it.
+    pub(super) fn send(&self, frame: &[u8]) -> bool {
+        let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::new() };
         let program = self.object.program(FROM_AGENT);
         let program = program.and_then(|program| <&SchedClassifier>::try_from(program).ok());
         let run = program.and_then(|program| program.test_run(options).ok());

@@ -320,6 +320,7 @@ pub fn clean(config: &Config) -> Result<(), Vec<String>> {
         Err(error) => errors.push(with_causes(&error)),
     }
     errors.extend(docker_vips::clean(&config.bpf_dir).err());
+    errors.extend(kernel::gate::clean().err());
     errors.extend(fast_path::clean(&config.bpf_dir).err());
     errors.extend(firewall::clean().err());
     if let Err(error) = StateDir::remove(&config.state_dir) {

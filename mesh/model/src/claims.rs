@@ -81,6 +81,14 @@ pub fn vip_range(subnet: Ipv4Network) -> Ipv4Network {
     network(Ipv4Addr::from_bits(start), prefix)
 }
 
+/// Returns the addresses behind each node's gate in the subnet of `ingress`. They are in its first slice, which no node
+/// claims, and not at the ends, where routers usually are.
+pub fn gate_range(subnet: Ipv4Network) -> Ipv4Network {
+    let prefix = (slice_prefix(subnet) + 2).min(30);
+    let offset = if prefix > slice_prefix(subnet) { 1 << (32 - prefix) } else { 0 };
+    network(Ipv4Addr::from_bits(subnet.network().to_bits() + offset), prefix)
+}
+
 /// Chooses a VNI for a new network, from 4097 to 2^24 - 1.
 pub fn vni(snapshot: &Snapshot, name: &NetworkName) -> u32 {
     const FIRST: u32 = INGRESS_VNI + 1;

@@ -24,7 +24,7 @@ pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};
-pub use link::{NetworkLink, TaskLink};
+pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};
 pub use port::{PortHolders, Protocol, PublishMode, PublishedPort};
 pub use ranges::private_ranges;
 pub use record::{

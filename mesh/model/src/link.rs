@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 
 use crate::{MacAddress, NetworkName, TaskId};
 
@@ -39,4 +39,47 @@ pub struct TaskLink {
     pub mac: MacAddress,
     /// The Ethernet address of the node's gateway on the network.
     pub gateway_mac: MacAddress,
+}
+
+/// The way in which the kernel treats packets from a link on which clients arrive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Card {
+    /// True if the kernel forwards its IPv4 packets.
+    pub forwards_ipv4: bool,
+    /// True if the kernel forwards its IPv6 packets.
+    pub forwards_ipv6: bool,
+    /// The check of IPv4 source addresses.
+    pub source_check: SourceCheck,
+    /// True if the link leads only to containers of this node.
+    pub has_containers: bool,
+}
+
+impl Card {
+    /// Returns true if the kernel forwards packets of either version.
+    pub const fn forwards(&self) -> bool {
+        self.forwards_ipv4 || self.forwards_ipv6
+    }
+}
+
+/// The values of `rp_filter` (RFC 3704).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SourceCheck {
+    /// Any source is accepted.
+    #[default]
+    None,
+    /// The node needs a route to the source.
+    Loose,
+    /// That route has to lead through the link on which the packet arrived.
+    Strict,
+}
+
+/// The gate: a veth pair through which packets reach the fast path after they have passed the node's firewall.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GateLinks {
+    /// The end to which the kernel forwards packets.
+    pub near_end: String,
+    /// The end on which they arrive.
+    pub far_end: String,
+    /// The addresses behind the gate: at most one range of each IP version.
+    pub ranges: BTreeSet<IpNetwork>,
 }

@@ -10,16 +10,13 @@ use std::{
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
 use rustix::io::Errno;
 
-use crate::netns::{Netns, NetnsRef};
+use crate::{
+    netlink::{ACK, DUMP, exchange},
+    netns::{Netns, NetnsRef},
+};
 
 const LIST: u16 = 20;
 const DESTROY: u16 = 21;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-/// `NLM_F_REQUEST` with `NLM_F_DUMP`, and with `NLM_F_ACK`.
-const DUMP: u16 = 0x301;
-const ACK: u16 = 0x5;
-const HEADER: usize = 16;
 /// The states in which a process waits for its peer: from `ESTABLISHED` to `FIN_WAIT2`.
 const STATES: u32 = 0b11_1110;
 
@@ -72,29 +69,14 @@ fn peer(family: u8, id: &SocketId) -> Option<Ipv4Addr> {
 /// Sends a request (`inet_diag_req_v2`), and returns the sockets in the answer.
 fn ask(
     socket: &Socket,
-    (kind, flags): (u16, u16),
+    request: (u16, u16),
     family: u8,
     id: &SocketId,
 ) -> io::Result<Vec<SocketId>> {
-    let length = (HEADER + 8 + id.len()) as u32;
-    let head = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8]];
     let body = [&[family, libc::IPPROTO_TCP as u8, 0, 0][..], &STATES.to_ne_bytes(), id];
-    socket.send(&[head.concat(), body.concat()].concat(), 0)?;
     let mut found = Vec::new();
-    loop {
-        let (answer, _) = socket.recv_from_full()?;
-        let mut rest = answer.as_slice();
-        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
-            let length = (u32::from_ne_bytes([a, b, c, d]) as usize).next_multiple_of(4);
-            let payload = rest.split_off(..length).and_then(|message| message.get(HEADER..));
-            let payload = payload.ok_or(io::ErrorKind::InvalidData)?;
-            if matches!(u16::from_ne_bytes([e, f]), ERROR | DONE) {
-                return match payload.first_chunk().copied().map_or(0, i32::from_ne_bytes) {
-                    0 => Ok(found),
-                    errno => Err(io::Error::from_raw_os_error(-errno)),
-                };
-            }
-            found.extend(payload.get(4..).and_then(<[u8]>::first_chunk).copied());
-        }
-    }
+    exchange(socket, request, &body.concat(), |payload| {
+        found.extend(payload.get(4..).and_then(<[u8]>::first_chunk).copied());
+    })?;
+    Ok(found)
 }

@@ -26,6 +26,7 @@ mod config;
 mod connections;
 mod desired;
 mod error;
+mod gate;
 mod inside;
 mod ipsec;
 mod left;
@@ -47,6 +48,7 @@ mod ranges;
 mod repair;
 mod sandboxes;
 mod settings;
+mod tracked;
 mod underlay;
 
 use std::{
@@ -56,12 +58,13 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_VNI, Snapshot, TaskId};
+use portolan_model::{Card, GateLinks, INGRESS_VNI, Snapshot, TaskId};
 
 use crate::{
     alias::Alias,
     desired::{Desired, DesiredNetwork},
     error::Doing,
+    gate::Gate,
     links::Settings,
     names::Role,
     netlink::{Address, Link, Netlink},
@@ -92,6 +95,7 @@ pub use crate::{
     plug::Plug,
     probe::{PROBE_PORT, probe_socket},
     sandboxes::{DOCKER_SANDBOXES, on_docker_overlays},
+    tracked::forget_udp_flows,
 };
 
 /// The minimum MTU of a link that has IPv6 (RFC 8200, section 5).
@@ -124,6 +128,7 @@ pub struct Overlay {
     /// The task whose addresses were read last.
     last_read: Option<TaskId>,
     ranges: Ranges,
+    gate: Gate,
     /// The subnets of the node's networks, or `None` until a synced snapshot has been programmed.
     subnets: Option<BTreeSet<Ipv4Network>>,
     /// The parts of the ingress network to which the tasks have routes.
@@ -152,6 +157,7 @@ impl Overlay {
             addresses: BTreeMap::new(),
             last_read: None,
             ranges: Ranges::default(),
+            gate: Gate::default(),
             subnets: None,
             task_routes: BTreeSet::new(),
             config,
@@ -171,6 +177,7 @@ impl Overlay {
             Err(error) => return vec![failure("overlay", error)],
         };
         let underlay = self.observe(&links, &addresses);
+        self.gate.doubt();
         // Links that an earlier version of Portolan created occupy the UDP port. They forward packets until the
         // snapshot is complete. Then one pass replaces them.
         if underlay.outdated && !snapshot.synced {
@@ -357,6 +364,9 @@ impl Overlay {
         node_network.resolver = self.config.node_address;
         let subnets = node_address::container_subnets(&links, &addresses, self.config.underlay);
         node_network.containers.extend(subnets);
+        node_network.read_cards(&links, &addresses, self.config.underlay);
+        let forwards = node_network.cards.values().any(Card::forwards);
+        node_network.gate = self.follow_gate(&links, forwards);
         self.read_next(&links);
         node_network.addresses.clone_from(&self.addresses);
         Ok(node_network)
@@ -390,6 +400,7 @@ impl Overlay {
                 for link in links.iter().filter(|link| names::is_host_end(&link.name)) {
                     errors.extend(attach::remove_end(&mut self.netlink, link).err());
                 }
+                errors.extend(gate::remove(&mut self.netlink, &links).err());
                 let removed = node_address::ensure(&mut self.netlink, &links, &addresses, None);
                 errors.extend(removed.err());
             }
@@ -429,6 +440,16 @@ impl Overlay {
     pub fn problems(&self) -> Vec<String> {
         let problems = self.problems.iter().chain(&self.follow_errors).cloned();
         problems.chain(self.filter.problems()).collect()
+    }
+
+    /// Creates the gate if the fast path can use it, and repairs it. It stays, because flows may pass it.
+    fn follow_gate(&mut self, links: &[Link], forwards: bool) -> Option<GateLinks> {
+        let is_wanted = gate::find(links).is_some() || (forwards && self.filter.has_fast_path);
+        let is_clean = self.subnets.as_ref().is_some_and(BTreeSet::is_empty);
+        let subnet = self.known.get(&INGRESS_VNI).filter(|_| is_wanted && !is_clean)?.subnet;
+        let gate =
+            self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), self.mtu);
+        gate.map_err(|error| self.follow_errors.push(format!("the gate: {error}"))).ok()
     }
 
     /// Reads the addresses of the next task in turn, because the kernel does not report changes in other namespaces.

@@ -5,6 +5,7 @@
 //! | bridge of a network | `ptbr<vni>` |
 //! | VXLAN link of all networks | `ptvx` |
 //! | group of these links | [`LINK_GROUP`] |
+//! | the gate's veth pair | `ptg0`, and its far end `ptg1` |
 //! | VXLAN link of one network, created by earlier builds | `ptvx<vni>` |
 //! | node's end of a task's veth pair | `ptv` and 12 hex digits, a hash of task and network |
 //! | task's end | `pt` and a number, in the task's namespace. The overlay finds it by its Ethernet address |
@@ -42,6 +43,11 @@ const MAX_VNI: u32 = (1 << 24) - 1;
 pub(crate) const BRIDGE: &str = "ptbr";
 /// The VXLAN link of all networks.
 pub(crate) const VXLAN: &str = "ptvx";
+/// The ends of the gate: the one to which the kernel forwards packets, and the one with the fast path's program.
+pub(crate) const GATE: &str = "ptg0";
+pub(crate) const GATE_FAR_END: &str = "ptg1";
+/// The metric of the routes to the gate. The routes of networks have their VNI, which is smaller.
+pub(crate) const GATE_METRIC: u32 = MAX_VNI + 1;
 const HOST_END: &str = "ptv";
 const MOVABLE_END: &str = "ptp";
 const TASK_END: &str = "pt";
@@ -55,6 +61,11 @@ pub(crate) enum Role {
     Vxlan,
     /// The VXLAN link of one network, created by earlier builds. It holds the UDP port.
     Outdated,
+}
+
+/// Returns true for the ends of the gate.
+pub(crate) fn is_gate(link: &str) -> bool {
+    link == GATE || link == GATE_FAR_END
 }
 
 pub(crate) fn bridge(vni: u32) -> String {

@@ -8,6 +8,7 @@ mod link;
 mod namespace;
 mod neighbour;
 mod port;
+mod raw;
 mod route;
 mod rule;
 
@@ -24,6 +25,7 @@ use rustix::io::Errno;
 pub(crate) use address::Address;
 pub(crate) use link::{Framing, Kind, Link, NewLink, Peer};
 pub(crate) use neighbour::Neighbour;
+pub(crate) use raw::{ACK, DUMP, exchange};
 pub(crate) use route::{ANYWHERE, ANYWHERE_V6, Hop, MAIN_TABLE, Route};
 pub(crate) use rule::{Rule, Selector};
 

@@ -72,22 +72,30 @@ pub(crate) fn outside(links: &[Link], addresses: &[Address]) -> Vec<(String, IpA
     all.filter_map(|at| Some((link(at.link)?.name.clone(), at.ip))).collect()
 }
 
-/// Returns the subnets of bridges on which only containers are. All ports of such a bridge are veth links, and the
-/// bridge does not have the underlay address.
+/// Returns true for a bridge on which only containers are. All its ports are veth links, and it does not have the underlay
+/// address.
+pub(crate) fn has_only_containers(
+    links: &[Link],
+    addresses: &[Address],
+    underlay: IpAddr,
+    index: u32,
+) -> bool {
+    let link = links.iter().find(|link| link.index == index);
+    let foreign = |link: &Link| link.kind == Kind::Bridge && names::role(&link.name).is_none();
+    let mut ports = links.iter().filter(|port| port.master == Some(index));
+    let mut own = addresses.iter().filter(|address| address.link == index);
+    link.is_some_and(foreign)
+        && ports.all(|port| port.kind == Kind::Veth)
+        && own.all(|address| address.ip != underlay)
+}
+
+/// Returns the subnets of such bridges.
 pub(crate) fn container_subnets<'a>(
     links: &'a [Link],
     addresses: &'a [Address],
     underlay: IpAddr,
 ) -> impl Iterator<Item = Ipv4Network> {
-    let is_inside = move |index: u32| {
-        let link = links.iter().find(|link| link.index == index);
-        let foreign = |link: &Link| link.kind == Kind::Bridge && names::role(&link.name).is_none();
-        let mut ports = links.iter().filter(|port| port.master == Some(index));
-        let mut own = addresses.iter().filter(|address| address.link == index);
-        link.is_some_and(foreign)
-            && ports.all(|port| port.kind == Kind::Veth)
-            && own.all(|address| address.ip != underlay)
-    };
+    let is_inside = move |index: u32| has_only_containers(links, addresses, underlay, index);
     let subnets = addresses.iter().filter(move |address| is_inside(address.link));
     subnets.filter_map(|address| match address.ip {
         IpAddr::V4(ip) => {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkLink, NetworkName, TaskId, TaskLink};
+use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, SourceCheck, TaskId, TaskLink};
 
 use crate::{
     Config,
@@ -14,7 +14,7 @@ use crate::{
     desired::DesiredNetwork,
     names::{self, Role},
     netlink::{Address, Framing, Kind, Link},
-    node_address,
+    node_address, settings,
     underlay::underlay_link,
 };
 
@@ -32,6 +32,10 @@ pub struct NodeNetwork {
     pub tunnel: Option<(String, u16)>,
     /// The links without Ethernet headers that have an address: tunnels such as `wg0` and `ppp0`.
     pub without_ethernet: BTreeSet<String>,
+    /// The way in which the kernel treats packets from the links in `outside` and `without_ethernet`.
+    pub cards: BTreeMap<String, Card>,
+    /// The gate. The node gets one once it has the fast path and one of these links forwards.
+    pub gate: Option<GateLinks>,
     /// The node's own addresses, except loopback and link-local (`fe80::/10`) ones. Of the node's addresses on the
     /// overlay, only the gateways are listed, not VIPs and the addresses from which the node connects.
     pub own: BTreeSet<IpAddr>,
@@ -106,10 +110,28 @@ impl NodeNetwork {
         }
         node_network
     }
+
+    /// Reads the settings of the links on which clients' packets arrive.
+    pub(crate) fn read_cards(&mut self, links: &[Link], addresses: &[Address], underlay: IpAddr) {
+        let is_card = |name| self.outside.contains(name) || self.without_ethernet.contains(name);
+        let cards = links.iter().filter(|link| is_card(&link.name)).map(|link| {
+            let mut card = settings::card(&link.name);
+            card.has_containers =
+                node_address::has_only_containers(links, addresses, underlay, link.index);
+            // The routes of a VRF are in a table of its own, where the fast path does not look.
+            if link.master.is_some() {
+                card.source_check = SourceCheck::None;
+            }
+            (link.name.clone(), card)
+        });
+        self.cards = cards.collect();
+    }
 }
 
 fn is_outside(link: &Link, by_index: &BTreeMap<u32, &Link>) -> bool {
-    let ours = names::role(&link.name).is_some() || names::is_host_end(&link.name);
+    let ours = names::role(&link.name).is_some()
+        || names::is_host_end(&link.name)
+        || names::is_gate(&link.name);
     let master = link.master.and_then(|index| by_index.get(&index));
     let port = master.is_some_and(|master| master.kind != Kind::Vrf);
     link.up && !ours && !port && link.kind != Kind::Vrf

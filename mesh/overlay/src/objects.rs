@@ -103,7 +103,7 @@ impl Objects {
         let mut gateways = BTreeMap::new();
         for route in netlink.routes(Family::V4).doing("list", || "routes".into())? {
             let vni = match route.table {
-                MAIN_TABLE => Some(route.metric),
+                MAIN_TABLE => Some(route.metric).filter(|metric| *metric != names::GATE_METRIC),
                 table => names::vni_of_table(table),
             };
             if let Some(vni) = vni {

@@ -39,7 +39,7 @@ impl Ranges {
         let begun = Instant::now();
         let ours = |index: u32| {
             let link = links.iter().find(|link| link.index == index);
-            link.is_some_and(|link| names::role(&link.name).is_some())
+            link.is_some_and(|link| names::role(&link.name).is_some() || names::is_gate(&link.name))
         };
         match netlink.destinations() {
             Ok(routes) => {

@@ -8,6 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use portolan_model::{Card, SourceCheck};
+
 use crate::OverlayError;
 
 /// The path at which a container can write the machine's `/proc/sys/net`. The container's own `/proc/sys/net` is
@@ -16,6 +18,18 @@ const IN_CONTAINERS: &str = "/host/sysnet";
 
 /// Turns on forwarding for a link of the overlay, and turns off IPv6, which the overlay does not carry.
 pub(crate) fn write(link: &str) -> Result<(), OverlayError> {
+    forward(link)?;
+    match disable_ipv6(link) {
+        // This kernel has no IPv6.
+        Err(OverlayError::Setting { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// Turns on forwarding of IPv4 for a link of the overlay.
+pub(crate) fn forward(link: &str) -> Result<(), OverlayError> {
     // The kernel uses the greater of `all` and the link's own value. If `all` is strict (1), the value 2 makes the
     // check loose for this link. A strict check would drop packets that another node forwards, because their sources
     // are beyond the link.
@@ -31,12 +45,23 @@ pub(crate) fn write(link: &str) -> Result<(), OverlayError> {
     ] {
         set(path(4, link, key), value)?;
     }
-    match disable_ipv6(link) {
-        // This kernel has no IPv6.
-        Err(OverlayError::Setting { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-            Ok(())
-        }
-        other => other,
+    Ok(())
+}
+
+/// Reads how the kernel treats packets from a link of another program.
+pub(crate) fn card(link: &str) -> Card {
+    let number = |version, link, key| {
+        read(&path(version, link, key)).ok().and_then(|text| text.parse::<u8>().ok()).unwrap_or(0)
+    };
+    Card {
+        forwards_ipv4: number(4, link, "forwarding") != 0,
+        forwards_ipv6: number(6, "all", "forwarding") != 0,
+        source_check: match number(4, "all", "rp_filter").max(number(4, link, "rp_filter")) {
+            0 => SourceCheck::None,
+            1 => SourceCheck::Strict,
+            _ => SourceCheck::Loose,
+        },
+        has_containers: false,
     }
 }
 

@@ -30,6 +30,7 @@ pub struct Planes<R, F> {
     cache: DesiredCache,
     synced: bool,
     shared: BTreeSet<Frontend>,
+    gated: BTreeSet<Frontend>,
     /// The frontends of which the fast path accepts fewer clients than the relay: the relay's version and the fast path's.
     limited: BTreeMap<Frontend, [Arc<FrontendSpec>; 2]>,
 }
@@ -45,6 +46,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             relay: Reconciler::idle(relay),
             fast_path: None,
             shared: BTreeSet::new(),
+            gated: BTreeSet::new(),
             limited: BTreeMap::new(),
         }
     }
@@ -111,6 +113,16 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
     /// Returns the frontends that another program of the node serves too.
     pub const fn shared(&self) -> &BTreeSet<Frontend> {
         &self.shared
+    }
+
+    /// Sets the frontends whose clients can reach the fast path through the gate, for their status.
+    pub fn set_gated(&mut self, gated: BTreeSet<Frontend>) {
+        self.gated = gated;
+    }
+
+    /// Returns true if clients of a frontend can reach the fast path through the gate.
+    pub(crate) fn is_gated(&self, frontend: &Frontend) -> bool {
+        self.gated.contains(frontend)
     }
 
     /// Sets the node's firewall. Call [`Self::update`] afterwards, so that both planes apply it. `via_docker_user` contains

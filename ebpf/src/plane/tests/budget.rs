@@ -14,7 +14,7 @@ const BUDGET: u32 = 100_000;
 #[test]
 fn the_kernel_verifies_few_instructions() {
     in_namespaces(|bpf, _| {
-        for (object, programs) in [(OBJECT, 4), (SOCKETS, 7), (DOCKER_VIPS, 7)] {
+        for (object, programs) in [(OBJECT, 5), (SOCKETS, 7), (DOCKER_VIPS, 7)] {
             let loaded = maps::load(object, bpf, &[("flows", 1024)]).unwrap();
             assert_eq!(loaded.programs().count(), programs);
             for (name, program) in loaded.programs() {

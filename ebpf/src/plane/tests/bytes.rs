@@ -122,7 +122,8 @@ pub(super) fn frame(proto: u8, from: IpAddr, to: IpAddr, payload: &[u8]) -> Vec<
         let fixed = [0x60, 0, 0, 0, high, low, proto, 64];
         ([0x86, 0xdd], [&fixed[..], &address(from), &address(to)].concat())
     };
-    [&[2, 0, 0, 0, 0, 0xaa, 2, 0, 0, 0, 0, 0xbb][..], &kind, &header, payload].concat()
+    // The frame is addressed to the loopback link.
+    [&[0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0xbb][..], &kind, &header, payload].concat()
 }
 
 /// Returns the protocol of an IP packet's payload, its offset in the frame, and its [`checksum`].

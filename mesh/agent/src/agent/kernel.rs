@@ -6,6 +6,7 @@ pub(super) mod connections;
 pub(super) mod docker_vips;
 pub(super) mod fast_path;
 pub(super) mod firewall;
+pub(super) mod gate;
 pub(super) mod link_changes;
 mod mailbox;
 pub(super) mod overlay;

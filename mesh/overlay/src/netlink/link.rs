@@ -242,6 +242,14 @@ impl Netlink {
         self.change(RouteNetlinkMessage::SetLink(message), 0)
     }
 
+    /// Brings a link up on which the kernel does not ask for the Ethernet addresses of neighbours.
+    pub(crate) fn set_up_without_neighbours(&mut self, index: u32) -> Result<(), NetlinkError> {
+        let mut message = set(index, Vec::new());
+        message.header.flags = LinkFlags::Up | LinkFlags::Noarp;
+        message.header.change_mask = LinkFlags::Up | LinkFlags::Noarp;
+        self.change(RouteNetlinkMessage::SetLink(message), 0)
+    }
+
     /// Makes the kernel process the carrier of a link that was just set up. Otherwise the kernel does so later, and the
     /// link drops packets until then. `rtnl_getlink` does this since Linux 6.8. On older kernels the first packets may
     /// have to be sent again.

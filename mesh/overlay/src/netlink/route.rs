@@ -24,6 +24,8 @@ pub(crate) enum Hop {
     Unreachable,
     /// The destination itself, which is on the link.
     Link { link: u32, source: IpAddr },
+    /// The same, on a link without an address. A dump shows such a route as [`Hop::Foreign`].
+    Through { link: u32 },
     /// A gateway on the link.
     Gateway { link: u32, gateway: IpAddr, source: IpAddr },
     /// Another node, through a VXLAN link in collect-metadata mode.
@@ -80,6 +82,10 @@ impl Route {
                 message
                     .attributes
                     .extend([RouteAttribute::Oif(link), RouteAttribute::PrefSource(source.into())]);
+            }
+            Hop::Through { link } => {
+                message.header.scope = RouteScope::Link;
+                message.attributes.push(RouteAttribute::Oif(link));
             }
             Hop::Gateway { link, gateway, source } => {
                 message.attributes.extend(via(link, gateway, source));

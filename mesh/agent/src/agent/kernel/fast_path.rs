@@ -12,7 +12,7 @@ use std::{
 };
 
 use portolan_ebpf::{
-    EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, TraceFilter, Tracer,
+    EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, Proof, TraceFilter, Tracer,
 };
 use portolan_model::{NodeId, PlaneChoice, Snapshot};
 use portolan_overlay::NodeNetwork;
@@ -40,9 +40,9 @@ const DIRECT_SAMPLE: u64 = 8;
 const UNKNOWN: Duration = Duration::from_secs(5);
 
 /// The time between two renewals of the programs' lease.
-const RENEWAL: Duration = Duration::from_secs(4);
+pub(super) const RENEWAL: Duration = Duration::from_secs(4);
 /// The lease. It lasts for 30 s after the agent's end, wherever that falls between two renewals.
-const LEASE: Duration = Duration::from_secs(35);
+pub(super) const LEASE: Duration = Duration::from_secs(35);
 
 /// The status of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,6 +104,10 @@ pub(crate) struct FastPath {
     /// Two counters at the last check: connections whose direct replies were lost, and all
     /// connections to tasks of this node. Without direct server return they stay 0.
     direct: [u64; 2],
+    /// The reason why no packet has passed the programs, or the way to another node.
+    unproven: Option<String>,
+    /// True while a probe has not come back.
+    is_proving: bool,
     /// The reason why direct server return does not work.
     undelivered: Option<String>,
 }
@@ -162,6 +166,8 @@ impl FastPath {
             renew_at: Instant::now(),
             shared: BTreeSet::new(),
             direct: [0; 2],
+            unproven: None,
+            is_proving: false,
             undelivered: None,
         }
     }
@@ -186,11 +192,16 @@ impl FastPath {
         matches!(self.state, State::Loading { .. })
     }
 
+    /// Returns true if the node has no fast path, and will not get one soon.
+    pub(crate) const fn is_absent(&self) -> bool {
+        matches!(self.state, State::Off(_) | State::Absent { .. })
+    }
+
     /// Returns true if [`Self::look`] has nothing to do until something changes.
     pub(crate) fn is_settled(&self) -> bool {
         match self.state {
             State::Off(_) | State::Absent { .. } => true,
-            State::Serving { .. } => self.alone && self.errors.is_empty(),
+            State::Serving { .. } => self.alone && self.errors.is_empty() && !self.is_proving,
             State::New | State::Loading { .. } | State::Waiting { .. } => false,
         }
     }
@@ -198,7 +209,7 @@ impl FastPath {
     /// Starts or finishes loading if that is due. Configures the fast path, which also repairs it,
     /// once the snapshot is synced and the node's links are known. Nodes that have left stay in the
     /// configuration until [`Self::settle`], because frontends still have backends there. Returns
-    /// true if the fast path has just been added to `planes`, which then need another step.
+    /// true if `planes` need another step, because the fast path is new or reaches other backends.
     pub(crate) fn look<S: DataPlane>(
         &mut self,
         planes: &mut Planes<S, EbpfPlane>,
@@ -260,7 +271,30 @@ impl FastPath {
             }
         }
         self.pinned = pins::names(&self.options.pins);
-        new
+        let proved = planes.fast_path_mut().is_some_and(|plane| self.prove(plane, snapshot));
+        new || proved
+    }
+
+    /// Sends probes through the programs. Returns true if the fast path reaches other backends now.
+    fn prove(&mut self, plane: &mut EbpfPlane, snapshot: &Snapshot) -> bool {
+        let changed = plane.prove().unwrap_or_else(|error| {
+            self.note(Err(vec![error.into()]));
+            true
+        });
+        let peers = plane.unproven_peers().iter().filter_map(|id| snapshot.node(id));
+        let peers: Vec<&str> = peers.map(|node| node.name.as_str()).collect();
+        let unproven = match plane.proof() {
+            Proof::NotSent => Some("the kernel does not let the fast path send a test packet into the tunnel, so the relay serves; use a newer kernel".to_owned()),
+            Proof::Lost => Some("a test packet of the fast path did not come back through the tunnel, so the relay serves; let the node's own packets to the overlay's UDP port through its firewall".to_owned()),
+            Proof::Pending | Proof::Passed => (!peers.is_empty()).then(|| {
+                format!("test packets of the fast path do not come back from {}, so the relay serves the tasks there; run `portolan netcheck`", peers.join(", "))
+            }),
+        };
+        if let Some(reason) = unproven.as_ref().filter(|_| changed) {
+            tracing::warn!("{reason}");
+        }
+        (self.unproven, self.is_proving) = (unproven, plane.is_proving());
+        changed
     }
 
     /// Removes the nodes that have left from the fast path. Call this once the planes have followed
@@ -347,7 +381,7 @@ impl FastPath {
             State::Serving { .. } => None,
         };
         let wrong = self.flaw.iter().chain(&self.errors).chain(&self.unswept);
-        let wrong = wrong.chain(&self.undelivered);
+        let wrong = wrong.chain(&self.undelivered).chain(self.unproven.iter().filter(|_| serves));
         let wrong: Vec<String> = wrong.cloned().collect();
         let wrong = (!wrong.is_empty()).then(|| wrong.join("; "));
         FastPathStatus {
@@ -367,7 +401,11 @@ impl FastPath {
                 State::Waiting { .. } if self.waiting.is_none_or(|at| at.elapsed() < UNKNOWN) => {
                     None
                 }
-                State::Serving { .. } => Some(self.failed_looks < PATIENCE),
+                State::Serving { .. } => {
+                    let proof = planes.fast_path().map(EbpfPlane::proof);
+                    let has_failed = matches!(proof, Some(Proof::NotSent | Proof::Lost));
+                    Some(self.failed_looks < PATIENCE && !has_failed)
+                }
                 State::Off(_)
                 | State::Loading { .. }
                 | State::Absent { .. }

@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 use super::{
     fast_path::{FastPath, FastPathStatus},
     firewall,
+    gate::Gate,
     mailbox::{Inbox, Mailbox, mailbox},
     overlay::{OverlayHandle, OverlayStatus},
 };
@@ -137,6 +138,7 @@ pub(crate) fn start(
             status,
             unanswered: unanswered_sender,
             firewall: firewall::Watcher::start(),
+            gate: Gate::default(),
             looks,
             via_docker_user: BTreeSet::new(),
         };
@@ -241,6 +243,7 @@ struct Worker {
     status: watch::Sender<Option<PlanesStatus>>,
     unanswered: watch::Sender<u64>,
     firewall: firewall::Watcher,
+    gate: Gate,
     looks: Looks,
     /// The ports of the relay whose packets pass `DOCKER-USER`.
     via_docker_user: BTreeSet<(Protocol, u16)>,
@@ -268,6 +271,9 @@ impl Worker {
                     }
                     Request::TakeDown(reply) => {
                         look = true;
+                        // The gate's rules must not lead to programs that are gone.
+                        let node = self.overlay.borrow().node_network.clone();
+                        self.gate.close(node.as_ref());
                         // The requester may have gone.
                         drop(reply.send(self.fast.take_down(&mut self.planes)));
                     }
@@ -292,6 +298,7 @@ impl Worker {
                 let node_network = self.overlay.borrow().node_network.clone();
                 if let Some(firewall) = self.firewall.changed(node_network.as_ref()) {
                     ruled = true;
+                    self.gate.check();
                     self.enforce(&firewall);
                     self.planes.set_firewall(firewall, self.via_docker_user.clone());
                 }
@@ -315,6 +322,10 @@ impl Worker {
                 retry_at = wait.map(|wait| Instant::now() + wait);
             }
             self.fast.settle(&mut self.planes);
+            if look || step {
+                self.follow_gate();
+            }
+            self.gate.renew();
             let relay_port = self.planes.relay().transparent_port();
             self.fast.renew(&mut self.planes, relay_port);
             if self.snapshot.synced {
@@ -332,6 +343,18 @@ impl Worker {
                 // The requester may have gone.
                 let _unheard = reply.send(());
             }
+        }
+    }
+
+    /// Makes the gate's rules fit the fast path. Those of an earlier agent stay while the programs are being loaded.
+    fn follow_gate(&mut self) {
+        let node = self.overlay.borrow().node_network.clone();
+        if self.fast.is_absent() {
+            self.gate.close(node.as_ref());
+        }
+        if let Some(node) = node.filter(|_| self.planes.is_synced()) {
+            let gated = self.gate.update(&mut self.planes, &self.snapshot, &node);
+            self.planes.set_gated(gated);
         }
     }
 
@@ -401,7 +424,12 @@ impl Worker {
             firewall: Arc::clone(self.planes.firewall()),
             relay: self.planes.relay_status().clone(),
             fast: self.fast.status(&self.planes),
-            firewall_problems: self.firewall.problems(),
+            firewall_problems: self
+                .firewall
+                .problems()
+                .into_iter()
+                .chain(self.gate.problem().cloned())
+                .collect(),
         };
         self.status.send_if_modified(|present| {
             log::changes(present.as_ref(), &now);

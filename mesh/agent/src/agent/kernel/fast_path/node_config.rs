@@ -43,6 +43,8 @@ pub(super) fn node_config(
         direct_return,
         outside: node_network.outside.clone(),
         uplinks: node_network.uplinks.clone(),
+        cards: node_network.cards.clone(),
+        gate: node_network.gate.clone(),
         own: node_network.own.clone(),
         resolver: node_network.resolver,
         cgroup,

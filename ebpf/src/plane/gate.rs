@@ -1,0 +1,71 @@
+//! The addresses behind the gate (`bpf/gate.h`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use portolan_plane::{Frontend, OpError};
+
+use super::{EbpfPlane, choice::takes_flows, served::have_ipv6};
+use crate::{
+    layout::{address, read_address},
+    maps::{fill, read},
+};
+
+/// The flows of a frontend that the fast path can take from the gate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intake {
+    /// None, because only the relay can serve the frontend.
+    Nothing,
+    /// The open ones, because no backend takes new flows.
+    OpenFlows,
+    /// New ones too.
+    NewFlows {
+        /// True if it takes those of IPv6 clients.
+        ipv6: bool,
+        /// True if it leaves the flows for some backends to the relay.
+        is_partial: bool,
+    },
+}
+
+impl EbpfPlane {
+    /// Returns the flows of a frontend that the fast path can take from the gate.
+    pub fn intake(&self, frontend: &Frontend) -> Intake {
+        match self.served.get(frontend) {
+            Some(served) if !served.choice.slots.is_empty() => {
+                Intake::NewFlows { ipv6: have_ipv6(&served.spec), is_partial: served.is_partial }
+            }
+            Some(served) if !served.spec.backends.iter().any(takes_flows) => Intake::OpenFlows,
+            _ => Intake::Nothing,
+        }
+    }
+
+    /// Gives each of these own addresses one behind the gate, as far as there are enough, and returns the pairs. An address
+    /// keeps the one that it has, because connection tracking remembers it. The gate lets nothing pass until this is called.
+    ///
+    /// # Errors
+    /// The maps cannot be read or written.
+    pub fn open_gate(
+        &mut self,
+        own: &BTreeSet<IpAddr>,
+    ) -> Result<BTreeMap<IpAddr, IpAddr>, OpError> {
+        const WHAT: &str = "the addresses of the gate";
+        let ranges = self.node_config.gate.iter().flat_map(|gate| &gate.ranges);
+        let mut free: BTreeSet<IpAddr> = ranges.flat_map(|range| range.iter().take(64)).collect();
+        let known = read(&self.maps.gate_of, WHAT)?.into_iter();
+        let known = known.map(|(own, gate)| (read_address(own), read_address(gate)));
+        let mut pairs: BTreeMap<IpAddr, IpAddr> =
+            known.filter(|(ip, gate)| own.contains(ip) && free.remove(gate)).collect();
+        for ip in own {
+            if !pairs.contains_key(ip) {
+                let next = free.iter().find(|gate| gate.is_ipv4() == ip.is_ipv4()).copied();
+                pairs.extend(next.and_then(|gate| free.take(&gate)).map(|gate| (*ip, gate)));
+            }
+        }
+        let entries = || pairs.iter().map(|(own, gate)| (address(*own), address(*gate)));
+        fill(&mut self.maps.gate_of, &entries().collect(), WHAT)?;
+        fill(&mut self.maps.own_of, &entries().map(|(own, gate)| (gate, own)).collect(), WHAT)?;
+        Ok(pairs)
+    }
+}

@@ -1,0 +1,241 @@
+//! The gate: the way for clients whose packets have to pass the kernel before the fast path gets them. The overlay makes its
+//! links, and the fast path takes the packets at the far end (`ebpf/bpf/gate.h`). This module decides which packets go there,
+//! and programs the rules that send them.
+
+mod rules;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use ipnetwork::IpNetwork;
+use portolan_ebpf::{EbpfPlane, Intake};
+use portolan_firewall::{Clients, Verdict};
+use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
+use portolan_overlay::{NodeNetwork, forget_udp_flows, run_filter_program};
+use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
+use socket2::{Domain, Socket, Type};
+
+use super::fast_path::RENEWAL;
+use rules::{Entrance, RENEWAL_MARK, Rules, TABLE};
+
+/// The rules of the gate. They belong to the thread that drives the planes.
+#[derive(Debug, Default)]
+pub(crate) struct Gate {
+    /// The rules that this agent has programmed, unless another program has removed them.
+    applied: Option<Rules>,
+    /// True if the table has existed, or `None` until the agent has looked. It stays even if no port needs it, because open
+    /// flows need the kernel's translation.
+    is_open: Option<bool>,
+    /// The UDP ports whose flows may pass the gate.
+    udp: BTreeSet<Frontend>,
+    renewed: Option<Instant>,
+    problem: Option<String>,
+}
+
+/// The clients of a port that take the gate if the fast path leaves their packets to the kernel.
+#[derive(Debug)]
+struct Admitted {
+    clients: Arc<Clients>,
+    /// True if the fast path does not take all of them by itself.
+    is_needed: bool,
+}
+
+impl Gate {
+    /// Makes the rules fit the planes' last step. Returns the frontends whose clients can take the gate.
+    pub(crate) fn update<R: DataPlane>(
+        &mut self,
+        planes: &mut Planes<R, EbpfPlane>,
+        snapshot: &Snapshot,
+        node: &NodeNetwork,
+    ) -> BTreeSet<Frontend> {
+        let (Some(links), Some(plane)) = (&node.gate, planes.fast_path()) else {
+            return BTreeSet::new();
+        };
+        let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
+        let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
+        for (frontend, spec) in planes.desired_state() {
+            let address = match frontend.address {
+                FrontendAddress::Node => None,
+                FrontendAddress::Ip(ip) => Some(ip),
+                FrontendAddress::Vip(..) => continue,
+            };
+            let Intake::NewFlows { ipv6, is_partial } = plane.intake(frontend) else { continue };
+            let verdict = planes.firewall().verdict(frontend.protocol, frontend.port);
+            let service = snapshot.services.get(&spec.service);
+            let allow = service.map_or(&[][..], |view| &view.service.allow);
+            // A list of bans can be long, and most ports have the same clients.
+            let key = (Arc::as_ptr(&verdict), allow, ipv6, is_partial);
+            let Admitted { clients, is_needed } =
+                known.entry(key).or_insert_with(|| admit(&verdict, allow, ipv6, is_partial, node));
+            // The kernel puts fragments together if they arrive out of order, and the relay would not get them.
+            let has_fragments = frontend.protocol == Protocol::Udp && verdict.relay_is_shut;
+            if !clients.is_empty() && (*is_needed || is_always_needed || has_fragments) {
+                let of_clients = entrances.entry((Arc::as_ptr(clients), address));
+                let entrance = of_clients.or_insert_with(|| Entrance::new(address, clients));
+                entrance.ports.insert((frontend.protocol, frontend.port));
+                frontends.insert(frontend.clone());
+            }
+        }
+        let was_open = *self.is_open.get_or_insert_with(exists);
+        if !was_open && frontends.is_empty() {
+            return frontends;
+        }
+        let (stay, gone): (BTreeSet<Frontend>, _) = std::mem::take(&mut self.udp)
+            .into_iter()
+            .partition(|frontend| plane.intake(frontend) != Intake::Nothing);
+        let udp = frontends.iter().filter(|frontend| frontend.protocol == Protocol::Udp);
+        self.udp = udp.cloned().chain(stay).collect();
+        let shared = planes.shared().iter().map(|one| (one.protocol, one.port)).collect();
+        let own = dialled(node);
+        let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
+        let done = addresses.map_err(|error| crate::agent::with_causes(&error)).and_then(|pairs| {
+            let mut entrances: Vec<Entrance> = entrances.into_values().collect();
+            entrances.sort_by(|a, b| (a.address, &a.ports).cmp(&(b.address, &b.ports)));
+            self.apply(Rules {
+                links: links.clone(),
+                cards: node.cards.clone(),
+                underlay: snapshot.node(&snapshot.me).map(|me| me.underlay),
+                addresses: pairs.unwrap_or_default(),
+                shared,
+                entrances,
+            })
+        });
+        if !gone.is_empty() {
+            let ports: BTreeSet<u16> = gone.iter().map(|frontend| frontend.port).collect();
+            forget(&links.ranges, |port| ports.contains(&port));
+        }
+        self.problem = done.err().map(|error| {
+            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat and nft_socket")
+        });
+        if self.applied.is_some() { frontends } else { BTreeSet::new() }
+    }
+
+    /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
+    pub(crate) fn check(&mut self) {
+        self.applied.take_if(|_| !exists());
+    }
+
+    /// Renews the lease of the rules if that is due. Call this at least every second.
+    pub(crate) fn renew(&mut self) {
+        let to = self.applied.iter().flat_map(|rules| rules.addresses.values()).next();
+        let Some(to) = to.filter(|_| self.renewed.is_none_or(|at| at.elapsed() >= RENEWAL)) else {
+            return;
+        };
+        // A packet renews it, because a change of the rules would make all programs that follow them read them again.
+        let to = SocketAddr::new(*to, 9);
+        let socket = Socket::new(Domain::for_address(to), Type::DGRAM.nonblocking(), None);
+        // The rule drops the packet, so the call fails.
+        drop(socket.and_then(|socket| {
+            socket.set_mark(RENEWAL_MARK)?;
+            socket.send_to(&[], &to.into())
+        }));
+        self.renewed = Some(Instant::now());
+    }
+
+    /// Removes the rules, because the node has no fast path. Only the first call does anything.
+    pub(crate) fn close(&mut self, node: Option<&NodeNetwork>) {
+        let Some(node) = node.filter(|_| self.is_open != Some(false)) else { return };
+        if let Some(links) = &node.gate {
+            self.problem = clean().err();
+            forget(&links.ranges, |_| true);
+        }
+        (self.applied, self.is_open) = (None, Some(false));
+    }
+
+    /// Returns the reason why the gate does not work.
+    pub(crate) const fn problem(&self) -> Option<&String> {
+        self.problem.as_ref()
+    }
+
+    fn apply(&mut self, rules: Rules) -> Result<(), String> {
+        if self.applied.as_ref() != Some(&rules) {
+            run_filter_program("nft", &["-f", "-"], &rules.script())
+                .map_err(|error| format!("nft: {error}"))?;
+            (self.applied, self.is_open) = (Some(rules), Some(true));
+        }
+        Ok(())
+    }
+}
+
+/// Removes the rules of the gate.
+///
+/// # Errors
+/// Returns why they stay.
+pub(crate) fn clean() -> Result<(), String> {
+    if !exists() {
+        return Ok(());
+    }
+    let removed = run_filter_program(
+        "nft",
+        &["-f", "-"],
+        &format!(
+            "delete table {TABLE}
+"
+        ),
+    );
+    removed.map(drop).map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
+}
+
+fn exists() -> bool {
+    let listed = run_filter_program(
+        "nft",
+        &["-f", "-"],
+        &format!(
+            "list set {TABLE} lease
+"
+        ),
+    );
+    // A program that hangs says nothing about the table.
+    listed.map_or_else(|error| error.kind() == std::io::ErrorKind::TimedOut, |_| true)
+}
+
+/// Lets the UDP flows to some ports leave the gate, so that the relay or Docker gets their next datagram.
+fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
+    let is_behind = |ip| gate.iter().any(|range| range.contains(ip));
+    if let Err(error) = forget_udp_flows(|to| is_behind(to.ip()) && is_gone(to.port())) {
+        tracing::warn!(%error, "UDP flows through the gate get no answer until their clients pause");
+    }
+}
+
+/// Returns true if the fast path leaves all clients of some link to the kernel, which forwards their packets.
+fn has_links_for_the_kernel(node: &NodeNetwork) -> bool {
+    let mut forwarding = node.cards.iter().filter(|(_, card)| card.forwards());
+    forwarding.any(|(name, card)| card.has_containers || node.without_ethernet.contains(name))
+}
+
+/// Returns the node's addresses that clients can dial.
+fn dialled(node: &NodeNetwork) -> BTreeSet<IpAddr> {
+    let inner = node.networks.values().map(|network| network.gateway).chain(node.resolver);
+    &node.own - &inner.map(IpAddr::V4).collect()
+}
+
+/// Returns the clients of a port that may take the gate. `allow` is the list of its service.
+fn admit(
+    verdict: &Verdict,
+    allow: &[IpNetwork],
+    ipv6: bool,
+    is_partial: bool,
+    node: &NodeNetwork,
+) -> Admitted {
+    // The fast path refuses addresses that belong to tasks, and cannot pass a packet from the gate on to the relay.
+    let ingress = node.networks.iter().filter(|(name, _)| name.as_str() == INGRESS_NETWORK);
+    let tasks = ingress.flat_map(|(_, network)| &network.ranges);
+    let mut clients = verdict.gated.less(&tasks.copied().map(IpNetwork::V4).collect());
+    if !allow.is_empty() {
+        clients = clients.and(&allow.iter().copied().collect());
+    }
+    if !ipv6 {
+        clients = clients.and(&rules::all(true));
+    }
+    let uncertain = clients.less(&verdict.open);
+    // The kernel cannot tell the flows that the fast path leaves to the relay from others of the same clients.
+    if is_partial {
+        let containers = node.containers.iter().copied().map(IpNetwork::V4).collect();
+        clients = uncertain.or(&clients.and(&containers));
+    }
+    Admitted { clients: Arc::new(clients), is_needed: !uncertain.is_empty() }
+}

@@ -1,0 +1,39 @@
+//! Requests to parts of the kernel for which no library has the messages.
+
+use std::io;
+
+use netlink_sys::Socket;
+
+use super::{DONE, ERROR, HEADER};
+
+/// `NLM_F_REQUEST` with `NLM_F_DUMP`, and with `NLM_F_ACK`.
+pub(crate) const DUMP: u16 = 0x301;
+pub(crate) const ACK: u16 = 0x5;
+
+/// Sends a request of a kind, with flags, and passes the payload of each message in the answer to `read`.
+pub(crate) fn exchange(
+    socket: &Socket,
+    (kind, flags): (u16, u16),
+    body: &[u8],
+    mut read: impl FnMut(&[u8]),
+) -> io::Result<()> {
+    let length = (HEADER + body.len()) as u32;
+    let head = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8]];
+    socket.send(&[&head.concat(), body].concat(), 0)?;
+    loop {
+        let (answer, _) = socket.recv_from_full()?;
+        let mut rest = answer.as_slice();
+        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+            let length = (u32::from_ne_bytes([a, b, c, d]) as usize).next_multiple_of(4);
+            let payload = rest.split_off(..length).and_then(|message| message.get(HEADER..));
+            let payload = payload.ok_or(io::ErrorKind::InvalidData)?;
+            if matches!(u16::from_ne_bytes([e, f]), ERROR | DONE) {
+                return match payload.first_chunk().copied().map_or(0, i32::from_ne_bytes) {
+                    0 => Ok(()),
+                    errno => Err(io::Error::from_raw_os_error(-errno)),
+                };
+            }
+            read(payload);
+        }
+    }
+}
