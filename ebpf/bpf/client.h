@@ -183,16 +183,16 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		bpf_map_delete_elem(&flows, &scratch->tuple);
 		bpf_map_delete_elem(&opening, &scratch->tuple);
 	}
-	scratch->back = skb->ifindex;
-	int left = link || p->gated ? 0 : leave_if_foreign(skb);
-	if (left)
-		return left;
 	if (!frontend->slots)
 		return leave_flow(scratch, TO_RELAY_NO_BACKEND);
 	if (p->v6 && !(frontend->flags & FRONTEND_IPV6))
 		return leave(TO_RELAY_NO_IPV6);
 	if (midway && is_relayed(skb, p))
 		return leave(TO_RELAY_FLOW);
+	scratch->back = skb->ifindex;
+	int left = link || p->gated ? 0 : leave_if_foreign(skb);
+	if (left)
+		return left;
 	if (midway && (p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK)
 		return !link && may_be_tracked(&scratch->tuple) ? leave(FOREIGN) : drop(DROP_NO_FLOW);
 	/* The program on the card has already searched for the connection of a packet that comes through the gate. */

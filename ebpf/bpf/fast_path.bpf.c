@@ -347,6 +347,9 @@ __noinline int unpack(struct __sk_buff *skb)
 	const __be16 *type = (const void *)(label + 1);
 	if (vxlan[0] != htonl(VXLAN_HAS_VNI) || label->local != 2 || !is_labelled(label) || *type != skb->protocol)
 		return 0;
+	/* The kernel may still take an unpacked packet for a tunnel's, and `send_too_big` could not shorten it then. */
+	if (label->kind == TO_CLIENT && node->narrowest && skb->len > node->narrowest + INSIDE_TUNNEL + ETH_HLEN)
+		return 0;
 	__u32 from = ntohl(ip->saddr), vni = ntohl(vxlan[1]) >> 8;
 	__u32 *id = bpf_map_lookup_elem(&vnis, &vni);
 	struct network *network = id ? bpf_map_lookup_elem(&networks, id) : 0;
@@ -378,7 +381,7 @@ __noinline int note_listener(const struct packet *p)
 	if (!p || p->v6 || !(p->tcp & TCP_ACK))
 		return 0;
 	struct listener key = {.ip = p->tuple.saddr.word[3], .port = p->tuple.sport};
-	__u64 now = p->now;
+	__u32 now = p->now >> 28;
 	if (p->tcp & TCP_SYN)
 		bpf_map_update_elem(&listeners, &key, &now, BPF_ANY);
 	/* The answer of a closed port (RFC 9293, section 3.10.7.1). */

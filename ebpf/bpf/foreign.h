@@ -60,7 +60,7 @@ static __always_inline int is_martian(struct __sk_buff *skb, struct scratch *scr
 }
 
 /* Returns a verdict if a packet from a card that has no flow belongs to the kernel, and 0 otherwise. Takes the tuple from
- * `scratch`, and sets `back` there. */
+ * `scratch`, and corrects `back` there. */
 __noinline int leave_if_foreign(struct __sk_buff *skb)
 {
 	struct scratch *scratch = get_scratch();
@@ -69,7 +69,6 @@ __noinline int leave_if_foreign(struct __sk_buff *skb)
 	const struct packet *p = &scratch->packet;
 	const struct tuple *t = &scratch->tuple;
 	__u32 link = skb->ifindex;
-	scratch->back = link;
 	if (!is_syn(p) && is_foreign(t, p->now))
 		return leave(FOREIGN);
 	/* No client sends this. It answers a container. */

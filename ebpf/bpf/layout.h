@@ -142,7 +142,6 @@ struct slot_key {
 struct backend {
 	__u64 ejected;  /* the time until which it gets no new flows */
 	__u64 answered;	   /* the last time it answered a new flow */
-	__u64 since;	   /* the time at which it got its index */
 	struct address ip;
 	struct address ip6; /* for IPv6 clients; may be none */
 	__be16 port; /* 0 means the dialled port */
@@ -154,7 +153,7 @@ struct backend {
 	__u32 network, weight;
 	__u32 others; /* nonzero if another backend of its frontend takes flows */
 	__u32 beyond; /* nonzero if it is out of reach, so that only the relay can give it new flows */
-	__u32 pad;
+	__u32 since;  /* the time at which it got its index, in units of 2^28 ns (0.27 s) */
 };
 
 struct backend_counters {
@@ -221,6 +220,8 @@ struct host {
 	__u64 lease;   /* the time from which the programs count as abandoned (lease.h); 0 is never */
 	__u32 gate_link; /* the far end of the gate (gate.h); 0 is none */
 	__u32 forwards;	 /* nonzero if the kernel forwards packets from outside, and so has connections without sockets */
+	__u32 narrowest; /* the least MTU of the links to other machines; 0 is unknown */
+	__u32 pad;
 };
 
 /* Bits in the map `cards`. */
@@ -302,8 +303,9 @@ SPARSE(BPF_MAP_TYPE_HASH, cards, __u32, __u32, 4096);
 /* The address behind the gate that stands for each of the node's own, and the other way round. */
 SPARSE(BPF_MAP_TYPE_HASH, gate_of, struct address, struct address, 256);
 SPARSE(BPF_MAP_TYPE_HASH, own_of, struct address, struct address, 256);
-/* The last time a task accepted a connection that the kernel carries, unless it has refused one since. */
-MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u64, 4096);
+/* The last time, as in `since` of a backend, that a task accepted a connection that the kernel carries, unless
+ * it has refused one since. */
+MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u32, 4096);
 /* The nodes that have returned a probe (proof.h), by their underlay address in host order. */
 SPARSE(BPF_MAP_TYPE_HASH, proven, __u32, __u32, 4096);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */

@@ -111,7 +111,7 @@ struct target {
 	__be32 ip;
 	__be16 port;
 	__u32 index, generation, network;
-	__u64 since; /* the time since which the backend exists, or 0 if there is no other one */
+	__u32 since; /* the time since which the backend exists, or 0 if there is no other one */
 };
 
 /* Takes the next turn of round robin, from the same counters as packets. Returns 0 if the backend did not answer
@@ -151,7 +151,7 @@ static __always_inline void book_flow(__u32 index)
 static __always_inline int needs_trial(struct bpf_sock_addr *ctx, const struct target *to)
 {
 	struct listener key = {.ip = to->ip, .port = to->port};
-	const __u64 *accepted = bpf_map_lookup_elem(&listeners, &key);
+	const __u32 *accepted = bpf_map_lookup_elem(&listeners, &key);
 	if (!to->since || (accepted && *accepted >= to->since))
 		return 0;
 	__u32 first = 0;

@@ -55,7 +55,7 @@ impl EbpfPlane {
                 value.generation = value.generation.wrapping_add(1);
                 value.ejected = 0;
                 value.answered = 0;
-                value.since = now();
+                value.since = (now() >> 28) as u32;
                 self.reset_stats(index)?;
                 (index, value, None)
             };

@@ -30,12 +30,14 @@ impl EbpfPlane {
         let host = self.maps.host.get(&0, 0).doing("read the settings")?;
         let uplinks = node_config.uplinks.iter().filter_map(|link| netdev::index(link).ok());
         let gate = node_config.gate.as_ref();
+        let cards = node_config.uplinks.iter().filter_map(|link| node_config.cards.get(link));
         let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
             uplinks: uplinks.fold(0, |bits, index| bits | 1 << (index % 64)),
             gate_link: gate.and_then(|gate| netdev::index(&gate.far_end).ok()).unwrap_or(0),
             forwards: node_config.cards.values().any(Card::forwards).into(),
+            narrowest: cards.map(|card| card.mtu).min().unwrap_or(0),
             ..host
         };
         if let Some((link, port)) = &node_config.tunnel {

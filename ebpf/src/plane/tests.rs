@@ -14,7 +14,9 @@ mod collisions;
 mod compilers;
 mod direct;
 mod floods;
+mod foreign;
 mod fragments;
+mod gate;
 mod ingress;
 mod ipv6;
 mod moved;
@@ -47,6 +49,9 @@ const NEXT: u32 = u32::MAX;
 const PASS: u32 = 0;
 const DROP: u32 = 2;
 const REDIRECT: u32 = 7;
+
+/// The destination of the tests' frames. The programs begin no flow for frames to other hosts.
+const MAC: &str = "02:00:00:00:00:aa";
 
 const CLIENT: End = ([10, 77, 0, 99], 40_000);
 const FRONTEND: End = ([10, 77, 0, 11], 8080);
@@ -103,6 +108,7 @@ impl Rig {
     }
 
     fn new(pins: &Path, sizes: &[(&'static str, u32)]) -> Self {
+        ip(&format!("link set lo address {MAC}"));
         let mut plane = EbpfPlane::open_with(pins, sizes).unwrap();
         plane.node_config = NodeConfig {
             networks: BTreeMap::from([(ingress(), network("lo", 4096, [10, 208, 0, 0], 12))]),
@@ -297,14 +303,19 @@ fn label(frame: &[u8]) -> Option<u8> {
     (frame[0] == 2 && (TO_TASK..=ASK_TASK).contains(&frame[1])).then_some(frame[1])
 }
 
+/// Returns a caller of a virtual address as the task sees it.
+const fn shifted((ip, port): End) -> End {
+    (ip, 1024 + port % 31_744)
+}
+
 /// Creates a link in the test's namespace.
 fn link(name: &str) {
-    ip(&format!("link add {name} type bridge"));
+    ip(&format!("link add {name} address {MAC} type bridge"));
 }
 
 /// Creates a pair of links, and waits until they are up.
 fn cable(end: &str, other: &str) {
-    ip(&format!("link add {end} type veth peer name {other}"));
+    ip(&format!("link add {end} address {MAC} type veth peer name {other} address {MAC}"));
     for name in [end, other] {
         ip(&format!("link set {name} up"));
     }

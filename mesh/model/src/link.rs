@@ -52,6 +52,8 @@ pub struct Card {
     pub source_check: SourceCheck,
     /// True if the link leads only to containers of this node.
     pub has_containers: bool,
+    /// The largest packet that the link carries, in bytes.
+    pub mtu: u32,
 }
 
 impl Card {

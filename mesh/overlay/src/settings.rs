@@ -61,7 +61,7 @@ pub(crate) fn card(link: &str) -> Card {
             1 => SourceCheck::Strict,
             _ => SourceCheck::Loose,
         },
-        has_containers: false,
+        ..Card::default()
     }
 }
 

@@ -99,7 +99,12 @@ pub(super) fn extended(packet: &[u8], header: u8) -> Vec<u8> {
 
 /// Returns a packet as a fragment in which the programs find no ports.
 pub(super) fn as_fragment(packet: &[u8]) -> Vec<u8> {
-    by_family(with_header(packet.to_vec(), 6, &[0, 100]), extended(packet, 44))
+    if FAMILY.get() == V4 {
+        return with_header(packet.to_vec(), 6, &[0, 100]);
+    }
+    let mut fragment = extended(packet, 44);
+    fragment[l4() + 2] = 3;
+    fragment
 }
 
 /// Returns a packet with IPv4 options, or once with each extension header of IPv6.
@@ -122,8 +127,7 @@ pub(super) fn frame(proto: u8, from: IpAddr, to: IpAddr, payload: &[u8]) -> Vec<
         let fixed = [0x60, 0, 0, 0, high, low, proto, 64];
         ([0x86, 0xdd], [&fixed[..], &address(from), &address(to)].concat())
     };
-    // The frame is addressed to the loopback link.
-    [&[0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0xbb][..], &kind, &header, payload].concat()
+    [&[2, 0, 0, 0, 0, 0xaa, 2, 0, 0, 0, 0, 0xbb][..], &kind, &header, payload].concat()
 }
 
 /// Returns the protocol of an IP packet's payload, its offset in the frame, and its [`checksum`].

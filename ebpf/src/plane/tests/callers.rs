@@ -54,8 +54,8 @@ fn a_virtual_address_leads_to_a_task_of_another_node_on_the_port_dialled() {
         for port in [80, 5432] {
             let syn = tcp(CALLER, (VIP, port), SYN, &mss_after(0), b"");
             let out = rig.redirected_by("caller", &syn);
-            assert_eq!(ends(&out), (CALLER, (REMOTE.0, port)));
-            let reply = tcp((REMOTE.0, port), CALLER, SYN | ACK, &[], b"");
+            assert_eq!(ends(&out), (shifted(CALLER), (REMOTE.0, port)));
+            let reply = tcp((REMOTE.0, port), shifted(CALLER), SYN | ACK, &[], b"");
             let back = rig.redirected(FROM_MESH, &reply);
             assert_eq!(ends(&back), ((VIP, port), CALLER));
             assert_eq!(back[..6], [2, 0, 0, 0, 0, 7], "handed to the caller");
@@ -72,14 +72,14 @@ fn a_virtual_address_leads_to_a_task_of_this_node() {
         with_callers(rig);
         serve_vip(rig, Protocol::Udp, &[LOCAL.0]);
         let out = rig.redirected_by("caller", &udp(CALLER, HTTP, b"x"));
-        assert_eq!(ends(&out), (CALLER, LOCAL));
+        assert_eq!(ends(&out), (shifted(CALLER), LOCAL));
         assert_eq!(out[..6], [2, 0, 0, 0, 0, 1]);
-        let back = rig.redirected(FROM_TASK, &udp(LOCAL, CALLER, b"y"));
+        let back = rig.redirected(FROM_TASK, &udp(LOCAL, shifted(CALLER), b"y"));
         assert_eq!(ends(&back), (HTTP, CALLER));
         assert_eq!(back[..6], [2, 0, 0, 0, 0, 7]);
         let error = too_big(CALLER.0, &back);
         let error = rig.redirected_by("caller", &error);
-        assert_eq!(inner_ends(&error), (LOCAL, CALLER));
+        assert_eq!(inner_ends(&error), (LOCAL, shifted(CALLER)));
     });
 }
 

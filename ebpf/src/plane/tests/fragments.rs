@@ -47,20 +47,35 @@ fn fragments_follow_the_first_there_and_back() {
     }
 }
 
-/// A fragment may arrive before the first one of its packet, or belong to another packet.
+/// The kernel cannot put a packet together unless it gets all fragments.
 #[test]
-fn a_fragment_before_its_first_is_the_kernels() {
+fn the_kernel_gets_all_fragments_if_the_first_one_is_late() {
     only(V4, |rig| {
         rig.serve(Protocol::Udp, &[REMOTE]);
+        let first = |id| fragment(CLIENT, FRONTEND, id, MORE, 0, &[7; 800]);
         let rest = |id| fragment(CLIENT, FRONTEND, id, 0, PLACE, b"end");
-        rig.judged(FROM_OUTSIDE, &rest(1), NEXT, "to_relay_fragment");
-        rig.run(FROM_OUTSIDE, &fragment(CLIENT, FRONTEND, 1, MORE, 0, &[7; 800]));
-        rig.judged(FROM_OUTSIDE, &rest(2), NEXT, "to_relay_fragment");
-        assert_eq!(rig.run(FROM_OUTSIDE, &rest(1)).0, REDIRECT);
+        for packet in [rest(1), first(1), rest(1)] {
+            rig.judged(FROM_OUTSIDE, &packet, NEXT, "to_relay_fragment");
+        }
+        for packet in [first(2), rest(2)] {
+            assert_eq!(rig.run(FROM_OUTSIDE, &packet).0, REDIRECT);
+        }
         // A later fragment of a forgotten flow does not begin a new one.
         rig.forget(CLIENT, FRONTEND, 17);
-        assert_eq!(rig.run(FROM_OUTSIDE, &rest(1)).0, NEXT);
+        assert_eq!(rig.run(FROM_OUTSIDE, &rest(2)).0, NEXT);
         assert_eq!(rig.count("new_flow"), 1);
+    });
+}
+
+#[test]
+fn a_packet_for_another_port_keeps_its_fragments_although_it_has_an_old_id() {
+    only(V4, |rig| {
+        rig.serve(Protocol::Udp, &[REMOTE]);
+        rig.run(FROM_OUTSIDE, &fragment(CLIENT, FRONTEND, 1, MORE, 0, &[7; 800]));
+        let other = fragment(CLIENT, (FRONTEND.0, 53), 1, MORE, 0, &[7; 800]);
+        assert_eq!(rig.run(FROM_OUTSIDE, &other).0, NEXT);
+        let rest = fragment(CLIENT, FRONTEND, 1, 0, PLACE, b"end");
+        rig.judged(FROM_OUTSIDE, &rest, NEXT, "to_relay_fragment");
     });
 }
 

@@ -151,15 +151,10 @@ fn unsupported_packets_go_to_the_relay_and_count() {
 fn a_tasks_fragments_never_show_it_to_a_client() {
     on_rig(|rig| {
         let first = |packet: Vec<u8>| {
-            by_family(with_header(packet.clone(), 6, &[0x20]), as_fragment(&packet))
+            by_family(with_header(packet.clone(), 6, &[0x20]), extended(&packet, 44))
         };
         let reply = udp(LOCAL, CLIENT, b"long");
-        rig.judged(
-            FROM_TASK,
-            &first(reply.clone()),
-            DROP,
-            by_family("drop_no_back", "drop_not_carried"),
-        );
+        rig.judged(FROM_TASK, &first(reply.clone()), DROP, "drop_no_back");
         for packet in with_options(&reply).into_iter().chain([as_fragment(&reply)]) {
             rig.judged(FROM_TASK, &packet, DROP, "drop_not_carried");
         }

@@ -98,9 +98,10 @@ fn no_packet_but_one_of_a_client_on_the_list_begins_a_flow() {
         listed.policy.allow = "192.0.2.0/24".parse().unwrap();
         rig.upsert(&listed);
         let packet = |from, flags| tcp(from, FRONTEND, flags, &[], b"");
-        for flags in [0, ACK, FIN | ACK, SYN | ACK] {
+        for flags in [0, ACK, FIN | ACK] {
             rig.judged(FROM_OUTSIDE, &packet(CLIENT, flags), DROP, "drop_no_flow");
         }
+        assert_eq!(rig.count("new_flow_to_task"), 0);
         let syn = packet(CLIENT, SYN);
         rig.judged(FROM_OUTSIDE, &syn, NEXT, "to_relay_not_allowed");
         let allowed = ([192, 0, 2, 1], 1);

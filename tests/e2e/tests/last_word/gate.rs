@@ -1,0 +1,205 @@
+//! Clients whose packets have to pass the kernel keep their address.
+
+use std::{net::SocketAddr, time::Duration};
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task};
+use portolan_testbed::{Protocol, Signal, wait_until};
+
+use crate::world::*;
+
+const STACK: &str = "
+services:
+  web: {ports: ['8080:80', '8080:80/udp'], x-portolan: {ipv6: true}}
+  echo: {ports: ['7007:7', '7007:7/udp'], x-portolan: {ipv6: true}}
+";
+const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
+/// Only the kernel can apply this rule. It drops nothing.
+const UNKNOWN_RULE: &str = "-A DOCKER-USER -m mark --mark 0x7 -j DROP";
+
+/// Starts two nodes. Clients connect to the first one, which is like a node of Docker. The tasks are on `node`.
+fn started(node: usize) -> Result<(Cluster, [Task; 2])> {
+    let mut cluster = Cluster::start("gate", Options::nodes(2).plane(Plane::Ebpf))?;
+    imitate_docker(cluster.node(0))?;
+    cluster.apply(0, STACK)?;
+    let tasks = [cluster.whoami("web", node, "web")?, cluster.task("echo", node, "echo")?];
+    echo_servers(&tasks[1].netns, 7)?;
+    cluster.wait_served("web", 1)?;
+    cluster.wait_served("echo", 1)?;
+    Ok((cluster, tasks))
+}
+
+fn both_versions(cluster: &Cluster, port: u16) -> [SocketAddr; 2] {
+    [cluster.node(0).at(port), cluster.node(0).at_v6(port)]
+}
+
+/// Changes the rules of the first node, for IPv4 and IPv6.
+fn iptables(cluster: &Cluster, rule: &str) -> Result<()> {
+    run(cluster.node(0), &[&format!("iptables-nft {rule}"), &format!("ip6tables-nft {rule}")])
+}
+
+fn is_closed(cluster: &Cluster, to: SocketAddr) -> Result<bool> {
+    Ok(!cluster.client.output(["curl", "-sm1", &format!("http://{to}/")])?.status.success())
+}
+
+fn all_take_gate(cluster: &Cluster) -> Result<()> {
+    for to in both_versions(cluster, 8080) {
+        PROTOCOLS.iter().try_for_each(|protocol| takes_gate(cluster, to, *protocol))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_kernel_applies_bans_and_limits_and_the_task_sees_the_client() -> Result<()> {
+    for node in [0, 1] {
+        let (cluster, _tasks) = started(node)?;
+        let (n1, client) = (cluster.node(0), cluster.client.ipv4());
+        cluster.ask(n1.at(8080), Protocol::Tcp)?;
+        ensure!(count(&cluster, "gate_flow")? == 0, "no rule needs the gate");
+        run(n1, &["ipset create banned hash:ip"])?;
+        run(n1, &["iptables-nft -A DOCKER-USER -m set --match-set banned src -j DROP"])?;
+        let limit = "-p tcp --syn --dport 7007 -m connlimit --connlimit-above 2 -j REJECT";
+        iptables(&cluster, &format!("-A DOCKER-USER {limit}"))?;
+        iptables(&cluster, UNKNOWN_RULE)?;
+        all_take_gate(&cluster)?;
+        // The agent does not see this change.
+        run(n1, &[&format!("ipset add banned {client}")])?;
+        ensure!(is_closed(&cluster, n1.at(8080))?, "the ban has no effect");
+        run(n1, &["ipset flush banned"])?;
+        for to in both_versions(&cluster, 7007) {
+            let held = [tcp_from(&cluster.client, 0, to)?, tcp_from(&cluster.client, 0, to)?];
+            held.iter().try_for_each(|stream| echoes(stream, 300_000))?;
+            ensure!(tcp_from(&cluster.client, 0, to).is_err(), "{to}: the limit has no effect");
+            let socket = udp_from(&cluster.client, 0, to)?;
+            [5, 1450, 4000].iter().try_for_each(|size| datagram_echoes(&socket, *size))?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_client_on_a_vpn_link_keeps_its_address_although_the_vpn_masquerades() -> Result<()> {
+    let (cluster, _tasks) = started(1)?;
+    let _vpn = vpn(&cluster)?;
+    // The rules of Tailscale.
+    for rule in [
+        "-N ts-forward",
+        "-I FORWARD -j ts-forward",
+        "-A ts-forward -i vpn0 -j MARK --set-xmark 0x40000/0xff0000",
+        "-A ts-forward -m mark --mark 0x40000/0xff0000 -j ACCEPT",
+        "-t nat -A POSTROUTING -m mark --mark 0x40000/0xff0000 -j MASQUERADE",
+    ] {
+        iptables(&cluster, rule)?;
+    }
+    for protocol in PROTOCOLS {
+        takes_gate(&cluster, "100.64.0.11:8080".parse()?, protocol)?;
+    }
+    echoes(&tcp_from(&cluster.client, 0, "100.64.0.11:7007".parse()?)?, 300_000)
+}
+
+#[test]
+fn a_flow_stays_on_its_way_whatever_becomes_of_the_rules_and_the_agent() -> Result<()> {
+    let (mut cluster, tasks) = started(1)?;
+    let to = cluster.node(0).at(7007);
+    let direct = tcp_from(&cluster.client, 0, to)?;
+    iptables(&cluster, UNKNOWN_RULE)?;
+    all_take_gate(&cluster)?;
+    let gated = tcp_from(&cluster.client, 0, to)?;
+    let both_work = || [&direct, &gated].into_iter().try_for_each(|stream| echoes(stream, 5));
+    both_work()?;
+    cluster.kill_agent(0)?;
+    both_work()?;
+    cluster.ask(cluster.node(0).at(8080), Protocol::Tcp)?;
+    iptables(&cluster, "-F DOCKER-USER")?;
+    cluster.start_agent(0)?;
+    wait_until(PATIENCE, "new flows need no gate", || {
+        let before = count(&cluster, "gate_flow")?;
+        cluster.wait_served("web", 1)?;
+        cluster.ask(cluster.node(0).at(8080), Protocol::Tcp)?;
+        Ok((count(&cluster, "gate_flow")? == before).then_some(()))
+    })?;
+    both_work()?;
+    // The client learns the end of its task without sending anything.
+    let [_, echo] = tasks;
+    cluster.cli(1, &["task", "rm", &echo.id])?;
+    gated.set_read_timeout(Some(PATIENCE))?;
+    let error = gated.peek(&mut [0]).err().map(|error| error.kind());
+    ensure!(error == Some(std::io::ErrorKind::ConnectionReset), "{error:?}");
+    Ok(())
+}
+
+#[test]
+fn the_gate_lets_in_nobody_whom_the_service_or_a_rule_for_the_port_keeps_out() -> Result<()> {
+    let (cluster, _tasks) = started(1)?;
+    let (n1, client) = (cluster.node(0), &cluster.client);
+    iptables(&cluster, UNKNOWN_RULE)?;
+    all_take_gate(&cluster)?;
+    // Nobody can dial the addresses behind the gate.
+    let v4 = format!("ip route add 10.208.0.0/24 via {}", n1.ipv4());
+    run(client, &[&v4, &format!("ip route add fd70:6f72:746f::/48 via {}", n1.ipv6())])?;
+    for to in ["10.208.0.64:8080", "[fd70:6f72:746f:10::ad0:40]:8080"] {
+        let to: SocketAddr = to.parse()?;
+        let route = n1.run(["ip", "route", "get", &to.ip().to_string()])?.stdout;
+        ensure!(route.contains("ptg0") && is_closed(&cluster, to)?, "{to}: {route}");
+    }
+    let closes = |what: &str| {
+        wait_until(PATIENCE, what, || {
+            let [v4, v6] = both_versions(&cluster, 8080);
+            Ok((is_closed(&cluster, v4)? && is_closed(&cluster, v6)?).then_some(()))
+        })
+    };
+    iptables(&cluster, "-A INPUT -p tcp --dport 8080 -j DROP")?;
+    closes("the rule closes the port")?;
+    iptables(&cluster, "-D INPUT -p tcp --dport 8080 -j DROP")?;
+    all_take_gate(&cluster)?;
+    cluster.apply(0, &STACK.replace("ipv6: true", "ipv6: true, allow: [192.0.2.0/24]"))?;
+    closes("the list closes the port")
+}
+
+#[test]
+fn datagrams_leave_the_gate_when_the_relay_gets_their_port() -> Result<()> {
+    let (mut cluster, _tasks) = started(1)?;
+    iptables(&cluster, UNKNOWN_RULE)?;
+    all_take_gate(&cluster)?;
+    let [v4, v6] = both_versions(&cluster, 7007).map(|to| udp_from(&cluster.client, 0, to));
+    let sockets = [v4?, v6?];
+    let all_work = || sockets.iter().try_for_each(|socket| datagram_echoes(socket, 5));
+    all_work()?;
+    cluster.apply(0, &STACK.replace("ipv6: true", "ipv6: true, plane: relay"))?;
+    cluster.wait_for(0, "the relay has the ports", &["status"], |status| {
+        let mut rows = status["ports"].as_array().into_iter().flatten();
+        rows.all(|row| row["plane"] == "relay")
+    })?;
+    all_work()?;
+    cluster.cli(0, &["leave", "--clean"])?;
+    cluster.agent(0)?.wait(PATIENCE)?;
+    let left = cluster.node(0).run(["sh", "-c", "ip link; nft list ruleset"])?.stdout;
+    ensure!(!left.contains("ptg") && !left.contains("portolan"), "{left}");
+    Ok(())
+}
+
+#[test]
+fn the_gate_lasts_as_long_as_the_lease_and_then_gives_way_to_a_listener() -> Result<()> {
+    let (mut cluster, _tasks) = started(1)?;
+    iptables(&cluster, UNKNOWN_RULE)?;
+    all_take_gate(&cluster)?;
+    // A reload of the firewall removes the table.
+    run(cluster.node(0), &["nft delete table inet portolan_gate"])?;
+    all_take_gate(&cluster)?;
+    let lease = "set inet portolan_gate lease";
+    run(cluster.node(0), &[&format!("nft flush {lease}")])?;
+    wait_until(PATIENCE, "the agent renews the lease", || {
+        let listed = cluster.node(0).run(format!("nft list {lease}").split(' '))?.stdout;
+        Ok(listed.contains("expires").then_some(()))
+    })?;
+    cluster.agent(0)?.signal(Signal::QUIT)?;
+    cluster.agent(0)?.wait(PATIENCE)?;
+    let _listener = portolan_e2e::stream::listen(cluster.node(0), 7007)?;
+    let (web, echo) = (cluster.node(0).at(8080), cluster.node(0).at(7007));
+    echoes(&tcp_from(&cluster.client, 0, echo)?, 5)?;
+    run(cluster.node(0), &[&format!("nft flush {lease}")])?;
+    let taken = tcp_from(&cluster.client, 0, echo)?;
+    taken.set_read_timeout(Some(Duration::from_millis(500)))?;
+    ensure!(echoes(&taken, 5).is_err(), "the gate still takes the listener's port");
+    cluster.ask(web, Protocol::Tcp).map(drop)
+}
