@@ -63,6 +63,12 @@ pub(crate) enum Phase {
         upstream: ParkedUpstream,
         to_backend: Range<usize>,
         to_client: Range<usize>,
+        /// True if the client has reset the connection, and the backend still receives the data before the reset.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        client_reset: bool,
+        /// The same for a reset by the backend.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        backend_reset: bool,
     },
     /// The server is gone, and the client still receives its answer.
     Answered,

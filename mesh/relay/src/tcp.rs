@@ -3,6 +3,7 @@
 mod connect;
 mod connection;
 mod pump;
+mod stream;
 
 use std::{
     io::{self, ErrorKind},
@@ -45,6 +46,7 @@ const KEEPALIVE: TcpKeepalive =
 pub(crate) fn listener(socket: Socket) -> io::Result<AsyncFd<Socket>> {
     // Accepted sockets inherit these options. They are not essential, so ignore errors.
     let _ = socket.set_tcp_nodelay(true);
+    let _ = socket.set_out_of_band_inline(true);
     let _ = socket.set_tcp_keepalive(&KEEPALIVE);
     // SAFETY: a `Socket` owns its descriptor, which stays the same until it is dropped.
     Ok(unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) }?)

@@ -10,12 +10,10 @@ use std::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use portolan_model::Protocol;
 use portolan_plane::Sources;
-use socket2::SockRef;
-use tokio::{
-    net::{TcpSocket, TcpStream},
-    time::{Instant as Deadline, sleep_until, timeout},
-};
+use socket2::{Domain, Socket, Type};
+use tokio::time::{Instant as Deadline, sleep_until, timeout};
 
+use super::stream::Stream;
 use crate::{
     candidates::Candidates,
     engine::Engine,
@@ -29,7 +27,7 @@ const LATER_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 /// A connection to a backend.
 pub(super) struct Connected {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream,
     pub(super) address: SocketAddr,
     pub(super) reserved: Reserved,
     pub(super) route: Arc<Route>,
@@ -39,7 +37,7 @@ pub(super) struct Connected {
 struct Attempt {
     reserved: Reserved,
     address: SocketAddr,
-    result: io::Result<TcpStream>,
+    result: io::Result<Stream>,
     time: Duration,
 }
 
@@ -132,7 +130,7 @@ async fn attempt(
 }
 
 /// Connects, and tries one source address after the other.
-async fn dial(engine: &Engine, sources: Option<&Sources>, to: SocketAddr) -> io::Result<TcpStream> {
+async fn dial(engine: &Engine, sources: Option<&Sources>, to: SocketAddr) -> io::Result<Stream> {
     for from in engine.source_rotation.addresses_for(sources, to) {
         match dial_from(from, to).await {
             // The address is not configured yet, or has no free port.
@@ -143,13 +141,10 @@ async fn dial(engine: &Engine, sources: Option<&Sources>, to: SocketAddr) -> io:
     Err(ErrorKind::AddrNotAvailable.into())
 }
 
-async fn dial_from(from: Option<Ipv4Addr>, to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = match to {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
+async fn dial_from(from: Option<Ipv4Addr>, to: SocketAddr) -> io::Result<Stream> {
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), None)?;
     if let Some(from) = from {
-        sources::bind(&SockRef::from(&socket), from)?;
+        sources::bind(&socket, from)?;
     }
-    socket.connect(to).await
+    Stream::connect(socket, to).await
 }

@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
-use socket2::{SockRef, Socket};
-use tokio::{net::TcpStream, time::sleep};
+use socket2::Socket;
+use tokio::time::sleep;
 
 use super::{
     KEEPALIVE, connect,
-    pump::{self, End, Unsent},
+    pump::{self, Backlog, End, Unsent},
     refuse, reset,
+    stream::Stream,
 };
 use crate::{
     admission::Admitted,
@@ -46,7 +47,7 @@ pub(super) struct Upstream<S> {
 struct Connection {
     engine: Arc<Engine>,
     served: Arc<Served>,
-    client: TcpStream,
+    client: Stream,
     peer: SocketAddr,
 }
 
@@ -65,14 +66,18 @@ pub(crate) fn resume(
             upstream: ParkedUpstream { socket, backend, address },
             to_backend,
             to_client,
+            client_reset,
+            backend_reset,
         } => {
             let (Some(socket), Some(inward), Some(outward)) =
                 (luggage.take(socket), luggage.bytes.get(to_backend), luggage.bytes.get(to_client))
             else {
                 return reset(&client);
             };
-            let unsent =
-                Unsent { inward: inward.to_vec().into(), outward: outward.to_vec().into() };
+            let unsent = Unsent {
+                inward: Backlog::new(inward, client_reset),
+                outward: Backlog::new(outward, backend_reset),
+            };
             Start::Open(Box::new(Upstream {
                 socket,
                 address,
@@ -98,7 +103,7 @@ pub(super) fn spawn(
     let serve = async move {
         let ((engine, served), _admitted) = (shared, admitted);
         // Register the socket here, because this code runs on the worker's own runtime.
-        match TcpStream::from_std(client.into()) {
+        match Stream::new(client) {
             Ok(client) => Connection { engine, served, client, peer }.serve(start).await,
             Err(_) => served.refuse(Refusal::Limit),
         }
@@ -116,8 +121,7 @@ impl Connection {
             },
             Start::Open(upstream) => {
                 let Upstream { socket, address, reserved, unsent } = *upstream;
-                let socket =
-                    TcpStream::from_std(socket.into()).inspect_err(|_| reset(&self.client));
+                let socket = Stream::new(socket).inspect_err(|_| reset(&self.client));
                 socket.ok().map(|socket| Upstream { socket, address, reserved, unsent })
             }
             Start::Answered => return self.linger().await,
@@ -135,11 +139,13 @@ impl Connection {
         let Some(end) = end else {
             let mut socket = Some(socket);
             self.close(|luggage| {
-                let socket = luggage.put(socket.take()?.into_std().ok()?);
+                let socket = luggage.put(socket.take()?.into_socket());
                 Some(Phase::Open {
                     upstream: ParkedUpstream { socket, backend: backend.spec.clone(), address },
-                    to_backend: luggage.put_bytes(&lock(&unsent.inward)),
-                    to_client: luggage.put_bytes(&lock(&unsent.outward)),
+                    to_backend: luggage.put_bytes(&lock(&unsent.inward.bytes)),
+                    to_client: luggage.put_bytes(&lock(&unsent.outward.bytes)),
+                    client_reset: unsent.inward.ends_in_reset(),
+                    backend_reset: unsent.outward.ends_in_reset(),
                 })
             });
             return socket.iter().for_each(reset);
@@ -163,17 +169,17 @@ impl Connection {
     }
 
     /// Connects to a backend. Resets the client if that fails.
-    async fn connect(&self) -> Option<Upstream<TcpStream>> {
+    async fn connect(&self) -> Option<Upstream<Stream>> {
         let Self { engine, served, client, peer } = self;
         let port = self.destination_port().inspect_err(|_| reset(client)).ok()?;
         let connected = connect::to_backend(engine, served, peer.ip(), port).await;
         let connected = connected.map_err(|why| refuse(served, client, why)).ok()?;
-        let _ = connected.stream.set_nodelay(true);
+        let _ = connected.stream.socket().set_tcp_nodelay(true);
         if let Some(version) = connected.route.spec.policy.proxy_protocol {
             let destination = client.local_addr().inspect_err(|_| reset(client)).ok()?;
             let header = proxy_protocol::for_tcp(version, *peer, destination);
             // The header always fits into the empty send buffer of a new connection.
-            let sent = SockRef::from(&connected.stream).send(&header);
+            let sent = connected.stream.socket().send(&header);
             if sent.ok() != Some(header.len()) {
                 reset(client);
                 return None;
@@ -212,20 +218,19 @@ impl Connection {
         else {
             return reset(&self.client);
         };
-        if let Ok(client) = self.client.into_std() {
-            let (frontend, client) = (self.served.frontend.clone(), handover.luggage.put(client));
-            handover.parked.connections.push(ParkedConnection {
-                frontend,
-                client,
-                peer: self.peer,
-                phase,
-            });
-        }
+        let frontend = self.served.frontend.clone();
+        let client = handover.luggage.put(self.client.into_socket());
+        handover.parked.connections.push(ParkedConnection {
+            frontend,
+            client,
+            peer: self.peer,
+            phase,
+        });
     }
 }
 
-async fn keep_alive(upstream: &TcpStream) -> Infallible {
+async fn keep_alive(upstream: &Stream) -> Infallible {
     sleep(KEEPALIVE_AFTER).await;
-    let _ = SockRef::from(upstream).set_tcp_keepalive(&KEEPALIVE);
+    let _ = upstream.socket().set_tcp_keepalive(&KEEPALIVE);
     std::future::pending().await
 }

@@ -1,9 +1,9 @@
 //! Moves data between two connections.
 
 use std::{
-    future::poll_fn,
     io::{self, ErrorKind},
     net::Shutdown,
+    pin::pin,
     sync::{
         Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -11,25 +11,17 @@ use std::{
     time::Duration,
 };
 
-use nix::libc::c_int;
-use rustix::{
-    io::Errno,
-    ioctl::{Getter, Opcode, ioctl},
-    net::{RecvFlags, recv},
-    pipe::{SpliceFlags, splice},
-};
-use socket2::SockRef;
+use rustix::net::SendFlags;
 use tokio::{
-    io::Interest,
-    net::TcpStream,
     task::coop::consume_budget,
-    time::{sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
+use super::stream::{Reader, Received, Stream};
 use crate::{
     engine::Engine,
     flows::{Direction, Flow},
-    pool::{PIPE, Pipe},
+    pool::Pipe,
     served::lock,
 };
 
@@ -40,9 +32,10 @@ const ASK_AGAIN_AFTER: u64 = 4 << 20;
 
 /// The longest time for which a client may go on sending to a server that is gone.
 const LINGER: Duration = Duration::from_secs(30);
-
-/// The ioctl behind sockatmark(3), from asm-generic/sockios.h.
-const SIOCATMARK: Opcode = 0x8905;
+/// The longest time for which a reset waits for a receiver that takes none of the data before it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first and the longest pause between two looks at unacknowledged data. No event reports an acknowledgement.
+const ACK_PAUSES: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(50)];
 
 /// The way in which a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,21 +53,59 @@ pub(super) enum End {
     },
 }
 
-/// The state of a direction after some data was moved.
-enum Progress {
-    /// There is no more data for now.
-    Drained,
-    /// There may be more data.
-    More,
-    /// The sender has closed its side.
-    Eof,
-}
-
-/// The bytes that were read but not written when [`both_ways`] was dropped. The next call writes them first.
+/// The things that were read but not passed on when [`both_ways`] was dropped. The next call goes on with them.
 #[derive(Debug, Default)]
 pub(super) struct Unsent {
-    pub(super) inward: Mutex<Vec<u8>>,
-    pub(super) outward: Mutex<Vec<u8>>,
+    pub(super) inward: Backlog,
+    pub(super) outward: Backlog,
+}
+
+/// The part of [`Unsent`] for one direction.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) bytes: Mutex<Vec<u8>>,
+    /// True if a reset follows the sender's data. The kernel reports it once, and afterwards an ordinary end.
+    reset: AtomicBool,
+}
+
+impl Backlog {
+    pub(super) fn new(bytes: &[u8], reset: bool) -> Self {
+        Self { bytes: bytes.to_vec().into(), reset: reset.into() }
+    }
+
+    pub(super) fn ends_in_reset(&self) -> bool {
+        self.reset.load(Ordering::Relaxed)
+    }
+
+    fn note_reset(&self) {
+        self.reset.store(true, Ordering::Relaxed);
+    }
+}
+
+/// The reason why a direction ended before its sender had closed.
+enum Fault {
+    /// The sender was reset. All its data was written.
+    Sender,
+    /// The receiver was reset.
+    Receiver {
+        /// True if it had closed its side before.
+        had_closed: bool,
+    },
+}
+
+impl Fault {
+    fn of_write(error: &io::Error) -> Self {
+        Self::Receiver { had_closed: error.kind() == ErrorKind::BrokenPipe }
+    }
+}
+
+/// The state of a direction after some data was moved.
+#[derive(PartialEq, Eq)]
+enum Progress {
+    /// More data may come.
+    Open,
+    /// No more data will come.
+    End,
 }
 
 /// Bytes on their way out of a buffer or a pipe. Dropping this saves the rest.
@@ -103,9 +134,11 @@ struct Leg<'a> {
     engine: &'a Engine,
     flow: &'a Flow,
     direction: Direction,
-    from: &'a TcpStream,
-    to: &'a TcpStream,
-    unsent: &'a Mutex<Vec<u8>>,
+    from: Reader<'a>,
+    to: &'a Stream,
+    backlog: &'a Backlog,
+    /// The number of bytes so far.
+    moved: u64,
     last_ms: &'a AtomicU64,
     /// True if one of the two directions has ended.
     half_closed: &'a AtomicBool,
@@ -114,25 +147,28 @@ struct Leg<'a> {
 /// Moves data in both directions until both sides have closed, one side is reset, the backend is gone, or no data has
 /// moved for `idle`. A side that has closed can still receive. Idle connections hold no buffer or pipe.
 ///
+/// If a side is reset, this returns only when the other side has the data that came before the reset.
+///
 /// A server may be reset or gone after it has closed its side, while a slow client still receives its answer. Then the
-/// client gets all of it.
-pub(super) async fn both_ways(
+/// client gets all of it, and no reset.
+pub(super) async fn both_ways<'a>(
     engine: &Engine,
     flow: &Flow,
-    (client, upstream): (&TcpStream, &TcpStream),
+    (client, upstream): (&'a Stream, &'a Stream),
     unsent: &Unsent,
     idle: Option<Duration>,
 ) -> End {
     let gone = &flow.reserved().backend().gone;
     let last_ms = AtomicU64::new(engine.now_ms());
     let half_closed = AtomicBool::new(false);
-    let leg = |direction, from, to, unsent| Leg {
+    let leg = |direction, from: &'a Stream, to, backlog| Leg {
         engine,
         flow,
         direction,
-        from,
+        from: from.reader(),
         to,
-        unsent,
+        backlog,
+        moved: 0,
         last_ms: &last_ms,
         half_closed: &half_closed,
     };
@@ -141,64 +177,114 @@ pub(super) async fn both_ways(
     let idle = idle_for(engine, &last_ms, idle);
     tokio::pin!(inward, outward, idle);
     let (mut in_done, mut out_done, mut server_lost) = (false, false, false);
-    while !(in_done && out_done) {
+    // The direction whose sender was reset.
+    let broken = loop {
+        if unsent.outward.ends_in_reset() {
+            break Direction::Out;
+        } else if unsent.inward.ends_in_reset() {
+            break Direction::In;
+        } else if in_done && out_done {
+            return if server_lost { End::Answered } else { End::Finished };
+        }
         let lost = tokio::select! {
             result = &mut inward, if !in_done => {
                 in_done = true;
                 match result {
-                    // Only this error means that the server had closed before it was lost.
-                    Err(error) if error.kind() != ErrorKind::BrokenPipe => return End::Broken,
-                    result => server_lost = result.is_err(),
+                    Ok(()) => {}
+                    Err(Fault::Sender) => unsent.inward.note_reset(),
+                    Err(Fault::Receiver { had_closed: true }) => server_lost = true,
+                    Err(Fault::Receiver { had_closed: false }) => unsent.outward.note_reset(),
                 }
                 false
             }
             result = &mut outward, if !out_done => {
                 out_done = true;
-                if result.is_err() {
-                    return End::Broken;
+                match result {
+                    Ok(()) => {}
+                    Err(Fault::Sender) => unsent.outward.note_reset(),
+                    Err(Fault::Receiver { had_closed: true }) => break Direction::In,
+                    Err(Fault::Receiver { had_closed: false }) => unsent.inward.note_reset(),
                 }
                 false
             }
             // No one reads from a side that has closed, so watch it for a reset.
-            _ = broken(client), if in_done && !server_lost => return End::Broken,
-            _ = broken(upstream), if out_done => true,
+            () = client.broken(), if in_done && !server_lost => break Direction::In,
+            () = upstream.broken(), if out_done => true,
             () = gone.cancelled(), if !server_lost => true,
             () = &mut idle => return End::Idle { answered: out_done },
         };
         if lost {
-            if !out_done && !has_closed(upstream).await {
+            if !out_done && !upstream.has_closed() {
                 return End::Broken;
             }
             (in_done, server_lost) = (true, true);
         }
-    }
-    if server_lost { End::Answered } else { End::Finished }
+    };
+    let (rest, is_written, receiver) = match broken {
+        Direction::In => (inward, in_done, upstream),
+        Direction::Out => (outward, out_done, client),
+    };
+    // Few connections get here, so the others do not carry this state.
+    Box::pin(deliver(engine, (!is_written).then_some(rest), receiver, &last_ms)).await;
+    End::Broken
 }
 
-/// Returns true if the other side has closed, although some of its data may still be unread.
-async fn has_closed(stream: &TcpStream) -> bool {
-    tokio::select! {
-        biased;
-        ready = stream.ready(Interest::READABLE) => ready.is_ok_and(tokio::io::Ready::is_read_closed),
-        () = std::future::ready(()) => false,
+/// Lets a direction write the `rest` of its data, and waits until the receiver has acknowledged all of it. A reset would
+/// discard what the kernel has not sent yet. Gives up if the receiver is reset too, or stalls.
+async fn deliver(
+    engine: &Engine,
+    rest: Option<impl Future<Output = Result<(), Fault>>>,
+    receiver: &Stream,
+    last_ms: &AtomicU64,
+) {
+    let mut is_written = rest.is_none();
+    let mut rest = pin!(async { rest?.await.err() });
+    // The receiver may read only after it has sent everything.
+    let mut lost = pin!(async {
+        if read_to_end(engine, receiver).await.is_ok() {
+            receiver.broken().await;
+        }
+    });
+    let [mut pause, longest_pause] = ACK_PAUSES;
+    let (mut before, mut progressed) = (None, Instant::now());
+    loop {
+        let left = receiver.unacknowledged();
+        let state = Some((left, last_ms.load(Ordering::Relaxed)));
+        if state != before {
+            (before, progressed) = (state, Instant::now());
+        }
+        if (is_written && left == 0) || progressed.elapsed() > STALL_TIMEOUT {
+            return;
+        }
+        tokio::select! {
+            fault = &mut rest, if !is_written => match fault {
+                Some(Fault::Receiver { .. }) => return,
+                Some(Fault::Sender) | None => is_written = true,
+            },
+            () = &mut lost => return,
+            () = sleep(pause) => pause = longest_pause.min(pause * 2),
+        }
     }
 }
 
 /// Reads what the client still sends. If it was left unread, the kernel would reset the connection, and the client could
 /// lose the end of the answer.
-pub(super) async fn discard(engine: &Engine, client: &TcpStream) {
-    let all = async {
-        while client.readable().await.is_ok() {
-            match client.try_read(&mut engine.buffers.take()) {
-                Ok(0) => return,
-                Err(error) if error.kind() != ErrorKind::WouldBlock => return,
-                _ => {}
-            }
-            consume_budget().await;
-        }
-    };
+pub(super) async fn discard(engine: &Engine, client: &Stream) {
     // The kernel goes on sending after that.
-    let _ = timeout(LINGER, all).await;
+    let _ = timeout(LINGER, read_to_end(engine, client)).await;
+}
+
+/// Reads and drops data until the peer has closed.
+async fn read_to_end(engine: &Engine, stream: &Stream) -> io::Result<()> {
+    let mut reader = stream.reader();
+    loop {
+        reader.ready().await?;
+        match reader.read(&mut engine.buffers.take())? {
+            Received::End => return Ok(()),
+            Received::Urgent(_) => reader.skip_urgent()?,
+            Received::Data(_) | Received::Nothing => {}
+        }
+    }
 }
 
 /// Waits until no data has moved for `idle`.
@@ -215,122 +301,103 @@ async fn idle_for(engine: &Engine, last_ms: &AtomicU64, idle: Option<Duration>) 
     }
 }
 
-/// Waits until the connection is reset.
-async fn broken(stream: &TcpStream) -> io::Error {
-    match stream.ready(Interest::ERROR).await {
-        Ok(_) => ErrorKind::ConnectionReset.into(),
-        Err(error) => error,
-    }
-}
-
 impl Leg<'_> {
-    async fn run(self) -> io::Result<()> {
-        let inherited = std::mem::take(&mut *lock(self.unsent));
+    async fn run(mut self) -> Result<(), Fault> {
+        let inherited = std::mem::take(&mut *lock(&self.backlog.bytes));
         self.write_all(&inherited).await?;
         drop(inherited);
-        let mut moved = 0;
         let mut splice_from = SPLICE_AFTER;
         loop {
-            // This costs half as much as `readable`, and also yields to other tasks.
-            poll_fn(|context| self.from.poll_read_ready(context)).await?;
-            let pipe = if moved >= splice_from { self.engine.pipes.take() } else { None };
+            self.from.ready().await.map_err(|_| Fault::Sender)?;
+            let pipe = if self.moved >= splice_from { self.engine.pipes.take() } else { None };
             let progress = if let Some(pipe) = pipe {
                 let progress = match pipe.get() {
-                    Some(ends) => self.splice(ends, &mut moved).await?,
-                    None => Progress::More,
+                    Some(ends) => self.splice(ends).await?,
+                    None => Progress::Open,
                 };
                 pipe.give_back();
                 progress
             } else {
-                if moved >= splice_from {
-                    splice_from = moved + ASK_AGAIN_AFTER;
+                if self.moved >= splice_from {
+                    splice_from = self.moved + ASK_AGAIN_AFTER;
                 }
-                self.copy(&mut moved, splice_from).await?
+                self.copy(splice_from).await?
             };
-            if matches!(progress, Progress::Eof) {
+            if progress == Progress::End {
                 break;
             }
+        }
+        if self.backlog.ends_in_reset() {
+            return Err(Fault::Sender);
         }
         // Shut down only for the first direction that ends. After the second one, both sockets are closed anyway.
         if !self.half_closed.swap(true, Ordering::Relaxed) {
             // This fails if the other side is gone. The other direction will notice.
-            let _ = SockRef::from(self.to).shutdown(Shutdown::Write);
+            let _ = self.to.socket().shutdown(Shutdown::Write);
         }
         Ok(())
     }
 
-    /// Moves the available data through a buffer. Stops when `moved` reaches `splice_from`.
-    async fn copy(&self, moved: &mut u64, splice_from: u64) -> io::Result<Progress> {
+    /// Moves the available data through a buffer. Stops when the number of moved bytes reaches `limit`.
+    async fn copy(&mut self, limit: u64) -> Result<Progress, Fault> {
         let mut buffer = self.engine.buffers.take();
-        while *moved < splice_from {
-            let (count, drained) = match read(self.from, &mut buffer) {
-                Ok((0, _)) => return Ok(Progress::Eof),
-                Ok(read) => read,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    return Ok(Progress::Drained);
+        while self.moved < limit {
+            match self.from.read(&mut buffer).map_err(|_| Fault::Sender)? {
+                Received::Data(count) => {
+                    self.write_all(buffer.get(..count).unwrap_or_default()).await?;
+                    self.count(count);
                 }
-                Err(error) => return Err(error),
-            };
-            self.write_all(buffer.get(..count).unwrap_or_default()).await?;
-            self.count(count, moved);
-            if drained {
-                return Ok(Progress::Drained);
+                Received::Urgent(byte) => {
+                    let sent = self.to.send(&[byte], SendFlags::OOB).await;
+                    sent.map_err(|error| Fault::of_write(&error))?;
+                    self.from.skip_urgent().map_err(|_| Fault::Sender)?;
+                    self.count(1);
+                }
+                Received::Nothing => {}
+                Received::End => return Ok(Progress::End),
+            }
+            if !self.from.may_have_more() {
+                break;
             }
             consume_budget().await;
         }
-        Ok(Progress::More)
+        Ok(Progress::Open)
     }
 
     /// Moves the available data through a pipe. The pipe is empty before and after, except after an error.
-    async fn splice(&self, pipe: &Pipe, moved: &mut u64) -> io::Result<Progress> {
-        const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
+    async fn splice(&mut self, pipe: &Pipe) -> Result<Progress, Fault> {
         loop {
-            // The pipe is empty here, so only the socket can cause `WouldBlock`.
-            let read = self.from.try_io(Interest::READABLE, || {
-                match splice(self.from, None, pipe.write(), None, PIPE, FLAGS) {
-                    Err(Errno::AGAIN) if at_urgent_data(self.from) => Ok(0),
-                    read => Ok(read?),
-                }
-            });
-            let count = match read {
-                // `splice` stops before urgent data for ever.
-                Ok(0) if at_urgent_data(self.from) => return self.copy(moved, *moved + 1).await,
-                Ok(0) => return Ok(Progress::Eof),
-                Ok(count) => count,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    return Ok(Progress::Drained);
-                }
-                Err(error) => return Err(error),
+            let count = match self.from.splice_into(pipe, || self.backlog.note_reset()) {
+                Some(Received::Data(count)) => count,
+                Some(_) => return Ok(Progress::Open),
+                None => return self.copy(self.moved + 1).await,
             };
             let mut writing =
-                Writing { buffered: &[], piped: Some((pipe, count)), unsent: self.unsent };
+                Writing { buffered: &[], piped: Some((pipe, count)), unsent: &self.backlog.bytes };
             while let Some((_, left @ 1..)) = writing.piped {
-                let write = self.to.async_io(Interest::WRITABLE, || {
-                    Ok(splice(pipe.read(), None, self.to, None, left, FLAGS)?)
-                });
-                writing.piped = Some((pipe, left.saturating_sub(write.await?)));
+                let written = self.to.splice_from(pipe, left).await;
+                let written = written.map_err(|error| Fault::of_write(&error))?;
+                writing.piped = Some((pipe, left.saturating_sub(written)));
                 self.mark();
             }
-            self.count(count, moved);
+            self.count(count);
             consume_budget().await;
         }
     }
 
     /// Writes all bytes, and waits if the receiver is slower.
-    async fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
-        let mut writing = Writing { buffered: bytes, piped: None, unsent: self.unsent };
+    async fn write_all(&self, bytes: &[u8]) -> Result<(), Fault> {
+        let mut writing = Writing { buffered: bytes, piped: None, unsent: &self.backlog.bytes };
         while !writing.buffered.is_empty() {
-            match self.to.try_write(writing.buffered) {
-                Ok(count) => writing.buffered = writing.buffered.get(count..).unwrap_or_default(),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.to.writable().await?,
-                Err(error) => return Err(error),
-            }
+            let written = self.to.send(writing.buffered, SendFlags::empty()).await;
+            let written = written.map_err(|error| Fault::of_write(&error))?;
+            writing.buffered = writing.buffered.get(written..).unwrap_or_default();
         }
         Ok(())
     }
 
-    fn count(&self, bytes: usize, moved: &mut u64) {
-        *moved += bytes as u64;
+    fn count(&mut self, bytes: usize) {
+        self.moved += bytes as u64;
         self.flow.count(self.direction, bytes);
         self.mark();
     }
@@ -338,31 +405,4 @@ impl Leg<'_> {
     fn mark(&self) {
         self.last_ms.store(self.engine.now_ms(), Ordering::Relaxed);
     }
-}
-
-/// Reads available data. Also returns true if there is no more for now, so that the caller can wait for the next event.
-/// A short read means this (epoll(7)), except before urgent data.
-fn read(from: &TcpStream, buffer: &mut [u8]) -> io::Result<(usize, bool)> {
-    let mut all = None;
-    let read = from.try_io(Interest::READABLE, || {
-        let (count, _) = recv(from, &mut *buffer, RecvFlags::empty())?;
-        if count == 0 || count == buffer.len() || at_urgent_data(from) {
-            return Ok(count);
-        }
-        all = Some(count);
-        // This tells tokio that the socket is no longer readable.
-        Err(ErrorKind::WouldBlock.into())
-    });
-    match all {
-        Some(count) => Ok((count, true)),
-        None => Ok((read?, false)),
-    }
-}
-
-/// Returns true if the next byte is urgent data. Every read stops before it (sockatmark(3)).
-#[expect(unsafe_code, reason = "rustix has no call of its own for it")]
-fn at_urgent_data(stream: &TcpStream) -> bool {
-    // SAFETY: this request stores an int and does nothing else: `SIOCATMARK` in socket(7).
-    let mark = unsafe { ioctl(stream, Getter::<SIOCATMARK, c_int>::new()) };
-    mark.is_ok_and(|mark| mark != 0)
 }

@@ -3,6 +3,7 @@
 
 mod balancing;
 mod contract;
+mod delivery;
 mod failures;
 mod handover;
 mod ipv6;

@@ -18,10 +18,10 @@ use socket2::{Domain, SockRef, Socket, Type};
 use crate::support::{Rig, ask, at, connect, echo, is_reset, named, server, spec, until};
 
 /// A relay with one backend. The test gets the accepted connections.
-struct Pair {
-    rig: Rig,
-    spec: FrontendSpec,
-    accepted: mpsc::Receiver<TcpStream>,
+pub(crate) struct Pair {
+    pub(crate) rig: Rig,
+    pub(crate) spec: FrontendSpec,
+    pub(crate) accepted: mpsc::Receiver<TcpStream>,
 }
 
 impl Pair {
@@ -39,14 +39,14 @@ impl Pair {
     }
 
     /// Connects a client, and returns its connection and the backend's.
-    fn open(&self) -> (TcpStream, TcpStream) {
+    pub(crate) fn open(&self) -> (TcpStream, TcpStream) {
         let client = connect(at(&self.spec));
         let backend = self.accepted.recv_timeout(Duration::from_secs(5)).unwrap();
         (client, backend)
     }
 }
 
-fn pair() -> Pair {
+pub(crate) fn pair() -> Pair {
     Pair::new(|_| {})
 }
 
@@ -66,43 +66,9 @@ fn read_all(stream: &mut TcpStream) -> String {
 }
 
 /// Closes the connection with a RST.
-fn reset(stream: TcpStream) {
+pub(crate) fn reset(stream: TcpStream) {
     SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
     drop(stream);
-}
-
-#[test]
-fn urgent_data_holds_nothing_up() {
-    let pair = pair();
-    for _ in 0..20 {
-        let mut client = connect(at(&pair.spec));
-        // The relay connects to the backend first. When it starts to read, all this data has arrived.
-        client.write_all(b"before").unwrap();
-        SockRef::from(&client).send_out_of_band(b"!").unwrap();
-        client.write_all(b"after").unwrap();
-        let mut backend = pair.accepted.recv_timeout(Duration::from_secs(5)).unwrap();
-        let mut text = [0; 11];
-        backend.read_exact(&mut text).unwrap();
-        assert_eq!(&text, b"beforeafter");
-    }
-}
-
-/// The relay moves large transfers through a pipe.
-#[test]
-fn urgent_data_holds_no_large_transfer_up() {
-    const LENGTH: usize = 16 << 20;
-    let pair = pair();
-    let (mut client, mut backend) = pair.open();
-    let sender = std::thread::spawn(move || {
-        client.write_all(&vec![b'x'; LENGTH]).unwrap();
-        SockRef::from(&client).send_out_of_band(b"!").unwrap();
-        client.write_all(b"after").unwrap();
-    });
-    let mut received = Vec::new();
-    backend.read_to_end(&mut received).unwrap();
-    assert_eq!(received.len(), LENGTH + "after".len());
-    assert!(received.ends_with(b"xafter"));
-    sender.join().unwrap();
 }
 
 #[test]
