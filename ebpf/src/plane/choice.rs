@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use portolan_model::{Balancing, TaskId};
 use portolan_plane::{
     Backend, BackendState, FrontendSpec, OpError,
-    balancing::{gcd, hash},
+    balancing::{gcd, maglev},
 };
 
 use super::{BackendLocation, EbpfPlane};
@@ -135,67 +135,6 @@ impl EbpfPlane {
     }
 }
 
-/// A task that takes places in the table.
-struct Turn {
-    index: u32,
-    weight: u16,
-    credit: u32,
-    next: u64,
-    skip: u64,
-}
-
-/// Builds a Maglev table (Eisenbud et al., NSDI 2016, section 3.4). Each task takes places in an order of its own, as
-/// often as its weight says. Every node that knows the same tasks has the same table. If one task comes or goes, few
-/// places change.
-fn maglev(active: &[(&Backend, u32)]) -> Vec<u32> {
-    let heaviest = active.iter().map(|(backend, _)| backend.weight).max();
-    let Some(heaviest) = heaviest.filter(|weight| *weight > 0) else {
-        return Vec::new();
-    };
-    // The sizes are primes, so that each order visits every place. Each task has ten places or more, as far as the
-    // largest size allows.
-    let size: u64 = match active.len() {
-        ..=25 => 251,
-        26..=100 => 1021,
-        _ => 4093,
-    };
-    let mut turns: Vec<Turn> = active
-        .iter()
-        .map(|(backend, index)| {
-            let hash = hash(backend.task.as_str().as_bytes());
-            Turn {
-                index: *index,
-                weight: backend.weight,
-                credit: 0,
-                next: (hash >> 32) % size,
-                skip: (hash & 0xffff_ffff) % (size - 1) + 1,
-            }
-        })
-        .collect();
-    let mut table = vec![None; size as usize];
-    let mut left = size;
-    loop {
-        for turn in &mut turns {
-            turn.credit += u32::from(turn.weight);
-            if turn.credit < u32::from(heaviest) {
-                continue;
-            }
-            turn.credit -= u32::from(heaviest);
-            // The order visits every place, so it reaches a free one.
-            while let Some(Some(_)) = table.get(turn.next as usize) {
-                turn.next = (turn.next + turn.skip) % size;
-            }
-            if let Some(place) = table.get_mut(turn.next as usize) {
-                *place = Some(turn.index);
-            }
-            left -= 1;
-            if left == 0 {
-                return table.into_iter().flatten().collect();
-            }
-        }
-    }
-}
-
 /// Returns one round. Every backend has as many turns as its weight says, and its turns are far apart.
 fn round(active: &[(&Backend, u32)]) -> Vec<u32> {
     let divisor = active.iter().map(|(backend, _)| backend.weight).fold(0, gcd).max(1);
@@ -226,50 +165,6 @@ mod tests {
     fn backends(count: u8) -> Vec<Backend> {
         let ips: Vec<Ipv4Addr> = (0..count).map(|n| Ipv4Addr::new(10, 0, 0, n)).collect();
         contract::spec(80, Protocol::Tcp, &ips).backends
-    }
-
-    /// Returns the table with tasks in place of indexes. The tasks are the same on every node.
-    fn table(backends: &[Backend], first: u32) -> Vec<TaskId> {
-        let active: Vec<_> = backends.iter().zip(first..).collect();
-        let table = maglev(&active);
-        let task = |index| backends[(index - first) as usize].task.clone();
-        table.into_iter().map(task).collect()
-    }
-
-    fn share(table: &[TaskId], backend: &Backend) -> usize {
-        table.iter().filter(|task| **task == backend.task).count()
-    }
-
-    #[test]
-    fn a_table_is_the_same_wherever_the_backends_have_their_places() {
-        assert_eq!(table(&backends(7), 0), table(&backends(7), 1000));
-        assert!(maglev(&[]).is_empty());
-    }
-
-    #[test]
-    fn places_are_shared_evenly_and_by_weight() {
-        for count in [1, 2, 10, 60, 200] {
-            let backends = backends(count);
-            let table = table(&backends, 0);
-            let fair = table.len() / backends.len();
-            assert!(fair >= 10);
-            for backend in &backends {
-                assert!(share(&table, backend).abs_diff(fair) <= 1);
-            }
-        }
-        let mut weighted = backends(2);
-        weighted[1].weight = 3;
-        let table = table(&weighted, 0);
-        assert!(share(&table, &weighted[1]).abs_diff(188) <= 1);
-    }
-
-    #[test]
-    fn few_places_change_with_one_task() {
-        let all = backends(10);
-        let (with, without) = (table(&all, 0), table(&all[..9], 0));
-        let pairs = with.iter().zip(&without);
-        let moved = pairs.filter(|(a, b)| a != b && **a != all[9].task).count();
-        assert!(moved < 50, "{moved} of 251");
     }
 
     #[test]

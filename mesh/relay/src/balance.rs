@@ -1,8 +1,6 @@
-//! Weighted round robin, and affinity by client address.
+//! Weighted round robin.
 
-use std::net::IpAddr;
-
-use portolan_plane::balancing::{gcd, hash};
+use portolan_plane::balancing::gcd;
 
 /// The length of a schedule from which on weights are rounded. Each backend then still has at least one turn.
 const LONGEST: u64 = 4096;
@@ -41,22 +39,8 @@ fn reduced(weights: &[u16]) -> Vec<u64> {
         .collect()
 }
 
-/// Returns the score of a task for a client. The task with the highest score serves the client. This is weighted
-/// rendezvous hashing: all nodes choose alike, and if a task comes or goes, only its own clients move.
-pub(crate) fn affinity(client: IpAddr, task: &str, weight: u16) -> f64 {
-    let hash = match client {
-        IpAddr::V4(ip) => hash(ip.octets().iter().chain(task.as_bytes())),
-        IpAddr::V6(ip) => hash(ip.octets().iter().chain(task.as_bytes())),
-    };
-    // The upper 53 bits as a number in (0, 1).
-    let uniform = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
-    f64::from(weight) / -uniform.ln()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
 
     fn shares(weights: &[u16]) -> Vec<usize> {
@@ -91,27 +75,5 @@ mod tests {
         assert!(shares.iter().sum::<usize>() <= 4096 + 3);
         assert_eq!(shares[2], 1, "the smallest keeps a turn");
         assert!(shares[0].abs_diff(shares[1]) <= 1);
-    }
-
-    #[test]
-    fn affinity_follows_the_weights_and_moves_few_clients() {
-        let tasks = [("a", 1), ("b", 1), ("c", 2)];
-        let best = |client: u32, tasks: &[(&'static str, u16)]| {
-            let client = IpAddr::V4(Ipv4Addr::from_bits(0x0a00_0000 + client));
-            tasks
-                .iter()
-                .max_by(|x, y| affinity(client, x.0, x.1).total_cmp(&affinity(client, y.0, y.1)))
-                .map(|task| task.0)
-        };
-        let count = |name| (0..8000).filter(|c| best(*c, &tasks) == Some(name)).count();
-        for (name, expected) in [("a", 2000_usize), ("b", 2000), ("c", 4000)] {
-            assert!(count(name).abs_diff(expected) < 300, "{name}: {}", count(name));
-        }
-        for client in 0..8000 {
-            let before = best(client, &tasks);
-            if before != Some("b") {
-                assert_eq!(best(client, &[tasks[0], tasks[2]]), before);
-            }
-        }
     }
 }

@@ -7,9 +7,9 @@ use std::{
 };
 
 use portolan_model::{Balancing, TaskId};
+use portolan_plane::balancing::by_source;
 
 use crate::{
-    balance::affinity,
     quarantine::Quarantine,
     served::{LiveBackend, Reserved, Route, Served, Tier, lock},
 };
@@ -78,10 +78,11 @@ impl<'a> Candidates<'a> {
                     open.min_by(|(_, a), (_, b)| load(a).total_cmp(&load(b)))
                 })
             }
-            Balancing::SourceHash => until_reserved(reserve, || {
-                let open = tier.members.iter().filter_map(|at| Some((*at, open(*at)?)));
-                open.max_by(|(_, a), (_, b)| self.affinity(a).total_cmp(&self.affinity(b)))
-            }),
+            Balancing::SourceHash => {
+                // A task with a very small weight may have no place in the table.
+                let mut order = by_source(&tier.schedule, self.client).chain(&tier.members);
+                order.find_map(|at| reserve(*at, open(*at)?))
+            }
         }
     }
 
@@ -98,10 +99,6 @@ impl<'a> Candidates<'a> {
     fn turn(&self, of: usize) -> usize {
         let turn = self.served.turn.fetch_add(1, Ordering::Relaxed);
         turn.checked_rem(of).unwrap_or(0)
-    }
-
-    fn affinity(&self, live: &LiveBackend) -> f64 {
-        affinity(self.client, live.spec.task.as_str(), live.spec.weight)
     }
 }
 

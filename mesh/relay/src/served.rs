@@ -12,8 +12,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use portolan_model::TaskId;
-use portolan_plane::{Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats};
+use portolan_model::{Balancing, TaskId};
+use portolan_plane::{
+    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, balancing::maglev,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{balance::schedule, listener::Listener, quarantine::Quarantine};
@@ -106,7 +108,7 @@ pub(crate) struct Route {
 pub(crate) struct Tier {
     /// Indices into [`Route::backends`].
     pub(crate) members: Vec<usize>,
-    /// The order of turns, as indices into [`Route::backends`].
+    /// The order of turns, or with `SourceHash` the Maglev table, as indices into [`Route::backends`].
     pub(crate) schedule: Vec<usize>,
 }
 
@@ -298,7 +300,15 @@ fn tiers(spec: &FrontendSpec) -> Vec<Tier> {
             .map(|backend| if open(backend) && of(backend) { backend.weight } else { 0 })
             .collect();
         let members = (0..).zip(&weights).filter(|(_, weight)| **weight > 0);
-        Tier { members: members.map(|(at, _)| at).collect(), schedule: schedule(&weights) }
+        let members: Vec<usize> = members.map(|(at, _)| at).collect();
+        let schedule = match spec.policy.balancing {
+            Balancing::RoundRobin | Balancing::LeastConnections => schedule(&weights),
+            Balancing::SourceHash => {
+                let active = members.iter().filter_map(|at| Some((spec.backends.get(*at)?, *at)));
+                maglev(&active.collect::<Vec<_>>())
+            }
+        };
+        Tier { members, schedule }
     };
     if spec.policy.local_first {
         vec![tier(&|backend| backend.local), tier(&|backend| !backend.local)]

@@ -1,6 +1,7 @@
 //! Tests of the choice of a backend for a flow.
 
 use portolan_model::Balancing;
+use portolan_plane::balancing::{by_source, maglev};
 
 use super::*;
 
@@ -113,6 +114,31 @@ fn the_clients_address_decides_where_the_service_wants_it() {
         }
         assert_eq!(seen.len(), 3);
         rig.adopt();
+    });
+}
+
+/// The relay chooses by [`by_source`].
+#[test]
+fn a_client_tries_backends_in_the_order_of_the_relay() {
+    on_rig(|rig| {
+        let mut served = spec(Protocol::Tcp, &FAR);
+        served.policy.balancing = Balancing::SourceHash;
+        served.backends[1].weight = 2;
+        rig.upsert(&served);
+        let table = maglev(&served.backends.iter().zip(FAR).collect::<Vec<_>>());
+        let clients = (0..60).map(|last| [10, 77, 1, last]);
+        let order = |client| by_source(&table, ip_of(client)).copied();
+        for client in clients.clone() {
+            assert_eq!(Some(rig.send((client, 1), SYN)), order(client).next());
+        }
+        let index = rig.plane.served[&served.frontend].indexes[&served.backends[0].task];
+        let backends = &mut rig.plane.maps.backends;
+        let ejected = BackendValue { ejected: u64::MAX, ..backends.get(&index, 0).unwrap() };
+        backends.set(index, ejected, 0).unwrap();
+        for client in clients {
+            let next = order(client).find(|task| *task != FAR[0]);
+            assert_eq!(Some(rig.send((client, 2), SYN)), next);
+        }
     });
 }
 
