@@ -173,6 +173,8 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 		int doubtful = backend->ejected > now || (caller->avoided && backend->node == caller->avoided);
 		if (doubtful && !by_table && try < LAST_TRIES)
 			continue;
+		if (!backend->network)
+			return -TO_RELAY_NO_BACKEND;
 		/* A packet cannot leave by the link on which it arrived, so the fast path cannot connect a task to
 		 * itself. */
 		if (caller->link && !backend->node && backend->ifindex == caller->link) {

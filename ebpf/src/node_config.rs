@@ -33,8 +33,8 @@ pub struct NodeConfig {
     /// The root cgroup, for the programs on sockets ([`crate::cgroup2_root`]). Without it, processes of the node are
     /// left to the relay.
     pub cgroup: Option<PathBuf>,
-    /// The other nodes that have the fast path, with their underlay addresses. A frontend with a backend on any
-    /// other node is left to the relay.
+    /// The other nodes that have the fast path, with their underlay addresses. The flows of backends on any
+    /// other node are left to the relay.
     pub peers: BTreeMap<NodeId, Ipv4Addr>,
     /// The underlay addresses of the peers that do not answer.
     pub away: BTreeSet<Ipv4Addr>,

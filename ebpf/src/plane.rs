@@ -24,6 +24,7 @@ use std::{
 
 use aya::Ebpf;
 use ipnetwork::Ipv4Network;
+use portolan_model::TaskId;
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
     PlaneKind, PlaneStats, Unavailable,
@@ -83,7 +84,7 @@ pub struct EbpfPlane {
     detached: Vec<PathBuf>,
 }
 
-/// The place of a backend. All zero means that it is out of reach.
+/// The place of a backend. Network 0 means that it is out of reach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct BackendLocation {
     /// The task's node, host order; 0 is this one.
@@ -232,6 +233,14 @@ impl DataPlane for EbpfPlane {
                 |backend| format!("the fast path does not reach {}", backend.name),
             )
         })
+    }
+
+    fn beyond_reach(&self, frontend: &Frontend) -> Vec<TaskId> {
+        self.served.get(frontend).map(|served| served.beyond_reach.clone()).unwrap_or_default()
+    }
+
+    fn own_addresses(&self) -> BTreeSet<IpAddr> {
+        self.node_config.own.clone()
     }
 
     fn stats(&self) -> PlaneStats {

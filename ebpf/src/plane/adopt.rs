@@ -154,6 +154,7 @@ impl EbpfPlane {
             list,
             indexes,
             choice,
+            beyond_reach: Vec::new(),
         }))
     }
 }

@@ -62,9 +62,12 @@ impl EbpfPlane {
             changes.backends.push((index, before, label));
         }
         let generation = before.generation;
-        // A backend that is out of reach for now keeps its place and its flows.
-        let place = place.or(was).unwrap_or_default();
-        if was.is_some_and(|was| was != place && was != BackendLocation::default()) {
+        // A backend that is out of reach for now has no network, but keeps the rest of its place, and its flows.
+        let out_of_reach = |place| BackendLocation { network: 0, ..place };
+        let place = place.or(was.map(out_of_reach)).unwrap_or_default();
+        let is_elsewhere =
+            |was| was != place && out_of_reach(was) != place && was != out_of_reach(place);
+        if was.is_some_and(|was| is_elsewhere(was) && was != BackendLocation::default()) {
             // Flows know the old place. They have to end, as the task there has.
             before.generation = before.generation.wrapping_add(1);
             self.sweep.hurry();

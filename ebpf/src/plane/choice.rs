@@ -1,15 +1,19 @@
 //! The choice of backends for new flows, and its form in the maps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use portolan_model::{Balancing, TaskId};
 use portolan_plane::{
-    Backend, BackendState, FrontendSpec, OpError,
+    Backend, BackendState, FrontendAddress, FrontendSpec, OpError,
     balancing::{gcd, maglev},
 };
 
 use super::{BackendLocation, EbpfPlane};
 use crate::{
+    NodeConfig,
     error::Doing,
     layout::{CHUNK, Chunk, ChunkKey, FrontendValue, SlotKey, array},
 };
@@ -35,29 +39,34 @@ pub(super) fn takes_flows(backend: &Backend) -> bool {
 }
 
 impl Choice {
-    /// Computes the choice among backends. `places` contains their indexes and places. A backend without a place is out
-    /// of reach.
+    /// Computes the choice among backends, and returns it with its tasks that the fast path does not reach. `places`
+    /// contains the backends' indexes and places. A backend without a place is out of reach. It keeps its share, and
+    /// the programs leave these flows to the relay.
     pub(super) fn of(
         spec: &FrontendSpec,
         places: &BTreeMap<TaskId, (u32, Option<BackendLocation>)>,
-    ) -> Self {
+        node_config: &NodeConfig,
+    ) -> (Self, Vec<TaskId>) {
+        let is_reached =
+            |backend: &Backend| places.get(&backend.task).is_some_and(|(_, place)| place.is_some());
         let mut candidates: Vec<&Backend> =
             spec.backends.iter().filter(|backend| takes_flows(backend)).collect();
+        candidates.retain(|backend| is_reached(backend) || !needs_link(backend, node_config));
         if spec.policy.local_first && candidates.iter().any(|backend| backend.local) {
             candidates.retain(|backend| backend.local);
         }
-        let reached = candidates.iter().copied().filter_map(|backend| {
-            let (index, place) = places.get(&backend.task)?;
-            place.is_some().then_some((backend, *index))
-        });
-        let active: Vec<(&Backend, u32)> = reached.collect();
-        // Balancing over only some of them is not what the user asked for, so the relay serves all.
-        if active.len() < candidates.len() {
-            return Self::default();
+        let beyond_reach = candidates.iter().filter(|backend| !is_reached(backend));
+        let beyond_reach: Vec<TaskId> = beyond_reach.map(|backend| backend.task.clone()).collect();
+        if beyond_reach.len() == candidates.len() || !(beyond_reach.is_empty() || can_share(spec)) {
+            return Default::default();
         }
+        let active: Vec<(&Backend, u32)> = candidates
+            .into_iter()
+            .filter_map(|backend| Some((backend, places.get(&backend.task)?.0)))
+            .collect();
         let taking: BTreeSet<u32> = active.iter().map(|(_, index)| *index).collect();
         let reached = places.values().filter(|(_, place)| place.is_some());
-        Self {
+        let choice = Self {
             others: reached
                 .map(|(index, _)| *index)
                 .filter(|index| !taking.contains(index))
@@ -67,7 +76,8 @@ impl Choice {
                 Balancing::RoundRobin | Balancing::SourceHash => round(&active),
             },
             table: maglev(&active),
-        }
+        };
+        (choice, beyond_reach)
     }
 
     /// Returns the table in numbered pieces, as the map contains it.
@@ -133,6 +143,22 @@ impl EbpfPlane {
             let _ = self.maps.chunks.remove(&ChunkKey { frontend, generation, number });
         }
     }
+}
+
+/// Returns true if only a link of this node leads to a backend. Without the link, the relay does not reach it either.
+fn needs_link(backend: &Backend, node_config: &NodeConfig) -> bool {
+    let IpAddr::V4(ip) = backend.ip else { return false };
+    let mut ranges = node_config.networks.values().flat_map(|network| &network.ranges);
+    backend.local
+        && !node_config.own.contains(&backend.ip)
+        && ranges.any(|range| range.contains(ip))
+}
+
+/// Returns true if the planes can divide a frontend's backends between them. With `LeastConnections` they cannot: the
+/// programs do not count the relay's flows, so its backends would always seem to have the fewest.
+fn can_share(spec: &FrontendSpec) -> bool {
+    !matches!(spec.frontend.address, FrontendAddress::Vip(..))
+        && spec.policy.balancing != Balancing::LeastConnections
 }
 
 /// Returns one round. Every backend has as many turns as its weight says, and its turns are far apart.

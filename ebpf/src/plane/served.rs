@@ -9,11 +9,7 @@ use std::{
 use portolan_model::{Balancing, PlaneChoice, Protocol, TaskId};
 use portolan_plane::{Clients, Frontend, FrontendAddress, FrontendSpec, OpError, Policy};
 
-use super::{
-    EbpfPlane,
-    choice::{Choice, takes_flows},
-    key_address,
-};
+use super::{EbpfPlane, choice::Choice, key_address};
 use crate::{
     error::Doing,
     layout::{
@@ -40,6 +36,8 @@ pub(super) struct Served {
     pub(super) indexes: BTreeMap<TaskId, u32>,
     /// The choice of backends for new flows. If it is empty, they are left to the relay.
     pub(super) choice: Choice,
+    /// The tasks in the choice whose flows are left to the relay.
+    pub(super) beyond_reach: Vec<TaskId>,
 }
 
 /// The changes that have to be undone if a later step fails.
@@ -80,6 +78,7 @@ impl EbpfPlane {
             list: None,
             indexes: BTreeMap::new(),
             choice: Choice::default(),
+            beyond_reach: Vec::new(),
         };
         self.write(spec, key, &new).inspect_err(|_| {
             // The label may not exist.
@@ -138,7 +137,7 @@ impl EbpfPlane {
             let index = self.write_backend(spec, id, backend, place, known, changes)?;
             places.insert(backend.task.clone(), (index, place));
         }
-        let choice = Choice::of(spec, &places);
+        let (choice, beyond_reach) = Choice::of(spec, &places, &self.node_config);
         changes.list = self.use_list(&spec.policy.allow)?;
         let mut generation = old.generation;
         // Generation 0 was never written.
@@ -155,6 +154,7 @@ impl EbpfPlane {
             list: changes.list,
             indexes: places.into_iter().map(|(task, (index, _))| (task, index)).collect(),
             choice,
+            beyond_reach,
         };
         let value = self.value(&served);
         self.publish(&spec.frontend, true)?;
@@ -362,7 +362,7 @@ fn carried(spec: &FrontendSpec) -> Result<FrontendKey, OpError> {
         () if policy.plane == PlaneChoice::Relay => "its service asks for the relay",
         () if policy.proxy_protocol.is_some() => "it uses the PROXY protocol",
         () if spec.backends.iter().any(|backend| backend.ip.is_ipv6()) => "it has an IPv6 backend",
-        () if is_ipv6(&spec.frontend) && !have_ipv6(spec) => {
+        () if is_ipv6(&spec.frontend) && !spec.has_ipv6_backends() => {
             "its address is IPv6, but not all of its tasks have IPv6 addresses"
         }
         () => match key(&spec.frontend) {
@@ -377,15 +377,9 @@ fn is_ipv6(frontend: &Frontend) -> bool {
     matches!(frontend.address, FrontendAddress::Ip(IpAddr::V6(_)))
 }
 
-/// Returns true if all backends that take flows have IPv6 addresses.
-fn have_ipv6(spec: &FrontendSpec) -> bool {
-    let mut active = spec.backends.iter().filter(|backend| takes_flows(backend));
-    active.all(|backend| backend.ipv6.is_some())
-}
-
 /// Returns the flags that tell the programs about the policy and the backends.
 fn flags(spec: &FrontendSpec) -> u32 {
-    let ipv6 = if have_ipv6(spec) { FRONTEND_IPV6 } else { 0 };
+    let ipv6 = if spec.has_ipv6_backends() { FRONTEND_IPV6 } else { 0 };
     let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
     listed
         | ipv6

@@ -1,11 +1,15 @@
 //! The interface of a plane.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use portolan_model::{ServiceId, TaskId};
 use serde::Serialize;
 
-use crate::{Frontend, Frontends, Plan};
+use crate::{Frontend, Frontends, Plan, Remainders};
 
 /// The kind of a plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -202,6 +206,21 @@ pub trait DataPlane {
     fn left_to_relay(&self, _frontend: &Frontend) -> Option<String> {
         None
     }
+
+    /// Returns the tasks that keep their share of a frontend's new flows although the plane does not reach them. The fast
+    /// path leaves these flows to the relay. The result is empty if it leaves all: see [`Self::left_to_relay`].
+    fn beyond_reach(&self, _frontend: &Frontend) -> Vec<TaskId> {
+        Vec::new()
+    }
+
+    /// Returns the node's own addresses, as far as the plane knows them. Their flows take no turns with those of outside
+    /// clients.
+    fn own_addresses(&self) -> BTreeSet<IpAddr> {
+        BTreeSet::new()
+    }
+
+    /// Tells the plane which flows the fast path in front of it leaves to it. Replaces the earlier remainders.
+    fn set_remainders(&mut self, _remainders: Remainders) {}
 
     /// Returns the plane's counters.
     fn stats(&self) -> PlaneStats;

@@ -126,6 +126,15 @@ pub struct FrontendSpec {
     pub sources: Option<Sources>,
 }
 
+impl FrontendSpec {
+    /// Returns true if all backends that get new flows have IPv6 addresses. Only then does the fast path carry IPv6
+    /// clients.
+    pub fn has_ipv6_backends(&self) -> bool {
+        let is_active = |it: &&Backend| it.state == BackendState::Active && it.weight > 0;
+        self.backends.iter().filter(is_active).all(|backend| backend.ipv6.is_some())
+    }
+}
+
 /// This node's source addresses for connections to backends. A single address would limit the node to about 28,000
 /// connections per backend.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -31,6 +31,8 @@ pub struct FrontendStatus {
     /// The reason why the fast path leaves the frontend to the relay, or `None` if it takes the frontend or does not
     /// work on this node at all.
     pub left_to_relay: Option<String>,
+    /// The names of the tasks whose flows the relay carries while the fast path carries those of the others.
+    pub beyond_reach: Vec<String>,
     /// The reason why clients cannot connect, or `None` if they can.
     pub problem: Option<String>,
     /// The firewall's verdict and its consequences, or `None` for a VIP, which clients outside cannot reach.
@@ -153,7 +155,18 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
                 || self.is_via_docker_user(frontend);
             Limits { verdict, undecided: kernel_evaluates.then_some(behind) }
         });
-        FrontendStatus { spec: Arc::clone(spec), server, behind, left_to_relay, problem, limits }
+        let tasks = fast_path.map(|plane| plane.beyond_reach(frontend)).unwrap_or_default();
+        let backends = spec.backends.iter().filter(|backend| tasks.contains(&backend.task));
+        let beyond_reach = backends.map(|backend| backend.name.clone()).collect();
+        FrontendStatus {
+            spec: Arc::clone(spec),
+            server,
+            behind,
+            left_to_relay,
+            beyond_reach,
+            problem,
+            limits,
+        }
     }
 
     /// Returns why the relay fails to serve a frontend, or `None` if it serves the frontend or does not have to. `behind`

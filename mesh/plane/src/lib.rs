@@ -16,6 +16,7 @@ mod frontend_status;
 mod plan;
 mod planes;
 mod reconciler;
+mod remainder;
 
 pub use data_plane::{
     BackendStats, ConnectTimes, DataPlane, Failure, FlowView, FrontendStats, OpError, PlaneKind,
@@ -31,3 +32,4 @@ pub use plan::{Op, Plan};
 pub use planes::Planes;
 pub use portolan_firewall::Clients;
 pub use reconciler::{PlaneStatus, Reconciler};
+pub use remainder::{Remainder, Remainders};

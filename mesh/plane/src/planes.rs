@@ -10,7 +10,7 @@ use portolan_firewall::Firewall;
 use portolan_model::{PlaneChoice, Protocol, Snapshot};
 
 use crate::{
-    DataPlane, Frontend, FrontendSpec, Frontends, PlaneStatus, Reconciler,
+    DataPlane, Frontend, FrontendSpec, Frontends, PlaneStatus, Reconciler, Remainder,
     desired_cache::{self, DesiredCache},
 };
 
@@ -155,7 +155,15 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             fast_path.set_desired(for_fast_path, self.synced);
             fast_path.step()
         });
+        self.follow_reach();
         [relay, fast_path].into_iter().flatten().min()
+    }
+
+    /// Tells the relay which tasks the fast path does not reach. Each step does so. Call this also after a change
+    /// through [`Self::fast_path_mut`].
+    pub fn follow_reach(&mut self) {
+        let remainders = self.fast_path().map(Remainder::all_of).unwrap_or_default();
+        self.relay.plane_mut().set_remainders(remainders);
     }
 
     fn for_fast_path(&mut self) -> Frontends {

@@ -2,7 +2,10 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Instant,
 };
 
@@ -44,7 +47,10 @@ impl<'a> Candidates<'a> {
     /// Chooses the next backend and reserves a place there.
     pub(crate) fn next(&mut self) -> Option<Reserved> {
         let now = Instant::now();
-        let tiers = || self.route.tiers.iter();
+        let remainder = self.route.remainder.as_ref().filter(|(it, _)| it.covers(self.client));
+        let preferred = remainder.map(|(_, tier)| (tier, &self.served.remainder_turn));
+        let others = self.route.tiers.iter().map(|tier| (tier, &self.served.turn));
+        let tiers = || preferred.into_iter().chain(others.clone());
         let skipping = tiers().find_map(|tier| self.choose(tier, Some(now)));
         let (at, reserved) =
             skipping.or_else(|| tiers().find_map(|tier| self.choose(tier, None)))?;
@@ -53,7 +59,11 @@ impl<'a> Candidates<'a> {
     }
 
     /// Chooses a backend of a tier. If `now` is given, skips quarantined backends.
-    fn choose(&self, tier: &Tier, now: Option<Instant>) -> Option<(usize, Reserved)> {
+    fn choose(
+        &self,
+        (tier, turns): (&Tier, &AtomicUsize),
+        now: Option<Instant>,
+    ) -> Option<(usize, Reserved)> {
         let protocol = self.served.frontend.protocol;
         let open = |at: usize| {
             let live = self.route.backends.get(at)?;
@@ -67,10 +77,10 @@ impl<'a> Candidates<'a> {
         let reserve =
             |at: usize, live: &Arc<LiveBackend>| claimed(live).then(|| (at, Reserved::new(live)));
         match self.route.spec.policy.balancing {
-            Balancing::RoundRobin => self.in_turn(tier, |at| reserve(at, open(at)?)),
+            Balancing::RoundRobin => in_turn(tier, turns, |at| reserve(at, open(at)?)),
             Balancing::LeastConnections => {
                 let _choosing = lock(&self.served.choosing);
-                let first = self.turn(tier.members.len());
+                let first = turn(turns, tier.members.len());
                 let (later, sooner) = tier.members.split_at_checked(first)?;
                 let members = || sooner.iter().chain(later);
                 until_reserved(reserve, || {
@@ -85,21 +95,21 @@ impl<'a> Candidates<'a> {
             }
         }
     }
+}
 
-    /// Takes turns from the schedule until `take` accepts the backend. A skipped backend uses up its turn.
-    /// Otherwise the next backend would get a double share.
-    fn in_turn<T>(&self, tier: &Tier, take: impl Fn(usize) -> Option<T>) -> Option<T> {
-        let draws = tier.schedule.len();
-        let drawn = (0..draws).find_map(|_| take(*tier.schedule.get(self.turn(draws))?));
-        // Other flows take turns at the same time, so this flow may have missed all acceptable backends.
-        drawn.or_else(|| tier.members.iter().find_map(|at| take(*at)))
-    }
+/// Takes turns from the schedule until `take` accepts the backend. A skipped backend uses up its turn.
+/// Otherwise the next backend would get a double share.
+fn in_turn<T>(tier: &Tier, turns: &AtomicUsize, take: impl Fn(usize) -> Option<T>) -> Option<T> {
+    let draws = tier.schedule.len();
+    let drawn = (0..draws).find_map(|_| take(*tier.schedule.get(turn(turns, draws))?));
+    // Other flows take turns at the same time, so this flow may have missed all acceptable backends.
+    drawn.or_else(|| tier.members.iter().find_map(|at| take(*at)))
+}
 
-    /// Returns the next index below `of`. All flows of the frontend take turns.
-    fn turn(&self, of: usize) -> usize {
-        let turn = self.served.turn.fetch_add(1, Ordering::Relaxed);
-        turn.checked_rem(of).unwrap_or(0)
-    }
+/// Returns the next index below `of`. All flows of the frontend take turns.
+fn turn(turns: &AtomicUsize, of: usize) -> usize {
+    let turn = turns.fetch_add(1, Ordering::Relaxed);
+    turn.checked_rem(of).unwrap_or(0)
 }
 
 /// Reserves the best backend. If another flow has just begun to probe it after its quarantine, `best` no longer returns

@@ -12,7 +12,7 @@ use std::{
 use portolan_model::ServiceId;
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op, OpError, Plan, PlaneKind,
-    PlaneStats,
+    PlaneStats, Remainders,
 };
 use socket2::Socket;
 use tokio::{runtime::Handle, time::timeout};
@@ -175,6 +175,12 @@ impl DataPlane for Relay {
         let backends = self.specs.values().flat_map(|spec| &spec.backends);
         self.engine.quarantine.retain(backends.map(|backend| backend.ip));
         failures
+    }
+
+    fn set_remainders(&mut self, mut remainders: Remainders) {
+        for (frontend, served) in &*read(&self.table) {
+            served.set_remainder(remainders.remove(frontend));
+        }
     }
 
     fn stats(&self) -> PlaneStats {

@@ -14,7 +14,8 @@ use std::{
 use arc_swap::ArcSwap;
 use portolan_model::{Balancing, TaskId};
 use portolan_plane::{
-    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, balancing::maglev,
+    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, Remainder,
+    balancing::maglev,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -29,6 +30,8 @@ pub(crate) struct Served {
     route: ArcSwap<Route>,
     /// The position in the round robin. It survives updates, so that frequent updates do not favour the first backend.
     pub(crate) turn: AtomicUsize,
+    /// The same for [`Route::remainder`].
+    pub(crate) remainder_turn: AtomicUsize,
     /// A lock that a flow holds while it chooses the least loaded backend and adds itself to that backend's load.
     pub(crate) choosing: Mutex<()>,
     rows: Mutex<BTreeMap<TaskId, Row>>,
@@ -101,6 +104,29 @@ pub(crate) struct Route {
     pub(crate) backends: Vec<Arc<LiveBackend>>,
     /// The backends that accept new flows, in order of preference.
     pub(crate) tiers: Vec<Tier>,
+    /// The flows that the fast path leaves to the relay, and the backends that these flows prefer to all tiers.
+    pub(crate) remainder: Option<(Remainder, Tier)>,
+}
+
+impl Route {
+    fn new(
+        spec: &Arc<FrontendSpec>,
+        backends: Vec<Arc<LiveBackend>>,
+        remainder: Option<Remainder>,
+    ) -> Self {
+        let remainder = remainder.map(|remainder| {
+            let tasks: HashSet<&TaskId> = remainder.tasks.iter().collect();
+            // The table of all backends already leads a client to the task that the fast path has chosen.
+            let by_table = spec.policy.balancing == Balancing::SourceHash;
+            let tier = Tier::of(spec, |backend| !by_table && tasks.contains(&backend.task));
+            (remainder, tier)
+        });
+        Self { spec: Arc::clone(spec), backends, tiers: tiers(spec), remainder }
+    }
+
+    fn remainder(&self) -> Option<&Remainder> {
+        self.remainder.as_ref().map(|(remainder, _)| remainder)
+    }
 }
 
 /// Backends with the same preference.
@@ -143,8 +169,10 @@ impl Served {
                 spec: Arc::clone(spec),
                 backends: Vec::new(),
                 tiers: Vec::new(),
+                remainder: None,
             }),
             turn: AtomicUsize::new(0),
+            remainder_turn: AtomicUsize::new(0),
             choosing: Mutex::new(()),
             rows: Mutex::default(),
             next_row: AtomicU64::new(0),
@@ -175,11 +203,19 @@ impl Served {
             Arc::new(LiveBackend { spec: backend.clone(), counters: self.row(backend), gone })
         });
         let backends = backends.collect();
-        self.route.store(Arc::new(Route { spec: Arc::clone(spec), tiers: tiers(spec), backends }));
+        self.route.store(Arc::new(Route::new(spec, backends, old.remainder().cloned())));
         for gone in before.into_values() {
             gone.cancel();
         }
         self.forget_rows(spec);
+    }
+
+    /// Sets the flows that the fast path leaves to the relay.
+    pub(crate) fn set_remainder(&self, remainder: Option<Remainder>) {
+        let old = self.route.load();
+        if old.remainder() != remainder.as_ref() {
+            self.route.store(Arc::new(Route::new(&old.spec, old.backends.clone(), remainder)));
+        }
     }
 
     /// Reserves the backend of a flow that another relay began. The backend may be gone.
@@ -292,12 +328,20 @@ const fn identity(backend: &Backend) -> (&TaskId, IpAddr, u16) {
 }
 
 fn tiers(spec: &FrontendSpec) -> Vec<Tier> {
-    let open = |backend: &Backend| backend.state == BackendState::Active && backend.weight > 0;
-    let tier = |of: &dyn Fn(&Backend) -> bool| {
+    if spec.policy.local_first {
+        vec![Tier::of(spec, |backend| backend.local), Tier::of(spec, |backend| !backend.local)]
+    } else {
+        vec![Tier::of(spec, |_| true)]
+    }
+}
+
+impl Tier {
+    /// Returns the tier of those backends that get new flows and are members.
+    fn of(spec: &FrontendSpec, is_member: impl Fn(&Backend) -> bool) -> Self {
         let weights: Vec<u16> = spec
             .backends
             .iter()
-            .map(|backend| if open(backend) && of(backend) { backend.weight } else { 0 })
+            .map(|it| if it.state == BackendState::Active && is_member(it) { it.weight } else { 0 })
             .collect();
         let members = (0..).zip(&weights).filter(|(_, weight)| **weight > 0);
         let members: Vec<usize> = members.map(|(at, _)| at).collect();
@@ -308,12 +352,7 @@ fn tiers(spec: &FrontendSpec) -> Vec<Tier> {
                 maglev(&active.collect::<Vec<_>>())
             }
         };
-        Tier { members, schedule }
-    };
-    if spec.policy.local_first {
-        vec![tier(&|backend| backend.local), tier(&|backend| !backend.local)]
-    } else {
-        vec![tier(&|_| true)]
+        Self { members, schedule }
     }
 }
 

@@ -311,13 +311,10 @@ fn nodes_with_and_without_the_fast_path_serve_together() -> Result<()> {
         let seen = cluster.answers(cluster.node(node).at(8080), Protocol::Tcp, 8)?;
         ensure!(seen == fair, "n{}: {seen:?}", node + 1);
     }
-    // The fast path cannot reach this task. So the relay serves the whole service, and the status says so.
+    // The fast path cannot reach this task. So the relay serves its share.
     let slow = cluster.whoami("a2", 1, "web")?;
     cluster.wait_healthy_everywhere("web", 3)?;
     for node in 0..3 {
-        if node != 1 {
-            port(&cluster, node, "relay", "does not reach")?;
-        }
         let seen = answers_of_any_plane(&cluster, node, 6)?;
         ensure!(seen == each(&["a1", "a2", "a3"], 2), "n{}: {seen:?}", node + 1);
     }

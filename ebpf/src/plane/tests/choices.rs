@@ -220,3 +220,71 @@ fn a_full_map_leaves_nothing_by_half() {
         });
     }
 }
+
+/// Returns the tasks of six new connections; `None` is the relay.
+fn six_turns(rig: &mut Rig, first_port: u16) -> Vec<Option<End>> {
+    let turns = (first_port..first_port + 6).map(|port| {
+        let (verdict, out) = rig.run(FROM_OUTSIDE, &tcp((CLIENT.0, port), FRONTEND, SYN, &[], b""));
+        (verdict == REDIRECT).then(|| ends(&out).1)
+    });
+    let mut turns: Vec<_> = turns.collect();
+    turns.sort_unstable();
+    turns
+}
+
+#[test]
+fn a_backend_out_of_reach_keeps_its_share_and_its_flows() {
+    on_rig(|rig| {
+        let served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
+        rig.upsert(&served);
+        let port = (1..).find(|port| rig.send((CLIENT.0, *port), SYN) == REMOTE).unwrap();
+        rig.reply(REMOTE, (CLIENT.0, port), SYN | ACK, b"");
+        let peers = std::mem::take(&mut rig.plane.node_config.peers);
+        rig.upsert(&served);
+        assert_eq!(six_turns(rig, 100), [[None; 3], [Some(LOCAL); 3]].concat());
+        assert_eq!(rig.plane.left_to_relay(&served.frontend), None);
+        assert_eq!(rig.plane.beyond_reach(&served.frontend), [served.backends[1].task.clone()]);
+        rig.adopt();
+        rig.plane.node_config.peers = peers;
+        rig.upsert(&served);
+        assert_eq!(six_turns(rig, 200), [[Some(LOCAL); 3], [Some(REMOTE); 3]].concat());
+        assert_eq!(rig.plane.beyond_reach(&served.frontend), []);
+        assert_eq!((rig.send((CLIENT.0, port), ACK), rig.count("maglev")), (REMOTE, 0));
+    });
+}
+
+#[test]
+fn least_connections_is_left_to_the_relay_while_a_backend_is_out_of_reach() {
+    on_rig(|rig| {
+        let mut served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
+        served.policy.balancing = Balancing::LeastConnections;
+        rig.plane.node_config.peers.clear();
+        rig.upsert(&served);
+        assert_eq!(six_turns(rig, 100), [None; 6]);
+        assert_eq!(rig.plane.beyond_reach(&served.frontend), []);
+    });
+}
+
+#[test]
+fn a_local_task_without_its_link_gets_no_flows_but_a_process_of_the_node_does() {
+    on_rig(|rig| {
+        let mut served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
+        let config = &mut rig.plane.node_config;
+        config.tasks.remove(&Ipv4Addr::from(LOCAL.0));
+        config
+            .networks
+            .get_mut(&ingress())
+            .unwrap()
+            .ranges
+            .insert("10.208.1.0/24".parse().unwrap());
+        for (local_first, port) in [(true, 100), (false, 200)] {
+            served.policy.local_first = local_first;
+            rig.upsert(&served);
+            assert_eq!(six_turns(rig, port), [Some(REMOTE); 6]);
+            assert_eq!(rig.plane.beyond_reach(&served.frontend), []);
+        }
+        rig.plane.node_config.own.insert(LOCAL.0.into());
+        rig.upsert(&served);
+        assert_eq!(six_turns(rig, 300), [[None; 3], [Some(REMOTE); 3]].concat());
+    });
+}

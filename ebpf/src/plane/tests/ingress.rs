@@ -138,9 +138,9 @@ fn unsupported_packets_go_to_the_relay_and_count() {
         for options in with_options(&syn) {
             rig.judged(FROM_OUTSIDE, &options, NEXT, "to_relay_options");
         }
-        // If a backend is on a node without the fast path, the relay serves the whole frontend.
+        // If all backends are on nodes without the fast path, the relay serves the whole frontend.
         rig.plane.node_config.peers.clear();
-        rig.serve(Protocol::Tcp, &[LOCAL, REMOTE]);
+        rig.serve(Protocol::Tcp, &[REMOTE]);
         rig.judged(FROM_OUTSIDE, &syn, NEXT, "to_relay_no_backend");
         let frontend = spec(Protocol::Tcp, &[]).frontend;
         assert!(rig.plane.left_to_relay(&frontend).unwrap().contains("10.208.2.2"));

@@ -315,6 +315,9 @@ impl Worker {
                 retry_at = wait.map(|wait| Instant::now() + wait);
             }
             self.fast.settle(&mut self.planes);
+            if look {
+                self.planes.follow_reach();
+            }
             let relay_port = self.planes.relay().transparent_port();
             self.fast.renew(&mut self.planes, relay_port);
             if self.snapshot.synced {
