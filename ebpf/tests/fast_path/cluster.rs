@@ -230,6 +230,7 @@ impl Cluster {
             netns: NetnsRef::Path(task.path()),
             endpoints: vec![AttachEndpoint {
                 udp: BTreeSet::new(),
+                udp_idle_ms: 0,
                 ipv6: served.into(),
                 network: network.name.clone(),
                 vni: network.vni,

@@ -58,6 +58,8 @@ pub struct AttachEndpoint {
     pub mac: MacAddress,
     /// The UDP ports at which the task serves clients outside, if the network is `ingress`.
     pub udp: BTreeSet<PortRange>,
+    /// The time after which the planes forget an idle flow to these ports, in milliseconds.
+    pub udp_idle_ms: u32,
     /// The ports on which the task serves IPv6 clients outside. If there are any, and the network is `ingress`, the
     /// task also gets its IPv6 address ([`portolan_model::ipv6_of`]).
     pub ipv6: BTreeSet<PortRange>,

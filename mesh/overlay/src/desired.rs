@@ -7,10 +7,11 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    EndpointMode, INGRESS_NETWORK, MacAddress, NetworkName, NetworkView, NodeId, Snapshot, claims,
+    EndpointMode, INGRESS_NETWORK, MacAddress, NetworkName, NetworkView, NodeId, Protocol,
+    Snapshot, claims,
 };
 
-use crate::{AttachEndpoint, names};
+use crate::{AttachEndpoint, names, nft};
 
 /// The desired state of a node's overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -196,6 +197,26 @@ impl DesiredNetwork {
     pub(crate) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
         std::iter::once(self.gateway).chain(self.vips.iter().chain(&self.sources).copied())
     }
+}
+
+/// Returns the tasks behind published UDP ports whose flows the packet filter has to remember longer than others, by the
+/// time in seconds.
+pub(crate) fn lasting_flows(snapshot: &Snapshot) -> BTreeMap<u32, BTreeSet<Ipv4Addr>> {
+    let mut lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+    for view in snapshot.services.values() {
+        let seconds = nft::flow_seconds(view.service.udp_idle_ms);
+        if seconds > nft::FLOW_SECONDS
+            && view.ports.iter().any(|port| port.protocol == Protocol::Udp)
+        {
+            let tasks = snapshot.tasks_of(&view.service.id);
+            let addresses = tasks.filter_map(|task| match task.endpoint(INGRESS_NETWORK)?.ip {
+                IpAddr::V4(ip) => Some(ip),
+                IpAddr::V6(_) => None,
+            });
+            lasting.entry(seconds).or_default().extend(addresses);
+        }
+    }
+    lasting
 }
 
 /// Returns the virtual addresses of a network's services.

@@ -136,7 +136,8 @@ pub(crate) fn route_answers(
     let mut answers = Answers::Straight;
     // The filter's two hooks slow down all packets of the task, and only UDP needs them.
     if (others && !ingress.udp.is_empty()) || turned {
-        match answers::program(netns, &link.name, ingress.address, &addresses) {
+        match answers::program(netns, &link.name, ingress.address, &addresses, ingress.udp_idle_ms)
+        {
             Ok(()) => answers = Answers::Turned,
             Err(reason) => {
                 tracing::debug!(reason, address = %ingress.address, "the task's packet filter refuses to change addresses; using routing rules");

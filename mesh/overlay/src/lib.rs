@@ -200,6 +200,7 @@ impl Overlay {
         // Program the filter before the networks, so that none is unprotected for a moment.
         let mut rules = self.filter_rules(vnis);
         rules.members.extend(&desired.members);
+        rules.lasting = desired::lasting_flows(snapshot);
         let processes = desired.networks.values().flat_map(|network| &network.processes);
         rules.open.processes.extend(processes);
         let rules = rules.sparing(&underlay.addresses);
@@ -480,6 +481,7 @@ impl Overlay {
             members: BTreeSet::from([self.config.underlay]),
             networks: known().map(|(vni, network)| (vni, network.subnets().collect())).collect(),
             elsewhere: BTreeSet::new(),
+            lasting: BTreeMap::new(),
             resolver_port: self.config.resolver_port,
             vip_sockets: self.config.vip_sockets,
             bridge_filters: self.filter.has_bridge_filters(),

@@ -36,6 +36,15 @@ const SUSPICION: Duration = Duration::from_mins(1);
 /// The time at which each program last used up [`TIMEOUT`].
 static HUNG: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
+/// The shortest time for which a packet filter remembers a UDP flow after its last packet, in seconds.
+pub(crate) const FLOW_SECONDS: u32 = 60;
+
+/// Returns the seconds for which a packet filter remembers a UDP flow with this idle timeout. The margin covers the time
+/// that a plane needs to notice an idle flow.
+pub(crate) fn flow_seconds(idle_ms: u32) -> u32 {
+    FLOW_SECONDS.max(idle_ms.div_ceil(1000) + 30)
+}
+
 /// Runs a program of the packet filter and returns its output. A script for `nft -f -` is one transaction.
 ///
 /// # Errors

@@ -1,9 +1,10 @@
 //! A packet filter for tasks that have other links besides the overlay's. It corrects the source address of UDP answers
 //! if the request came through the overlay and the server is bound to no address.
 //!
-//! The filter remembers each flow for a minute after its last packet in either direction. That is twice the default
-//! idle time of a UDP flow. The filter has room for 4,000 new flows per second. If there are more, some clients get
-//! no answer, as with a full connection tracking table. Programming the filter again does not forget flows.
+//! The filter remembers each flow after its last packet in either direction, a little longer than the service's idle
+//! timeout and at least for a minute. With a minute, it has room for 4,000 new flows per second. If there are more, some
+//! clients get no answer, as with a full connection tracking table. Programming the filter again does not forget flows.
+//! They get a new timeout with their next packet.
 //!
 //! Datagrams through other links do not end a flow, because hosts on those links can forge the client's address. So
 //! if one client socket sends requests through two links, all answers leave through the overlay until the filter
@@ -26,6 +27,7 @@ pub(super) fn program(
     link: &str,
     task: Ipv4Addr,
     addresses: &[IpAddr],
+    idle_ms: u32,
 ) -> Result<(), String> {
     let mut script = String::new();
     for family in [Family::V4, Family::V6] {
@@ -35,7 +37,7 @@ pub(super) fn program(
         }
         let table = table(family, task);
         match address {
-            Some(address) => add(&mut script, family, &table, link, *address),
+            Some(address) => add(&mut script, family, &table, link, *address, idle_ms),
             None => remove(&mut script, &table),
         }
         // Earlier builds had one table for all tasks in a namespace.
@@ -46,10 +48,17 @@ pub(super) fn program(
 
 /// Removes the filter. The error is worded for the user.
 pub(super) fn clean_up(netns: &Netns, task: Ipv4Addr) -> Result<(), String> {
-    program(netns, "", task, &[])
+    program(netns, "", task, &[], 0)
 }
 
-fn add(script: &mut String, family: Family, table: &str, link: &str, address: IpAddr) {
+fn add(
+    script: &mut String,
+    family: Family,
+    table: &str,
+    link: &str,
+    address: IpAddr,
+    idle_ms: u32,
+) {
     let ip = word(family);
     let kind = match family {
         Family::V4 => "ipv4_addr",
@@ -70,10 +79,12 @@ fn add(script: &mut String, family: Family, table: &str, link: &str, address: Ip
     }
     let from = format!("{ip} saddr . udp sport . udp dport");
     let to = format!("{ip} daddr . udp dport . udp sport");
+    // The rules have the timeout, because that of a set cannot change.
+    let timeout = format!("timeout {}s", nft::flow_seconds(idle_ms));
     let _ = writeln!(
         script,
-        "add rule {table} came iif \"{link}\" {ip} daddr {address} update @asked {{ {from} }}\n\
-         add rule {table} leaves {ip} saddr != {address} {to} @asked update @asked {{ {to} }} \
+        "add rule {table} came iif \"{link}\" {ip} daddr {address} update @asked {{ {from} {timeout} }}\n\
+         add rule {table} leaves {ip} saddr != {address} {to} @asked update @asked {{ {to} {timeout} }} \
          {ip} saddr set {address}"
     );
 }

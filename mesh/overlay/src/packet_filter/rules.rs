@@ -19,7 +19,8 @@
 //!
 //! **Processes** on the node can talk to tasks. For TCP, the filter only rejects connections that a task opens. For
 //! UDP, the set `asked` contains the addresses and ports of each flow that the node began, for a minute after the
-//! last packet.
+//! last packet. Flows to tasks whose service has a longer idle timeout are also in the set `lasting`. If that is full,
+//! other flows do not suffer. The relay needs neither set, because its sockets are transparent.
 //!
 //! **Containers** of other software mostly send with the node's own address (masquerading). A receiver would mistake
 //! a container's VXLAN packet for a member's, so the filter drops such packets. Virtual machines that are members can
@@ -62,6 +63,7 @@ use super::{
 use crate::{
     PROBE_PORT, VipSockets,
     names::{self, LINK_GROUP},
+    nft::FLOW_SECONDS,
 };
 
 /// The priority of the hooks that run first (`NF_IP_PRI_FIRST`).
@@ -72,7 +74,7 @@ const CHAINS: &str = "others to_vip to_relay from_network to_other_network into_
     from_container outer marks from_task to_task to_self to_resolver to_node_address to_overlay from_overlay queries \
     answers listened";
 
-/// The maximum number of UDP flows in the set `asked`. It has room for 4,000 new flows per second.
+/// The maximum number of UDP flows in each of the sets `asked` and `lasting`. The first has room for 4,000 new flows per second.
 const FLOWS: u32 = 1 << 18;
 
 /// The input from which the filter's rules are made.
@@ -98,6 +100,8 @@ pub(crate) struct Rules {
     pub(crate) networks: BTreeMap<u32, Vec<Ipv4Network>>,
     /// The node's addresses within these ranges that are not the overlay's.
     pub(crate) elsewhere: BTreeSet<Ipv4Addr>,
+    /// The tasks whose UDP flows outlast the set `asked`, by the seconds for which they are remembered.
+    pub(crate) lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>>,
 }
 
 /// The node's addresses that tasks can reach, by what answers there.
@@ -129,6 +133,14 @@ impl Rules {
         let (non_member, misdirected) = (dropped(NON_MEMBER), dropped(MISDIRECTED));
         let from = "ip saddr . udp sport . ip daddr . udp dport";
         let to = "ip daddr . udp dport . ip saddr . udp sport";
+        let (mut from_lasting, mut to_lasting) = (String::new(), String::new());
+        for (seconds, tasks) in &self.lasting {
+            let Some(tasks) = list(tasks) else { continue };
+            let update = |flow| format!("update @lasting {{ {flow} timeout {seconds}s }}");
+            let _ =
+                writeln!(from_lasting, "ip saddr {tasks} {from} @lasting {} accept", update(from));
+            let _ = writeln!(to_lasting, "ip daddr {tasks} {}", update(to));
+        }
         let refused = format!("counter name {MISDIRECTED} reject with icmpx type host-unreachable");
         let node_address = self
             .node_address
@@ -166,7 +178,11 @@ add set {TABLE} ranges {{ type mark . ipv4_addr; flags interval; }}
 add map {TABLE} bridges {{ type ifname : mark; }}
 add set {TABLE} asked {{
   type ipv4_addr . inet_service . ipv4_addr . inet_service
-  size {FLOWS}; flags dynamic,timeout; timeout 1m;
+  size {FLOWS}; flags dynamic,timeout; timeout {FLOW_SECONDS}s;
+}}
+add set {TABLE} lasting {{
+  type ipv4_addr . inet_service . ipv4_addr . inet_service
+  size {FLOWS}; flags dynamic,timeout;
 }}
 table {TABLE} {{
   chain prerouting {{ type filter hook prerouting priority raw; }}
@@ -311,6 +327,7 @@ table {TABLE} {{
     ip daddr @processes accept
     # Other nodes probe this one here, so these packets are not counted.
     tcp dport {PROBE_PORT} reject with tcp reset
+    {from_lasting}
     {from} @asked update @asked {{ {from} }} accept
     icmp type {{ echo-reply, destination-unreachable, time-exceeded, parameter-problem }} accept
     # This includes virtual addresses, because the bridge has them.
@@ -344,6 +361,7 @@ table {TABLE} {{
     meta l4proto tcp accept
     # Tasks of one bridge reach one another by the gateway, and are to go on doing so.
     icmp type redirect drop
+    {to_lasting}
     update @asked {{ {to} }} accept
   }}
 }}
@@ -494,6 +512,7 @@ pub(super) mod tests {
             open: Open::default(),
             networks: BTreeMap::from([(4096, vec!["10.208.0.0/12".parse().unwrap()])]),
             elsewhere: BTreeSet::new(),
+            lasting: BTreeMap::new(),
         }
     }
 

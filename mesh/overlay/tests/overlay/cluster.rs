@@ -234,6 +234,7 @@ impl Cluster {
             address: ip(address),
             mac: MacAddress::of_address(ip(address)),
             udp: BTreeSet::new(),
+            udp_idle_ms: 0,
             ipv6: BTreeSet::new(),
         }
     }

@@ -295,8 +295,9 @@ impl Node {
             .collect()
     }
 
-    /// Returns the ports at which a task serves clients outside, and true if these include IPv6 clients.
-    fn served(&self, task: &LocalTask) -> (BTreeSet<PortRange>, bool) {
+    /// Returns the ports at which a task serves clients outside, true if these include IPv6 clients, and the idle
+    /// timeout of their UDP flows.
+    fn served(&self, task: &LocalTask) -> (BTreeSet<PortRange>, bool, u32) {
         let service = task.service.as_ref();
         let Some(view) = service.and_then(|id| self.snapshot.services.get(id)) else {
             return Default::default();
@@ -306,13 +307,13 @@ impl Node {
             first: port.target,
             last: port.target.saturating_add(port.count.saturating_sub(1)),
         });
-        (ports.collect(), self.ipv6 && view.service.ipv6)
+        (ports.collect(), self.ipv6 && view.service.ipv6, view.service.udp_idle_ms)
     }
 
     fn wanted(
         &self,
         endpoint: &Endpoint,
-        (ports, ipv6): &(BTreeSet<PortRange>, bool),
+        (ports, ipv6, udp_idle_ms): &(BTreeSet<PortRange>, bool, u32),
     ) -> Option<AttachEndpoint> {
         let view = self.snapshot.networks.get(&endpoint.network)?;
         let IpAddr::V4(address) = endpoint.ip else {
@@ -329,6 +330,7 @@ impl Node {
             mac: endpoint.mac?,
             gateway: view.gateway(&self.identity.id)?,
             udp: ports.clone().filter(|ports| ports.protocol == Protocol::Udp).collect(),
+            udp_idle_ms: *udp_idle_ms,
             ipv6: ports.filter(|_| *ipv6).collect(),
         })
     }

@@ -160,6 +160,7 @@ fn endpoint(snapshot: &Snapshot, joined: &Joined) -> Option<AttachEndpoint> {
         address: joined.address,
         mac: joined.mac,
         udp: BTreeSet::new(),
+        udp_idle_ms: 0,
         ipv6: BTreeSet::new(),
     })
 }
