@@ -7,14 +7,17 @@
 //!   This is enough for TCP, and for UDP sockets that are bound to the address. It also satisfies strict source checks
 //!   (`rp_filter`), which use the same rules.
 //! - The main table has a default route through the gateway as a last resort. With it, the kernel chooses the right
-//!   source address for a UDP server that is bound to no address, if the task has no other default route.
+//!   source address for a socket that is bound to no address, if the task has no other default route.
+//! - The kernel stores a path's MTU at the route of the rule's table, and the route of last resort does not share it. So
+//!   in a task without other links, routing rules lead UDP packets from published ports to that table if the socket is
+//!   bound to no address.
 //! - If there is another default route, for example through Docker's bridge, the kernel chooses a source address on
 //!   that link, before any netfilter hook sees the packet. Then a packet filter ([`answers`]) sets the right source
 //!   address in the first output hook, before connection tracking. The kernel routes the packet again, and the rule
 //!   applies.
 //! - In rootless containers, and in those of Docker with `userns-remap`, the kernel lets no packet filter change
-//!   addresses (seen on 6.18). There, routing rules send UDP packets from published ports through the gateway if the
-//!   socket is bound to no address. Packets to hosts on the task's other links keep their routes.
+//!   addresses (seen on 6.18). There, the same routing rules replace it. Packets to hosts on the task's other links
+//!   keep their routes.
 //!
 //! Other solutions do not work. Connection tracking cannot restore a mark: because of the wrong source address, it
 //! takes the answer for another connection. A mark by the client's address and port changes the route, but not the
@@ -144,12 +147,14 @@ pub(crate) fn route_answers(
                 rules.extend(by_port(table, ingress));
             }
         }
+    } else if !ingress.udp.is_empty() {
+        rules.extend(by_port(table, ingress));
     }
     set_rules(inside, link.index, &rules)?;
     Ok(answers)
 }
 
-/// Returns the rules that replace the packet filter where the kernel refuses it.
+/// Returns the rules that lead the answers of unbound UDP sockets to the table if there is no packet filter.
 fn by_port(table: u32, ingress: &AttachEndpoint) -> impl Iterator<Item = Rule> {
     let nearby = Rule {
         priority: TASK_RULE_PRIORITY - 1,

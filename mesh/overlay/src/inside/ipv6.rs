@@ -7,11 +7,15 @@
 //! Rules send only packets from the published ports, and ICMP errors, to the gateway. If the gateway were the default
 //! route for all packets, a task without other IPv6 would try to reach every IPv6 address through it, in vain.
 //! Without a default route the kernel tells the task at once that there is no route.
+//!
+//! For a UDP socket, the kernel stores a path's MTU at the route that it finds without protocol and ports
+//! (`ip6_update_pmtu`). No rule can ask for their absence. So in a task with UDP ports, further rules refuse all other
+//! TCP and UDP packets from the address, and a last one leads the rest to the gateway.
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use portolan_model::{MacAddress, ipv6_of};
+use portolan_model::{MacAddress, Protocol, ipv6_of};
 
 use super::set_routes;
 use crate::{
@@ -91,8 +95,15 @@ pub(super) fn route_answers(
 pub(super) fn rules(table: u32, endpoint: &AttachEndpoint) -> impl Iterator<Item = Rule> {
     let own = ipv6_of(endpoint.vni, endpoint.address);
     let served = endpoint.ipv6.iter().map(move |ports| Selector::Served(own, *ports));
-    served.chain([Selector::Errors(own)]).map(move |selector| Rule {
-        priority: TASK_RULE_PRIORITY,
+    let answers = served.chain([Selector::Errors(own)]).map(|selector| (0, selector));
+    let path_mtu = [
+        (1, Selector::Refused(own, Protocol::Tcp)),
+        (1, Selector::Refused(own, Protocol::Udp)),
+        (2, Selector::Source(own.into())),
+    ];
+    let path_mtu = path_mtu.into_iter().filter(|_| !endpoint.udp.is_empty());
+    answers.chain(path_mtu).map(move |(later, selector)| Rule {
+        priority: TASK_RULE_PRIORITY + later,
         selector,
         table,
     })

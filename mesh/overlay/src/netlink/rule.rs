@@ -31,6 +31,8 @@ pub(crate) enum Selector {
     Source(IpAddr),
     /// Packets from this address and one of these ports.
     Served(Ipv6Addr, PortRange),
+    /// Packets of this protocol from this address. They have no route, whatever the table has.
+    Refused(Ipv6Addr, Protocol),
     /// ICMP packets from this address.
     Errors(Ipv6Addr),
     /// IPv4 packets of UDP sockets that are bound to one of these ports, but to no address.
@@ -45,6 +47,7 @@ impl fmt::Display for Selector {
             Self::To(subnet) => write!(f, "to {subnet}"),
             Self::Source(ip) => write!(f, "from {ip}"),
             Self::Served(ip, ports) => write!(f, "from {ip} {ports}"),
+            Self::Refused(ip, protocol) => write!(f, "from {ip} ipproto {protocol} unreachable"),
             Self::Errors(ip) => write!(f, "from {ip} ipproto ipv6-icmp"),
             Self::Unbound(ports) => write!(f, "from 0.0.0.0 {ports}"),
             Self::UnboundNearby => write!(f, "from 0.0.0.0 ipproto udp"),
@@ -57,7 +60,7 @@ impl Selector {
         match self {
             Self::To(_) | Self::Unbound(_) | Self::UnboundNearby => Family::V4,
             Self::Source(ip) => Family::of(*ip),
-            Self::Served(..) | Self::Errors(_) => Family::V6,
+            Self::Served(..) | Self::Refused(..) | Self::Errors(_) => Family::V6,
         }
     }
 }
@@ -77,8 +80,8 @@ const ICMPV6: IpProtocol = IpProtocol::Other(58);
 /// The source address while the kernel looks up the route of a socket that is bound to no address.
 const UNBOUND: RuleAttribute = RuleAttribute::Source(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
-fn protocol(ports: PortRange) -> RuleAttribute {
-    RuleAttribute::IpProtocol(match ports.protocol {
+fn protocol(protocol: Protocol) -> RuleAttribute {
+    RuleAttribute::IpProtocol(match protocol {
         Protocol::Tcp => IpProtocol::Tcp,
         Protocol::Udp => IpProtocol::Udp,
     })
@@ -115,13 +118,24 @@ impl Rule {
                 message.header.src_len = Family::V6.bits();
                 message.attributes.extend([
                     RuleAttribute::Source((*ip).into()),
-                    protocol(*ports),
+                    protocol(ports.protocol),
                     source_ports(*ports),
                 ]);
             }
+            Selector::Refused(ip, carried) => {
+                message.header.src_len = Family::V6.bits();
+                message.header.action = RuleAction::Unreachable;
+                message
+                    .attributes
+                    .extend([RuleAttribute::Source((*ip).into()), protocol(*carried)]);
+            }
             Selector::Unbound(ports) => {
                 message.header.src_len = Family::V4.bits();
-                message.attributes.extend([UNBOUND, protocol(*ports), source_ports(*ports)]);
+                message.attributes.extend([
+                    UNBOUND,
+                    protocol(ports.protocol),
+                    source_ports(*ports),
+                ]);
             }
             Selector::UnboundNearby => {
                 message.header.src_len = Family::V4.bits();
@@ -186,10 +200,13 @@ fn is_foreign(message: &RuleMessage) -> bool {
 fn served(ip: IpAddr, carries: IpProtocol, ports: Option<RulePortRange>) -> Option<Selector> {
     let range =
         |protocol| ports.map(|ports| PortRange { protocol, first: ports.start, last: ports.end });
+    let of_ipv6 = |ip, protocol| {
+        range(protocol).map_or(Selector::Refused(ip, protocol), |ports| Selector::Served(ip, ports))
+    };
     Some(match (ip, carries) {
         (IpAddr::V6(ip), ICMPV6) => Selector::Errors(ip),
-        (IpAddr::V6(ip), IpProtocol::Tcp) => Selector::Served(ip, range(Protocol::Tcp)?),
-        (IpAddr::V6(ip), IpProtocol::Udp) => Selector::Served(ip, range(Protocol::Udp)?),
+        (IpAddr::V6(ip), IpProtocol::Tcp) => of_ipv6(ip, Protocol::Tcp),
+        (IpAddr::V6(ip), IpProtocol::Udp) => of_ipv6(ip, Protocol::Udp),
         (IpAddr::V4(_), IpProtocol::Udp) => {
             range(Protocol::Udp).map_or(Selector::UnboundNearby, Selector::Unbound)
         }

@@ -27,12 +27,12 @@ const PORT: u16 = 5300;
 const ON: [(&str, &str); 1] = [("ingress", "10.208.1.2")];
 const SOON: Duration = Duration::from_secs(2);
 
-fn own() -> Ipv6Addr {
+pub(crate) fn own() -> Ipv6Addr {
     ipv6_of(4096, ip(ON[0].1))
 }
 
 /// Returns a node, and a namespace with IPv6 disabled, as in containers.
-fn node() -> Result<(Cluster, Namespace)> {
+pub(crate) fn node() -> Result<(Cluster, Namespace)> {
     let cluster = Cluster::new("ov", 1)?;
     cluster.reconcile()?;
     let task = cluster.lab.task("t1")?;
@@ -44,7 +44,7 @@ fn node() -> Result<(Cluster, Namespace)> {
 }
 
 /// Attaches the namespace to the ingress network, and makes the bridge carry IPv6.
-fn attach(cluster: &Cluster, task: &Namespace, ipv6: bool) -> Result<()> {
+pub(crate) fn attach(cluster: &Cluster, task: &Namespace, ipv6: bool) -> Result<()> {
     let mut request = cluster.attachment(1, task, "t1", &ON);
     if ipv6 {
         let served = [Protocol::Tcp, Protocol::Udp].map(|protocol| PortRange {
@@ -220,6 +220,9 @@ fn ipv6_connections_of_the_task_fail_at_once() -> Result<()> {
         Ok((connected.map(drop), began.elapsed()))
     })?;
     ensure!(connected.is_err() && took < Duration::from_millis(500));
+    // getaddrinfo(3) sorts addresses by this test.
+    let socket = task.enter(|| Ok(UdpSocket::bind("[::]:0")?))?;
+    ensure!(socket.connect("[2001:db8::9]:443").is_err());
     Ok(())
 }
 

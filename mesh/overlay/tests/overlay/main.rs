@@ -17,6 +17,7 @@ mod node_address;
 mod node_network;
 mod outside;
 mod packet_filter;
+mod path_mtu;
 mod plug;
 mod reach;
 mod transfer;
