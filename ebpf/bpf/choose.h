@@ -117,6 +117,13 @@ static __always_inline int pick_least(const struct frontend *frontend, __u32 fro
 		__u32 *flows_of = bpf_map_lookup_elem(&load, &candidate);
 		if (!backend || !flows_of || backend->ejected > now)
 			continue;
+		/* Nobody counts the flows of a backend that is out of reach, so it only takes turns. */
+		if (!backend->network && i)
+			continue;
+		if (!backend->network) {
+			*index = candidate;
+			return 1;
+		}
 		/* Count the new flow too. */
 		__u32 flows_then = *flows_of + 1;
 		if (weight && (__u64)flows_then * weight >= (__u64)least * backend->weight)
@@ -174,9 +181,9 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 		if (doubtful && !by_table && try < LAST_TRIES)
 			continue;
 		/* The relay gives the flow to this backend. There is no way from the gate to the relay. */
-		if (backend->beyond && p->gated)
+		if (!backend->network && p->gated)
 			continue;
-		if (backend->beyond)
+		if (!backend->network)
 			return -TO_RELAY_NO_BACKEND;
 		/* A packet cannot leave by the link on which it arrived, so the fast path cannot connect a task to
 		 * itself. */

@@ -150,10 +150,11 @@ struct backend {
 	__u32 ifindex;
 	__u8 macs[12];
 	__u32 generation;
-	__u32 network, weight;
+	__u32 network; /* 0 if it is out of reach, so that only the relay can give it new flows */
+	__u32 weight;
 	__u32 others; /* nonzero if another backend of its frontend takes flows */
-	__u32 beyond; /* nonzero if it is out of reach, so that only the relay can give it new flows */
-	__u32 since;  /* the time at which it got its index, in units of 2^28 ns (0.27 s) */
+	__u32 pad;
+	__u32 since; /* the time at which it got its index, in units of 2^28 ns (0.27 s) */
 };
 
 struct backend_counters {

@@ -1,15 +1,19 @@
 //! The choice of backends for new flows, and its form in the maps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use portolan_model::{Balancing, TaskId};
 use portolan_plane::{
-    Backend, BackendState, FrontendSpec, OpError,
-    balancing::{gcd, hash},
+    Backend, BackendState, FrontendAddress, FrontendSpec, OpError,
+    balancing::{gcd, maglev},
 };
 
 use super::{BackendLocation, EbpfPlane};
 use crate::{
+    NodeConfig,
     error::Doing,
     layout::{CHUNK, Chunk, ChunkKey, FrontendValue, SlotKey, array},
 };
@@ -35,29 +39,35 @@ pub(super) fn takes_flows(backend: &Backend) -> bool {
 }
 
 impl Choice {
-    /// Computes the choice among backends. `places` contains their indexes and places. A backend without a place is out
-    /// of reach.
+    /// Computes the choice among backends, and returns it with its tasks that the fast path does not reach. `places`
+    /// contains the backends' indexes and places. A backend without a place is out of reach. It keeps its share, and
+    /// the programs leave these flows to the relay.
     pub(super) fn of(
         spec: &FrontendSpec,
         places: &BTreeMap<TaskId, (u32, Option<BackendLocation>)>,
-    ) -> Self {
+        node_config: &NodeConfig,
+    ) -> (Self, Vec<TaskId>) {
+        let is_reached =
+            |backend: &Backend| places.get(&backend.task).is_some_and(|(_, place)| place.is_some());
         let mut candidates: Vec<&Backend> =
             spec.backends.iter().filter(|backend| takes_flows(backend)).collect();
+        candidates.retain(|backend| is_reached(backend) || !needs_link(backend, node_config));
         if spec.policy.local_first && candidates.iter().any(|backend| backend.local) {
             candidates.retain(|backend| backend.local);
         }
-        let reached = candidates.iter().copied().filter_map(|backend| {
-            let (index, place) = places.get(&backend.task)?;
-            place.is_some().then_some((backend, *index))
-        });
-        let active: Vec<(&Backend, u32)> = reached.collect();
-        // Balancing over only some of them is not what the user asked for, so the relay serves all.
-        if active.len() < candidates.len() {
-            return Self::default();
+        let beyond_reach = candidates.iter().filter(|backend| !is_reached(backend));
+        let beyond_reach: Vec<TaskId> = beyond_reach.map(|backend| backend.task.clone()).collect();
+        let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));
+        if beyond_reach.len() == candidates.len() || (is_vip && !beyond_reach.is_empty()) {
+            return Default::default();
         }
+        let active: Vec<(&Backend, u32)> = candidates
+            .into_iter()
+            .filter_map(|backend| Some((backend, places.get(&backend.task)?.0)))
+            .collect();
         let taking: BTreeSet<u32> = active.iter().map(|(_, index)| *index).collect();
         let reached = places.values().filter(|(_, place)| place.is_some());
-        Self {
+        let choice = Self {
             others: reached
                 .map(|(index, _)| *index)
                 .filter(|index| !taking.contains(index))
@@ -67,7 +77,8 @@ impl Choice {
                 Balancing::RoundRobin | Balancing::SourceHash => round(&active),
             },
             table: maglev(&active),
-        }
+        };
+        (choice, beyond_reach)
     }
 
     /// Returns the table in numbered pieces, as the map contains it.
@@ -135,65 +146,13 @@ impl EbpfPlane {
     }
 }
 
-/// A task that takes places in the table.
-struct Turn {
-    index: u32,
-    weight: u16,
-    credit: u32,
-    next: u64,
-    skip: u64,
-}
-
-/// Builds a Maglev table (Eisenbud et al., NSDI 2016, section 3.4). Each task takes places in an order of its own, as
-/// often as its weight says. Every node that knows the same tasks has the same table. If one task comes or goes, few
-/// places change.
-fn maglev(active: &[(&Backend, u32)]) -> Vec<u32> {
-    let heaviest = active.iter().map(|(backend, _)| backend.weight).max();
-    let Some(heaviest) = heaviest.filter(|weight| *weight > 0) else {
-        return Vec::new();
-    };
-    // The sizes are primes, so that each order visits every place. Each task has ten places or more, as far as the
-    // largest size allows.
-    let size: u64 = match active.len() {
-        ..=25 => 251,
-        26..=100 => 1021,
-        _ => 4093,
-    };
-    let mut turns: Vec<Turn> = active
-        .iter()
-        .map(|(backend, index)| {
-            let hash = hash(backend.task.as_str().as_bytes());
-            Turn {
-                index: *index,
-                weight: backend.weight,
-                credit: 0,
-                next: (hash >> 32) % size,
-                skip: (hash & 0xffff_ffff) % (size - 1) + 1,
-            }
-        })
-        .collect();
-    let mut table = vec![None; size as usize];
-    let mut left = size;
-    loop {
-        for turn in &mut turns {
-            turn.credit += u32::from(turn.weight);
-            if turn.credit < u32::from(heaviest) {
-                continue;
-            }
-            turn.credit -= u32::from(heaviest);
-            // The order visits every place, so it reaches a free one.
-            while let Some(Some(_)) = table.get(turn.next as usize) {
-                turn.next = (turn.next + turn.skip) % size;
-            }
-            if let Some(place) = table.get_mut(turn.next as usize) {
-                *place = Some(turn.index);
-            }
-            left -= 1;
-            if left == 0 {
-                return table.into_iter().flatten().collect();
-            }
-        }
-    }
+/// Returns true if only a link of this node leads to a backend. Without the link, the relay does not reach it either.
+fn needs_link(backend: &Backend, node_config: &NodeConfig) -> bool {
+    let IpAddr::V4(ip) = backend.ip else { return false };
+    let mut ranges = node_config.networks.values().flat_map(|network| &network.ranges);
+    backend.local
+        && !node_config.own.contains(&backend.ip)
+        && ranges.any(|range| range.contains(ip))
 }
 
 /// Returns one round. Every backend has as many turns as its weight says, and its turns are far apart.
@@ -226,50 +185,6 @@ mod tests {
     fn backends(count: u8) -> Vec<Backend> {
         let ips: Vec<Ipv4Addr> = (0..count).map(|n| Ipv4Addr::new(10, 0, 0, n)).collect();
         contract::spec(80, Protocol::Tcp, &ips).backends
-    }
-
-    /// Returns the table with tasks in place of indexes. The tasks are the same on every node.
-    fn table(backends: &[Backend], first: u32) -> Vec<TaskId> {
-        let active: Vec<_> = backends.iter().zip(first..).collect();
-        let table = maglev(&active);
-        let task = |index| backends[(index - first) as usize].task.clone();
-        table.into_iter().map(task).collect()
-    }
-
-    fn share(table: &[TaskId], backend: &Backend) -> usize {
-        table.iter().filter(|task| **task == backend.task).count()
-    }
-
-    #[test]
-    fn a_table_is_the_same_wherever_the_backends_have_their_places() {
-        assert_eq!(table(&backends(7), 0), table(&backends(7), 1000));
-        assert!(maglev(&[]).is_empty());
-    }
-
-    #[test]
-    fn places_are_shared_evenly_and_by_weight() {
-        for count in [1, 2, 10, 60, 200] {
-            let backends = backends(count);
-            let table = table(&backends, 0);
-            let fair = table.len() / backends.len();
-            assert!(fair >= 10);
-            for backend in &backends {
-                assert!(share(&table, backend).abs_diff(fair) <= 1);
-            }
-        }
-        let mut weighted = backends(2);
-        weighted[1].weight = 3;
-        let table = table(&weighted, 0);
-        assert!(share(&table, &weighted[1]).abs_diff(188) <= 1);
-    }
-
-    #[test]
-    fn few_places_change_with_one_task() {
-        let all = backends(10);
-        let (with, without) = (table(&all, 0), table(&all[..9], 0));
-        let pairs = with.iter().zip(&without);
-        let moved = pairs.filter(|(a, b)| a != b && **a != all[9].task).count();
-        assert!(moved < 50, "{moved} of 251");
     }
 
     #[test]

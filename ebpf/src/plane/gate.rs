@@ -7,7 +7,7 @@ use std::{
 
 use portolan_plane::{Frontend, OpError};
 
-use super::{EbpfPlane, choice::takes_flows, served::have_ipv6};
+use super::{EbpfPlane, choice::takes_flows};
 use crate::{
     layout::{address, read_address},
     maps::{fill, read},
@@ -33,9 +33,10 @@ impl EbpfPlane {
     /// Returns the flows of a frontend that the fast path can take from the gate.
     pub fn intake(&self, frontend: &Frontend) -> Intake {
         match self.served.get(frontend) {
-            Some(served) if !served.choice.slots.is_empty() => {
-                Intake::NewFlows { ipv6: have_ipv6(&served.spec), is_partial: served.is_partial }
-            }
+            Some(served) if !served.choice.slots.is_empty() => Intake::NewFlows {
+                ipv6: served.spec.has_ipv6_backends(),
+                is_partial: !served.beyond_reach.is_empty(),
+            },
             Some(served) if !served.spec.backends.iter().any(takes_flows) => Intake::OpenFlows,
             _ => Intake::Nothing,
         }

@@ -9,11 +9,7 @@ use std::{
 use portolan_model::{Balancing, PlaneChoice, Protocol, TaskId};
 use portolan_plane::{Clients, Frontend, FrontendAddress, FrontendSpec, OpError, Policy};
 
-use super::{
-    EbpfPlane,
-    choice::{Choice, takes_flows},
-    key_address,
-};
+use super::{EbpfPlane, choice::Choice, key_address};
 use crate::{
     error::Doing,
     layout::{
@@ -40,8 +36,8 @@ pub(super) struct Served {
     pub(super) indexes: BTreeMap<TaskId, u32>,
     /// The choice of backends for new flows. If it is empty, they are left to the relay.
     pub(super) choice: Choice,
-    /// True if the fast path does not reach all backends that take flows.
-    pub(super) is_partial: bool,
+    /// The tasks in the choice whose flows are left to the relay.
+    pub(super) beyond_reach: Vec<TaskId>,
 }
 
 /// The changes that have to be undone if a later step fails.
@@ -82,7 +78,7 @@ impl EbpfPlane {
             list: None,
             indexes: BTreeMap::new(),
             choice: Choice::default(),
-            is_partial: false,
+            beyond_reach: Vec::new(),
         };
         self.write(spec, key, &new).inspect_err(|_| {
             // The label may not exist.
@@ -141,7 +137,7 @@ impl EbpfPlane {
             let index = self.write_backend(spec, id, backend, place, known, changes)?;
             places.insert(backend.task.clone(), (index, place));
         }
-        let choice = Choice::of(spec, &places);
+        let (choice, beyond_reach) = Choice::of(spec, &places, &self.node_config);
         changes.list = self.use_list(&spec.policy.allow)?;
         let mut generation = old.generation;
         // Generation 0 was never written.
@@ -156,11 +152,9 @@ impl EbpfPlane {
             id,
             generation,
             list: changes.list,
-            is_partial: places
-                .values()
-                .any(|(at, place)| place.is_none() && choice.slots.contains(at)),
             indexes: places.into_iter().map(|(task, (index, _))| (task, index)).collect(),
             choice,
+            beyond_reach,
         };
         let value = self.value(&served);
         self.publish(&spec.frontend, true)?;
@@ -181,7 +175,7 @@ impl EbpfPlane {
             generation: *generation,
             slots: choice.slots.len() as u32,
             network: self.network(&spec.frontend).unwrap_or(NOWHERE),
-            flags: flags(spec) | if served.is_partial { FRONTEND_PARTIAL } else { 0 },
+            flags: flags(spec) | if served.beyond_reach.is_empty() { 0 } else { FRONTEND_PARTIAL },
             idle_ms: idle_ms(spec),
             table: choice.table.len() as u32,
             list: list.unwrap_or(0),
@@ -368,7 +362,7 @@ fn carried(spec: &FrontendSpec) -> Result<FrontendKey, OpError> {
         () if policy.plane == PlaneChoice::Relay => "its service asks for the relay",
         () if policy.proxy_protocol.is_some() => "it uses the PROXY protocol",
         () if spec.backends.iter().any(|backend| backend.ip.is_ipv6()) => "it has an IPv6 backend",
-        () if is_ipv6(&spec.frontend) && !have_ipv6(spec) => {
+        () if is_ipv6(&spec.frontend) && !spec.has_ipv6_backends() => {
             "its address is IPv6, but not all of its tasks have IPv6 addresses"
         }
         () => match key(&spec.frontend) {
@@ -383,15 +377,9 @@ fn is_ipv6(frontend: &Frontend) -> bool {
     matches!(frontend.address, FrontendAddress::Ip(IpAddr::V6(_)))
 }
 
-/// Returns true if all backends that take flows have IPv6 addresses.
-pub(super) fn have_ipv6(spec: &FrontendSpec) -> bool {
-    let mut active = spec.backends.iter().filter(|backend| takes_flows(backend));
-    active.all(|backend| backend.ipv6.is_some())
-}
-
 /// Returns the flags that tell the programs about the policy and the backends.
 fn flags(spec: &FrontendSpec) -> u32 {
-    let ipv6 = if have_ipv6(spec) { FRONTEND_IPV6 } else { 0 };
+    let ipv6 = if spec.has_ipv6_backends() { FRONTEND_IPV6 } else { 0 };
     let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
     listed
         | ipv6

@@ -322,6 +322,9 @@ impl Worker {
                 retry_at = wait.map(|wait| Instant::now() + wait);
             }
             self.fast.settle(&mut self.planes);
+            if look {
+                self.planes.follow_reach();
+            }
             if look || step {
                 self.follow_gate();
             }
