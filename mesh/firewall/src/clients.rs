@@ -50,10 +50,8 @@ impl Clients {
 
     /// Returns true if the set contains some addresses of an IP version, but not all of them.
     pub(crate) fn is_partial(&self) -> bool {
-        let all = Self::all();
-        [(&self.v4, all.v4), (&self.v6, all.v6)]
-            .into_iter()
-            .any(|(own, all)| !own.is_empty() && *own != all)
+        let is_partial = |own: &Ranges, last| !own.is_empty() && *own != [(0, last)];
+        is_partial(&self.v4, u32::MAX.into()) || is_partial(&self.v6, u128::MAX)
     }
 
     /// Returns true if the sets have an address in common.
@@ -157,7 +155,8 @@ fn number(ip: IpAddr) -> u128 {
 
 /// Sorts ranges and merges those that overlap or touch.
 fn joined(mut ranges: Ranges) -> Ranges {
-    ranges.sort_unstable();
+    // The stable sort merges sorted runs in linear time.
+    ranges.sort();
     let mut all = Ranges::with_capacity(ranges.len());
     for (first, last) in ranges {
         match all.last_mut() {

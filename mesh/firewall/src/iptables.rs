@@ -1,109 +1,93 @@
 //! Parses the output of `iptables-save` (iptables-extensions(8)).
 
-use std::{net::IpAddr, ops::RangeInclusive};
-
-use ipnetwork::IpNetwork;
-use portolan_model::Protocol;
-
 use crate::{
-    Clients,
-    rule::{Action, Base, Hook, Of, Rule, Table, Test},
+    BackEnd, Clients, Family,
+    rule::{Action, Base, Field, Hook, Rule, Table, Test, constant},
 };
 
-/// Returns the tables of one output with their names, except `nat`.
-pub(crate) fn tables(output: &str) -> Vec<(String, Table)> {
-    let mut tables: Vec<(String, Table)> = Vec::new();
+/// The modules that mean nothing but their options, and whose options [`condition`] knows.
+const MODULES: &str = "tcp udp multiport conntrack state addrtype iprange tcpmss pkttype comment";
+/// The targets that change nothing which a condition of this crate checks.
+const HARMLESS: &str = "LOG NFLOG ULOG MARK CONNMARK CONNSECMARK SECMARK SET TRACE TCPMSS TCPOPTSTRIP CT AUDIT \
+                        CLASSIFY DSCP TOS TTL HL RATEEST LED TEE CHECKSUM IDLETIMER";
+
+/// Returns the tables of one output.
+pub(crate) fn tables(back_end: BackEnd, family: Family, output: &str) -> Vec<Table> {
+    let mut tables: Vec<Table> = Vec::new();
     for line in output.lines() {
         if let Some(name) = line.strip_prefix('*') {
-            tables.push((name.to_owned(), Table::default()));
-            continue;
+            tables.push(Table::new(back_end, family.word(), name));
         }
-        let Some((_, table)) = tables.last_mut() else {
-            continue;
-        };
-        if let Some(chain) = line.strip_prefix(':') {
-            let (name, policy) = chain.split_once(' ').unwrap_or((chain, ""));
+        // The table `nat` only translates addresses.
+        let Some(table) = tables.last_mut().filter(|table| table.name != "nat") else { continue };
+        if let Some((name, policy)) = line.strip_prefix(':').and_then(|rest| rest.split_once(' ')) {
             table.chains.entry(name.to_owned()).or_default();
-            let hook = match name {
-                "PREROUTING" => Hook::Prerouting,
-                "INPUT" => Hook::Input,
-                "FORWARD" => Hook::Forward,
-                _ => continue,
-            };
-            table.hooks.push(Base {
+            // Only the kernel's own chains have a policy.
+            let hook = Hook::called(&name.to_lowercase()).filter(|_| !policy.starts_with('-'));
+            let action = if policy.starts_with("DROP") { Action::Drop } else { Action::Continue };
+            table.bases.extend(hook.map(|hook| Base {
                 hook,
+                priority: if table.name == "raw" { -300 } else { -150 },
                 chain: name.to_owned(),
-                drops: policy.starts_with("DROP"),
-            });
+                tests: Vec::new(),
+                policy: Rule::new(format!("-t {} -P {name} DROP", table.name), action),
+            }));
         } else if let Some(text) = line.strip_prefix("-A ") {
-            let mut words = words(text).into_iter();
-            let chain = words.next().unwrap_or_default();
-            let rule = rule(text, words.collect());
-            table.chains.entry(chain).or_default().push(rule);
+            let rule = rule(text, |chain| table.chains.contains_key(chain));
+            let chain = text.split(' ').next().unwrap_or_default();
+            let rules = table.chains.entry(chain.to_owned()).or_default();
+            rules.push(Rule { handle: rules.len() as u64 + 1, ..rule });
         }
     }
-    // The table `nat` only translates addresses. It filters nothing.
-    tables.retain(|(name, _)| name != "nat");
     tables
 }
 
-/// Splits a line at its blanks. Quoted words may contain blanks, and `\"`.
-fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word) = (Vec::new(), String::new());
-    let (mut quoted, mut letters) = (false, line.chars());
-    while let Some(letter) = letters.next() {
-        match letter {
-            '"' => quoted = !quoted,
-            '\\' if quoted => word.extend(letters.next()),
-            ' ' if !quoted => words.push(std::mem::take(&mut word)),
-            _ => word.push(letter),
+/// Parses a rule, which starts with the name of its chain.
+pub(crate) fn rule(text: &str, is_chain: impl Fn(&str) -> bool) -> Rule {
+    let mut rule = Rule::new(text.to_owned(), Action::Continue);
+    let words = words(text);
+    let has = |option| words.contains(&option);
+    let (mut not, mut is_known) = (false, true);
+    let mut rest = words.iter().copied().skip(1).peekable();
+    while let Some(option) = rest.next() {
+        if option == "!" {
+            not = true;
+            continue;
         }
-    }
-    words.push(word);
-    words
-}
-
-fn rule(text: &str, words: Vec<String>) -> Rule {
-    let mut rule = Rule {
-        text: text.to_owned(),
-        source: Clients::all(),
-        tests: Vec::new(),
-        action: Action::Continue,
-    };
-    let (mut not, mut module) = (false, String::new());
-    let mut words = words.into_iter().peekable();
-    while let Some(option) = words.next() {
-        match option.as_str() {
-            "!" => {
-                not = true;
-                continue;
-            }
-            "-j" => {
-                rule.action = action(&words.next().unwrap_or_default());
-                // The remaining options belong to the action.
-                return rule;
-            }
-            "-g" => {
-                rule.action = Action::Goto(words.next().unwrap_or_default());
-                return rule;
+        // A comment without blanks has no quotes, even if it looks like an option.
+        let mut value =
+            || rest.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
+        let (value, second) =
+            (value().unwrap_or_default(), (option == "--tcp-flags").then(value).flatten());
+        match option {
+            "-j" | "-g" => {
+                rule.action = match value {
+                    _ if option == "-g" => Action::Goto(value.to_owned()),
+                    _ if is_chain(value) => Action::Jump(value.to_owned()),
+                    _ if has("--notrack") => Action::Unknown,
+                    _ => action(value),
+                };
+                // The remaining options belong to the target.
+                break;
             }
             "-m" => {
-                module = words.next().unwrap_or_default();
-                continue;
+                let is_by_link = has("--limit-iface-in") || has("--limit-iface-out");
+                is_known = MODULES.split(' ').any(|known| known == value) && !is_by_link;
+                match value {
+                    // A client that gets answers sends its packets by the link that leads back to it.
+                    "rpfilter" => rule.tests.push(Test::Always(!has("--invert"))),
+                    _ if !is_known => rule.tests.push(Test::KernelOnly),
+                    _ => {}
+                }
             }
-            _ => {}
-        }
-        let mut values = Vec::new();
-        while let Some(value) = words.next_if(|word| word != "!" && !is_option(word)) {
-            values.push(value);
-        }
-        let value = values.first().map_or("", String::as_str);
-        match source(&option, value) {
-            Some(source) if not => rule.source = rule.source.less(&source),
-            Some(source) => rule.source = rule.source.and(&source),
-            None => {
-                let of = condition(&module, &option, &values);
-                rule.tests.extend(of.map(|of| test(of, not)));
+            _ if !is_known => {}
+            "-s" | "--src-range" | "--ctorigsrc" => match addresses(value) {
+                Some(source) => rule.limit_source(&source, not),
+                None => rule.tests.push(Test::KernelOnly),
+            },
+            _ => {
+                let test = condition(option, value, second.unwrap_or_default());
+                rule.tests.push(test.unwrap_or(Test::KernelOnly).negated_if(not));
             }
         }
         not = false;
@@ -111,102 +95,77 @@ fn rule(text: &str, words: Vec<String>) -> Rule {
     rule
 }
 
-fn is_option(word: &str) -> bool {
-    let name = word.trim_start_matches('-');
-    name.len() < word.len() && name.starts_with(|first: char| first.is_ascii_alphabetic())
-}
-
-const fn test(of: Of, not: bool) -> Test {
-    Test { of, not }
-}
-
+/// Returns the action of a target that is not a chain.
 pub(crate) fn action(target: &str) -> Action {
     match target {
         "ACCEPT" => Action::Accept,
         "DROP" | "REJECT" | "TARPIT" => Action::Drop,
         "RETURN" => Action::Return,
-        "LOG" | "NFLOG" | "ULOG" | "MARK" | "CONNMARK" | "CONNSECMARK" | "SECMARK" | "SET"
-        | "TRACE" | "TCPMSS" | "TCPOPTSTRIP" | "CT" | "NOTRACK" | "AUDIT" | "CLASSIFY" | "DSCP"
-        | "TOS" | "TTL" | "HL" | "RATEEST" | "LED" | "TEE" | "CHECKSUM" | "IDLETIMER" => {
-            Action::Continue
-        }
-        // This is a chain or an unknown target. Their names look alike, so `Walk::jump` checks if the chain exists.
-        other => Action::Jump(other.to_owned()),
+        _ if HARMLESS.split(' ').any(|known| known == target) => Action::Continue,
+        _ => Action::Unknown,
     }
 }
 
-/// Returns the clients that an option matches. Returns `None` if the option is not about source addresses, or if they
-/// cannot be parsed.
-fn source(option: &str, value: &str) -> Option<Clients> {
-    match option {
-        "-s" | "--ctorigsrc" => network(value),
-        "--src-range" => {
-            let (first, last) = value.split_once('-')?;
-            let ip = |text: &str| text.parse::<IpAddr>().ok();
-            Some(Clients::range(ip(first)?, ip(last)?))
-        }
-        _ => None,
-    }
-}
-
-/// Parses an address or a prefix. Returns `None` for a discontiguous mask, which no prefix can express.
-fn network(value: &str) -> Option<Clients> {
-    value.parse::<IpNetwork>().ok().map(Clients::from)
-}
-
-/// Returns the condition that an option stands for, or `None` if the option has no influence.
-fn condition(module: &str, option: &str, values: &[String]) -> Option<Of> {
-    let value = values.first().map_or("", String::as_str);
-    let destination = |of: fn(Clients) -> Of| network(value).map_or(Of::KernelOnly, of);
-    Some(match option {
-        "--comment" => return None,
-        "-i" => Of::LinkIn(vec![link(value)]),
-        "-o" => Of::LinkOut(vec![link(value)]),
-        "-d" => destination(Of::Destination),
-        "--ctorigdst" => destination(Of::Dialled),
-        "-p" | "--ctproto" => Of::Protocol(vec![protocol(value)]),
-        "--dport" | "--dports" | "--ctorigdstport" => Of::Port(ports(value)),
-        "--ctstate" | "--state" => {
-            let has = |state| value.split(',').any(|one| one == state);
-            Of::State { new: has("NEW"), translated: has("DNAT") }
-        }
-        "--ctdir" => Of::Always(value == "ORIGINAL"),
-        // The first packet of a connection has only the flag SYN.
-        "--tcp-flags" => {
-            let set = values.get(1).map_or("", String::as_str);
-            let asked = value.split(',').any(|flag| flag == "SYN" || flag == "ALL");
-            Of::Always(set == if asked { "SYN" } else { "NONE" })
-        }
-        "--mss" => Of::usual_mss(&ports(value)),
-        "--pkt-type" => Of::Always(value == "unicast"),
-        "--dst-type" if value == "LOCAL" => Of::Local,
-        "--dst-type" => Of::Always(value == "UNICAST"),
-        "-f" => Of::Always(false),
-        // This condition matches packets that arrive on another link than the one that leads back to the client. A
-        // client that gets answers sends no such packets.
-        "--invert" if module == "rpfilter" => Of::Always(false),
-        "--validmark" | "--loose" | "--accept-local" if module == "rpfilter" => return None,
-        _ => Of::KernelOnly,
-    })
-}
-
-/// Translates the name of a link: `eth+` becomes `eth*`.
-fn link(name: &str) -> String {
-    name.strip_suffix('+').map_or_else(|| name.to_owned(), |start| format!("{start}*"))
-}
-
-fn protocol(name: &str) -> Option<Protocol> {
-    match name {
-        "tcp" | "6" => Some(Protocol::Tcp),
-        "udp" | "17" => Some(Protocol::Udp),
-        _ => None,
-    }
-}
-
-fn ports(list: &str) -> Vec<RangeInclusive<u16>> {
-    let ranges = list.split(',').filter_map(|range| {
-        let (first, last) = range.split_once(':').unwrap_or((range, range));
-        Some(first.parse().ok()?..=last.parse().ok()?)
+/// Splits a line at the blanks outside quotes. Words keep their quotes, so that none is taken for an option.
+fn words(line: &str) -> Vec<&str> {
+    let (mut quoted, mut escaped) = (false, false);
+    let words = line.split(|letter| {
+        quoted ^= letter == '"' && !escaped;
+        escaped = letter == '\\' && !escaped;
+        letter == ' ' && !quoted
     });
-    ranges.collect()
+    words.filter(|word| !word.is_empty()).collect()
+}
+
+/// Returns the condition that an option stands for, or `None` if only the kernel can check it.
+fn condition(option: &str, value: &str, second: &str) -> Option<Test> {
+    let number = |field, word: &str| constant(field, &word.to_lowercase());
+    let bits = |field, list: &str| {
+        list.split(',').try_fold(0, |all, word| Some(all | number(field, word)?))
+    };
+    let one_of = |field| {
+        let ranges = value.split(',').map(|range| {
+            let (first, last) = range.split_once(':').unwrap_or((range, range));
+            Some(number(field, first)?..=number(field, last)?)
+        });
+        Some(Test::Number(field, u32::MAX, ranges.collect::<Option<_>>()?))
+    };
+    let link = || {
+        vec![value.strip_suffix('+').map_or_else(|| value.to_owned(), |start| format!("{start}*"))]
+    };
+    match option {
+        "--comment" => Some(Test::Always(true)),
+        "-f" => Some(Test::Always(false)),
+        "-i" => Some(Test::LinkIn(link())),
+        "-o" => Some(Test::LinkOut(link())),
+        "-d" | "--dst-range" => addresses(value).map(Test::Destination),
+        "--ctorigdst" => addresses(value).map(Test::Dialled),
+        "-p" | "--ctproto" => one_of(Field::Protocol),
+        "--dport" | "--dports" => one_of(Field::Port),
+        "--ctorigdstport" => one_of(Field::DialledPort),
+        "--ctstate" | "--state" => {
+            Some(Test::any_bit(Field::StateOrNat, bits(Field::StateOrNat, value)?))
+        }
+        "--ctdir" => one_of(Field::Direction),
+        "--tcp-flags" => {
+            let set = bits(Field::TcpFlags, second)?;
+            Some(Test::Number(Field::TcpFlags, bits(Field::TcpFlags, value)?, vec![set..=set]))
+        }
+        "--mss" => one_of(Field::SegmentSize),
+        "--pkt-type" => one_of(Field::PacketType),
+        "--src-type" => one_of(Field::SourceType),
+        "--dst-type" => one_of(Field::DestinationType),
+        _ => None,
+    }
+}
+
+/// Parses an address, a prefix or a range. Returns `None` for a mask with gaps, which iptables prints as an address.
+fn addresses(value: &str) -> Option<Clients> {
+    match value.split_once(['-', '/']) {
+        Some((first, last)) if value.contains('-') => {
+            Some(Clients::range(first.parse().ok()?, last.parse().ok()?))
+        }
+        Some((_, length)) if length.parse::<u8>().is_err() => None,
+        _ => value.parse().ok(),
+    }
 }

@@ -1,45 +1,41 @@
 //! Determines which clients the node's own firewall lets reach a published port.
 //!
-//! The packets that Portolan forwards bypass some or all of the node's firewall rules. So Portolan reads the rules and
-//! applies them itself. A client gets in if Docker alone would let it in, and if no rule that names the port drops its
-//! packets. Therefore:
+//! The packets that Portolan forwards bypass some or all of the node's firewall rules. So Portolan reads the rules. A
+//! client gets in if Docker alone would let it in, and if no rule that names the port drops its packets.
 //!
-//! - Every rule counts that packets to Docker's published ports pass: the rules in `PREROUTING`, in `DOCKER-USER`, and
-//!   in `FORWARD` before Docker accepts the packets.
-//! - Elsewhere, only rules that name the port count. Default policies never count.
+//! The evaluation is exact for the first packet of a usual client, or it leaves the decision to the kernel. A
+//! [`Verdict`] tells which clients certainly get in, and by which way the others meet the kernel's rules.
 //!
-//! Only the kernel can apply some rules, such as those with a rate limit or an `ipset`. The packets of the clients
-//! concerned must pass these rules in the kernel. A [`Verdict`] tells which clients these are.
-//!
-//! [`Rules`] holds the parsed output of `iptables-save` and `nft`, and [`Firewall`] evaluates it. This crate does no
-//! I/O and never changes a firewall.
+//! [`Rules`] holds the parsed output of `iptables-save` and `nft`, and [`Firewall`] evaluates it.
+//! [`Rules::exceptions`] plans the rules that let Portolan's own packets pass. This crate does no I/O.
 
 mod clients;
+mod docker;
+mod exceptions;
 mod iptables;
 mod nft;
 mod rule;
 mod verdict;
 mod walk;
 
+use std::{
+    collections::BTreeMap,
+    net::{Ipv4Addr, Ipv6Addr},
+};
+
 pub use clients::Clients;
+pub use exceptions::{Edit, Traffic};
 pub use verdict::{Firewall, Link, Node, Verdict};
 
-use rule::Table;
+use rule::{Base, Hook, Rule, Table};
+
+/// The name of the link that leads to the gate.
+pub const GATE: &str = "ptg0";
 
 /// The firewall rules of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rules {
-    tables: Vec<Filter>,
-}
-
-/// One table of the kernel's packet filter.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Filter {
-    /// The table's name in the output of `nft`, such as `ip filter`. Tables of legacy iptables have none.
-    shown: Option<String>,
-    /// The clients whose packets pass the table.
-    clients: Clients,
-    table: Table,
+    tables: Vec<Table>,
 }
 
 /// The IP version of the packets that a table filters.
@@ -51,19 +47,23 @@ pub enum Family {
     V6,
 }
 
+/// The program that has listed a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BackEnd {
+    Legacy,
+    IptablesNft,
+    Nft,
+}
+
 impl Rules {
     /// Adds the output of `iptables-legacy-save` or `ip6tables-legacy-save`.
     pub fn add_legacy(&mut self, family: Family, output: &str) {
-        self.add_iptables(family, output, |_| None);
+        self.tables.extend(iptables::tables(BackEnd::Legacy, family, output));
     }
 
     /// Adds the output of `iptables-nft-save` or `ip6tables-nft-save`.
     pub fn add_iptables_nft(&mut self, family: Family, output: &str) {
-        let word = match family {
-            Family::V4 => "ip",
-            Family::V6 => "ip6",
-        };
-        self.add_iptables(family, output, |table| Some(format!("{word} {table}")));
+        self.tables.extend(iptables::tables(BackEnd::IptablesNft, family, output));
     }
 
     /// Adds the output of `nft -j list ruleset`. Skips tables that were added before, because `iptables-nft-save`
@@ -72,41 +72,69 @@ impl Rules {
     /// # Errors
     /// Fails if the output is not valid JSON.
     pub fn add_nft(&mut self, output: &str) -> Result<(), serde_json::Error> {
-        for (name, table) in nft::tables(output)? {
-            let known = self.tables.iter().any(|filter| filter.shown.as_ref() == Some(&name));
-            let clients = match name.split(' ').next() {
-                Some("ip") => Family::V4.clients(),
-                Some("ip6") => Family::V6.clients(),
-                _ => Clients::all(),
-            };
-            if !known {
-                self.tables.push(Filter { shown: Some(name), clients, table });
-            }
-        }
-        Ok(())
+        nft::tables(output, false).map(|tables| self.add_unknown(tables))
     }
 
-    fn add_iptables(
-        &mut self,
-        family: Family,
-        output: &str,
-        shown: impl Fn(&str) -> Option<String>,
-    ) {
-        let tables = iptables::tables(output).into_iter();
-        self.tables.extend(tables.map(|(name, table)| Filter {
-            shown: shown(&name),
-            clients: family.clients(),
-            table,
-        }));
+    /// Does the same as [`Self::add_nft`] for `nft -j -t list ruleset`, which omits the elements of named sets.
+    pub fn add_terse_nft(&mut self, output: &str) -> Result<(), serde_json::Error> {
+        nft::tables(output, true).map(|tables| self.add_unknown(tables))
+    }
+
+    /// Returns the chains that all forwarded packets pass before Docker's own, such as `DOCKER-USER`, in the tables
+    /// of one program, such as `ip6tables-legacy`.
+    pub fn chains_before_docker(&self, program: &str) -> Vec<String> {
+        let tables = self.tables.iter().filter(|table| table.program() == program);
+        let jumps = tables
+            .flat_map(|table| table.bases.iter().flat_map(|base| table.jumps_before_docker(base)));
+        jumps.filter_map(Rule::target).map(str::to_owned).collect()
+    }
+
+    fn add_unknown(&mut self, mut tables: Vec<Table>) {
+        for known in self.tables.iter().filter(|known| known.back_end != BackEnd::Legacy) {
+            tables.retain(|table| (&table.family, &table.name) != (&known.family, &known.name));
+        }
+        self.tables.extend(tables);
+    }
+
+    /// Returns the base chains that packets of an IP version pass at these hooks.
+    fn bases(&self, family: Family, hooks: &[Hook]) -> impl Iterator<Item = (&Table, &Base)> {
+        let tables = self.tables.iter().filter(move |table| table.filters(family));
+        let bases = tables.flat_map(|table| table.bases.iter().map(move |base| (table, base)));
+        bases.filter(|(_, base)| hooks.contains(&base.hook))
+    }
+}
+
+impl Table {
+    fn new(back_end: BackEnd, family: &str, name: &str) -> Self {
+        let (family, name) = (family.to_owned(), name.to_owned());
+        Self { back_end, family, name, chains: BTreeMap::new(), bases: Vec::new() }
+    }
+
+    /// Returns the program that changes the table.
+    fn program(&self) -> String {
+        match self.back_end {
+            BackEnd::Legacy => format!("{}tables-legacy", self.family),
+            BackEnd::IptablesNft => format!("{}tables-nft", self.family),
+            BackEnd::Nft => "nft".to_owned(),
+        }
     }
 }
 
 impl Family {
-    fn clients(self) -> Clients {
-        let all = match self {
-            Self::V4 => "0.0.0.0/0",
-            Self::V6 => "::/0",
-        };
-        all.parse::<ipnetwork::IpNetwork>().map_or_else(|_| Clients::none(), Clients::from)
+    /// Returns all addresses of the IP version.
+    pub fn clients(self) -> Clients {
+        match self {
+            Self::V4 => Clients::range(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into()),
+            Self::V6 => {
+                Clients::range(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::from_bits(u128::MAX).into())
+            }
+        }
+    }
+
+    const fn word(self) -> &'static str {
+        match self {
+            Self::V4 => "ip",
+            Self::V6 => "ip6",
+        }
     }
 }

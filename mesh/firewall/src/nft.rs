@@ -1,324 +1,402 @@
 //! Parses the output of `nft -j list ruleset` (libnftables-json(5)).
 
-use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive};
+use std::{collections::BTreeMap, net::IpAddr, ops::RangeInclusive, slice};
 
 use ipnetwork::IpNetwork;
-use portolan_model::Protocol;
 use serde_json::Value;
 
 use crate::{
-    Clients, Family,
-    rule::{Action, Base, Hook, Of, Rule, Table, Test},
+    BackEnd, Clients, Family,
+    rule::{Action, Base, Field, Hook, Rule, Table, Test, constant},
 };
 
 /// The prefix of the names of Portolan's own tables, which are ignored.
 const OWN: &str = "portolan_";
+/// The headers that no packet of TCP or UDP has.
+const OTHER_HEADERS: &str = "icmp icmpv6 igmp sctp dccp udplite esp ah comp gre arp";
+/// The properties that rules may set without changing one that this crate checks.
+const HARMLESS: &str =
+    "mark priority nftrace secmark label event helper dscp ecn ttl hoplimit size";
 
-/// The elements of named sets, by table and name.
-type Sets<'a> = BTreeMap<(String, &'a str), &'a Value>;
+/// The elements of the named sets and maps of one table. Sets whose elements only the kernel knows are missing.
+type Sets<'a> = BTreeMap<&'a str, &'a [Value]>;
 
-/// Returns the tables of an output by family and name, such as `inet filter`.
-pub(crate) fn tables(output: &str) -> Result<BTreeMap<String, Table>, serde_json::Error> {
+/// Returns the tables of an output. `is_terse` is true if the output lacks the elements of named sets.
+pub(crate) fn tables(output: &str, is_terse: bool) -> Result<Vec<Table>, serde_json::Error> {
     let output: Value = serde_json::from_str(output)?;
-    let objects = output.get("nftables").and_then(Value::as_array);
-    let objects = objects.map_or(&[][..], Vec::as_slice);
-    let (mut tables, mut sets) = (BTreeMap::<String, Table>::new(), Sets::new());
-    let (mut devices, mut rules) = (BTreeMap::new(), Vec::new());
-    for object in objects {
-        let Some((kind, object)) = object.as_object().and_then(|object| object.iter().next())
-        else {
-            continue;
-        };
-        let table = format!("{} {}", text(object, "family"), text(object, "table"));
-        if text(object, "table").starts_with(OWN) {
-            continue;
-        }
-        match kind.as_str() {
-            // Ignore dynamic sets: packets add elements to them, so their contents are not known here.
-            "set" | "map" if !has(object, "flags", "dynamic") => {
-                let elements = object.get("elem").unwrap_or(&Value::Null);
-                sets.insert((table, text(object, "name")), elements);
-            }
-            "chain" => {
-                let name = text(object, "name").to_owned();
-                let known = tables.entry(table.clone()).or_default();
-                known.chains.entry(name.clone()).or_default();
-                let Some(hook) = hook(object) else {
-                    continue;
-                };
-                if let Some(device) = object.get("dev") {
-                    devices.insert((table, name.clone()), names(device));
-                }
-                known.hooks.push(Base {
-                    hook,
-                    chain: name,
-                    drops: text(object, "policy") == "drop",
-                });
-            }
-            "rule" => rules.push((table, object)),
-            _ => {}
-        }
+    let mut tables = BTreeMap::<_, Vec<_>>::new();
+    for (kind, object) in list(get(&output, "nftables")).iter().map(tagged) {
+        let name = text(object, if kind == "table" { "name" } else { "table" });
+        tables.entry((text(object, "family"), name)).or_default().push((kind, object));
     }
-    // Some versions of `nft` do not print that a set is dynamic.
-    for (table, object) in &rules {
-        let statements = object.get("expr").and_then(Value::as_array);
-        let changed = statements.into_iter().flatten().filter_map(|statement| statement.get("set"));
-        for set in changed {
-            sets.remove(&(table.clone(), text(set, "set").trim_start_matches('@')));
-        }
-    }
-    for (table, object) in rules {
-        let chain = text(object, "chain").to_owned();
-        let mut all = read(&table, object, &sets);
-        if let Some(device) = devices.get(&(table.clone(), chain.clone())) {
-            for rule in &mut all {
-                rule.tests.push(Test { of: Of::LinkIn(device.clone()), not: false });
-            }
-        }
-        let chains = &mut tables.entry(table).or_default().chains;
-        chains.entry(chain).or_default().extend(all);
-    }
-    Ok(tables)
+    tables.retain(|(family, name), _| {
+        ["ip", "ip6", "inet", "netdev"].contains(family) && !name.starts_with(OWN)
+    });
+    let tables = tables.iter().map(|((family, name), objects)| {
+        table(Table::new(BackEnd::Nft, family, name), objects, is_terse)
+    });
+    Ok(tables.collect())
 }
 
-fn hook(chain: &Value) -> Option<Hook> {
-    // Chains of type `nat` see the same packets, but do not filter them.
-    if text(chain, "type") != "filter" {
-        return None;
-    }
-    match text(chain, "hook") {
-        "prerouting" | "ingress" => Some(Hook::Prerouting),
-        "input" => Some(Hook::Input),
-        "forward" => Some(Hook::Forward),
-        _ => None,
-    }
-}
-
-/// Parses a rule. A rule with a verdict map becomes several rules.
-fn read(table: &str, object: &Value, sets: &Sets<'_>) -> Vec<Rule> {
-    let chain = text(object, "chain");
-    let handle = object.get("handle").and_then(Value::as_u64).unwrap_or(0);
-    let mut rule = Rule {
-        text: format!("{table} {chain} handle {handle}"),
-        source: Clients::all(),
-        tests: Vec::new(),
-        action: Action::Continue,
+fn table(mut table: Table, objects: &[(&str, &Value)], is_terse: bool) -> Table {
+    let all =
+        |wanted| objects.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, object)| *object);
+    let has_flag =
+        |object: &Value, flag: &str| list(get(object, "flags")).iter().any(|one| one == flag);
+    // Packets add elements to a dynamic set, and an element with a limit matches only some packets.
+    let is_plain = |set: &&Value| {
+        !is_terse
+            && !has_flag(set, "dynamic")
+            && list(get(set, "stmt")).iter().all(|one| tagged(one).0 == "counter")
     };
-    let (mut all, mut reader) = (Vec::new(), Reader { table, sets });
-    let statements = object.get("expr").and_then(Value::as_array);
-    for statement in statements.into_iter().flatten() {
-        let Some((kind, value)) = statement.as_object().and_then(|all| all.iter().next()) else {
+    let sets = all("set").chain(all("map")).filter(is_plain);
+    let mut sets: Sets<'_> = sets.map(|set| (text(set, "name"), list(get(set, "elem")))).collect();
+    // Some versions of `nft` do not print that a set is dynamic.
+    for (kind, statement) in all("rule").flat_map(|rule| list(get(rule, "expr"))).map(tagged) {
+        sets.remove(
+            text(statement, if kind == "meter" { "name" } else { kind }).trim_start_matches('@'),
+        );
+    }
+    let is_dormant = all("table").any(|table| has_flag(table, "dormant"));
+    // Version 1.0.6 prints arbitrary letters for a single flag, which may be `dormant`.
+    let mut flags = all("table").flat_map(|table| list(get(table, "flags")));
+    let may_be_dormant = flags.any(|flag| flag != "owner" && flag != "persist");
+    let prefix = format!("{} {}", table.family, table.name);
+    for chain in all("chain") {
+        let name = text(chain, "name");
+        table.chains.entry(name.to_owned()).or_default();
+        // Chains of type `nat` only translate addresses.
+        let hook = Hook::called(text(chain, "hook"));
+        let Some(hook) = hook.filter(|_| text(chain, "type") != "nat" && !is_dormant) else {
             continue;
         };
-        match kind.as_str() {
-            "match" => {
-                let not = text(value, "op") == "!=";
-                let sides = value.get("left").zip(value.get("right"));
-                if let Some((left, right)) = sides {
-                    reader.add(&mut rule, left, right, not);
+        // Older versions do not print the chain's links.
+        let links = names(list(get(chain, "dev"))).filter(|links| !links.is_empty());
+        let links = (hook == Hook::Ingress).then(|| links.map_or(Test::KernelOnly, Test::LinkIn));
+        let action = if text(chain, "policy") == "drop" { Action::Drop } else { Action::Continue };
+        table.bases.push(Base {
+            hook,
+            priority: get(chain, "prio").as_i64().unwrap_or(0),
+            chain: name.to_owned(),
+            tests: links.into_iter().chain(may_be_dormant.then_some(Test::KernelOnly)).collect(),
+            policy: Rule::new(format!("{prefix} {name} policy drop"), action),
+        });
+    }
+    for object in all("rule") {
+        let (chain, handle) = (text(object, "chain"), get(object, "handle").as_u64().unwrap_or(0));
+        let mut rule = Rule {
+            handle,
+            ..Rule::new(format!("{prefix} {chain} handle {handle}"), Action::Continue)
+        };
+        rule.tests.extend(object.get("comment").map(|_| Test::Always(true)));
+        let rules = rules(rule, list(get(object, "expr")), &sets);
+        table.chains.entry(chain.to_owned()).or_default().extend(rules);
+    }
+    table
+}
+
+/// Parses the statements of a rule. A verdict map or a set of concatenations makes several rules of it.
+fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
+    let (mut lookup, mut is_unknown) = (None, false);
+    for (at, (kind, value)) in statements.iter().map(tagged).enumerate() {
+        let (operator, left, right) = (text(value, "op"), get(value, "left"), get(value, "right"));
+        match (kind, text(value, "type")) {
+            ("match", _) => match elements(right, sets) {
+                Some(all) if tagged(left).0 == "concat" && operator == "==" && lookup.is_none() => {
+                    lookup = Some((left, all, false));
                 }
+                all => compare(&mut rule, left, operator, all),
+            },
+            ("vmap", _) => match elements(get(value, "data"), sets) {
+                // The key `*` stands for all other keys.
+                Some(all)
+                    if lookup.is_none()
+                        && at + 1 == statements.len()
+                        && all
+                            .iter()
+                            .all(|pair| pair.get(0).map(plain).is_some_and(|key| key != "*")) =>
+                {
+                    lookup = Some((get(value, "key"), all, true));
+                }
+                _ => is_unknown = true,
+            },
+            ("counter", _) => {}
+            ("log" | "flow" | "last" | "ct helper", _) => rule.tests.push(Test::Always(true)),
+            ("mangle", _) if HARMLESS.split(' ').any(|name| name == field(get(value, "key")).1) => {
+                // The rule ends if a map has no value for the packet.
+                rule.tests.extend(get(value, "value").is_object().then_some(Test::KernelOnly));
             }
-            "vmap" => all.extend(reader.mapped(&rule, value)),
+            ("xt", "target") => rule.action = crate::iptables::action(text(value, "name")),
+            ("xt", "match") if text(value, "name") == "comment" => {
+                rule.tests.push(Test::Always(true))
+            }
             // Statements of sets and meters may contain a limit for each client. Older versions of `nft` leave it out.
-            "limit" | "quota" | "connlimit" | "ct count" | "set" | "meter" => {
-                rule.tests.push(KERNEL_ONLY);
+            ("limit" | "quota" | "ct count" | "set" | "meter", _) | ("xt", "match") => {
+                rule.tests.push(Test::KernelOnly)
             }
-            "xt" if text(value, "type") != "target" && text(value, "name") != "comment" => {
-                rule.tests.push(KERNEL_ONLY);
+            // Older versions do not tell matches of iptables from targets.
+            ("xt", _) => {
+                rule.tests.push(Test::KernelOnly);
+                rule.action = Action::Unknown;
             }
-            "xt" => rule.action = crate::iptables::action(text(value, "name")),
-            _ => {
-                if let Some(action) = action(kind, value) {
-                    rule.action = action;
+            (_, answer) => {
+                // The answer of `reject` implies a condition, which `nft` does not print.
+                match answer {
+                    "icmp" => imply(&mut rule, "ip"),
+                    "icmpv6" => imply(&mut rule, "ip6"),
+                    "tcp reset" => imply(&mut rule, "tcp"),
+                    _ => {}
                 }
+                rule.action = action(kind, value);
+                is_unknown |= rule.action == Action::Unknown;
             }
         }
     }
-    all.push(rule);
-    all
+    let mut rules = match lookup {
+        Some((key, all, is_map)) => expand(&rule, key, all, is_map),
+        None => vec![rule],
+    };
+    rules.iter_mut().filter(|_| is_unknown).for_each(|rule| rule.action = Action::Unknown);
+    rules
 }
 
-const KERNEL_ONLY: Test = Test { of: Of::KernelOnly, not: false };
+/// Returns a rule for each element of a set or a verdict map. Elements that differ only in the source share one.
+fn expand(rule: &Rule, key: &Value, elements: &[Value], is_map: bool) -> Vec<Rule> {
+    fn parts(value: &Value) -> &[Value] {
+        value.get("concat").map_or(slice::from_ref(value), list)
+    }
+    let mut groups = BTreeMap::<String, (Rule, Vec<Clients>)>::new();
+    for element in elements {
+        let mut one = Rule::new(String::new(), rule.action.clone());
+        let element = match list(element) {
+            [element, verdict] if is_map => {
+                one.action = action(tagged(verdict).0, tagged(verdict).1);
+                element
+            }
+            _ => element,
+        };
+        let values = parts(plain(element));
+        for (at, left) in parts(key).iter().enumerate() {
+            compare(&mut one, left, "==", values.get(at).map(slice::from_ref));
+        }
+        let source = std::mem::take(&mut one.source);
+        groups.entry(format!("{one:?}")).or_insert((one, Vec::new())).1.push(source);
+    }
+    let rules = groups.into_values().map(|(one, sources)| Rule {
+        source: rule.source.and(&sources.into_iter().collect()),
+        tests: [rule.tests.clone(), one.tests, vec![Test::Always(true)]].concat(),
+        action: one.action,
+        text: rule.text.clone(),
+        handle: rule.handle,
+    });
+    rules.collect()
+}
 
-fn action(kind: &str, value: &Value) -> Option<Action> {
-    let target = || text(value, "target").to_owned();
-    Some(match kind {
+fn action(kind: &str, value: &Value) -> Action {
+    match kind {
         "accept" => Action::Accept,
         "drop" | "reject" => Action::Drop,
         "return" => Action::Return,
-        "jump" => Action::Jump(target()),
-        "goto" => Action::Goto(target()),
-        "queue" | "synproxy" => Action::Unknown,
+        "continue" => Action::Continue,
+        "jump" => Action::Jump(text(value, "target").to_owned()),
+        "goto" => Action::Goto(text(value, "target").to_owned()),
+        _ => Action::Unknown,
+    }
+}
+
+/// Adds a comparison to a rule. `values` is `None` if only the kernel knows them.
+fn compare(rule: &mut Rule, left: &Value, operator: &str, values: Option<&[Value]>) {
+    let (left, mask) = match list(get(left, "&")) {
+        [left, mask] => (left, Some(mask)),
+        _ => (left, None),
+    };
+    let (header, name) = field(left);
+    imply(rule, name.split_once(' ').map_or(header, |(family, _)| family));
+    if values.and_then(|values| add_test(rule, left, mask, operator, values)).is_none() {
+        rule.tests.push(Test::KernelOnly);
+    }
+}
+
+/// Adds the condition that the packet has a header.
+fn imply(rule: &mut Rule, header: &str) {
+    match header {
+        "ip" => rule.limit_source(&Family::V4.clients(), false),
+        "ip6" => rule.limit_source(&Family::V6.clients(), false),
+        "tcp" | "maxseg" => rule.tests.push(Test::equals(Field::Protocol, 6)),
+        "udp" => rule.tests.push(Test::equals(Field::Protocol, 17)),
+        _ if OTHER_HEADERS.split(' ').any(|other| other == header) => {
+            rule.tests.push(Test::Always(false))
+        }
+        _ => {}
+    }
+}
+
+/// Adds a comparison to a rule, or returns `None` if this crate cannot evaluate it exactly.
+fn add_test(
+    rule: &mut Rule,
+    left: &Value,
+    mask: Option<&Value>,
+    operator: &str,
+    values: &[Value],
+) -> Option<()> {
+    let not = operator == "!=";
+    let is_plain = mask.is_none() && ["==", "!=", "in"].contains(&operator);
+    let each = |parse: fn(&Value) -> Option<Clients>| {
+        values.iter().map(plain).map(parse).collect::<Option<Clients>>()
+    };
+    let clients = || if is_plain { each(addresses) } else { None };
+    // `nft` prints the index of a link that it cannot name.
+    let links = || {
+        names(values).filter(|all| is_plain && all.iter().all(|name| name.parse::<u32>().is_err()))
+    };
+    let numbers = |field| numbers(field, mask, operator, values);
+    let keys: Vec<_> =
+        list(get(tagged(left).1, "flags")).iter().filter_map(Value::as_str).collect();
+    let test = match field(left) {
+        ("ip" | "ip6", "saddr") | ("original", "ip saddr" | "ip6 saddr") => {
+            return clients().map(|source| rule.limit_source(&source, not));
+        }
+        ("meta", "nfproto" | "protocol") if is_plain => {
+            return each(family).map(|source| rule.limit_source(&source, not));
+        }
+        ("ip" | "ip6", "daddr") => Test::Destination(clients()?),
+        ("original", "ip daddr" | "ip6 daddr") => Test::Dialled(clients()?),
+        ("meta", "iifname" | "iif") => Test::LinkIn(links()?),
+        ("meta", "oifname" | "oif") => Test::LinkOut(links()?),
+        ("tcp" | "udp" | "th", "dport") if mask.is_none() => numbers(Field::Port)?,
+        ("original", "proto-dst") if mask.is_none() => numbers(Field::DialledPort)?,
+        // The number of another protocol is not known if `nft` prints its name.
+        ("ip", "protocol") | ("ip6", "nexthdr") | ("meta", "l4proto") if is_plain => {
+            numbers(Field::Protocol)?
+        }
+        ("ip", "frag-off") => numbers(Field::Fragment)?,
+        ("tcp", "flags") => numbers(Field::TcpFlags)?,
+        ("maxseg", "size") => numbers(Field::SegmentSize)?,
+        ("meta", "pkttype") => numbers(Field::PacketType)?,
+        ("ct", "state") => numbers(Field::State)?,
+        ("ct", "status") => numbers(Field::Status)?,
+        ("ct", "direction") => numbers(Field::Direction)?,
+        ("fib", "type") if keys == ["daddr"] => numbers(Field::DestinationType)?,
+        ("fib", "type") if keys == ["saddr"] => numbers(Field::SourceType)?,
+        // A client that gets answers sends its packets by the link that leads back to it. So the lookup finds a link.
+        ("fib", "oif" | "check")
+            if is_plain && keys.contains(&"saddr") && !keys.contains(&"oif") =>
+        {
+            match values {
+                [Value::Bool(exists)] => Test::Always(*exists),
+                [index] if index == "0" || index == 0 => Test::Always(false),
+                _ => return None,
+            }
+        }
         _ => return None,
-    })
-}
-
-struct Reader<'a> {
-    table: &'a str,
-    sets: &'a Sets<'a>,
-}
-
-impl Reader<'_> {
-    /// Returns the rules that a verdict map stands for, one for each of its keys.
-    fn mapped(&mut self, rule: &Rule, map: &Value) -> Vec<Rule> {
-        let Some(pairs) = map.get("data").and_then(|data| self.elements(data)) else {
-            let mut rule = Rule { action: Action::Unknown, ..rule.clone() };
-            rule.tests.push(KERNEL_ONLY);
-            return vec![rule];
-        };
-        let one = |pair: &Value| {
-            let (key, verdict) = (pair.get(0)?, pair.get(1)?);
-            let (kind, value) = verdict.as_object()?.iter().next()?;
-            let mut rule = Rule { action: action(kind, value)?, ..rule.clone() };
-            self.add(&mut rule, map.get("key")?, key, false);
-            Some(rule)
-        };
-        pairs.iter().filter_map(one).collect()
-    }
-
-    /// Adds a condition to a rule.
-    fn add(&self, rule: &mut Rule, left: &Value, right: &Value, not: bool) {
-        let Some(values) = self.elements(right) else {
-            // Only the kernel knows the values. If they are ports, any port may be among them.
-            rule.tests.push(KERNEL_ONLY);
-            return;
-        };
-        let clients = || values.iter().map(addresses).collect::<Option<Clients>>();
-        let source = match field(left) {
-            ("ip" | "ip6", "saddr") => clients(),
-            ("meta", "nfproto") => values.iter().map(family).collect(),
-            _ => None,
-        };
-        if let Some(source) = source {
-            rule.source = if not { rule.source.less(&source) } else { rule.source.and(&source) };
-            return;
-        }
-        let has = |word: &str| values.iter().any(|value| value.as_str() == Some(word));
-        let protocols = || values.iter().map(protocol).collect();
-        let of = match field(left) {
-            ("tcp" | "udp" | "th", "dport") | ("ct", "proto-dst") => {
-                values.iter().map(ports).collect::<Option<_>>().map(Of::Port)
-            }
-            ("ip" | "ip6", "daddr") => clients().map(Of::Destination),
-            ("ct", "ip daddr" | "ip6 daddr") => clients().map(Of::Dialled),
-            ("ip", "protocol") | ("ip6", "nexthdr") | ("meta", "l4proto") => {
-                Some(Of::Protocol(protocols()))
-            }
-            ("meta", "iifname" | "iif") => Some(Of::LinkIn(names(right))),
-            ("meta", "oifname" | "oif") => Some(Of::LinkOut(names(right))),
-            ("ct", "state") => Some(Of::State { new: has("new"), translated: false }),
-            ("ct", "status") => Some(Of::State { new: false, translated: has("dnat") }),
-            ("fib", "type") => {
-                Some(if has("local") { Of::Local } else { Of::Always(has("unicast")) })
-            }
-            // A client that gets answers sends its packets by the link that leads back to it. So the lookup finds a
-            // link.
-            ("fib", "oif") => Some(Of::Always(right != &Value::Bool(false))),
-            ("icmp" | "icmpv6", _) => Some(Of::Always(false)),
-            ("flags", _) | ("tcp", "flags") => Some(Of::Always(has("syn"))),
-            ("mss", _) => {
-                values.iter().map(ports).collect::<Option<Vec<_>>>().map(|all| Of::usual_mss(&all))
-            }
-            ("meta", "pkttype") => Some(Of::Always(has("host") || has("unicast"))),
-            _ => None,
-        };
-        // A field of the TCP or UDP header implies the protocol.
-        if let ("tcp" | "udp", _) = field(left) {
-            let transport = protocol(&Value::from(field(left).0));
-            rule.tests.push(Test { of: Of::Protocol(vec![transport]), not: false });
-        }
-        rule.tests.push(Test { of: of.unwrap_or(Of::KernelOnly), not });
-    }
-
-    /// Returns the values on the right side of a comparison, or `None` if only the kernel knows them.
-    fn elements(&self, right: &Value) -> Option<Vec<Value>> {
-        let list = match right {
-            Value::String(name) if name.starts_with('@') => {
-                let name = name.trim_start_matches('@');
-                *self.sets.get(&(self.table.to_owned(), name))?
-            }
-            other => other.get("set").unwrap_or(other),
-        };
-        let plain = |value: &Value| {
-            let element = value.get("elem").and_then(|element| element.get("val"));
-            element.unwrap_or(value).clone()
-        };
-        Some(match list {
-            Value::Null => Vec::new(),
-            Value::Array(all) => all.iter().map(plain).collect(),
-            one => vec![plain(one)],
-        })
-    }
-}
-
-/// Returns the header or module on the left side of a comparison, and its field.
-fn field(left: &Value) -> (&str, &str) {
-    let Some((kind, value)) = left.as_object().and_then(|left| left.iter().next()) else {
-        return ("", "");
     };
-    match kind.as_str() {
-        "payload" => (text(value, "protocol"), text(value, "field")),
-        "fib" => ("fib", text(value, "result")),
-        // A mask of TCP flags. The first packet of a connection has only the flag SYN.
-        "&" if value.get(0).map(field) == Some(("tcp", "flags")) => ("flags", ""),
-        "tcp option" if text(value, "name") == "maxseg" => ("mss", ""),
-        "meta" => ("meta", text(value, "key")),
-        "ct" => ("ct", text(value, "key")),
-        _ => ("", ""),
+    rule.tests.push(test.negated_if(not));
+    Some(())
+}
+
+/// Returns the comparison of a numeric field. The caller negates it for the operator `!=`.
+fn numbers(field: Field, mask: Option<&Value>, operator: &str, values: &[Value]) -> Option<Test> {
+    let mask = mask.map_or(Some(u32::MAX), |mask| number(field, mask))?;
+    let range = |value| match list(get(value, "range")) {
+        [first, last] => Some(number(field, first)?..=number(field, last)?),
+        _ => number(field, value).map(|one| one..=one),
+    };
+    let has_bits = matches!(field, Field::TcpFlags | Field::State | Field::Status);
+    let one = || if let [value] = values { number(field, value) } else { None };
+    let ranges: Vec<RangeInclusive<u32>> = match operator {
+        "in" | "!" if has_bits => {
+            return Some(Test::any_bit(field, mask & one()?).negated_if(operator == "!"));
+        }
+        "==" | "!=" | "in" => values.iter().map(plain).map(range).collect::<Option<_>>()?,
+        "<" => vec![0..=one()?.checked_sub(1)?],
+        "<=" => vec![0..=one()?],
+        ">" => vec![one()?.checked_add(1)?..=0xffff],
+        ">=" => vec![one()?..=0xffff],
+        _ => return None,
+    };
+    Some(Test::Number(field, mask, ranges))
+}
+
+/// Parses a number, its name, or a list of flags.
+fn number(field: Field, value: &Value) -> Option<u32> {
+    match value.get("|").unwrap_or(value) {
+        Value::Array(flags) => {
+            flags.iter().try_fold(0, |all, flag| Some(all | number(field, flag)?))
+        }
+        Value::String(word) => constant(field, word),
+        other => other.as_u64()?.try_into().ok(),
     }
 }
 
-fn text<'a>(object: &'a Value, key: &str) -> &'a str {
-    object.get(key).and_then(Value::as_str).unwrap_or_default()
+/// Returns the values on the right side of a comparison, or `None` if only the kernel knows them.
+fn elements<'a>(right: &'a Value, sets: &Sets<'a>) -> Option<&'a [Value]> {
+    match right.as_str().and_then(|name| name.strip_prefix('@')) {
+        Some(name) => sets.get(name).copied(),
+        None => Some(right.get("set").map_or(slice::from_ref(right), list)),
+    }
 }
 
-fn has(object: &Value, key: &str, word: &str) -> bool {
-    let value = object.get(key);
-    value.is_some_and(|value| names(value).iter().any(|name| name == word))
+/// Returns an element of a set without its comment, counter or timeout.
+fn plain(element: &Value) -> &Value {
+    get(element, "elem").get("val").unwrap_or(element)
 }
 
-/// Returns the words of a value, which is a single word or a list.
-fn names(value: &Value) -> Vec<String> {
-    let list = value.get("set").unwrap_or(value);
-    let all = match list {
-        Value::Array(all) => all.as_slice(),
-        one => std::slice::from_ref(one),
-    };
-    all.iter().filter_map(Value::as_str).map(str::to_owned).collect()
+/// Returns the header or module of an expression, and its field.
+fn field(expression: &Value) -> (&str, &str) {
+    match tagged(expression) {
+        ("payload", value) => (text(value, "protocol"), text(value, "field")),
+        ("tcp option", value) => (text(value, "name"), text(value, "field")),
+        ("fib", value) => ("fib", text(value, "result")),
+        ("ct", value) if value.get("dir").is_some() => (text(value, "dir"), text(value, "key")),
+        (kind, value) => (kind, text(value, "key")),
+    }
+}
+
+/// Parses the names of links. Returns `None` for a name with an escaped `*`.
+fn names(values: &[Value]) -> Option<Vec<String>> {
+    let name = |value| plain(value).as_str().filter(|name| !name.contains('\\')).map(str::to_owned);
+    values.iter().map(name).collect()
 }
 
 fn addresses(value: &Value) -> Option<Clients> {
     let ip = |value: &Value| value.as_str()?.parse::<IpAddr>().ok();
-    if let Some(prefix) = value.get("prefix") {
-        let length = prefix.get("len")?.as_u64()?.try_into().ok()?;
-        return Some(IpNetwork::new(ip(prefix.get("addr")?)?, length).ok()?.into());
-    }
-    match value.get("range") {
-        Some(range) => Some(Clients::range(ip(range.get(0)?)?, ip(range.get(1)?)?)),
-        None => Some(ip(value)?.into()),
-    }
-}
-
-fn ports(value: &Value) -> Option<RangeInclusive<u16>> {
-    let port = |value: &Value| value.as_u64()?.try_into().ok();
-    match value.get("range") {
-        Some(range) => Some(port(range.get(0)?)?..=port(range.get(1)?)?),
-        None => port(value).map(|port| port..=port),
-    }
-}
-
-fn protocol(value: &Value) -> Option<Protocol> {
-    match value.as_str() {
-        Some("tcp") => Some(Protocol::Tcp),
-        Some("udp") => Some(Protocol::Udp),
-        _ => None,
+    match tagged(value) {
+        ("prefix", prefix) => {
+            let length = get(prefix, "len").as_u64()?.try_into().ok()?;
+            Some(IpNetwork::new(ip(get(prefix, "addr"))?, length).ok()?.into())
+        }
+        ("range", range) => Some(Clients::range(ip(range.get(0)?)?, ip(range.get(1)?)?)),
+        _ => Some(ip(value)?.into()),
     }
 }
 
 fn family(value: &Value) -> Option<Clients> {
-    match value.as_str() {
-        Some("ipv4") => Some(Family::V4.clients()),
-        Some("ipv6") => Some(Family::V6.clients()),
+    match value.as_str()? {
+        "ipv4" | "ip" => Some(Family::V4.clients()),
+        "ipv6" | "ip6" => Some(Family::V6.clients()),
         _ => None,
+    }
+}
+
+/// Returns the only key of an object, and its value.
+fn tagged(object: &Value) -> (&str, &Value) {
+    let first = object.as_object().and_then(|object| object.iter().next());
+    first.map_or(("", &Value::Null), |(kind, value)| (kind, value))
+}
+
+fn get<'a>(object: &'a Value, key: &str) -> &'a Value {
+    object.get(key).unwrap_or(&Value::Null)
+}
+
+fn text<'a>(object: &'a Value, key: &str) -> &'a str {
+    get(object, key).as_str().unwrap_or_default()
+}
+
+/// Returns the values of a list. `nft` prints a list of one value as that value.
+fn list(value: &Value) -> &[Value] {
+    match value {
+        Value::Null => &[],
+        Value::Array(all) => all,
+        one => slice::from_ref(one),
     }
 }

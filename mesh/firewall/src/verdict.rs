@@ -3,16 +3,21 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    slice,
     sync::{Arc, OnceLock},
 };
 
 use portolan_model::Protocol;
 
 use crate::{
-    Clients, Family, Filter, Rules,
-    rule::{Hook, Of, Packet},
-    walk::{self, Found},
+    Clients, Family, Rules,
+    docker::DOCKER_TABLE,
+    rule::{Hook, Packet, Test},
+    walk::{Counted, Found, Walk},
 };
+
+/// The hooks that all packets from outside pass.
+const EARLY: &[Hook] = &[Hook::Ingress, Hook::Prerouting];
 
 /// The node for which the rules are evaluated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -55,16 +60,20 @@ pub struct Verdict {
     pub open: Clients,
     /// Clients whose packets the kernel judges on their way to the gate as it would on their way to a container of Docker.
     pub gated: Clients,
-    /// The clients in `open` whose packets certainly reach a process on the node. Default policies may keep out the
+    /// Clients whose packets certainly reach a process on the node. Default policies may keep out the
     /// others, but do not concern published ports on the fast path.
     pub let_in: Clients,
     /// Clients that the relay may serve: those in `open`, the node itself, and clients for whom rules in `PREROUTING`
     /// and `INPUT` decide in the kernel. The relay's packets pass these rules anyway.
     pub relayed: Clients,
+    /// Clients that the kernel certainly drops in `PREROUTING`. Portolan does not have to refuse them.
+    pub dropped_early: Clients,
+    /// Clients that a rule closes by naming the port, in a place that Docker's packets do not pass.
+    pub closed_beside_docker: Clients,
     /// Clients for whom `DOCKER-USER`, or another part of `FORWARD`, decides in the kernel. Docker may serve them.
     pub by_docker_user: Clients,
-    /// True if the relay may serve the clients in `by_docker_user` too, provided that its packets pass `DOCKER-USER`.
-    /// The chain then decides the same as for Docker's packets.
+    /// True if the relay may serve the clients in `by_docker_user` too, provided that its packets pass the chains of
+    /// [`Rules::chains_before_docker`]. These then decide the same as for Docker's packets.
     pub relay_can_ask: bool,
     /// True if a default policy, or a rule that does not name the port, keeps IPv4 clients in `open` from the relay.
     pub relay_is_shut: bool,
@@ -82,31 +91,35 @@ enum Tool {
     Iptables,
 }
 
-/// The result for one path through the firewall, over all links. One path leads to the node itself, the other to
-/// Docker's containers.
+/// The clients that something holds for, over all links.
 #[derive(Debug, Default)]
-struct PathResult {
-    closed: Clients,
-    let_in: Clients,
-    unsure: Clients,
-    closing: BTreeSet<String>,
-    deciding: BTreeSet<String>,
+struct OverLinks {
+    /// The clients for which it holds on at least one link, and those for which it fails on at least one.
+    some: Clients,
+    not_all: Clients,
+}
+
+/// The chains of the hook `forward`, as Docker's packet passes them.
+#[derive(Debug, Default)]
+struct Forwarded<'a> {
+    /// The rules of Docker's base chain before Docker's own.
+    before_docker: Found<'a>,
+    /// The chains that these rules jump to, for the relay's packet.
+    asked: Found<'a>,
+    /// The rules behind Docker's own that name the port.
+    behind_docker: Found<'a>,
+    /// The other base chains.
+    others: Found<'a>,
 }
 
 impl Firewall {
     /// Creates the firewall of a node from its rules.
     pub fn new(rules: Rules, node: Node) -> Self {
-        let all = rules.tables.iter().flat_map(|filter| filter.table.chains.values());
-        let tests = all.flatten().flat_map(|rule| &rule.tests);
-        let ranges = tests.filter_map(|test| match &test.of {
-            Of::Port(ranges) => Some(ranges),
-            _ => None,
-        });
-        let bounds = ranges.flatten().flat_map(|range| {
-            let after = range.end().checked_add(1);
-            [Some(*range.start()), after].into_iter().flatten()
-        });
-        let groups: BTreeSet<u16> = bounds.chain([0]).collect();
+        let all = rules.tables.iter().flat_map(|table| table.chains.values()).flatten();
+        let ranges = all.flat_map(|rule| &rule.tests).filter_map(Test::ports).flatten();
+        let bounds = ranges.flat_map(|range| [*range.start(), range.end().saturating_add(1)]);
+        let groups: BTreeSet<u16> =
+            bounds.filter_map(|port| port.try_into().ok()).chain([0]).collect();
         let keys = [Protocol::Tcp, Protocol::Udp]
             .into_iter()
             .flat_map(|protocol| groups.iter().map(move |first| (protocol, *first)));
@@ -156,17 +169,18 @@ impl Firewall {
     /// Returns true if the command of [`Self::opener_to`] overrides this rule of [`Verdict::closing`]. The command does
     /// not override rules of other `nft` tables, which still apply after it.
     pub fn opener_overrides(&self, rule: &str) -> bool {
-        let of_nft = ["ip ", "ip6 ", "inet "].iter().any(|family| rule.starts_with(family));
+        let of_nft =
+            ["ip ", "ip6 ", "inet ", "netdev "].iter().any(|family| rule.starts_with(family));
         !of_nft || rule.starts_with("inet firewalld ")
     }
 
     /// Returns the tool that manages the rules.
     fn tool(&self) -> Tool {
         let tables = || self.rules.tables.iter();
-        let mut chains = tables().flat_map(|filter| filter.table.chains.keys());
+        let mut chains = tables().flat_map(|table| table.chains.keys());
         if chains.any(|chain| chain.starts_with("ufw-")) {
             Tool::Ufw
-        } else if tables().any(|filter| filter.shown.as_deref() == Some("inet firewalld")) {
+        } else if tables().any(|table| table.name == "firewalld") {
             Tool::Firewalld
         } else {
             Tool::Iptables
@@ -174,54 +188,149 @@ impl Firewall {
     }
 
     fn evaluate(&self, protocol: Protocol, port: u16) -> Verdict {
-        let (mut here, mut forwarded, mut same) =
-            (PathResult::default(), PathResult::default(), true);
-        let (mut shut_out, mut is_named) = (Found::default(), false);
-        for link in &self.node.links {
-            let packet = |forwarded| Packet {
-                protocol,
-                port,
-                link: &link.name,
-                forwarded,
-                node: &self.node,
+        let node = &self.node;
+        let [mut refused, mut dropped_early, mut beside_docker] = <[OverLinks; 3]>::default();
+        // `firm` are the clients that the relay must not serve unless its packets pass the rules of `forward`.
+        let [mut doubted, mut firm, mut optional, mut unaskable, mut gateable, mut ungated] =
+            <[Clients; 6]>::default();
+        let (mut named, mut at_node) = (Found::default(), Found::default());
+        for (link, family) in
+            node.links.iter().flat_map(|link| [(link, Family::V4), (link, Family::V6)])
+        {
+            let clients = link.clients.and(&family.clients());
+            let has_docker = self.rules.has_docker(family);
+            let local = Packet {
+                family,
+                protocol: Some(protocol),
+                port: Some(port),
+                link: Some(&link.name),
+                dialled: &node.own,
+                onward: None,
+                is_reply: false,
+                at: (Hook::Input, 0),
             };
-            let (mut to_node, mut to_docker) = (Found::default(), Found::default());
-            for Filter { clients, table, .. } in &self.rules.tables {
-                let clients = link.clients.and(clients);
-                to_node.add(walk::at_hook(table, Hook::Prerouting, packet(false), &clients));
-                to_node.add(walk::at_hook(table, Hook::Input, packet(false), &clients));
-                let (found, named) = walk::shut_out(table, packet(false), &clients);
-                shut_out.add(found);
-                is_named |= named;
-                let found = walk::at_hook(table, Hook::Forward, packet(true), &clients);
-                same &= found.deciding.is_empty()
-                    || found == walk::in_docker_user(table, packet(false), &clients);
-                to_docker.add(found);
+            let dockers = Packet { onward: Some(&node.containers), ..local };
+            let walk = |hooks, packet, counted| self.walk(hooks, packet, &clients, counted);
+
+            let early_local = walk(EARLY, local, Counted::All);
+            let early =
+                if has_docker { walk(EARLY, dockers, Counted::All) } else { early_local.clone() };
+            let input = walk(&[Hook::Input], local, Counted::Named);
+            let Forwarded { before_docker, asked, behind_docker, others } =
+                self.forwarded(dockers, &clients, has_docker);
+            // Behind the translation, a rule of `prerouting` may drop only Docker's packet, or only the relay's.
+            let only_dockers = early.closed.less(&early_local.doubted);
+            let only_local = early_local.singled_out.less(&early.doubted).or(&input.doubted);
+            let beside = input.closed.or(&behind_docker.closed);
+            refused.add(
+                &clients,
+                &[&beside, &before_docker.closed, &others.closed, &only_dockers]
+                    .into_iter()
+                    .cloned()
+                    .collect(),
+            );
+            beside_docker.add(&clients, &beside);
+            dropped_early.add(&clients, &early.closed);
+            let elsewhere = behind_docker.doubted.or(&others.singled_out);
+            firm = firm.or(&before_docker.doubted).or(&elsewhere);
+            unaskable = unaskable.or(&before_docker.differences(&asked)).or(&elsewhere);
+            doubted = doubted.or(&early.doubted).or(&only_local).or(&others.closed);
+
+            let limited = others.doubted.clone();
+            let mut expected = early;
+            [before_docker, behind_docker, others]
+                .into_iter()
+                .for_each(|found| expected.add(found));
+            let forwards =
+                node.forwarding.get(&link.name).is_some_and(|all| all.meets(&family.clients()));
+            if let Some(gate) =
+                node.gate.as_ref().filter(|gate| forwards && gate.clients.meets(&family.clients()))
+            {
+                let packet = Packet { onward: Some(slice::from_ref(gate)), ..local };
+                let real =
+                    walk(&[Hook::Ingress, Hook::Prerouting, Hook::Forward], packet, Counted::All);
+                gateable = gateable.or(&family.clients());
+                ungated = ungated.or(&expected.differences(&real)).or(&only_local);
+                // Without Docker, nothing but the gate would apply a limit in `forward`.
+                let sink = if has_docker { &mut doubted } else { &mut optional };
+                *sink = sink.or(&limited);
             }
-            here.add(&link.clients, to_node);
-            forwarded.add(&link.clients, to_docker);
+            named.add(expected);
+            named.add(input);
+            at_node.add(early_local);
+            at_node.add(walk(&[Hook::Input], local, Counted::All));
         }
-        let (here_closed, here_unsure) = here.settle();
-        let (closed, unsure) = forwarded.settle();
-        let closed = closed.or(&here_closed);
-        let unsure = unsure.less(&closed);
-        let open = Clients::all().less(&closed).less(&unsure).less(&here_unsure);
-        // Only IPv4 clients count here: many nodes have no IPv6 clients, and no rule that lets any in.
-        let v4 = open.and(&Family::V4.clients());
+        let (gated, here) = (gateable.less(&ungated), node.own.or(&loopback()));
+        let (by_link, refused) = (refused.some.or(&dropped_early.some), refused.all());
+        let by_docker_user = firm.less(&refused);
+        let served = Clients::all().less(&refused).less(&firm);
+        let open = served.less(&doubted).less(&optional.and(&gated));
+        let texts =
+            |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<BTreeSet<_>>();
+        let undecided = Clients::all().less(&open).less(&refused).less(&dropped_early.all());
+        if undecided.is_empty() {
+            named.deciding.clear();
+        } else if undecided.meets(&by_link) {
+            // The kernel decides for a client that is kept out on only some of its links.
+            named.deciding.extend(&named.closing);
+        }
         Verdict {
-            relayed: open
-                .or(&here_unsure.less(&closed).less(&unsure))
-                .or(&self.node.own)
-                .or(&loopback()),
-            relay_can_ask: same && !unsure.is_empty(),
-            relay_is_shut: !is_named && v4.meets(&shut_out.closed),
-            let_in: open.less(&shut_out.closed).less(&shut_out.unsure),
-            gated: Clients::all().less(&here_closed).less(&here_unsure),
-            by_docker_user: unsure,
+            relayed: served.or(&here),
+            dropped_early: dropped_early.all().less(&here),
+            closed_beside_docker: beside_docker.all().less(&here),
+            relay_can_ask: !by_docker_user.is_empty() && !by_docker_user.meets(&unaskable),
+            // Only IPv4 clients count here: many nodes have no IPv6 clients, and no rule that lets any in.
+            relay_is_shut: !at_node.accepts_by_name
+                && open.and(&Family::V4.clients()).meets(&at_node.closed),
+            let_in: Clients::all().less(&at_node.doubted),
+            closing: texts(&named.closing),
+            deciding: texts(&named.deciding),
+            by_docker_user,
+            gated,
             open,
-            closing: here.closing.into_iter().chain(forwarded.closing).collect(),
-            deciding: here.deciding.into_iter().chain(forwarded.deciding).collect(),
         }
+    }
+
+    /// Evaluates all base chains at these hooks.
+    fn walk<'a>(
+        &'a self,
+        hooks: &[Hook],
+        packet: Packet<'a>,
+        clients: &Clients,
+        counted: Counted,
+    ) -> Found<'a> {
+        let mut all = Found::default();
+        for (table, base) in self.rules.bases(packet.family, hooks) {
+            all.add(Walk::new(table, base, packet, clients, counted).whole());
+        }
+        all
+    }
+
+    fn forwarded<'a>(
+        &'a self,
+        packet: Packet<'a>,
+        clients: &Clients,
+        has_docker: bool,
+    ) -> Forwarded<'a> {
+        let mut all = Forwarded::default();
+        let bases = self.rules.bases(packet.family, &[Hook::Forward]);
+        for (table, base) in bases.filter(|(table, _)| table.name != DOCKER_TABLE) {
+            let counted = if has_docker { Counted::All } else { Counted::Bans };
+            let mut walk = Walk::new(table, base, packet, clients, counted);
+            let Some((before, behind)) = table.split_at_docker(base) else {
+                all.others.add(walk.whole());
+                continue;
+            };
+            all.before_docker.add(walk.part(before));
+            walk.counted = Counted::Named;
+            all.behind_docker.add(walk.part(behind));
+            let mut walk =
+                Walk::new(table, base, Packet { onward: None, ..packet }, clients, counted);
+            table
+                .jumps_before_docker(base)
+                .for_each(|jump| all.asked.add(walk.part(slice::from_ref(jump))));
+        }
+        all
     }
 }
 
@@ -247,23 +356,15 @@ impl PartialEq for Firewall {
 
 impl Eq for Firewall {}
 
-impl PathResult {
-    fn add(&mut self, clients: &Clients, found: Found) {
-        self.let_in = self.let_in.or(&clients.less(&found.closed));
-        self.closed = self.closed.or(&found.closed);
-        self.unsure = self.unsure.or(&found.unsure);
-        self.closing.extend(found.closing);
-        self.deciding.extend(found.deciding);
+impl OverLinks {
+    /// Records that it holds for `holds` among the clients of one link.
+    fn add(&mut self, clients: &Clients, holds: &Clients) {
+        self.some = self.some.or(holds);
+        self.not_all = self.not_all.or(&clients.less(holds));
     }
 
-    /// Returns the clients that are kept out on every link on which their packets may arrive, and the clients for whom
-    /// only the kernel can decide. The latter include clients that are kept out on only some of their links.
-    fn settle(&mut self) -> (Clients, Clients) {
-        let by_link = self.closed.and(&self.let_in);
-        if !by_link.is_empty() {
-            self.deciding.append(&mut self.closing.clone());
-        }
-        let closed = self.closed.less(&self.let_in);
-        (closed.clone(), self.unsure.or(&by_link).less(&closed))
+    /// Returns the clients for which it holds on every link on which their packets may arrive.
+    fn all(&self) -> Clients {
+        self.some.less(&self.not_all)
     }
 }

@@ -1,268 +1,273 @@
 //! Evaluates the chains of a table for all clients of one port at once.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeMap, ptr, slice};
 
 use crate::{
     Clients,
-    rule::{Action, Holds, Hook, Packet, Rule, Table},
+    rule::{Action, Base, Holds, Packet, Rule, Table},
 };
 
-/// Docker's chain for the rules of users. Packets pass it before Docker's other chains.
-pub(crate) const DOCKER_USER: &str = "DOCKER-USER";
-/// The chain of iptables into which Docker inserts its rules for forwarded packets.
-const DOCKERS: &str = "FORWARD";
 /// The prefix of the chains in which ufw applies its default policy to the ports of noisy protocols. The jumps to these
 /// chains name the ports, but default policies do not count.
 const UFW_POLICY: &str = "ufw-skip-to-policy-";
 /// Portolan's own chain, which sends the relay's packets through `DOCKER-USER`.
 pub(crate) const OWN: &str = "PORTOLAN";
-/// The greatest depth of jumps. Deeper chains are in a loop, which the kernel refuses.
-const DEEPEST: usize = 64;
+/// The greatest depth of jumps, and the most jumps that a walk follows. Further jumps have an unknown result.
+pub(crate) const DEEPEST: usize = 32;
+pub(crate) const MOST_JUMPS: usize = 10_000;
 
 /// The result of a walk: the clients that are kept out, and the rules that keep them out.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Found<'a> {
     /// Clients that are kept out.
     pub(crate) closed: Clients,
-    /// Clients for whom only the kernel can decide.
-    pub(crate) unsure: Clients,
-    /// The rules that keep clients out.
-    pub(crate) closing: BTreeSet<String>,
-    /// The rules that may keep clients out.
-    pub(crate) deciding: BTreeSet<String>,
+    /// Clients that are kept out, or for whom only the kernel can decide.
+    pub(crate) doubted: Clients,
+    /// The clients in `doubted` whose rule names them or the port.
+    pub(crate) singled_out: Clients,
+    /// The rules that keep clients out, and the rules that may do so.
+    pub(crate) closing: Vec<&'a str>,
+    pub(crate) deciding: Vec<&'a str>,
+    /// The steps on which the kernel's decision depends, with the clients that take them.
+    steps: BTreeMap<Step, Clients>,
+    /// True if a rule that names the port accepts some clients.
+    pub(crate) accepts_by_name: bool,
+}
+
+/// A rule that a client may or may not reach or match. Rules are identified by their address in memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Step {
+    /// The innermost uncertain jump on the way to the rule.
+    within: usize,
+    /// The last uncertain rule, which may be this one.
+    since: usize,
+    /// The rule. All rules that certainly accept are 0 here, and all that certainly drop are 1.
+    rule: usize,
 }
 
 /// The rules that count, among those that drop packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Counted {
+pub(crate) enum Counted {
+    /// All rules, and the default policy.
     All,
-    /// Rules that name the port, and those that drop only some clients.
+    /// Rules that name the port or clients, and rules that only the kernel can apply.
     Bans,
     /// Rules that name the port.
     Named,
 }
 
 /// The path of jumps that leads to a rule.
-#[derive(Debug, Clone, Copy)]
-struct JumpPath {
-    counted: Counted,
+#[derive(Debug, Clone, Copy, Default)]
+struct Path {
     /// True if a rule on the path names the port.
     named: bool,
     /// True if a rule on the path matches only some clients.
     partial: bool,
-    /// True if all rules on the path certainly apply.
-    sure: bool,
+    /// The last rule on the path that does not certainly apply, or 0.
+    uncertain: usize,
     depth: usize,
 }
 
-struct Walk<'a> {
+/// The way of a packet through one base chain.
+pub(crate) struct Walk<'a> {
     table: &'a Table,
+    base: &'a Base,
     packet: Packet<'a>,
-    found: Found,
+    pub(crate) counted: Counted,
+    start: Path,
+    /// The clients that have not left the base chain yet.
+    here: Clients,
     /// Clients that an earlier rule may have accepted or returned. Perhaps they never reach the following rules.
     spared: Clients,
-    /// True if a rule that names the port accepts some clients.
-    accepts_by_name: bool,
+    /// The steps so far. They matter only for clients that a later rule may drop.
+    pending: Vec<(Step, Clients)>,
+    since: usize,
+    jumps: usize,
+    found: Found<'a>,
 }
 
-impl Found {
+impl Found<'_> {
     /// Adds the result of another chain or table, which the clients have to pass too.
     pub(crate) fn add(&mut self, other: Self) {
         self.closed = self.closed.or(&other.closed);
-        self.unsure = self.unsure.or(&other.unsure).less(&self.closed);
+        self.doubted = self.doubted.or(&other.doubted);
+        self.singled_out = self.singled_out.or(&other.singled_out);
         self.closing.extend(other.closing);
         self.deciding.extend(other.deciding);
+        self.accepts_by_name |= other.accepts_by_name;
+        other.steps.into_iter().for_each(|(step, clients)| self.take(step, &clients));
     }
-}
 
-/// Evaluates a table's chains at a hook for these clients.
-pub(crate) fn at_hook(table: &Table, hook: Hook, packet: Packet<'_>, clients: &Clients) -> Found {
-    let mut all = Found::default();
-    for base in table.hooks.iter().filter(|base| base.hook == hook) {
-        let rules = rules(table, &base.chain);
-        let binding = match hook {
-            // Packets that are dropped here reach neither Docker nor the relay.
-            Hook::Prerouting => rules.len(),
-            // Packets to Docker's containers do not pass this hook.
-            Hook::Input => 0,
-            Hook::Forward => before_dockers(rules),
+    /// Returns the clients that the kernel may treat differently on the two ways.
+    pub(crate) fn differences(&self, other: &Self) -> Clients {
+        let none = Clients::none();
+        let only = |one: &Self, other: &Self| -> Clients {
+            let steps = one
+                .steps
+                .iter()
+                .map(|(step, all)| all.less(other.steps.get(step).unwrap_or(&none)));
+            steps.collect::<Clients>().or(&one.closed)
         };
-        let (first, rest) = rules.split_at(binding.min(rules.len()));
-        let mut walk = Walk::new(table, packet);
-        let left = walk.follow(first, clients.clone(), JumpPath::new(Counted::All));
-        // Docker accepts packets in the table `filter`. They still have to pass the chains of other tables, also that of
-        // the same name in `mangle`. Only `mangle` has a chain `PREROUTING`, too.
-        let is_mangle = table.hooks.iter().any(|base| base.hook == Hook::Prerouting);
-        let is_dockers = base.chain == DOCKERS && !is_mangle;
-        let has_bans = hook == Hook::Forward && !is_dockers;
-        let counted = if has_bans { Counted::Bans } else { Counted::Named };
-        walk.follow(rest, left, JumpPath::new(counted));
-        all.add(walk.found);
+        only(self, other).or(&only(other, self)).less(&self.closed.and(&other.closed))
     }
-    all
-}
 
-/// Evaluates only the chain `DOCKER-USER` for these clients.
-pub(crate) fn in_docker_user(table: &Table, packet: Packet<'_>, clients: &Clients) -> Found {
-    let mut walk = Walk::new(table, packet);
-    let rules = rules(table, DOCKER_USER);
-    walk.follow(rules, clients.clone(), JumpPath::new(Counted::All));
-    walk.found
-}
-
-/// Returns the clients that cannot reach a process of the node, because of any rule or a default policy. Also returns
-/// true if a rule that names the port accepts some clients: the author of that rule has decided about the others too.
-pub(crate) fn shut_out(table: &Table, packet: Packet<'_>, clients: &Clients) -> (Found, bool) {
-    let (mut shut_out, mut is_named) = (Found::default(), false);
-    let to_node = |hook| matches!(hook, Hook::Prerouting | Hook::Input);
-    for base in table.hooks.iter().filter(|base| to_node(base.hook)) {
-        let mut walk = Walk::new(table, packet);
-        let rules = rules(table, &base.chain);
-        let left = walk.follow(rules, clients.clone(), JumpPath::new(Counted::All));
-        if base.drops {
-            walk.found.closed = walk.found.closed.or(&left);
-        }
-        shut_out.add(walk.found);
-        is_named |= walk.accepts_by_name;
-    }
-    (shut_out, is_named)
-}
-
-fn rules<'a>(table: &'a Table, chain: &str) -> &'a [Rule] {
-    table.chains.get(chain).map_or(&[], Vec::as_slice)
-}
-
-/// Returns the number of rules in the chain `FORWARD` that a packet passes before Docker accepts it.
-fn before_dockers(rules: &[Rule]) -> usize {
-    let to = |rule: &Rule, dockers: fn(&str) -> bool| match &rule.action {
-        Action::Jump(chain) | Action::Goto(chain) => dockers(chain),
-        _ => false,
-    };
-    let own = |chain: &str| chain.starts_with("DOCKER") && chain != DOCKER_USER;
-    let own = rules.iter().position(|rule| to(rule, own));
-    let users = rules.iter().position(|rule| to(rule, |chain| chain == DOCKER_USER));
-    own.or(users.map(|at| at + 1)).unwrap_or(0)
-}
-
-impl JumpPath {
-    const fn new(counted: Counted) -> Self {
-        Self { counted, named: false, partial: false, sure: true, depth: 0 }
+    fn take(&mut self, step: Step, clients: &Clients) {
+        let known = self.steps.entry(step).or_default();
+        *known = known.or(clients);
     }
 }
 
 impl<'a> Walk<'a> {
-    fn new(table: &'a Table, packet: Packet<'a>) -> Self {
+    pub(crate) fn new(
+        table: &'a Table,
+        base: &'a Base,
+        packet: Packet<'a>,
+        clients: &Clients,
+        counted: Counted,
+    ) -> Self {
+        let packet = Packet { at: (base.hook, base.priority), ..packet };
+        let enters = packet.meets(&base.tests);
+        let since = if enters == Holds::Perhaps { ptr::from_ref(base).addr() } else { 0 };
         Self {
             table,
+            base,
             packet,
-            found: Found::default(),
+            counted,
+            start: Path { uncertain: since, ..Path::default() },
+            here: if enters == Holds::No { Clients::none() } else { clients.clone() },
             spared: Clients::none(),
-            accepts_by_name: false,
+            pending: Vec::new(),
+            since,
+            jumps: 0,
+            found: Found::default(),
         }
     }
 
-    /// Evaluates rules in order. Returns the clients that reach the end of the rules or return earlier.
-    fn follow(&mut self, rules: &[Rule], mut here: Clients, path: JumpPath) -> Clients {
+    /// Evaluates all rules of the base chain, and its policy.
+    pub(crate) fn whole(mut self) -> Found<'a> {
+        let (here, returned) =
+            self.follow(self.table.rules(&self.base.chain), self.here.clone(), self.start);
+        self.here = here.or(&returned);
+        let policy = self.counted == Counted::All;
+        self.part(if policy { slice::from_ref(&self.base.policy) } else { &[] })
+    }
+
+    /// Evaluates the next rules of the base chain, and returns what was found since the last call.
+    pub(crate) fn part(&mut self, rules: &'a [Rule]) -> Found<'a> {
+        let (here, returned) = self.follow(rules, self.here.clone(), self.start);
+        // A packet that returns from the base chain meets its policy, which `part` does not get otherwise.
+        if self.counted == Counted::All {
+            self.follow(slice::from_ref(&self.base.policy), returned, self.start);
+        }
+        self.here = here;
+        std::mem::take(&mut self.found)
+    }
+
+    /// Evaluates rules in order. Returns the clients that may reach the end, and those that may return earlier.
+    fn follow(&mut self, rules: &'a [Rule], mut here: Clients, path: Path) -> (Clients, Clients) {
         let mut returned = Clients::none();
-        // Lists of banned clients are long. So consecutive rules that drop packets are applied together.
-        let mut drops = Vec::new();
-        for rule in rules {
-            let holds = rule.holds(&self.packet);
-            if holds == Holds::No || rule.action == Action::Continue {
+        let rules =
+            rules.iter().filter(|rule| rule.action != Action::Continue && here.meets(&rule.source));
+        let rules = rules.map(|rule| {
+            (rule, self.packet.meets(&rule.tests), rule.names_port(), rule.source.is_partial())
+        });
+        let rules: Vec<_> = rules.filter(|rule| rule.1 != Holds::No).collect();
+        // Lists of banned clients are long. So consecutive rules that differ only in their source are applied together.
+        for run in rules.chunk_by(|a, b| {
+            a.1 == Holds::Yes && (&a.0.action, a.1, a.2, a.3) == (&b.0.action, b.1, b.2, b.3)
+        }) {
+            let Some(&(rule, holds, named, partial)) = run.first() else { continue };
+            let hit = here.and(&run.iter().map(|(rule, ..)| rule.source.clone()).collect());
+            let is_policy =
+                |chain: &str| self.counted != Counted::All && chain.starts_with(UFW_POLICY);
+            if hit.is_empty() || rule.target().is_some_and(|chain| chain == OWN || is_policy(chain))
+            {
                 continue;
             }
-            let path = JumpPath {
-                named: path.named || rule.names_port(),
-                partial: path.partial || rule.source.is_partial(),
-                sure: path.sure && holds == Holds::Yes,
-                ..path
+            let is_lost =
+                rule.target().is_some() && (path.depth == DEEPEST || self.jumps == MOST_JUMPS);
+            let action = if is_lost { &Action::Unknown } else { &rule.action };
+            let (id, is_sure) =
+                (ptr::from_ref(rule).addr(), holds == Holds::Yes && *action != Action::Unknown);
+            let inner = Path {
+                named: path.named || named,
+                partial: path.partial || partial,
+                uncertain: if is_sure { path.uncertain } else { id },
+                depth: path.depth + 1,
             };
-            let counts = path.named
-                || match path.counted {
-                    Counted::All => true,
-                    Counted::Bans => path.partial,
-                    Counted::Named => false,
-                };
-            if rule.action == Action::Drop && path.sure {
-                drops.extend(counts.then_some(rule));
+            let counts = match self.counted {
+                Counted::All => true,
+                Counted::Bans => {
+                    inner.named || inner.partial || inner.uncertain != self.start.uncertain
+                }
+                Counted::Named => inner.named,
+            };
+            if *action == Action::Drop && !counts {
                 continue;
             }
-            here = here.less(&self.drop(&std::mem::take(&mut drops), &here, true));
-            let hit = here.and(&rule.source);
-            if hit.is_empty() {
-                continue;
-            }
-            self.accepts_by_name |= rule.action == Action::Accept && path.named;
-            match &rule.action {
+            self.since = if is_sure { self.since } else { id };
+            let unsure = if inner.uncertain == 0 { hit.and(&self.spared) } else { hit.clone() };
+            let step = match action {
+                Action::Accept if is_sure => Some(0),
+                Action::Drop if is_sure => Some(1),
+                Action::Jump(_) if is_sure => None,
+                _ => Some(id),
+            };
+            let step = step.map(|rule| Step { within: path.uncertain, since: self.since, rule });
+            self.pending
+                .extend(step.filter(|_| !unsure.is_empty()).map(|step| (step, unsure.clone())));
+            match action {
                 Action::Drop | Action::Unknown if counts => {
-                    self.drop(&[rule], &hit, false);
+                    self.drop(run.iter().map(|one| one.0), &hit, &unsure, inner)
                 }
-                Action::Accept | Action::Return if !path.sure => {
-                    self.spared = self.spared.or(&hit);
-                }
+                Action::Accept => self.found.accepts_by_name |= inner.named,
                 Action::Return => returned = returned.or(&hit),
-                Action::Jump(chain) => {
-                    let back = self.jump(rule, chain, &hit, path);
-                    if path.sure {
-                        here = here.less(&hit).or(&back);
+                Action::Jump(chain) | Action::Goto(chain) => {
+                    self.jumps += 1;
+                    let (end, early) = self.follow(self.table.rules(chain), hit.clone(), inner);
+                    if matches!(action, Action::Jump(_)) {
+                        here = if is_sure { here.less(&hit).or(&end).or(&early) } else { here };
+                        continue;
                     }
-                    continue;
+                    returned = returned.or(&end).or(&early);
                 }
-                Action::Goto(chain) => {
-                    let back = self.jump(rule, chain, &hit, path);
-                    if path.sure {
-                        returned = returned.or(&back);
-                    }
-                }
-                Action::Accept | Action::Drop | Action::Unknown | Action::Continue => {}
+                _ => {}
             }
-            if path.sure && rule.action != Action::Unknown {
+            if *action != Action::Drop
+                && (!is_sure || *action == Action::Accept && path.uncertain != self.start.uncertain)
+            {
+                self.spared = self.spared.or(&hit);
+            }
+            if is_sure {
                 here = here.less(&hit);
             }
         }
-        let dropped = self.drop(&drops, &here, true);
-        here.less(&dropped).or(&returned)
+        (here, returned)
     }
 
-    /// Evaluates another chain. Returns the clients that come back from it.
-    fn jump(&mut self, rule: &Rule, chain: &str, clients: &Clients, path: JumpPath) -> Clients {
-        let Some(rules) = self.table.chains.get(chain) else {
-            // The rule's target is not a chain, and this crate does not know it.
-            if path.counted == Counted::All || path.named {
-                self.drop(&[rule], clients, false);
-            }
-            return clients.clone();
-        };
-        let policy = path.counted != Counted::All && chain.starts_with(UFW_POLICY);
-        if path.depth == DEEPEST || policy || chain == OWN {
-            return clients.clone();
+    /// Records that these rules drop the clients in `hit`. For those in `unsure`, only the kernel knows if they do.
+    fn drop(
+        &mut self,
+        rules: impl Iterator<Item = &'a Rule>,
+        hit: &Clients,
+        unsure: &Clients,
+        path: Path,
+    ) {
+        let (found, closed) = (&mut self.found, hit.less(unsure));
+        for rule in rules {
+            found.closing.extend(closed.meets(&rule.source).then_some(rule.text.as_str()));
+            found.deciding.extend(unsure.meets(&rule.source).then_some(rule.text.as_str()));
         }
-        let counted = if chain == DOCKER_USER { Counted::All } else { path.counted };
-        let path = JumpPath { counted, depth: path.depth + 1, ..path };
-        self.follow(rules, clients.clone(), path)
-    }
-
-    /// Records that these rules drop clients out of `here`. If `sure` is false, only the kernel knows if the rules
-    /// apply. Returns the clients that the rules match.
-    fn drop(&mut self, rules: &[&Rule], here: &Clients, sure: bool) -> Clients {
-        if rules.is_empty() {
-            return Clients::none();
+        found.closed = found.closed.or(&closed);
+        found.doubted = found.doubted.or(hit);
+        if path.named || path.partial {
+            found.singled_out = found.singled_out.or(hit);
         }
-        let sources: Clients = rules.iter().map(|rule| rule.source.clone()).collect();
-        let clients = here.and(&sources);
-        if clients.is_empty() {
-            return clients;
+        for (step, clients) in self.pending.iter_mut().filter(|(_, clients)| clients.meets(unsure))
+        {
+            found.take(*step, &clients.and(unsure));
+            *clients = clients.less(unsure);
         }
-        let closed = if sure { clients.less(&self.spared) } else { Clients::none() };
-        let unsure = clients.less(&closed);
-        let texts = |of: &Clients| {
-            let met = rules.iter().filter(|rule| of.meets(&rule.source));
-            met.map(|rule| rule.text.clone()).collect::<Vec<_>>()
-        };
-        self.found.closing.extend(texts(&closed));
-        self.found.deciding.extend(texts(&unsure));
-        self.found.closed = self.found.closed.or(&closed);
-        self.found.unsure = self.found.unsure.or(&unsure).less(&self.found.closed);
-        clients
+        self.pending.retain(|(_, clients)| !clients.is_empty());
     }
 }

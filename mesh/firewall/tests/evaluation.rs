@@ -272,7 +272,7 @@ COMMIT
         Firewall::new(rules, node(&["eth0"])).verdict(Tcp, 8080).clone()
     };
     for harmless in [
-        matches("!=", flags, r#""syn""#),
+        matches("!", flags, r#""syn""#),
         format!("{syn}, {}", matches("==", mss, r#"{"range": [1, 535]}"#)),
         matches("==", kind, r#"{"set": ["broadcast", "multicast"]}"#),
     ] {
@@ -280,6 +280,9 @@ COMMIT
         assert_eq!((&verdict.open, verdict.deciding.is_empty()), (&Clients::all(), true));
     }
     assert_eq!(verdict("", &nft(&syn)).open, Clients::none());
+    // This rule drops the clients that ask for ECN.
+    let only_syn = verdict("", &nft(&matches("!=", flags, r#""syn""#)));
+    assert!(only_syn.open.is_empty() && only_syn.closing.is_empty(), "{only_syn:?}");
 }
 
 /// The output of nft 1.0.6 for rules that limit the rate of each client, and for named verdict maps.
@@ -371,9 +374,9 @@ fn a_chain_for_forwarded_packets_bans_clients() {
     let jump = rule("to", banned).replace(r#""drop": null"#, r#""jump": {"target": "log"}"#);
     let log = r#"{"chain": {"family": "ip", "table": "crowdsec", "name": "log"}}"#.to_owned();
     assert_eq!(open_with(&[log, hook("to", "forward"), jump, rule("log", "")]), others);
-    // Docker's packets do not pass `input`. A rule that drops all clients is a default policy.
+    // Docker's packets do not pass `input`, but a default drop in `forward` closes its ports.
     assert_eq!(open_with(&[hook("in", "input"), rule("in", banned)]), Clients::all());
-    assert_eq!(open_with(&[hook("to", "forward"), rule("to", "")]), Clients::all());
+    assert_eq!(open_with(&[hook("to", "forward"), rule("to", "")]), clients("::/0"));
 }
 
 /// Packets that Docker accepts in the table `filter` still pass this chain.

@@ -337,6 +337,7 @@ impl Overlay {
         let seen = self.observe(&links, &addresses);
         let (followed, errors) = mtu::follow(&mut self.netlink, &links, self.mtu);
         self.follow_errors = errors;
+        self.filter.follow_gate(&links, &addresses);
         self.filter.follow();
         let spared = self.filter.spare(&seen.addresses);
         let routed = self.set_rules();

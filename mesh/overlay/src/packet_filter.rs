@@ -11,13 +11,16 @@ pub(crate) mod senders;
 use std::{
     collections::BTreeSet,
     io::{self, ErrorKind},
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     path::Path,
     time::{Duration, Instant},
 };
 
+use ipnetwork::IpNetwork;
+use portolan_firewall::{GATE, Link, Traffic};
+
 use crate::{
-    OverlayError, nft,
+    OverlayError, netlink, nft,
     packet_filter::{
         rules::Rules,
         senders::{SenderFilter, Senders},
@@ -71,6 +74,8 @@ pub(crate) struct PacketFilter {
     pub(crate) has_bridge: bool,
     /// True if the fast path's programs are on the tasks' links. They lead packets past `br_netfilter`.
     pub(crate) has_fast_path: bool,
+    /// Docker's bridges while the node has a gate, and `None` otherwise.
+    gate: Option<Vec<Link>>,
     /// The error of the kernel if it has no TPROXY.
     no_tproxy: Option<String>,
 }
@@ -91,6 +96,7 @@ impl PacketFilter {
             restore_error: None,
             has_bridge: false,
             has_fast_path: false,
+            gate: None,
             no_tproxy: None,
         }
     }
@@ -194,6 +200,25 @@ impl PacketFilter {
         self.counters
     }
 
+    /// Asks for the gate's exceptions while its link exists. Their places depend on Docker's bridges.
+    pub(crate) fn follow_gate(&mut self, links: &[netlink::Link], addresses: &[netlink::Address]) {
+        let bridges = links
+            .iter()
+            .filter(|link| link.name.starts_with("docker") || link.name.starts_with("br-"));
+        let bridges = bridges.map(|link| {
+            let own = addresses.iter().filter(|address| address.link == link.index);
+            let own = own.filter(
+                |address| !matches!(address.ip, IpAddr::V6(ip) if ip.is_unicast_link_local()),
+            );
+            let subnets = own.filter_map(|address| IpNetwork::new(address.ip, address.prefix).ok());
+            Link { name: link.name.clone(), clients: subnets.collect() }
+        });
+        let gate = links.iter().any(|link| link.name == GATE).then(|| bridges.collect());
+        if self.gate != gate {
+            (self.gate, self.fingerprint, self.last_look) = (gate, None, None);
+        }
+    }
+
     /// Looks at what other programs have changed. Creates the tables again if they are gone, for example because a
     /// firewall was reloaded.
     pub(crate) fn follow(&mut self) {
@@ -221,8 +246,13 @@ impl PacketFilter {
             self.listed = self.list().ok();
         }
         let networks = self.applied.iter().flat_map(|(rules, _)| rules.networks.values());
-        let ranges: Vec<_> = networks.flatten().copied().collect();
-        if let Ok(blocking_chains) = exceptions::add(self.program, self.node_address, &ranges) {
+        let traffic = Traffic {
+            resolver: self.node_address,
+            networks: Some(networks.flatten().map(|range| IpNetwork::V4(*range).into()).collect()),
+            has_gate: self.gate.is_some(),
+            containers: self.gate.clone().unwrap_or_default(),
+        };
+        if let Ok(blocking_chains) = exceptions::replace(self.program, &traffic) {
             let is_well = blocking_chains.is_empty() && self.restore_error.is_none();
             // A reload that removes new exceptions from legacy iptables would bring back the earlier fingerprint.
             self.fingerprint =
@@ -265,7 +295,12 @@ impl PacketFilter {
         self.sender_filter.remove(self.program);
         let script = remove(TABLE) + &remove(FORMER_RELAY_TABLE);
         let removed = nft::run(self.program, &["-f", "-"], &script).map(drop);
-        match removed.and(exceptions::remove(self.program, self.node_address)) {
+        let traffic = Traffic { resolver: self.node_address, ..Traffic::default() };
+        let refused = exceptions::replace(self.program, &traffic).map(|mut refused| refused.pop());
+        match removed.and(refused) {
+            Ok(Some((chain, error))) => {
+                Err(OverlayError::Filter(format!("chain {chain}: {error}")))
+            }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 Err(OverlayError::Filter(error.to_string()))
             }

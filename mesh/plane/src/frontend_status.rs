@@ -89,7 +89,8 @@ impl Limits {
         if verdict.open.contains(client) {
             return None;
         }
-        if verdict.by_docker_user.contains(client) {
+        let is_dropped = verdict.dropped_early.contains(client);
+        if !is_dropped && verdict.by_docker_user.contains(client) {
             return self.undecided.is_none().then(|| {
                 let rules = listed(&verdict.deciding);
                 format!(
@@ -97,7 +98,7 @@ impl Limits {
                 )
             });
         }
-        (!verdict.relayed.contains(client)).then(|| {
+        (is_dropped || !verdict.relayed.contains(client)).then(|| {
             let rules = listed(&verdict.closing);
             format!("{rules} on this node blocks the client; change the rule")
         })

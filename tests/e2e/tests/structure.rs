@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 const ALLOWED: &[(&str, &[&str])] = &[
     ("portolan-model", &[]),
     ("portolan-gossip", &["portolan-model"]),
-    ("portolan-overlay", &["portolan-model"]),
+    ("portolan-overlay", &["portolan-model", "portolan-firewall"]),
     ("portolan-provider", &["portolan-model"]),
     ("portolan-docker", &["portolan-model", "portolan-provider"]),
     ("portolan-plugin", &[]),

@@ -294,7 +294,7 @@ fn chains_of_legacy_iptables_get_exceptions() -> Result<()> {
         Ok(node.run(["iptables-legacy"].into_iter().chain(line.split(' ')))?.stdout)
     };
     iptables("-P FORWARD DROP")?;
-    iptables("-A INPUT -j REJECT")?;
+    iptables("-A INPUT -m comment --comment rest -j REJECT")?;
     iptables("-A OUTPUT -d 10.0.0.0/8 -j DROP")?;
     iptables("-t mangle -A PREROUTING -s 10.0.0.0/8 -j DROP")?;
     cluster.reconcile()?;
@@ -313,6 +313,81 @@ fn chains_of_legacy_iptables_get_exceptions() -> Result<()> {
     ensure!(cleaned.is_ok(), "{cleaned:?}");
     ensure!(!iptables("-S")?.contains("ptbr+"));
     ensure!(!iptables("-t mangle -S")?.contains("ptbr+"));
+    Ok(())
+}
+
+/// Earlier releases added their exceptions to the tables of `iptables-nft` with `nft`.
+#[test]
+fn the_gate_has_exceptions_behind_dockers_rules_while_its_link_exists() -> Result<()> {
+    for back_end in ["nft", "legacy"] {
+        let cluster = Cluster::new("ov", 1)?;
+        let node = &cluster.nodes[0];
+        let programs = ["ip", "ip6"].map(|ip| format!("{ip}tables-{back_end}"));
+        let run =
+            |program: &str, line: &str| node.run([program].into_iter().chain(line.split(' ')));
+        for program in &programs {
+            for line in [
+                "-P FORWARD DROP",
+                "-N DOCKER-USER",
+                "-N DOCKER-FORWARD",
+                "-A FORWARD -j DOCKER-USER",
+                "-A FORWARD -j DOCKER-FORWARD",
+                "-A FORWARD -i eth8 -j REJECT",
+                "-A DOCKER-USER -p tcp -m connlimit --connlimit-above 9 -j DROP",
+            ] {
+                run(program, line)?;
+            }
+        }
+        if back_end == "nft" {
+            node.run([
+                "nft",
+                r#"insert rule ip filter DOCKER-USER iifname "pt*" oifname "pt*" counter accept"#,
+            ])?;
+            node.run([
+                "nft",
+                r#"add rule ip filter FORWARD iifname "ptbr*" oifname "ptvx*" counter accept"#,
+            ])?;
+        }
+        cluster.reconcile()?;
+        let become_rules = |expected: &[&str]| {
+            wait_until(Duration::from_secs(15), format!("the rules are {expected:?}"), || {
+                cluster.overlays[0].run(Overlay::node_network)?;
+                for program in &programs {
+                    let listed = run(program, "-S")?.stdout;
+                    let lines = listed.lines().filter(|line| {
+                        line.contains("ptg0") || line.contains("-j DOCKER") || line.contains("eth8")
+                    });
+                    ensure!(
+                        lines
+                            .map(|line| line.split(" --").next().unwrap_or(line))
+                            .eq(expected.iter().copied()),
+                        "{listed}"
+                    );
+                }
+                Ok(Some(()))
+            })
+        };
+        let [user, docker, last] = [
+            "-A FORWARD -j DOCKER-USER",
+            "-A FORWARD -j DOCKER-FORWARD",
+            "-A FORWARD -i eth8 -j REJECT",
+        ];
+        run("ip", "link add ptg0 type veth peer name ptg1")?;
+        let replies = ["-A FORWARD -i ptg0 -j ACCEPT", "-A DOCKER-USER -i ptg0 -j ACCEPT"];
+        become_rules(&[
+            replies[0],
+            user,
+            docker,
+            "-A FORWARD -o ptg0 -j ACCEPT",
+            last,
+            replies[1],
+        ])?;
+        run("ip", "link delete ptg0")?;
+        become_rules(&[user, docker, last])?;
+        let cleaned = cluster.overlays[0].run(Overlay::clean);
+        let left = run(&programs[0], "-S")?.stdout;
+        ensure!(cleaned.is_ok() && !left.contains(" pt"), "{cleaned:?}: {left}");
+    }
     Ok(())
 }
 

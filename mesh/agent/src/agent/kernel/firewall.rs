@@ -155,8 +155,8 @@ impl Watcher {
             }
             let service = snapshot.services.get(&spec.service);
             let allow = service.map_or(&[][..], |view| &view.service.allow);
-            // Docker's packets pass `DOCKER-USER` anyway.
-            let mut clients = verdict.relayed.or(&verdict.by_docker_user);
+            // The kernel applies all other rules to Docker's packets anyway.
+            let mut clients = Clients::all().less(&verdict.closed_beside_docker);
             if !allow.is_empty() {
                 clients = clients.and(&allow.iter().copied().collect());
             }
@@ -232,12 +232,9 @@ fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
     let Some(node_network) = node_network else {
         let links = subnets.keys().filter(|name| *name != "lo");
         let links = links.map(|name| Link { name: name.clone(), clients: Clients::all() });
-        return Node {
-            links: links.collect(),
-            own: Clients::none(),
-            containers,
-            ..Node::default()
-        };
+        let own = subnets.iter().filter(|(name, _)| *name != "lo").flat_map(|(_, all)| all);
+        let own = own.map(IpNetwork::ip).collect();
+        return Node { links: links.collect(), own, containers, ..Node::default() };
     };
     let near = node_network.containers.iter().copied().map(IpNetwork::V4);
     let near: Clients = near.collect();
@@ -266,6 +263,14 @@ mod tests {
     use portolan_firewall::{Family, Rules};
 
     use super::*;
+
+    #[test]
+    fn the_node_has_its_addresses_before_the_overlay_has_read_them() {
+        let subnets = [("eth0", "192.0.2.7/24"), ("lo", "127.0.0.1/8")];
+        let subnets =
+            subnets.map(|(name, subnet)| (name.to_owned(), [subnet.parse().unwrap()].into()));
+        assert_eq!(node(None, &subnets.into()).own, "192.0.2.7".parse().unwrap());
+    }
 
     #[test]
     fn containers_come_by_their_bridge_and_all_others_by_the_card() {

@@ -1,9 +1,13 @@
 //! Sends the relay's packets through `DOCKER-USER`, for rules that only the kernel can apply.
 //!
 //! Docker's own packets pass that chain in `FORWARD`. The relay's packets pass `INPUT`. There
-//! Portolan's chain sends the packets of certain ports to Docker's chain.
+//! Portolan's chain sends the packets of certain ports to Docker's chain, and to the others that
+//! precede Docker's own rules, such as Tailscale's `ts-forward`.
 
-use std::{collections::BTreeSet, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use portolan_model::Protocol;
 use portolan_overlay::run_filter_program;
@@ -16,8 +20,8 @@ use super::{
 /// The rules that send the relay's packets to Docker's chain.
 #[derive(Debug, Default)]
 pub(super) struct DockerUser {
-    /// The ports for which the rules were created, and the back ends in which they are.
-    made: (BTreeSet<Port>, Vec<usize>),
+    /// The ports for which the rules were created, and the chains that they lead to in each back end.
+    made: (BTreeSet<Port>, BTreeMap<usize, Vec<String>>),
     pub(super) problem: Option<String>,
 }
 
@@ -25,9 +29,11 @@ impl DockerUser {
     /// Sends the packets of exactly these ports through the chain. Returns the ports for which this
     /// is certain.
     pub(super) fn ask(&mut self, ports: BTreeSet<Port>, reading: &Reading) -> BTreeSet<Port> {
-        let wanted = if ports.is_empty() { Vec::new() } else { reading.docker_user.clone() };
+        let wanted = if ports.is_empty() { BTreeMap::new() } else { reading.docker_user.clone() };
         // If another program has removed the chain, the reading does not contain it.
-        if self.made == (ports.clone(), wanted.clone()) && reading.via_docker_user == wanted {
+        if self.made == (ports.clone(), wanted.clone())
+            && reading.via_docker_user.iter().eq(wanted.keys())
+        {
             return ports;
         }
         let mut done = if ports.is_empty() || !wanted.is_empty() {
@@ -36,8 +42,8 @@ impl DockerUser {
             Err(io::Error::other("iptables is not installed"))
         };
         for (number, back_end) in BACK_ENDS.iter().enumerate() {
-            if wanted.contains(&number) {
-                done = done.and(back_end.lead(&ports));
+            if let Some(chains) = wanted.get(&number) {
+                done = done.and(back_end.lead(&ports, chains));
             } else if reading.via_docker_user.contains(&number) {
                 done = done.and(back_end.forget());
             }
@@ -54,13 +60,14 @@ impl DockerUser {
 }
 
 impl BackEnd {
-    fn lead(&self, ports: &BTreeSet<Port>) -> io::Result<()> {
+    fn lead(&self, ports: &BTreeSet<Port>, chains: &[String]) -> io::Result<()> {
         let [iptables, restore] = self.editors();
         let rules: String = ranges(ports)
             .iter()
-            .map(|(protocol, first, last)| {
+            .flat_map(|range| chains.iter().map(move |chain| (range, chain)))
+.map(|((protocol, first, last), chain)| {
                 format!(
-                    "-A {USER_CHAIN} -p {protocol} -m {protocol} --dport {first}:{last} -j DOCKER-USER\n"
+                    "-A {USER_CHAIN} -p {protocol} -m {protocol} --dport {first}:{last} -j {chain}\n"
                 )
             })
             .collect();

@@ -72,9 +72,9 @@ pub(super) struct Reading {
     pub(super) problems: Vec<String>,
     /// The last output of each program.
     outputs: BTreeMap<&'static str, Arc<str>>,
-    /// The back ends that have Docker's chain for users, as indexes of [`BACK_ENDS`].
-    pub(super) docker_user: Vec<usize>,
-    /// The back ends that send the relay's packets to that chain.
+    /// The chains that forwarded packets pass before Docker's own, by the index of their back end in [`BACK_ENDS`].
+    pub(super) docker_user: BTreeMap<usize, Vec<String>>,
+    /// The back ends that send the relay's packets to these chains.
     pub(super) via_docker_user: Vec<usize>,
     /// The ports that Docker Swarm's own mesh serves.
     pub(super) swarm_mesh: BTreeSet<Port>,
@@ -119,11 +119,11 @@ impl Reading {
             };
             reading.swarm_mesh.extend(swarm_mesh::ports(&output));
             (back_end.add)(&mut reading.rules, back_end.family, &output);
-            let has = |chain: &str| output.contains(&format!("\n:{chain} "));
-            if has("DOCKER-USER") {
-                reading.docker_user.push(number);
+            let chains = reading.rules.chains_before_docker(&back_end.editors()[0]);
+            if !chains.is_empty() {
+                reading.docker_user.insert(number, chains);
             }
-            if has(USER_CHAIN) {
+            if output.contains(&format!("\n:{USER_CHAIN} ")) {
                 reading.via_docker_user.push(number);
             }
         }
