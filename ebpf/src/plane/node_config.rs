@@ -59,7 +59,7 @@ impl EbpfPlane {
         let own = own.collect();
         fill(&mut self.maps.own, &own, "own addresses")?;
         let cards = node_config.cards.iter();
-        let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(card))));
+        let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
         let peers = node_config.peers.values();
         let state = |ip| if node_config.away.contains(ip) { PEER_AWAY } else { PEER };
@@ -248,7 +248,7 @@ impl EbpfPlane {
 }
 
 /// Returns the value of a link in the map `cards`.
-const fn bits(card: &Card) -> u32 {
+const fn bits(card: Card) -> u32 {
     let containers = if card.has_containers { CARD_CONTAINERS } else { 0 };
     containers
         | match card.source_check {

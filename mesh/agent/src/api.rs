@@ -164,6 +164,10 @@ pub struct PortRow {
     /// The reason if IPv6 uses the relay although the fast path has the port and the service wants
     /// IPv6.
     pub ipv6_reason: Option<String>,
+    /// The reason why tasks do not see the addresses of some clients. `None` if they see all, apart from those of the
+    /// node's containers and of the clients in `ipv6`.
+    #[serde(default)]
+    pub hidden: Option<String>,
     /// The reason why the port is not served. `None` if it is.
     pub problem: Option<String>,
 }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use portolan_firewall::Verdict;
+use portolan_firewall::{Family, Verdict};
 
 use crate::{DataPlane, Frontend, FrontendSpec, PlaneKind, Planes, desired_cache};
 
@@ -46,6 +46,19 @@ struct Limits {
     /// The program that serves the clients for whom only the kernel can evaluate the rules, or `None` if they are
     /// refused.
     undecided: Option<Server>,
+    /// True if the clients in [`Verdict::gated`] reach the fast path through the gate.
+    has_gate: bool,
+}
+
+/// The way that a client's new flows take to a frontend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Way {
+    /// The fast path takes them from the network card.
+    Direct,
+    /// They pass the firewall, and the fast path takes them from the gate.
+    Gate,
+    /// The relay or Docker carries them, so the task does not see the client's address.
+    Proxy,
 }
 
 impl FrontendStatus {
@@ -58,9 +71,31 @@ impl FrontendStatus {
             }
         });
         let server = self.left_to_relay.as_deref().or(docker).map(str::to_owned);
-        let limits = self.limits.as_ref().and_then(Limits::reason);
+        let limits = self.limits.as_ref().and_then(|limits| limits.reason(&self.spec));
         let all: Vec<String> = server.into_iter().chain(limits).collect();
         (!all.is_empty()).then(|| all.join("; "))
+    }
+
+    /// Returns the way of a client that is let in, and that comes by a network card.
+    pub fn way(&self, client: IpAddr) -> Way {
+        let is_carried = self.server == Server::Plane(PlaneKind::Ebpf)
+            && (client.is_ipv4() || self.spec.has_ipv6_backends());
+        match &self.limits {
+            Some(limits) if is_carried && limits.verdict.open.contains(client) => Way::Direct,
+            Some(limits) if is_carried && limits.gates(client) => Way::Gate,
+            _ => Way::Proxy,
+        }
+    }
+
+    /// Returns true if only the kernel can apply some of the rules for the frontend.
+    pub fn needs_gate(&self) -> bool {
+        self.limits.as_ref().is_some_and(|limits| !limits.verdict.deciding.is_empty())
+    }
+
+    /// Returns the rules whose clients cannot take the gate, or `None` if there are none.
+    pub fn rules_without_gate(&self) -> Option<String> {
+        let limits = self.limits.as_ref().filter(|_| self.needs_gate())?;
+        (!limits.gates_all(&self.spec)).then(|| listed(&limits.verdict.deciding))
     }
 
     /// Returns why the node's firewall keeps a client from the frontend, or `None` if it does not.
@@ -70,7 +105,24 @@ impl FrontendStatus {
 }
 
 impl Limits {
-    fn reason(&self) -> Option<String> {
+    fn gates(&self, client: IpAddr) -> bool {
+        self.has_gate && self.verdict.gated.contains(client)
+    }
+
+    /// Returns true if the gate takes all clients for whom only the kernel can decide.
+    fn gates_all(&self, spec: &FrontendSpec) -> bool {
+        let verdict = &self.verdict;
+        let admitted = verdict.relayed.or(&verdict.by_docker_user);
+        let left = admitted.less(&verdict.open).less(&verdict.gated).less(&verdict.dropped_early);
+        let has_more = if spec.has_ipv6_backends() {
+            !left.is_empty()
+        } else {
+            left.meets(&Family::V4.clients())
+        };
+        self.has_gate && !has_more
+    }
+
+    fn reason(&self, spec: &FrontendSpec) -> Option<String> {
         let Verdict { deciding, closing, .. } = &*self.verdict;
         if deciding.is_empty() {
             return (!closing.is_empty())
@@ -78,6 +130,7 @@ impl Limits {
         }
         let rules = listed(deciding);
         Some(match self.undecided {
+            _ if self.gates_all(spec) => format!("clients that may match {rules} take the gate"),
             Some(Server::Docker) => format!("Docker serves the clients that may match {rules}"),
             Some(Server::Plane(_)) => {
                 format!("the relay serves the clients that may match {rules}")
@@ -93,7 +146,7 @@ impl Limits {
         }
         let is_dropped = verdict.dropped_early.contains(client);
         if !is_dropped && verdict.by_docker_user.contains(client) {
-            return self.undecided.is_none().then(|| {
+            return (self.undecided.is_none() && !self.gates(client)).then(|| {
                 let rules = listed(&verdict.deciding);
                 format!(
                     "the client is refused because only the kernel can apply {rules}; change the rule"
@@ -134,7 +187,8 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         });
         let fast_path = fast_path.map(|(plane, _)| plane).filter(|_| left_to_relay.is_none());
         let verdict = desired_cache::verdict(self.firewall(), frontend);
-        let open = verdict.as_ref().is_none_or(|verdict| !verdict.open.is_empty());
+        let has_gate = self.is_gated(frontend);
+        let open = has_gate || verdict.as_ref().is_none_or(|verdict| !verdict.open.is_empty());
         let behind = if self.shared().contains(frontend) {
             Server::Docker
         } else {
@@ -154,7 +208,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             let kernel_evaluates = behind == Server::Docker
                 || verdict.by_docker_user.is_empty()
                 || self.is_via_docker_user(frontend);
-            Limits { verdict, undecided: kernel_evaluates.then_some(behind) }
+            Limits { verdict, undecided: kernel_evaluates.then_some(behind), has_gate }
         });
         let tasks = fast_path.map(|plane| plane.beyond_reach(frontend)).unwrap_or_default();
         let backends = spec.backends.iter().filter(|backend| tasks.contains(&backend.task));

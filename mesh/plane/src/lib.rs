@@ -27,7 +27,7 @@ pub use fake::{FakePlane, FaultyPlane};
 pub use frontend::{
     Backend, BackendState, Frontend, FrontendAddress, FrontendSpec, Frontends, Policy, Sources,
 };
-pub use frontend_status::{FrontendStatus, Server};
+pub use frontend_status::{FrontendStatus, Server, Way};
 pub use plan::{Op, Plan};
 pub use planes::Planes;
 pub use portolan_firewall::Clients;

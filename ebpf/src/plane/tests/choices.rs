@@ -254,14 +254,13 @@ fn a_backend_out_of_reach_keeps_its_share_and_its_flows() {
 }
 
 #[test]
-fn least_connections_is_left_to_the_relay_while_a_backend_is_out_of_reach() {
+fn with_least_connections_a_backend_that_is_out_of_reach_takes_turns() {
     on_rig(|rig| {
         let mut served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
         served.policy.balancing = Balancing::LeastConnections;
         rig.plane.node_config.peers.clear();
         rig.upsert(&served);
-        assert_eq!(six_turns(rig, 100), [None; 6]);
-        assert_eq!(rig.plane.beyond_reach(&served.frontend), []);
+        assert_eq!(six_turns(rig, 100), [[None; 3], [Some(LOCAL); 3]].concat());
     });
 }
 

@@ -45,6 +45,12 @@ pub struct ExplainedClient {
     /// The published ports that the client does not reach, each with the reason: `*:8080/tcp of
     /// web: ...`.
     pub closed: Vec<String>,
+    /// The ports in `open` that the fast path takes from the gate, after the firewall: `*:8080/tcp`.
+    #[serde(default)]
+    pub by_gate: Vec<String>,
+    /// The ports in `open` whose tasks do not see the client's address, because the relay or Docker carries its flows.
+    #[serde(default)]
+    pub hidden: Vec<String>,
 }
 
 /// A check of `portolan verify`.

@@ -21,6 +21,14 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
     if let Some(client) = &explanation.client {
         let open = status::count(client.open, "published port");
         let _ = writeln!(text, "client {what} can reach {open} on this node");
+        for (ports, way) in [
+            (&client.by_gate, "through the firewall and the gate; tasks see its address"),
+            (&client.hidden, "through the relay or Docker; tasks do not see its address"),
+        ] {
+            if !ports.is_empty() {
+                let _ = writeln!(text, "  {} {way}", status::some(ports));
+            }
+        }
         status::problems(&mut text, &client.closed, paint);
     }
     text

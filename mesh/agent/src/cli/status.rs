@@ -1,5 +1,6 @@
 //! Formats the status of a node.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::table::{Paint, Table, duration, shorten};
@@ -130,6 +131,27 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     if ports.len() > SHOWN {
         let _ = writeln!(text, "and {} more: portolan services", ports.len() - SHOWN);
     }
+    let mut hidden = BTreeMap::<&str, Vec<String>>::new();
+    for port in ports {
+        if let Some(reason) = &port.hidden {
+            hidden.entry(reason).or_default().push(port.frontend.clone());
+        }
+    }
+    if !hidden.is_empty() {
+        let _ =
+            writeln!(text, "\n{}", paint.title("Tasks do not see the addresses of all clients"));
+    }
+    for (reason, ports) in hidden {
+        let _ = writeln!(text, "  at {}: {reason}", some(&ports));
+    }
+}
+
+/// Names the first of some ports, and the number of the others.
+pub(crate) fn some(ports: &[String]) -> String {
+    match ports.split_at_checked(SHOWN) {
+        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+        _ => ports.join(", "),
+    }
 }
 
 /// Formats the plane of a port, with the reason if another plane could be expected.
@@ -177,6 +199,7 @@ mod tests {
             plane_reason: Some("PROXY protocol".into()),
             ipv6: Some("relay".into()),
             ipv6_reason: None,
+            hidden: None,
             problem: problem.map(Into::into),
         };
         let mut ports: Vec<_> = (1000..1020).map(|number| port(number, None)).collect();

@@ -43,6 +43,10 @@ fn this_kernel_keeps_the_promise_of_the_readme() -> Result<()> {
         answers(&cluster, node)?;
     }
 
+    if plane == Plane::Ebpf {
+        through_the_gate(&cluster)?;
+    }
+
     cluster.kill_agent(0)?;
     if plane == Plane::Ebpf {
         answers(&cluster, 0).context("while n1 has no agent")?;
@@ -79,6 +83,20 @@ fn has_plane(cluster: &Cluster, plane: Plane) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Checks that the clients of a rule that only the kernel can apply keep their address.
+fn through_the_gate(cluster: &Cluster) -> Result<()> {
+    let rule = "add table inet own; add chain inet own early { type filter hook prerouting priority 0; }; \
+        add rule inet own early meta mark 7 drop";
+    cluster.node(0).set_sysctl("net.ipv4.conf.eth0.forwarding", "1")?;
+    cluster.node(0).run(["nft", rule])?;
+    cluster.wait_for(0, "the gate is open", &["status"], |status| {
+        status["ports"].to_string().contains("take the gate")
+    })?;
+    answers(cluster, 0).context("through the gate")?;
+    ensure!(cluster.fast_path_counters(0)?.get("gate_flow") == Some(&8));
+    cluster.node(0).run(["nft", "delete table inet own"]).map(drop)
 }
 
 /// Sends requests to a node's port over both protocols. Checks that the tasks of both nodes take turns, and that they

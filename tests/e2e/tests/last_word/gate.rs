@@ -78,6 +78,35 @@ fn the_kernel_applies_bans_and_limits_and_the_task_sees_the_client() -> Result<(
 }
 
 #[test]
+fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> Result<()> {
+    let (cluster, _tasks) = started(1)?;
+    let (n1, client) = (cluster.node(0), cluster.client.ipv4().to_string());
+    let says = |args: &[&str], text: &str| {
+        wait_until(PATIENCE, format!("{args:?} says {text}"), || {
+            let said = cluster.cli(0, args)?;
+            ensure!(said.contains(text), "{said}");
+            Ok(Some(said))
+        })
+    };
+    let hidden = || cluster.metric(0, "portolan_hidden_client_addresses", &["service=\"web\""]);
+    iptables(&cluster, UNKNOWN_RULE)?;
+    let status = says(&["status"], "take the gate")?;
+    ensure!(!status.contains("do not see") && hidden()? < 1.0, "{status}");
+    says(&["explain", &client], "*:8080/udp through the firewall and the gate")?;
+    n1.set_sysctl("net.ipv4.conf.eth0.forwarding", "0")?;
+    says(
+        &["status"],
+        "*:8080/udp: the kernel does not forward packets to the gate; sysctl net.ipv4.conf.eth0.forwarding=1",
+    )?;
+    ensure!(hidden()? > 1.0);
+    wait_until(PATIENCE, "the relay serves", || {
+        let [client, seen] = seen(&cluster.client, n1.at(8080), Protocol::Tcp)?;
+        Ok((client != seen).then_some(()))
+    })?;
+    says(&["explain", &client], "tasks do not see its address").map(drop)
+}
+
+#[test]
 fn a_client_on_a_vpn_link_keeps_its_address_although_the_vpn_masquerades() -> Result<()> {
     let (cluster, _tasks) = started(1)?;
     let _vpn = vpn(&cluster)?;

@@ -21,7 +21,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use portolan_docker::is_of_swarm;
-use portolan_firewall::{Clients, Firewall, Link, Node};
+use portolan_firewall::{Clients, Family, Firewall, Link, Node};
 use portolan_model::{Protocol, Snapshot};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, FrontendSpec, Frontends};
@@ -255,12 +255,22 @@ fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
     // Clients outside the node cannot reach the DNS server's address.
     let own = node_network.own.iter().copied();
     let own = own.filter(|ip| node_network.resolver.is_none_or(|resolver| *ip != resolver));
-    Node { links: links.collect(), own: own.collect(), containers, ..Node::default() }
+    let gate = node_network.gate.as_ref().map(|gate| Link {
+        name: gate.near_end.clone(),
+        clients: gate.ranges.iter().copied().collect(),
+    });
+    let forwarding = node_network.cards.iter().map(|(name, card)| {
+        let versions = [(card.forwards_ipv4, Family::V4), (card.forwards_ipv6, Family::V6)];
+        let versions = versions.into_iter().filter(|(forwards, _)| *forwards);
+        (name.clone(), versions.map(|(_, family)| family.clients()).collect())
+    });
+    let (own, forwarding) = (own.collect(), forwarding.collect());
+    Node { links: links.collect(), own, containers, gate, forwarding }
 }
 
 #[cfg(test)]
 mod tests {
-    use portolan_firewall::{Family, Rules};
+    use portolan_firewall::Rules;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_ebpf::{EbpfPlane, Intake};
-use portolan_firewall::{Clients, Verdict};
+use portolan_firewall::{Clients, Family, Verdict};
 use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
 use portolan_overlay::{NodeNetwork, forget_udp_flows, run_filter_program};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
@@ -33,6 +33,8 @@ pub(crate) struct Gate {
     /// The UDP ports whose flows may pass the gate.
     udp: BTreeSet<Frontend>,
     renewed: Option<Instant>,
+    /// True if the nodes use direct server return.
+    direct_return: bool,
     problem: Option<String>,
 }
 
@@ -45,6 +47,11 @@ struct Admitted {
 }
 
 impl Gate {
+    /// Creates a gate whose rules are not known yet.
+    pub(crate) fn new(direct_return: bool) -> Self {
+        Self { direct_return, ..Self::default() }
+    }
+
     /// Makes the rules fit the planes' last step. Returns the frontends whose clients can take the gate.
     pub(crate) fn update<R: DataPlane>(
         &mut self,
@@ -57,7 +64,10 @@ impl Gate {
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
         let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
-        for (frontend, spec) in planes.desired_state() {
+        // The release a160b14, whose records have no `max_records`, would send replies past connection tracking.
+        let mut nodes = snapshot.nodes.values();
+        let is_usable = !self.direct_return || nodes.all(|node| node.max_records.is_some());
+        for (frontend, spec) in planes.desired_state().iter().filter(|_| is_usable) {
             let address = match frontend.address {
                 FrontendAddress::Node => None,
                 FrontendAddress::Ip(ip) => Some(ip),
@@ -229,7 +239,7 @@ fn admit(
         clients = clients.and(&allow.iter().copied().collect());
     }
     if !ipv6 {
-        clients = clients.and(&rules::all(true));
+        clients = clients.and(&Family::V4.clients());
     }
     let uncertain = clients.less(&verdict.open);
     // The kernel cannot tell the flows that the fast path leaves to the relay from others of the same clients.

@@ -138,7 +138,7 @@ pub(crate) fn start(
             status,
             unanswered: unanswered_sender,
             firewall: firewall::Watcher::start(),
-            gate: Gate::default(),
+            gate: Gate::new(config.direct_server_return),
             looks,
             via_docker_user: BTreeSet::new(),
         };

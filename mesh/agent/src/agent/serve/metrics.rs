@@ -108,6 +108,12 @@ impl Counted {
         let fast = &planes.fast;
         expose_status(to, PlaneKind::Relay, relay, planes.relay.served, &planes.relay);
         expose_status(to, PlaneKind::Ebpf, fast.serves, planes.on_fast_path(), &fast.status);
+        for status in planes.frontends.values().filter(|status| self.facts.hidden(status).is_some())
+        {
+            let (spec, frontend) = (&status.spec, &status.spec.frontend);
+            let labels = [&spec.service_name, &port(frontend), &frontend.protocol.to_string()];
+            to.add(&d::HIDDEN_CLIENTS, &labels.map(String::as_str), true);
+        }
         for (kind, stats) in &self.plane.planes {
             for frontend in &stats.frontends {
                 expose_frontend(to, &kind.to_string(), frontend);

@@ -3,6 +3,7 @@
 
 mod docker;
 mod explain;
+mod hidden;
 mod ipv6;
 mod members;
 mod planes;

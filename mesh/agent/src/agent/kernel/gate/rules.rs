@@ -4,11 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::{Display, Write as _},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     sync::Arc,
 };
 
-use portolan_firewall::Clients;
+use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
 
 use crate::agent::kernel::fast_path::LEASE;
@@ -48,12 +48,12 @@ impl Entrance {
 
     /// Returns the conditions for the packets of one IP version, one for each protocol.
     fn conditions(&self, v4: bool) -> Vec<String> {
-        let (ip, clients) = (header(v4), self.clients.and(&all(v4)));
+        let (ip, clients) = (header(v4), self.clients.and(&family(v4).clients()));
         if clients.is_empty() || self.address.is_some_and(|address| address.is_ipv4() != v4) {
             return Vec::new();
         }
         let to = self.address.map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
-        let (listed, others) = (clients.prefixes(), all(v4).less(&clients).prefixes());
+        let (listed, others) = (clients.prefixes(), family(v4).clients().less(&clients).prefixes());
         let from = if others.len() < listed.len() {
             list(others).map(|others| format!("{ip} saddr != {others} "))
         } else {
@@ -129,13 +129,8 @@ chain output {{\ntype nat hook output priority -101\n{own}}}
     }
 }
 
-/// Returns all clients of one IP version.
-pub(super) fn all(v4: bool) -> Clients {
-    if v4 {
-        Clients::range(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into())
-    } else {
-        Clients::range(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::from_bits(u128::MAX).into())
-    }
+const fn family(v4: bool) -> Family {
+    if v4 { Family::V4 } else { Family::V6 }
 }
 
 const fn header(v4: bool) -> &'static str {

@@ -70,6 +70,8 @@ definitions! {
         "1 if the plane serves, 0 if it cannot.";
     PLANE_FRONTENDS = Gauge "portolan_plane_frontends" ["plane", "state"]
         "Frontends of this node, by state: served, or failed and retried.";
+    HIDDEN_CLIENTS = Gauge "portolan_hidden_client_addresses" ["service", "port", "protocol"]
+        "1 for each published port whose tasks do not see the addresses of all clients. `portolan status` shows the reason.";
     PLANE_OPERATIONS = Counter "portolan_plane_operations_total" ["plane", "outcome"]
         "Changes to frontends, by outcome.";
     PLANE_FLOWS = Counter "portolan_plane_flows_total" ["plane", "service", "port", "protocol", "task"]

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView};
-use portolan_plane::{FrontendAddress, PlaneKind};
+use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
 use super::{super::trace::is_asked, Facts};
 use crate::{
@@ -111,7 +111,12 @@ impl Facts {
 
     /// Explains which published ports of this node a client reaches.
     pub(in crate::agent) fn client(&self, ip: IpAddr) -> ExplainedClient {
-        let mut client = ExplainedClient { open: 0, closed: Vec::new() };
+        let mut client = ExplainedClient {
+            open: 0,
+            closed: Vec::new(),
+            by_gate: Vec::new(),
+            hidden: Vec::new(),
+        };
         for spec in portolan_plane::frontends(&self.snapshot).values() {
             if matches!(spec.frontend.address, FrontendAddress::Vip(..)) {
                 continue;
@@ -123,7 +128,14 @@ impl Facts {
                 Some("the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow".to_owned())
             };
             match reason.or_else(|| self.frontend_problem(&spec.frontend)) {
-                None => client.open += 1,
+                None => {
+                    client.open += 1;
+                    match status.map_or(Way::Proxy, |status| status.way(ip)) {
+                        Way::Direct => {}
+                        Way::Gate => client.by_gate.push(spec.frontend.to_string()),
+                        Way::Proxy => client.hidden.push(spec.frontend.to_string()),
+                    }
+                }
                 Some(reason) => {
                     client
                         .closed

@@ -40,6 +40,7 @@ impl Facts {
             plane_reason: status.and_then(FrontendStatus::reason),
             ipv6,
             ipv6_reason,
+            hidden: status.and_then(|status| self.hidden(status)),
             problem: self.frontend_problem(&spec.frontend),
         }
     }

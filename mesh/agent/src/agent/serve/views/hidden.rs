@@ -1,0 +1,56 @@
+//! The ports whose tasks do not see their clients' addresses.
+
+use portolan_plane::{BackendState, FrontendAddress, FrontendStatus, PlaneKind, Server};
+
+use super::Facts;
+
+impl Facts {
+    /// Returns why the tasks of a published port do not see the addresses of some clients, with the remedy.
+    pub(in crate::agent) fn hidden(&self, status: &FrontendStatus) -> Option<String> {
+        let spec = &status.spec;
+        let has_tasks = spec.backends.iter().any(|backend| backend.state == BackendState::Active);
+        let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));
+        // The PROXY protocol passes the address on.
+        if is_vip || !has_tasks || spec.policy.proxy_protocol.is_some() {
+            return None;
+        }
+        if !self.planes.as_ref()?.fast.serves {
+            return Some("the fast path does not serve on this node".to_owned());
+        }
+        if status.left_to_relay.is_some() {
+            return status.left_to_relay.clone();
+        }
+        let tasks = (!status.beyond_reach.is_empty())
+            .then(|| format!("the fast path does not reach {}", status.beyond_reach.join(", ")));
+        let links = self.links_without_gate(status);
+        // Without forwarding no rule's clients can take the gate.
+        let rules = status.rules_without_gate().filter(|_| links.is_none()).map(|rules| {
+            let server = if status.behind == Server::Plane(PlaneKind::Relay) { "the relay" } else { "Docker" };
+            format!("only {server} can serve the clients that may match {rules}; put the rule into DOCKER-USER, without a container's address or bridge")
+        });
+        let reasons: Vec<String> = [tasks, links, rules].into_iter().flatten().collect();
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
+    /// Names the links whose clients need the gate and do not get there, with the settings that change this.
+    fn links_without_gate(&self, status: &FrontendStatus) -> Option<String> {
+        let node = self.overlay.node_network.as_ref()?;
+        let cards = node.uplinks.iter().filter(|_| status.needs_gate());
+        let links = cards.chain(&node.without_ethernet);
+        let links = links.filter_map(|name| Some((name, node.cards.get(name)?)));
+        // In the name of a setting, `/` stands for a dot in the name of a link.
+        let ipv4 = links.clone().filter(|(_, card)| !card.forwards_ipv4);
+        let ipv4 =
+            ipv4.map(|(name, _)| format!("net.ipv4.conf.{}.forwarding=1", name.replace('.', "/")));
+        let lacks_ipv6 =
+            status.spec.has_ipv6_backends() && links.clone().any(|(_, card)| !card.forwards_ipv6);
+        let ipv6 = lacks_ipv6.then(|| "net.ipv6.conf.all.forwarding=1".to_owned());
+        let settings: Vec<String> = ipv4.chain(ipv6).collect();
+        (!settings.is_empty()).then(|| {
+            format!(
+                "the kernel does not forward packets to the gate; sysctl {}",
+                settings.join(" ")
+            )
+        })
+    }
+}
