@@ -4,7 +4,8 @@
 //! - [`Relay`] is the plane. `apply` opens and closes sockets on the calling thread. Each TCP connection stays on one
 //!   of the relay's own threads. Everything else runs on the given tokio runtime.
 //! - TCP: the relay accepts a client, connects to a backend, and tries the next one if that does not answer. Data moves
-//!   through pooled buffers, and through splice(2) in large transfers.
+//!   through pooled buffers, and through splice(2) in large transfers. Urgent data stays urgent, and a reset waits for
+//!   the data before it.
 //! - UDP: each client flow has a connected socket to its backend. Datagrams of equal size are sent together (GSO).
 //!   Replies leave from the address that the client used.
 //! - Virtual addresses: one transparent socket per protocol serves all ports. The caller has to lead the packets there,

@@ -23,10 +23,10 @@ fn bind(inside: &Namespace, port: u16) -> Result<UdpSocket> {
 fn expiries(inside: &Namespace, set: &str) -> Result<Vec<u64>> {
     let listed: Value =
         serde_json::from_str(&inside.run(["nft", "-j", "list", "ruleset"])?.stdout)?;
-    let objects = listed["nftables"].as_array().into_iter().flatten();
+    let objects = listed.get("nftables").and_then(Value::as_array).into_iter().flatten();
     let sets = objects.map(|object| &object["set"]).filter(|found| found["name"] == set);
     let elements = sets.filter_map(|set| set["elem"].as_array()).flatten();
-    Ok(elements.filter_map(|element| element["elem"]["expires"].as_u64()).collect())
+    Ok(elements.filter_map(|element| element.pointer("/elem/expires")?.as_u64()).collect())
 }
 
 fn packet_filters_remember_a_flow_as_long_as_the_service_says(plane: Plane) -> Result<()> {

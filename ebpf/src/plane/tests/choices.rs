@@ -237,7 +237,7 @@ fn a_backend_out_of_reach_keeps_its_share_and_its_flows() {
     on_rig(|rig| {
         let served = spec(Protocol::Tcp, &[LOCAL, REMOTE]);
         rig.upsert(&served);
-        let port = (1..).find(|port| rig.send((CLIENT.0, *port), SYN) == REMOTE).unwrap();
+        let port = (1..3).find(|port| rig.send((CLIENT.0, *port), SYN) == REMOTE).unwrap();
         rig.reply(REMOTE, (CLIENT.0, port), SYN | ACK, b"");
         let peers = std::mem::take(&mut rig.plane.node_config.peers);
         rig.upsert(&served);

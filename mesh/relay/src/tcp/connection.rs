@@ -175,17 +175,16 @@ impl Connection {
         let connected = connect::to_backend(engine, served, peer.ip(), port).await;
         let connected = connected.map_err(|why| refuse(served, client, why)).ok()?;
         let _ = connected.stream.socket().set_tcp_nodelay(true);
+        let mut unsent = Unsent::default();
         if let Some(version) = connected.route.spec.policy.proxy_protocol {
             let destination = client.local_addr().inspect_err(|_| reset(client)).ok()?;
             let header = proxy_protocol::for_tcp(version, *peer, destination);
             // The header always fits into the empty send buffer of a new connection.
             let sent = connected.stream.socket().send(&header);
-            if sent.ok() != Some(header.len()) {
-                reset(client);
-                return None;
-            }
+            // If it fails, the server has reset the connection, and may have answered before.
+            unsent.outward = Backlog::new(&[], sent.ok() != Some(header.len()));
         }
-        let (socket, unsent) = (connected.stream, Unsent::default());
+        let socket = connected.stream;
         Some(Upstream { socket, address: connected.address, reserved: connected.reserved, unsent })
     }
 

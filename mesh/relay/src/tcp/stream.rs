@@ -73,7 +73,11 @@ impl Stream {
             _ => {
                 let stream = Self::new(socket)?;
                 stream.writable().await?;
-                stream.socket().take_error()?.map_or(Ok(stream), Err)
+                // Unlike `SO_ERROR`, this reports no reset while data from before it is waiting.
+                match recv(&stream, &mut [0], RecvFlags::PEEK) {
+                    Ok(_) | Err(Errno::AGAIN) => Ok(stream),
+                    Err(error) => Err(error.into()),
+                }
             }
         }
     }

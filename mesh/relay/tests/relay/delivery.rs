@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use portolan_model::{Protocol, ProxyProtocol};
 use portolan_plane::DataPlane;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -14,7 +15,7 @@ use rustix::{
 use socket2::SockRef;
 
 use crate::{
-    support::{at, connect, is_reset, until},
+    support::{Rig, at, connect, is_reset, server, spec, until},
     tcp::{Pair, pair, reset},
 };
 
@@ -137,6 +138,30 @@ fn an_early_answer_arrives_before_the_reset() {
         refuser.write_all(b"too large").unwrap();
         drop(refuser);
         assert_eq!(bytes_before_reset(&uploader), b"too large");
+    }
+}
+
+/// The reset may arrive before the relay has noticed that it is connected.
+#[test]
+fn a_greeting_arrives_before_an_immediate_reset() {
+    let busy = server(|mut stream| {
+        stream.write_all(b"busy").unwrap();
+        reset(stream);
+    });
+    let (mut rig, mut spec) = (Rig::new(), spec(Protocol::Tcp, &[busy]));
+    for version in [None, Some(ProxyProtocol::V2)] {
+        spec.policy.proxy_protocol = version;
+        rig.serve(&spec);
+        for _ in 0..200 {
+            let client = TcpStream::connect(at(&spec));
+            // The same can happen to the client, also without a relay.
+            if is_reset(&client) {
+                continue;
+            }
+            let client = client.unwrap();
+            client.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            assert_eq!(bytes_before_reset(&client), b"busy");
+        }
     }
 }
 
