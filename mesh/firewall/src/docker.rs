@@ -13,7 +13,7 @@ pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
 impl Rules {
     /// Returns true if Docker has rules for an IP version.
     pub(crate) fn has_docker(&self, family: Family) -> bool {
-        let mut bases = self.bases(family, &[Hook::Forward]);
+        let mut bases = self.bases(Some(family), &[Hook::Forward]);
         bases.any(|(table, base)| {
             table.name == DOCKER_TABLE || table.split_at_docker(base).is_some()
         })

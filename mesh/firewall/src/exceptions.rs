@@ -2,14 +2,13 @@
 //!
 //! The exceptions match only link names and addresses, because older versions of `iptables` cannot list other matches.
 
-use std::{net::Ipv4Addr, ops::RangeInclusive, slice};
+use std::{collections::BTreeSet, net::Ipv4Addr, ops::RangeInclusive, slice};
 
 use crate::{
     BackEnd, Clients, Family, GATE, Link, Rules,
     docker::{DOCKER_TABLE, DOCKER_USER, is_dockers},
-    iptables,
     rule::{Action, Base, Holds, Hook, Packet, Rule, Table, Test},
-    walk::{DEEPEST, MOST_JUMPS, OWN},
+    walk::OWN,
 };
 
 /// The conditions of the gate's exceptions. All conditions are in the words of iptables.
@@ -45,6 +44,8 @@ pub struct Edit {
 /// An exception, the places at which it works, and the best of them. A place is the number of other rules before it.
 type Wanted = (String, RangeInclusive<usize>, usize);
 
+type Filter<'a> = &'a dyn Fn(&Rule) -> bool;
+
 /// A chain that may need exceptions.
 struct Chain<'a> {
     table: &'a Table,
@@ -53,183 +54,164 @@ struct Chain<'a> {
     /// The rules that are no exceptions.
     others: Vec<&'a Rule>,
     /// The exceptions, with their conditions and places.
-    own: Vec<(&'a Rule, &'a str, usize)>,
+    own: Vec<(&'a Rule, String, usize)>,
 }
 
 impl Rules {
     /// Returns the changes after which exactly the chains that would drop these packets have exceptions for them.
     pub fn exceptions(&self, traffic: &Traffic) -> Vec<Edit> {
         let mut edits = Vec::new();
-        let bases =
-            self.tables.iter().flat_map(|table| table.bases.iter().map(move |base| (table, base)));
-        for (table, base) in bases.filter(|(_, base)| base.hook != Hook::Ingress) {
-            let fixed = EARLIER.into_iter().chain([FROM_GATE, TO_GATE]).map(str::to_owned);
-            let parsed = |text| (iptables::rule(&format!("- {text} -j ACCEPT"), |_| false), text);
-            let known: Vec<_> = fixed.chain(for_tasks(base.hook, traffic)).map(parsed).collect();
+        for (table, base) in
+            self.bases(None, &[Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Output])
+        {
+            let known = for_tasks(base.hook, traffic);
+            let is_own = |text: &String| {
+                let is_gates = text == FROM_GATE || text.ends_with(TO_GATE);
+                is_gates || known.contains(text) || EARLIER.contains(&text.as_str())
+            };
             let users = table.split_at_docker(base).map(|_| DOCKER_USER);
             for name in [base.chain.as_str()].into_iter().chain(users) {
                 let mut chain = Chain { table, base, name, others: Vec::new(), own: Vec::new() };
                 for rule in table.rules(name) {
-                    match known.iter().find(|(known, _)| is_same(known, rule)) {
-                        Some((_, text)) => chain.own.push((rule, text, chain.others.len())),
+                    match conditions(rule).filter(is_own) {
+                        Some(text) => chain.own.push((rule, text, chain.others.len())),
                         None => chain.others.push(rule),
                     }
                 }
-                edits.extend(chain.edit(chain.wanted(self, traffic)));
+                let mut wanted = Vec::new();
+                if let Some(networks) = &traffic.networks {
+                    let end = chain.closed_to_tasks(networks);
+                    wanted.extend(known.iter().filter_map(|text| Some(chain.before(text, end?))));
+                    wanted.extend(chain.for_gate(self, traffic, networks));
+                }
+                edits.extend(chain.edit(wanted));
             }
         }
         edits
     }
 }
 
-impl Chain<'_> {
-    fn wanted(&self, rules: &Rules, traffic: &Traffic) -> Vec<Wanted> {
-        let Some(networks) = &traffic.networks else { return Vec::new() };
-        let (hook, all) = (self.base.hook, Clients::all());
-        let last_of_docker = self
-            .others
-            .iter()
-            .rposition(|rule| rule.target().is_some_and(|to| to == DOCKER_USER || is_dockers(to)));
-        let behind_docker = last_of_docker.map(|at| at + 1);
-        // Behind Docker's own rules, which accept the traffic of containers, an exception does not slow that traffic.
-        let before = |text: &str, end: usize| {
-            (text.to_owned(), 0..=end, behind_docker.filter(|at| *at <= end).unwrap_or(0))
+impl<'r> Chain<'r> {
+    /// Returns the place where the chain drops all packets of a network. A rule with other conditions than links and
+    /// whole networks, such as a port, is meant for certain packets.
+    fn closed_to_tasks(&self, networks: &[Clients]) -> Option<usize> {
+        let all = [Family::V4.clients()];
+        let networks = if networks.is_empty() { &all } else { networks };
+        let applies = |rule: &Rule, link: &str, network: &Clients| {
+            let onward = [Link { name: link.to_owned(), clients: network.clone() }];
+            let packet = Packet { link: Some(link), ..self.packet(Family::V4, network, &onward) };
+            rule.applies(&packet, network) == Holds::Yes
         };
-        let packet = Packet {
-            family: Family::V4,
-            protocol: None,
-            port: None,
-            link: None,
-            dialled: &all,
-            onward: None,
-            is_reply: false,
-            at: (hook, self.base.priority),
+        let relevant = |rule: &Rule| {
+            networks.iter().any(|one| applies(rule, "ptbr*", one) || applies(rule, "ptvx*", one))
         };
-        let mut wanted = Vec::new();
+        // Only the fast path sends IPv6 to tasks, and its packets pass no chain.
+        self.closed_at(&relevant, &|_| false).filter(|_| self.table.filters(Family::V4))
+    }
 
-        // Only the fast path sends IPv6 to tasks, and its packets pass no chain. A rule with other conditions than
-        // links and whole networks, such as a port, is meant for certain packets.
-        let is_for_tasks = |rule: &Rule| {
-            let holds = |link: &str, network: &Clients| {
-                let onward = [Link { name: link.to_owned(), clients: network.clone() }];
-                let packet =
-                    Packet { link: Some(link), dialled: network, onward: Some(&onward), ..packet };
-                let is_source = if network.is_empty() {
-                    !rule.source.is_partial()
-                } else {
-                    network.less(&rule.source).is_empty()
-                };
-                is_source && packet.meets(&rule.tests) == Holds::Yes
-            };
-            let none = Clients::none();
-            let mut networks = networks.iter().chain([&none]);
-            rule.source.meets(&Family::V4.clients())
-                && networks.any(|network| holds("ptbr*", network) || holds("ptvx*", network))
-        };
-        if let Some(end) =
-            self.closed_at(&is_for_tasks, &|_| false).filter(|_| self.table.filters(Family::V4))
-        {
-            wanted.extend(for_tasks(hook, traffic).iter().map(|text| before(text, end)));
+    fn for_gate(&self, rules: &Rules, traffic: &Traffic, networks: &[Clients]) -> Vec<Wanted> {
+        let hook = self.base.hook;
+        let is_passed = matches!(hook, Hook::Prerouting | Hook::Forward);
+        if !traffic.has_gate || !is_passed || self.table.name == DOCKER_TABLE {
+            return Vec::new();
         }
-        if !traffic.has_gate
-            || !matches!(hook, Hook::Prerouting | Hook::Forward)
-            || self.table.name == DOCKER_TABLE
-        {
-            return wanted;
-        }
-
         // The gate has IPv4 addresses of a network, and unique local IPv6 addresses.
         let addresses = networks.iter().cloned().chain("fd00::/8".parse()).collect();
         let gate = Link { name: GATE.to_owned(), clients: addresses };
-        let (mut from_gate, mut to_gate) = (Vec::new(), Vec::new());
-        for family in
-            [Family::V4, Family::V6].into_iter().filter(|family| self.table.filters(*family))
-        {
-            let request = Packet { family, onward: Some(slice::from_ref(&gate)), ..packet };
+        let (mut from_gate, mut to_gate, mut texts) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for family in Family::BOTH.into_iter().filter(|family| self.table.filters(*family)) {
+            let (all, addresses) = (family.clients(), gate.clients.and(&family.clients()));
+            let request = self.packet(family, &all, slice::from_ref(&gate));
             let reply = Packet { link: Some(GATE), is_reply: true, ..request };
-            let (clients, addresses) = (family.clients(), gate.clients.and(&family.clients()));
-            let may_apply = |rule: &Rule| {
-                rule.source.meets(&addresses) && reply.meets(&rule.tests) != Holds::No
-            };
-            let applies = |packet: Packet<'_>, sources: &Clients, rule: &Rule| {
-                packet.meets(&rule.tests) == Holds::Yes && sources.less(&rule.source).is_empty()
-            };
-            from_gate.extend(self.closed_at(&may_apply, &|rule| applies(reply, &addresses, rule)));
+            let replies = |rule: &Rule| rule.applies(&reply, &addresses);
+            from_gate.extend(self.closed_at(&|rule| replies(rule) != Holds::No, &|rule| {
+                replies(rule) == Holds::Yes
+            }));
             if hook != Hook::Forward || self.name == DOCKER_USER {
                 continue;
             }
+            let requests = |rule: &Rule| rule.applies(&request, &all);
             let is_default = |rule: &Rule| {
-                let is_general = !rule.names_port() && !rule.tests.iter().any(Test::is_kernel_only);
-                is_general
-                    && clients.less(&rule.source).is_empty()
-                    && request.meets(&rule.tests) != Holds::No
+                let is_special = rule.names_port() || rule.source.is_partial();
+                !is_special
+                    && !rule.tests.contains(&Test::KernelOnly)
+                    && requests(rule) != Holds::No
             };
-            let dockers = Packet { onward: Some(&traffic.containers), ..request };
-            let names_docker = |rule: &Rule| {
-                let is_dockers =
-                    |test| dockers.holds(test) != Holds::No && request.holds(test) == Holds::No;
-                rule.action != Action::Drop
-                    && rule.action != Action::Continue
-                    && rule.tests.iter().any(is_dockers)
-            };
-            if let Some(at) = behind_docker {
-                to_gate.extend(
-                    (at < self.others.len() || self.base.policy.action == Action::Drop)
-                        .then_some(at),
-                );
-            } else if !rules.has_docker(family) || self.reaches(&names_docker) {
-                to_gate
-                    .extend(self.closed_at(&is_default, &|rule| applies(request, &clients, rule)));
+            let default = self.closed_at(&is_default, &|rule| requests(rule) == Holds::Yes);
+            to_gate.extend(self.behind_docker().or(default));
+            if self.behind_docker().is_some() || !rules.has_docker(family) {
+                texts.insert(TO_GATE.to_owned());
+                continue;
+            }
+            // The gate's packets get in by the same links as those that name Docker's bridge or subnet.
+            let dockers = self.packet(family, &all, &traffic.containers);
+            let may_apply = |rule: &Rule| rule.applies(&dockers, &all) != Holds::No;
+            let is_named =
+                |test| dockers.holds(test) != Holds::No && request.holds(test) == Holds::No;
+            for rule in self.reached(&self.others, &may_apply, &mut BTreeSet::new()) {
+                let lets_in = rule.action == Action::Accept || rule.target().is_some();
+                if lets_in && rule.tests.iter().any(is_named) {
+                    let links = rule.tests.iter().find_map(links_in).unwrap_or(vec![String::new()]);
+                    texts.extend(
+                        links.iter().map(|link| format!("{link} {TO_GATE}").trim().to_owned()),
+                    );
+                }
             }
         }
-        wanted.extend(from_gate.into_iter().min().map(|end| before(FROM_GATE, end)));
-        wanted.extend(to_gate.into_iter().min().map(|at| (TO_GATE.to_owned(), at..=at, at)));
-        wanted
+        let from_gate = from_gate.into_iter().min().map(|end| self.before(FROM_GATE, end));
+        let to_gate = to_gate.into_iter().min();
+        let to_gate = texts.into_iter().filter_map(|text| to_gate.map(|at| (text, at..=at, at)));
+        from_gate.into_iter().chain(to_gate).collect()
+    }
+
+    fn packet<'a>(&self, family: Family, dialled: &'a Clients, onward: &'a [Link]) -> Packet<'a> {
+        let at = (self.base.hook, self.base.priority);
+        Packet { onward: Some(onward), at, ..Packet::any(family, dialled) }
+    }
+
+    /// Returns the place behind the last jump to a chain of Docker.
+    fn behind_docker(&self) -> Option<usize> {
+        let is_jump = |to: &str| to == DOCKER_USER || is_dockers(to);
+        Some(self.others.iter().rposition(|rule| rule.target().is_some_and(is_jump))? + 1)
+    }
+
+    /// Returns an exception that works up to a place. Behind Docker's rules it does not slow the traffic of containers.
+    fn before(&self, text: &str, end: usize) -> Wanted {
+        (text.to_owned(), 0..=end, self.behind_docker().filter(|at| *at <= end).unwrap_or(0))
     }
 
     /// Returns the place of the first rule that leads to a drop by rules that are `relevant`, or the end of the chain
     /// if its policy drops. The search ends at a rule that accepts the packets and is `certain`.
-    fn closed_at(
-        &self,
-        relevant: &dyn Fn(&Rule) -> bool,
-        certain: &dyn Fn(&Rule) -> bool,
-    ) -> Option<usize> {
-        let is_open = |rule: &&&Rule| rule.action == Action::Accept && certain(rule);
+    fn closed_at(&self, relevant: Filter<'_>, certain: Filter<'_>) -> Option<usize> {
         let policy = (self.name == self.base.chain).then_some(&self.base.policy);
-        let mut jumps = 0;
-        let rules: Vec<&Rule> = self.others.iter().copied().chain(policy).collect();
-        let drops = |rule: &Rule| rule.action == Action::Drop;
-        let mut before_open = rules.iter().take_while(|rule| !is_open(rule));
-        let first =
-            before_open.find(|rule| self.leads_to(rule, relevant, &drops, 0, &mut jumps))?;
+        let (mut rules, mut seen) = (self.others.iter().copied().chain(policy), BTreeSet::new());
+        let passed = |rule: &&Rule| rule.action != Action::Accept || !certain(rule);
+        let first = rules.clone().take_while(passed).find(|rule| {
+            self.reached(&[rule], relevant, &mut seen)
+                .iter()
+                .any(|rule| rule.action == Action::Drop)
+        })?;
         // The rules of one verdict map have one handle, and nothing fits between them.
-        rules.iter().position(|rule| rule.handle == first.handle)
+        rules.position(|rule| rule.handle == first.handle)
     }
 
-    /// Returns true if the chain, or one that it leads to, has such a rule.
-    fn reaches(&self, is_wanted: &dyn Fn(&Rule) -> bool) -> bool {
-        let mut jumps = 0;
-        self.others.iter().any(|rule| self.leads_to(rule, &|_| true, is_wanted, 0, &mut jumps))
-    }
-
-    fn leads_to(
+    /// Returns the relevant rules among these and in the chains that they lead to, except the chains in `seen`.
+    fn reached(
         &self,
-        rule: &Rule,
-        relevant: &dyn Fn(&Rule) -> bool,
-        is_wanted: &dyn Fn(&Rule) -> bool,
-        depth: usize,
-        jumps: &mut usize,
-    ) -> bool {
-        let next = rule
-            .target()
-            .filter(|to| *to != OWN && !is_dockers(to) && depth < DEEPEST && *jumps < MOST_JUMPS);
-        (is_wanted(rule) || next.is_some())
-            && relevant(rule)
-            && (is_wanted(rule) || {
-                *jumps += 1;
-                let mut rules = next.into_iter().flat_map(|next| self.table.rules(next));
-                rules.any(|rule| self.leads_to(rule, relevant, is_wanted, depth + 1, jumps))
-            })
+        rules: &[&'r Rule],
+        relevant: Filter<'_>,
+        seen: &mut BTreeSet<&'r str>,
+    ) -> Vec<&'r Rule> {
+        let (mut open, mut reached) = (rules.to_vec(), Vec::new());
+        while let Some(rule) = open.pop() {
+            if relevant(rule) {
+                let next =
+                    rule.target().filter(|to| *to != OWN && !is_dockers(to) && seen.insert(to));
+                open.extend(next.into_iter().flat_map(|next| self.table.rules(next)));
+                reached.push(rule);
+            }
+        }
+        reached
     }
 
     /// Returns the commands that delete the exceptions that are useless, and add those that are missing.
@@ -238,10 +220,8 @@ impl Chain<'_> {
         let chain = format!("{} {} {name}", table.family, table.name);
         let (mut commands, mut kept) = (Vec::new(), Vec::new());
         for (rule, text, place) in &self.own {
-            match missing
-                .iter()
-                .position(|(wanted, places, _)| wanted == text && places.contains(place))
-            {
+            let works = |(wanted, places, _): &Wanted| wanted == text && places.contains(place);
+            match missing.iter().position(works) {
                 Some(at) => kept.push((missing.remove(at).0, *place)),
                 None if table.back_end == BackEnd::Nft => {
                     commands.push(format!("delete rule {chain} handle {}", rule.handle))
@@ -274,28 +254,55 @@ fn for_tasks(hook: Hook, traffic: &Traffic) -> Vec<String> {
         Hook::Output => (&["-o ptbr+", "-o ptvx+"], Some("-s")),
         _ => (&["-i ptbr+", "-i ptvx+"], (hook == Hook::Input).then_some("-d")),
     };
-    let resolver = resolver.zip(traffic.resolver).map(|(option, ip)| format!("{option} {ip}"));
+    let resolver = resolver.zip(traffic.resolver).map(|(option, ip)| format!("{option} {ip}/32"));
     links.iter().map(ToString::to_string).chain(resolver).collect()
 }
 
-/// Returns true if two rules do the same to IPv4 packets, for the same conditions.
-fn is_same(one: &Rule, other: &Rule) -> bool {
-    let v4 = |rule: &Rule| rule.source.and(&Family::V4.clients());
-    one.action == other.action
-        && one.tests.len() == other.tests.len()
-        && one.tests.iter().all(|test| other.tests.contains(test))
-        && v4(one) == v4(other)
+/// Returns the conditions of a rule that accepts packets by links and addresses alone.
+fn conditions(rule: &Rule) -> Option<String> {
+    let prefixes = |option, set: &Clients| {
+        set.prefixes().iter().map(|one| format!("{option} {one}")).collect()
+    };
+    let source = rule.source.is_partial().then(|| Some(prefixes("-s", &rule.source)));
+    let tests = rule.tests.iter().map(|test| match test {
+        Test::LinkOut(names) => Some(links("-o", names)),
+        Test::Destination(set) => Some(prefixes("-d", set)),
+        _ => links_in(test),
+    });
+    let single = |texts: Option<Vec<String>>| texts.filter(|all| all.len() == 1)?.pop();
+    let all: BTreeSet<String> = tests.chain(source).map(single).collect::<Option<_>>()?;
+    let is_plain =
+        all.iter().all(|text| text.contains("-i ") || text.contains("-o ")) || all.len() == 1;
+    (rule.action == Action::Accept && is_plain).then(|| Vec::from_iter(all).join(" "))
+}
+
+/// Returns a condition for each link on which a test lets packets arrive.
+fn links_in(test: &Test) -> Option<Vec<String>> {
+    match test {
+        Test::LinkIn(names) => Some(links("-i", names)),
+        Test::Not(test) => match &**test {
+            Test::LinkIn(names) if names.len() == 1 => Some(links("! -i", names)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn links(option: &str, names: &[String]) -> Vec<String> {
+    names.iter().map(|name| format!("{option} {}", name.replace('*', "+"))).collect()
 }
 
 /// Translates the conditions of an exception to a rule of `nft`.
 fn as_nft(conditions: &str) -> String {
+    let conditions = conditions.replace("! -i ", "!i ");
     let words = conditions.split(' ').map(|word| match word {
         "-i" => "iifname ".to_owned(),
+        "!i" => "iifname != ".to_owned(),
         "-o" => "oifname ".to_owned(),
         "-s" => "ip saddr ".to_owned(),
         "-d" => "ip daddr ".to_owned(),
-        link if link.starts_with("pt") => format!("\"{}\" ", link.replace('+', "*")),
-        address => format!("{address} "),
+        address if address.contains('/') => format!("{address} "),
+        link => format!("\"{}\" ", link.replace('+', "*")),
     });
     words.collect::<String>() + "counter accept"
 }

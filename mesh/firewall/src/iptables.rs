@@ -33,7 +33,7 @@ pub(crate) fn tables(back_end: BackEnd, family: Family, output: &str) -> Vec<Tab
                 policy: Rule::new(format!("-t {} -P {name} DROP", table.name), action),
             }));
         } else if let Some(text) = line.strip_prefix("-A ") {
-            let rule = rule(text, |chain| table.chains.contains_key(chain));
+            let rule = rule(text, family, |chain| table.chains.contains_key(chain));
             let chain = text.split(' ').next().unwrap_or_default();
             let rules = table.chains.entry(chain.to_owned()).or_default();
             rules.push(Rule { handle: rules.len() as u64 + 1, ..rule });
@@ -43,7 +43,7 @@ pub(crate) fn tables(back_end: BackEnd, family: Family, output: &str) -> Vec<Tab
 }
 
 /// Parses a rule, which starts with the name of its chain.
-pub(crate) fn rule(text: &str, is_chain: impl Fn(&str) -> bool) -> Rule {
+fn rule(text: &str, family: Family, is_chain: impl Fn(&str) -> bool) -> Rule {
     let mut rule = Rule::new(text.to_owned(), Action::Continue);
     let words = words(text);
     let has = |option| words.contains(&option);
@@ -81,6 +81,12 @@ pub(crate) fn rule(text: &str, is_chain: impl Fn(&str) -> bool) -> Rule {
                 }
             }
             _ if !is_known => {}
+            // For IPv6, an address must have all types of a list, and the node's own are `UNICAST` too.
+            "--src-type" | "--dst-type"
+                if family == Family::V6 && !["LOCAL", "MULTICAST"].contains(&value) =>
+            {
+                rule.tests.push(Test::KernelOnly)
+            }
             "-s" | "--src-range" | "--ctorigsrc" => match addresses(value) {
                 Some(source) => rule.limit_source(&source, not),
                 None => rule.tests.push(Test::KernelOnly),

@@ -97,8 +97,13 @@ impl Rules {
     }
 
     /// Returns the base chains that packets of an IP version pass at these hooks.
-    fn bases(&self, family: Family, hooks: &[Hook]) -> impl Iterator<Item = (&Table, &Base)> {
-        let tables = self.tables.iter().filter(move |table| table.filters(family));
+    fn bases(
+        &self,
+        family: Option<Family>,
+        hooks: &[Hook],
+    ) -> impl Iterator<Item = (&Table, &Base)> {
+        let tables =
+            self.tables.iter().filter(move |table| family.is_none_or(|one| table.filters(one)));
         let bases = tables.flat_map(|table| table.bases.iter().map(move |base| (table, base)));
         bases.filter(|(_, base)| hooks.contains(&base.hook))
     }
@@ -121,6 +126,8 @@ impl Table {
 }
 
 impl Family {
+    const BOTH: [Self; 2] = [Self::V4, Self::V6];
+
     /// Returns all addresses of the IP version.
     pub fn clients(self) -> Clients {
         match self {

@@ -107,19 +107,13 @@ fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
                 }
                 all => compare(&mut rule, left, operator, all),
             },
-            ("vmap", _) => match elements(get(value, "data"), sets) {
+            ("vmap", _) => {
                 // The key `*` stands for all other keys.
-                Some(all)
-                    if lookup.is_none()
-                        && at + 1 == statements.len()
-                        && all
-                            .iter()
-                            .all(|pair| pair.get(0).map(plain).is_some_and(|key| key != "*")) =>
-                {
-                    lookup = Some((get(value, "key"), all, true));
-                }
-                _ => is_unknown = true,
-            },
+                let is_plain = |pair: &Value| pair.get(0).map(plain).is_some_and(|key| key != "*");
+                let all = elements(get(value, "data"), sets).filter(|all| all.iter().all(is_plain));
+                is_unknown |= all.is_none() || lookup.is_some() || at + 1 < statements.len();
+                lookup = lookup.or(all.map(|all| (get(value, "key"), all, true)));
+            }
             ("counter", _) => {}
             ("log" | "flow" | "last" | "ct helper", _) => rule.tests.push(Test::Always(true)),
             ("mangle", _) if HARMLESS.split(' ').any(|name| name == field(get(value, "key")).1) => {

@@ -170,6 +170,11 @@ impl Rule {
         self.source = if not { self.source.less(set) } else { self.source.and(set) };
     }
 
+    /// Checks if the rule applies to a packet from all of these sources.
+    pub(crate) fn applies(&self, packet: &Packet<'_>, sources: &Clients) -> Holds {
+        within(sources, &self.source).min(packet.meets(&self.tests))
+    }
+
     /// Returns the chain that the rule leads to.
     pub(crate) fn target(&self) -> Option<&str> {
         match &self.action {
@@ -199,11 +204,7 @@ impl Test {
     }
 
     pub(crate) fn negated_if(self, not: bool) -> Self {
-        if not { Self::Not(Box::new(self)) } else { self }
-    }
-
-    pub(crate) fn is_kernel_only(&self) -> bool {
-        matches!(self, Self::KernelOnly) || matches!(self, Self::Not(test) if test.is_kernel_only())
+        if not && self != Self::KernelOnly { Self::Not(Box::new(self)) } else { self }
     }
 
     /// Returns the destination ports that the condition mentions.
@@ -216,7 +217,13 @@ impl Test {
     }
 }
 
-impl Packet<'_> {
+impl<'a> Packet<'a> {
+    /// Returns the first packet of any connection to the node.
+    pub(crate) const fn any(family: Family, dialled: &'a Clients) -> Self {
+        let (protocol, port, link, at) = (None, None, None, (Hook::Input, 0));
+        Self { family, protocol, port, link, dialled, onward: None, is_reply: false, at }
+    }
+
     /// Checks if all of these conditions hold.
     pub(crate) fn meets(&self, tests: &[Test]) -> Holds {
         tests.iter().map(|test| self.holds(test)).min().unwrap_or(Holds::Yes)
@@ -225,6 +232,7 @@ impl Packet<'_> {
     pub(crate) fn holds(&self, test: &Test) -> Holds {
         let named = |link: &str, names: &[String]| names.iter().any(|name| is_called(link, name));
         let dialled = || self.dialled.and(&self.family.clients());
+        let is_unaddressed = || self.is_translated() == Holds::No && dialled().is_empty();
         match test {
             Test::LinkIn(names) => {
                 self.link.map_or(Holds::Perhaps, |link| named(link, names).into())
@@ -247,15 +255,9 @@ impl Packet<'_> {
                 let has = |value: u32| ranges.iter().any(|range| range.contains(&(value & mask)));
                 agreed(self.values(*field).into_iter().map(|value| has(value).into()))
             }
-            // A node without addresses has none outside a set either.
-            Test::Not(test)
-                if matches!(**test, Test::Destination(_))
-                    && self.is_translated() == Holds::No
-                    && dialled().is_empty() =>
-            {
-                Holds::No
-            }
             Test::Not(test) => match self.holds(test) {
+                // A node without addresses has none outside a set either.
+                _ if matches!(**test, Test::Destination(_)) && is_unaddressed() => Holds::No,
                 Holds::Yes => Holds::No,
                 Holds::No => Holds::Yes,
                 Holds::Perhaps => Holds::Perhaps,

@@ -99,19 +99,6 @@ struct OverLinks {
     not_all: Clients,
 }
 
-/// The chains of the hook `forward`, as Docker's packet passes them.
-#[derive(Debug, Default)]
-struct Forwarded<'a> {
-    /// The rules of Docker's base chain before Docker's own.
-    before_docker: Found<'a>,
-    /// The chains that these rules jump to, for the relay's packet.
-    asked: Found<'a>,
-    /// The rules behind Docker's own that name the port.
-    behind_docker: Found<'a>,
-    /// The other base chains.
-    others: Found<'a>,
-}
-
 impl Firewall {
     /// Creates the firewall of a node from its rules.
     pub fn new(rules: Rules, node: Node) -> Self {
@@ -194,21 +181,12 @@ impl Firewall {
         let [mut doubted, mut firm, mut optional, mut unaskable, mut gateable, mut ungated] =
             <[Clients; 6]>::default();
         let (mut named, mut at_node) = (Found::default(), Found::default());
-        for (link, family) in
-            node.links.iter().flat_map(|link| [(link, Family::V4), (link, Family::V6)])
+        for (link, family) in node.links.iter().flat_map(|link| Family::BOTH.map(|one| (link, one)))
         {
             let clients = link.clients.and(&family.clients());
             let has_docker = self.rules.has_docker(family);
-            let local = Packet {
-                family,
-                protocol: Some(protocol),
-                port: Some(port),
-                link: Some(&link.name),
-                dialled: &node.own,
-                onward: None,
-                is_reply: false,
-                at: (Hook::Input, 0),
-            };
+            let (protocol, port, name) = (Some(protocol), Some(port), Some(link.name.as_str()));
+            let local = Packet { protocol, port, link: name, ..Packet::any(family, &node.own) };
             let dockers = Packet { onward: Some(&node.containers), ..local };
             let walk = |hooks, packet, counted| self.walk(hooks, packet, &clients, counted);
 
@@ -216,19 +194,13 @@ impl Firewall {
             let early =
                 if has_docker { walk(EARLY, dockers, Counted::All) } else { early_local.clone() };
             let input = walk(&[Hook::Input], local, Counted::Named);
-            let Forwarded { before_docker, asked, behind_docker, others } =
-                self.forwarded(dockers, &clients, has_docker);
+            let [before_docker, asked, behind_docker, others] = self.forwarded(dockers, &clients);
             // Behind the translation, a rule of `prerouting` may drop only Docker's packet, or only the relay's.
             let only_dockers = early.closed.less(&early_local.doubted);
             let only_local = early_local.singled_out.less(&early.doubted).or(&input.doubted);
             let beside = input.closed.or(&behind_docker.closed);
-            refused.add(
-                &clients,
-                &[&beside, &before_docker.closed, &others.closed, &only_dockers]
-                    .into_iter()
-                    .cloned()
-                    .collect(),
-            );
+            let closed = before_docker.closed.or(&others.closed).or(&only_dockers);
+            refused.add(&clients, &closed.or(&beside));
             beside_docker.add(&clients, &beside);
             dropped_early.add(&clients, &early.closed);
             let elsewhere = behind_docker.doubted.or(&others.singled_out);
@@ -238,9 +210,9 @@ impl Firewall {
 
             let limited = others.doubted.clone();
             let mut expected = early;
-            [before_docker, behind_docker, others]
-                .into_iter()
-                .for_each(|found| expected.add(found));
+            expected.add(before_docker);
+            expected.add(behind_docker);
+            expected.add(others);
             let forwards =
                 node.forwarding.get(&link.name).is_some_and(|all| all.meets(&family.clients()));
             if let Some(gate) =
@@ -300,37 +272,34 @@ impl Firewall {
         counted: Counted,
     ) -> Found<'a> {
         let mut all = Found::default();
-        for (table, base) in self.rules.bases(packet.family, hooks) {
+        for (table, base) in self.rules.bases(Some(packet.family), hooks) {
             all.add(Walk::new(table, base, packet, clients, counted).whole());
         }
         all
     }
 
-    fn forwarded<'a>(
-        &'a self,
-        packet: Packet<'a>,
-        clients: &Clients,
-        has_docker: bool,
-    ) -> Forwarded<'a> {
-        let mut all = Forwarded::default();
-        let bases = self.rules.bases(packet.family, &[Hook::Forward]);
+    /// Evaluates `forward` for Docker's packet. The results are for the rules before Docker's own, for the relay's
+    /// packet in the chains that these jump to, for the rules behind Docker's own, and for all other base chains.
+    fn forwarded<'a>(&'a self, packet: Packet<'a>, clients: &Clients) -> [Found<'a>; 4] {
+        let [mut before, mut asked, mut behind, mut others] = <[Found<'_>; 4]>::default();
+        let has_docker = self.rules.has_docker(packet.family);
+        let counted = if has_docker { Counted::All } else { Counted::Bans };
+        let bases = self.rules.bases(Some(packet.family), &[Hook::Forward]);
         for (table, base) in bases.filter(|(table, _)| table.name != DOCKER_TABLE) {
-            let counted = if has_docker { Counted::All } else { Counted::Bans };
-            let mut walk = Walk::new(table, base, packet, clients, counted);
-            let Some((before, behind)) = table.split_at_docker(base) else {
-                all.others.add(walk.whole());
+            let start = |packet| Walk::new(table, base, packet, clients, counted);
+            let (mut walk, mut relays) = (start(packet), start(Packet { onward: None, ..packet }));
+            let Some((first, rest)) = table.split_at_docker(base) else {
+                others.add(walk.whole());
                 continue;
             };
-            all.before_docker.add(walk.part(before));
+            before.add(walk.part(first));
             walk.counted = Counted::Named;
-            all.behind_docker.add(walk.part(behind));
-            let mut walk =
-                Walk::new(table, base, Packet { onward: None, ..packet }, clients, counted);
-            table
-                .jumps_before_docker(base)
-                .for_each(|jump| all.asked.add(walk.part(slice::from_ref(jump))));
+            behind.add(walk.part(rest));
+            for jump in table.jumps_before_docker(base) {
+                asked.add(relays.part(slice::from_ref(jump)));
+            }
         }
-        all
+        [before, asked, behind, others]
     }
 }
 

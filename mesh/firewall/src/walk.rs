@@ -13,8 +13,8 @@ const UFW_POLICY: &str = "ufw-skip-to-policy-";
 /// Portolan's own chain, which sends the relay's packets through `DOCKER-USER`.
 pub(crate) const OWN: &str = "PORTOLAN";
 /// The greatest depth of jumps, and the most jumps that a walk follows. Further jumps have an unknown result.
-pub(crate) const DEEPEST: usize = 32;
-pub(crate) const MOST_JUMPS: usize = 10_000;
+const DEEPEST: usize = 32;
+const MOST_JUMPS: usize = 10_000;
 
 /// The result of a walk: the clients that are kept out, and the rules that keep them out.
 #[derive(Debug, Clone, Default)]
