@@ -405,3 +405,107 @@ COMMIT
     assert_eq!(verdict.open, Clients::all());
     assert!(verdict.deciding.is_empty(), "{verdict:?}");
 }
+
+/// Returns the output of `nft -j` for a table with one chain, which drops the packets that match these statements.
+fn dropping(family: &str, flags: &str, hook: &str, statements: &str) -> Rules {
+    let place = format!(r#""family": "{family}", "table": "t""#);
+    let output = format!(
+        r#"{{"nftables": [{{"table": {{"family": "{family}", "name": "t", "flags": [{flags}]}}}},
+        {{"chain": {{{place}, "name": "c", "type": "filter", "hook": "{hook}", "prio": 0, "policy": "accept"}}}},
+        {{"rule": {{{place}, "chain": "c", "handle": 2, "expr": [{statements} {{"drop": null}}]}}}}]}}"#
+    );
+    let mut rules = Rules::default();
+    rules.add_nft(&output).unwrap();
+    rules
+}
+
+/// Returns a node with a gate for IPv4, on which only `eth0` forwards.
+fn node_with_gate() -> Node {
+    Node {
+        gate: Some(Link { name: "ptg0".to_owned(), clients: clients("10.208.0.128/26") }),
+        forwarding: [("eth0".to_owned(), Clients::all())].into(),
+        ..node(&["eth0", "eth1"])
+    }
+}
+
+#[test]
+fn what_nft_prints_is_understood_or_left_to_the_kernel() {
+    let meta = |key: &str, value: &str| {
+        format!(
+            r#"{{"match": {{"op": "==", "left": {{"meta": {{"key": "{key}"}}}}, "right": {value}}}}},"#
+        )
+    };
+    // The last two are true if the client is open, and if it is certainly dropped.
+    for (family, flags, hook, statements, expected) in [
+        ("inet", "", "prerouting", meta("l4proto", "6"), (false, true)),
+        ("inet", "", "prerouting", meta("l4proto", "17"), (true, false)),
+        ("inet", "", "prerouting", meta("iif", r#""2""#), (false, false)),
+        ("inet", "", "prerouting", r#"{"novelty": null},"#.to_owned(), (false, false)),
+        ("inet", "", "prerouting", r#"{"xt": null},"#.to_owned(), (false, false)),
+        ("inet", r#""dormant""#, "prerouting", String::new(), (true, false)),
+        ("inet", r#""owner""#, "prerouting", String::new(), (false, true)),
+        ("bridge", "", "prerouting", String::new(), (true, false)),
+        ("netdev", "", "ingress", String::new(), (false, false)),
+    ] {
+        let rules = dropping(family, flags, hook, &statements);
+        let verdict = Firewall::new(rules, node_with_gate()).verdict(Tcp, 8080);
+        let client = [192, 0, 2, 9].into();
+        let found = (verdict.open.contains(client), verdict.dropped_early.contains(client));
+        assert_eq!(found, expected, "{family} {flags} {hook} {statements}");
+        assert_eq!((&verdict.relayed, &verdict.gated), (&Clients::all(), &clients(ALL)));
+        assert!(verdict.closed_beside_docker.is_empty());
+    }
+}
+
+#[test]
+fn a_limit_in_another_forward_chain_closes_no_port_without_a_gate() {
+    let rules = || {
+        dropping("inet", "", "forward", r#"{"limit": {"rate": 5, "per": "second", "inv": true}},"#)
+    };
+    let verdict = Firewall::new(rules(), node(&["eth0"])).verdict(Tcp, 8080);
+    assert_eq!((&verdict.open, &verdict.gated), (&Clients::all(), &Clients::none()));
+    let verdict = Firewall::new(rules(), node_with_gate()).verdict(Tcp, 8080);
+    assert_eq!((&verdict.open, &verdict.relayed), (&clients("::/0"), &Clients::all()));
+}
+
+#[test]
+fn dockers_raw_rules_close_nothing_while_the_nodes_addresses_are_unknown() {
+    let raw = "*raw\n:PREROUTING ACCEPT [0:0]\n-A PREROUTING -d 172.17.0.2/32 ! -i docker0 -j DROP\nCOMMIT\n";
+    let mut rules = Rules::default();
+    rules.add_iptables_nft(Family::V4, &format!("{raw}{DOCKER}COMMIT\n"));
+    let node = Node { own: Clients::none(), ..node(&["eth0"]) };
+    assert_eq!(Firewall::new(rules, node).verdict(Tcp, 8080).open, Clients::all());
+}
+
+#[test]
+fn only_rules_beside_dockers_way_restrict_dockers_ports() {
+    let rules = [
+        "DOCKER-USER -s 11.0.0.0/8 -j DROP",
+        "INPUT -s 12.0.0.0/8 -p tcp -m tcp --dport 80 -j DROP",
+    ];
+    assert_eq!(
+        shown(&docker(&rules, &["eth0"]).verdict(Tcp, 80).closed_beside_docker),
+        "12.0.0.0/8"
+    );
+}
+
+#[test]
+fn a_long_list_of_bans_does_not_split_the_gates_clients() {
+    let ban = |n: u32| {
+        format!(
+            "-A DOCKER-USER -s {}/32 -j banned\n",
+            std::net::Ipv4Addr::from_bits((1 << 24) + 2 * n)
+        )
+    };
+    let bans: String = (0..30_000).map(ban).collect();
+    let start = DOCKER.replace(
+        "-A FORWARD -j REJECT",
+        ":banned - [0:0]\n-A FORWARD -o ptg0 -j ACCEPT\n-A FORWARD -j REJECT",
+    );
+    let set = "-A DOCKER-USER -m set --match-set bans src -j DROP\n";
+    let mut rules = Rules::default();
+    rules.add_legacy(Family::V4, &format!("{start}{set}{bans}-A banned -j DROP\nCOMMIT\n"));
+    let verdict = Firewall::new(rules, node_with_gate()).verdict(Tcp, 8080);
+    assert_eq!(verdict.gated, clients(ALL));
+    assert_eq!(clients(ALL).less(&verdict.by_docker_user).prefixes().len(), 30_000);
+}
