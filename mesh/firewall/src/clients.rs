@@ -155,7 +155,7 @@ fn number(ip: IpAddr) -> u128 {
 
 /// Sorts ranges and merges those that overlap or touch.
 fn joined(mut ranges: Ranges) -> Ranges {
-    // The stable sort merges sorted runs in linear time.
+    #[expect(clippy::stable_sort_primitive, reason = "it merges sorted runs in linear time")]
     ranges.sort();
     let mut all = Ranges::with_capacity(ranges.len());
     for (first, last) in ranges {

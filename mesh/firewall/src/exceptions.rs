@@ -73,7 +73,8 @@ impl Rules {
             for name in [base.chain.as_str()].into_iter().chain(users) {
                 let mut chain = Chain { table, base, name, others: Vec::new(), own: Vec::new() };
                 for rule in table.rules(name) {
-                    match conditions(rule).filter(is_own) {
+                    let text = (rule.action == Action::Accept).then(|| conditions(rule)).flatten();
+                    match text.filter(is_own) {
                         Some(text) => chain.own.push((rule, text, chain.others.len())),
                         None => chain.others.push(rule),
                     }
@@ -224,7 +225,7 @@ impl<'r> Chain<'r> {
             match missing.iter().position(works) {
                 Some(at) => kept.push((missing.remove(at).0, *place)),
                 None if table.back_end == BackEnd::Nft => {
-                    commands.push(format!("delete rule {chain} handle {}", rule.handle))
+                    commands.push(format!("delete rule {chain} handle {}", rule.handle));
                 }
                 // Of two equal rules, iptables deletes the first. The next plan corrects that.
                 None => commands.push(format!("-t {} -D {name} {text} -j ACCEPT", table.name)),
@@ -258,7 +259,7 @@ fn for_tasks(hook: Hook, traffic: &Traffic) -> Vec<String> {
     links.iter().map(ToString::to_string).chain(resolver).collect()
 }
 
-/// Returns the conditions of a rule that accepts packets by links and addresses alone.
+/// Returns the conditions of a rule that matches only links, or only one prefix.
 fn conditions(rule: &Rule) -> Option<String> {
     let prefixes = |option, set: &Clients| {
         set.prefixes().iter().map(|one| format!("{option} {one}")).collect()
@@ -273,7 +274,7 @@ fn conditions(rule: &Rule) -> Option<String> {
     let all: BTreeSet<String> = tests.chain(source).map(single).collect::<Option<_>>()?;
     let is_plain =
         all.iter().all(|text| text.contains("-i ") || text.contains("-o ")) || all.len() == 1;
-    (rule.action == Action::Accept && is_plain).then(|| Vec::from_iter(all).join(" "))
+    is_plain.then(|| Vec::from_iter(all).join(" "))
 }
 
 /// Returns a condition for each link on which a test lets packets arrive.

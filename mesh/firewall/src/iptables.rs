@@ -85,7 +85,7 @@ fn rule(text: &str, family: Family, is_chain: impl Fn(&str) -> bool) -> Rule {
             "--src-type" | "--dst-type"
                 if family == Family::V6 && !["LOCAL", "MULTICAST"].contains(&value) =>
             {
-                rule.tests.push(Test::KernelOnly)
+                rule.tests.push(Test::KernelOnly);
             }
             "-s" | "--src-range" | "--ctorigsrc" => match addresses(value) {
                 Some(source) => rule.limit_source(&source, not),

@@ -122,11 +122,11 @@ fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
             }
             ("xt", "target") => rule.action = crate::iptables::action(text(value, "name")),
             ("xt", "match") if text(value, "name") == "comment" => {
-                rule.tests.push(Test::Always(true))
+                rule.tests.push(Test::Always(true));
             }
             // Statements of sets and meters may contain a limit for each client. Older versions of `nft` leave it out.
             ("limit" | "quota" | "ct count" | "set" | "meter", _) | ("xt", "match") => {
-                rule.tests.push(Test::KernelOnly)
+                rule.tests.push(Test::KernelOnly);
             }
             // Older versions do not tell matches of iptables from targets.
             ("xt", _) => {
@@ -219,7 +219,7 @@ fn imply(rule: &mut Rule, header: &str) {
         "tcp" | "maxseg" => rule.tests.push(Test::equals(Field::Protocol, 6)),
         "udp" => rule.tests.push(Test::equals(Field::Protocol, 17)),
         _ if OTHER_HEADERS.split(' ').any(|other| other == header) => {
-            rule.tests.push(Test::Always(false))
+            rule.tests.push(Test::Always(false));
         }
         _ => {}
     }

@@ -218,7 +218,7 @@ impl<'a> Walk<'a> {
                 .extend(step.filter(|_| !unsure.is_empty()).map(|step| (step, unsure.clone())));
             match action {
                 Action::Drop | Action::Unknown if counts => {
-                    self.drop(run.iter().map(|one| one.0), &hit, &unsure, inner)
+                    self.drop(run.iter().map(|one| one.0), &hit, &unsure, inner);
                 }
                 Action::Accept => self.found.accepts_by_name |= inner.named,
                 Action::Return => returned = returned.or(&hit),

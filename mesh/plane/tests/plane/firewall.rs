@@ -106,8 +106,8 @@ fn the_status_names_the_rule_that_limits_a_port() {
 fn the_status_names_a_rule_of_prerouting_although_the_kernel_applies_it() {
     let raw = "COMMIT\n*raw\n:PREROUTING ACCEPT [0:0]\n-A PREROUTING -s 10.0.0.0/8 -j DROP\n";
     let (planes, status) = status(filter(raw), &[]);
-    let relayed = planes.relay().dump().unwrap().into_values().next().unwrap();
-    assert_eq!(relayed.policy.allow, Clients::all());
+    let relayed = planes.relay().dump().unwrap();
+    assert_eq!(relayed.values().next().unwrap().policy.allow, Clients::all());
     let refusal = status.refusal([10, 0, 0, 1].into()).unwrap();
     assert!(refusal.starts_with("the rule `PREROUTING -s 10.0.0.0/8 -j DROP`"), "{refusal}");
     assert_eq!(status.refusal([11, 0, 0, 1].into()), None);
