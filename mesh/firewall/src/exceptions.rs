@@ -187,10 +187,11 @@ impl<'r> Chain<'r> {
         let policy = (self.name == self.base.chain).then_some(&self.base.policy);
         let (mut rules, mut seen) = (self.others.iter().copied().chain(policy), BTreeSet::new());
         let passed = |rule: &&Rule| rule.action != Action::Accept || !certain(rule);
+        let drops = |rule: &Rule| rule.action == Action::Drop;
         let first = rules.clone().take_while(passed).find(|rule| {
-            self.reached(&[rule], relevant, &mut seen)
-                .iter()
-                .any(|rule| rule.action == Action::Drop)
+            let returns = matches!(rule.action, Action::Return | Action::Goto(_));
+            returns && policy.is_some_and(drops) && relevant(rule)
+                || self.reached(&[rule], relevant, &mut seen).into_iter().any(drops)
         })?;
         // The rules of one verdict map have one handle, and nothing fits between them.
         rules.position(|rule| rule.handle == first.handle)
