@@ -19,8 +19,8 @@ pub(crate) fn docker_tables() -> String {
     let table = |family| {
         format!(
             "table {family} docker-bridges {{
-                chain in {{ ct status dnat accept; drop; }}
-                map jumps {{ type ifname : verdict; elements = {{ docker_gwbridge : jump in }}; }}
+                chain published {{ ct status dnat accept; drop; }}
+                map jumps {{ type ifname : verdict; elements = {{ docker_gwbridge : jump published }}; }}
                 chain filter-FORWARD {{ type filter hook forward priority 0; oifname vmap @jumps; }}
             }}\n"
         )
