@@ -107,19 +107,13 @@ fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
                 }
                 all => compare(&mut rule, left, operator, all),
             },
-            ("vmap", _) => match elements(get(value, "data"), sets) {
+            ("vmap", _) => {
                 // The key `*` stands for all other keys.
-                Some(all)
-                    if lookup.is_none()
-                        && at + 1 == statements.len()
-                        && all
-                            .iter()
-                            .all(|pair| pair.get(0).map(plain).is_some_and(|key| key != "*")) =>
-                {
-                    lookup = Some((get(value, "key"), all, true));
-                }
-                _ => is_unknown = true,
-            },
+                let is_plain = |pair: &Value| pair.get(0).map(plain).is_some_and(|key| key != "*");
+                let all = elements(get(value, "data"), sets).filter(|all| all.iter().all(is_plain));
+                is_unknown |= all.is_none() || lookup.is_some() || at + 1 < statements.len();
+                lookup = lookup.or(all.map(|all| (get(value, "key"), all, true)));
+            }
             ("counter", _) => {}
             ("log" | "flow" | "last" | "ct helper", _) => rule.tests.push(Test::Always(true)),
             ("mangle", _) if HARMLESS.split(' ').any(|name| name == field(get(value, "key")).1) => {
@@ -128,11 +122,11 @@ fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
             }
             ("xt", "target") => rule.action = crate::iptables::action(text(value, "name")),
             ("xt", "match") if text(value, "name") == "comment" => {
-                rule.tests.push(Test::Always(true))
+                rule.tests.push(Test::Always(true));
             }
             // Statements of sets and meters may contain a limit for each client. Older versions of `nft` leave it out.
             ("limit" | "quota" | "ct count" | "set" | "meter", _) | ("xt", "match") => {
-                rule.tests.push(Test::KernelOnly)
+                rule.tests.push(Test::KernelOnly);
             }
             // Older versions do not tell matches of iptables from targets.
             ("xt", _) => {
@@ -225,7 +219,7 @@ fn imply(rule: &mut Rule, header: &str) {
         "tcp" | "maxseg" => rule.tests.push(Test::equals(Field::Protocol, 6)),
         "udp" => rule.tests.push(Test::equals(Field::Protocol, 17)),
         _ if OTHER_HEADERS.split(' ').any(|other| other == header) => {
-            rule.tests.push(Test::Always(false))
+            rule.tests.push(Test::Always(false));
         }
         _ => {}
     }
