@@ -125,9 +125,11 @@ impl<'r> Chain<'r> {
             let request = self.packet(family, &all, slice::from_ref(&gate));
             let reply = Packet { link: Some(GATE), is_reply: true, ..request };
             let replies = |rule: &Rule| rule.applies(&reply, &addresses);
-            from_gate.extend(self.closed_at(&|rule| replies(rule) != Holds::No, &|rule| {
-                replies(rule) == Holds::Yes
-            }));
+            // The users' chain gets an exception only if it is certainly needed. The base chain has one before it anyway.
+            let least = if self.name == DOCKER_USER { Holds::Yes } else { Holds::Perhaps };
+            from_gate.extend(
+                self.closed_at(&|rule| replies(rule) >= least, &|rule| replies(rule) == Holds::Yes),
+            );
             if hook != Hook::Forward || self.name == DOCKER_USER {
                 continue;
             }

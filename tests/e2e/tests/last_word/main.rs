@@ -4,5 +4,6 @@
 mod gate;
 mod own_packets;
 mod proof;
+mod rules;
 mod sizes;
 mod world;

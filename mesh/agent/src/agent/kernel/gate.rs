@@ -52,7 +52,7 @@ impl Gate {
         Self { direct_return, ..Self::default() }
     }
 
-    /// Makes the rules fit the planes' last step. Returns the frontends whose clients can take the gate.
+    /// Makes the rules fit the planes' last step. Returns the frontends whose outside clients can take the gate.
     pub(crate) fn update<R: DataPlane>(
         &mut self,
         planes: &mut Planes<R, EbpfPlane>,
@@ -121,7 +121,9 @@ impl Gate {
         self.problem = done.err().map(|error| {
             format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat and nft_socket")
         });
-        if self.applied.is_some() { frontends } else { BTreeSet::new() }
+        let mut cards = node.cards.values();
+        let has_clients = cards.any(|card| card.forwards_ipv4 && !card.has_containers);
+        if self.applied.is_some() && has_clients { frontends } else { BTreeSet::new() }
     }
 
     /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
