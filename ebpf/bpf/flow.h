@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /* Flows: follows their state by their packets, and detects their end. */
 #pragma once
-#include "packet.h"
+#include "tunnel.h"
 
 #define MS 1000000ull
 /* The time after which a client that repeats itself without an answer goes to another backend. The first retransmission

@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /* Packets that do not fit the tunnel or the link to a client. Redirected packets bypass the kernel's own check. */
 #pragma once
-#include "packet.h"
+#include "rewrite.h"
 
 /* An ICMP error: its headers, and the start of the packet that caused it (RFC 792, RFC 1191). */
 struct error {

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -17,6 +18,8 @@ use crate::{
     maps::read,
 };
 
+/// The longest wait for the first probe.
+const OWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time for which a node that does not return probes is still believed, as its record says.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -73,11 +76,17 @@ impl EbpfPlane {
         let peers: BTreeMap<NodeId, Ipv4Addr> = peers.map(|(id, ip)| (*id, *ip)).collect();
         let targets = peers.values().chain(proven.is_empty().then_some(&own));
         let sent = targets.filter(|to| self.probe(own, **to, network)).count();
-        // The kernel usually passes a packet to this node on before the call returns. An answer of a peer proves as much.
-        let proof = match (read(&self.maps.proven, "the proofs")?.is_empty(), sent) {
-            (false, _) => Proof::Passed,
-            (true, 0) => Proof::NotSent,
-            (true, _) => Proof::Lost,
+        // The kernel passes a packet to this node on before the call returns, unless it is busy. An answer of a peer proves
+        // as much.
+        let has_answer = || self.maps.proven.keys().next().is_some();
+        let (begun, is_first) = (Instant::now(), self.proofs.own == Proof::Pending);
+        while is_first && sent > 0 && !has_answer() && begun.elapsed() < OWN_TIMEOUT {
+            thread::park_timeout(Duration::from_millis(2));
+        }
+        let proof = match (has_answer(), sent) {
+            (true, _) => Proof::Passed,
+            (false, 0) => Proof::NotSent,
+            (false, _) => Proof::Lost,
         };
         let members: BTreeSet<u32> =
             self.node_config.peers.values().chain([&own]).map(|ip| host_order(*ip)).collect();

@@ -292,7 +292,7 @@ impl Rig {
     }
 }
 
-/// The kinds of labels in `bpf/packet.h`.
+/// The kinds of labels in `bpf/tunnel.h`.
 const TO_TASK: u8 = 0x71;
 const TO_CLIENT: u8 = 0x72;
 const NOT_HERE: u8 = 0x73;

@@ -60,6 +60,8 @@ pub struct Verdict {
     pub open: Clients,
     /// Clients whose packets the kernel judges on their way to the gate as it would on their way to a container of Docker.
     pub gated: Clients,
+    /// Clients for whom only the kernel can decide, and who are not in `gated`.
+    pub ungated: Clients,
     /// Clients whose packets certainly reach a process on the node. Default policies may keep out the
     /// others, but do not concern published ports on the fast path.
     pub let_in: Clients,
@@ -257,6 +259,7 @@ impl Firewall {
             let_in: Clients::all().less(&at_node.doubted),
             closing: texts(&named.closing),
             deciding: texts(&named.deciding),
+            ungated: undecided.less(&gated),
             by_docker_user,
             gated,
             open,
@@ -289,6 +292,10 @@ impl Firewall {
             let start = |packet| Walk::new(table, base, packet, clients, counted);
             let (mut walk, mut relays) = (start(packet), start(Packet { onward: None, ..packet }));
             let Some((first, rest)) = table.split_at_docker(base) else {
+                // Docker would accept its packets before all rules of this chain.
+                if table.name == "filter" && base.chain == "FORWARD" && !has_docker {
+                    walk.counted = Counted::Named;
+                }
                 others.add(walk.whole());
                 continue;
             };

@@ -7,7 +7,7 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{GateLinks, INGRESS_VNI, MacAddress, claims, ipv6_of};
 
 use crate::{
-    IPV6_MIN_MTU, OverlayError,
+    IPV6_MIN_MTU, Overlay, OverlayError,
     error::Doing,
     links::by_name,
     names::{GATE, GATE_FAR_END, GATE_METRIC},
@@ -27,10 +27,22 @@ pub(crate) struct Gate {
     routed: Option<(u32, u32, BTreeSet<IpNetwork>)>,
 }
 
+impl Overlay {
+    /// Creates the gate if the fast path can use it, and repairs it. It stays, because flows may pass it.
+    pub(crate) fn follow_gate(&mut self, links: &[Link], forwards: bool) -> Option<GateLinks> {
+        let is_wanted = find(links).is_some() || (forwards && self.filter.has_fast_path);
+        let is_clean = self.subnets.as_ref().is_some_and(BTreeSet::is_empty);
+        let subnet = self.known.get(&INGRESS_VNI).filter(|_| is_wanted && !is_clean)?.subnet;
+        let gate =
+            self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), self.mtu);
+        gate.map_err(|error| self.follow_errors.push(format!("the gate: {error}"))).ok()
+    }
+}
+
 impl Gate {
     /// Creates or repairs the gate. `subnet` is that of the ingress network, and `elsewhere` are the ranges to which the
     /// node's own routes lead. With the overlay's `mtu`, the kernel itself answers packets that do not fit the tunnel.
-    pub(crate) fn ensure(
+    fn ensure(
         &mut self,
         netlink: &mut Netlink,
         present: &[Link],
@@ -85,7 +97,7 @@ impl Gate {
         Ok(GateLinks { near_end: near.name, far_end: far.name, ranges })
     }
 
-    /// Makes the next call of [`Self::ensure`] set the routes again, which another program may have removed.
+    /// Makes the next look set the routes again, which another program may have removed.
     pub(crate) fn doubt(&mut self) {
         if let Some((index, ..)) = &mut self.routed {
             *index = 0;
@@ -94,7 +106,7 @@ impl Gate {
 }
 
 /// Returns the kernel's end of the gate.
-pub(crate) fn find(present: &[Link]) -> Option<&Link> {
+fn find(present: &[Link]) -> Option<&Link> {
     present.iter().find(|link| link.name == GATE)
 }
 

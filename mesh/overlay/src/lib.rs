@@ -58,7 +58,7 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{Card, GateLinks, INGRESS_VNI, Snapshot, TaskId};
+use portolan_model::{Card, INGRESS_VNI, Snapshot, TaskId};
 
 use crate::{
     alias::Alias,
@@ -442,16 +442,6 @@ impl Overlay {
     pub fn problems(&self) -> Vec<String> {
         let problems = self.problems.iter().chain(&self.follow_errors).cloned();
         problems.chain(self.filter.problems()).collect()
-    }
-
-    /// Creates the gate if the fast path can use it, and repairs it. It stays, because flows may pass it.
-    fn follow_gate(&mut self, links: &[Link], forwards: bool) -> Option<GateLinks> {
-        let is_wanted = gate::find(links).is_some() || (forwards && self.filter.has_fast_path);
-        let is_clean = self.subnets.as_ref().is_some_and(BTreeSet::is_empty);
-        let subnet = self.known.get(&INGRESS_VNI).filter(|_| is_wanted && !is_clean)?.subnet;
-        let gate =
-            self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), self.mtu);
-        gate.map_err(|error| self.follow_errors.push(format!("the gate: {error}"))).ok()
     }
 
     /// Reads the addresses of the next task in turn, because the kernel does not report changes in other namespaces.

@@ -111,9 +111,7 @@ impl Limits {
 
     /// Returns true if the gate takes all clients for whom only the kernel can decide.
     fn gates_all(&self, spec: &FrontendSpec) -> bool {
-        let verdict = &self.verdict;
-        let admitted = verdict.relayed.or(&verdict.by_docker_user);
-        let left = admitted.less(&verdict.open).less(&verdict.gated).less(&verdict.dropped_early);
+        let left = &self.verdict.ungated;
         let has_more = if spec.has_ipv6_backends() {
             !left.is_empty()
         } else {

@@ -136,7 +136,7 @@ fn a_task_that_calls_a_service_is_a_client() {
         drop(tracer);
         let mut tracer = listen(rig, filter(vip.1));
         let event = told(rig, &mut tracer, FROM_TASK, &syn);
-        assert_eq!(as_ends(event.after), (shifted(caller), REMOTE));
+        assert_eq!(as_ends(event.after), (caller, REMOTE));
         assert!(matches!(
             event.verdict,
             Verdict::Forwarded { location: TaskLocation::Tunnel(NODE_2), .. }

@@ -2,6 +2,7 @@
 
 mod node_config;
 mod pins;
+mod proof;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -281,15 +282,7 @@ impl FastPath {
             self.note(Err(vec![error.into()]));
             true
         });
-        let peers = plane.unproven_peers().iter().filter_map(|id| snapshot.node(id));
-        let peers: Vec<&str> = peers.map(|node| node.name.as_str()).collect();
-        let unproven = match plane.proof() {
-            Proof::NotSent => Some("the kernel does not let the fast path send a test packet into the tunnel, so the relay serves; use a newer kernel".to_owned()),
-            Proof::Lost => Some("a test packet of the fast path did not come back through the tunnel, so the relay serves; let the node's own packets to the overlay's UDP port through its firewall".to_owned()),
-            Proof::Pending | Proof::Passed => (!peers.is_empty()).then(|| {
-                format!("test packets of the fast path do not come back from {}, so the relay serves the tasks there; run `portolan netcheck`", peers.join(", "))
-            }),
-        };
+        let unproven = proof::problem(plane, snapshot);
         if let Some(reason) = unproven.as_ref().filter(|_| changed) {
             tracing::warn!("{reason}");
         }

@@ -60,6 +60,10 @@ impl Gate {
         node: &NodeNetwork,
     ) -> BTreeSet<Frontend> {
         let (Some(links), Some(plane)) = (&node.gate, planes.fast_path()) else {
+            // The rules must not lead to links that are gone.
+            if self.applied.is_some() {
+                self.close(Some(node));
+            }
             return BTreeSet::new();
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
@@ -148,11 +152,11 @@ impl Gate {
         self.renewed = Some(Instant::now());
     }
 
-    /// Removes the rules, because the node has no fast path. Only the first call does anything.
+    /// Removes the rules, because the node has no fast path or no gate. Does nothing if they are known to be gone.
     pub(crate) fn close(&mut self, node: Option<&NodeNetwork>) {
         let Some(node) = node.filter(|_| self.is_open != Some(false)) else { return };
+        self.problem = clean().err();
         if let Some(links) = &node.gate {
-            self.problem = clean().err();
             forget(&links.ranges, |_| true);
         }
         (self.applied, self.is_open) = (None, Some(false));

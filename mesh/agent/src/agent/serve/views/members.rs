@@ -147,7 +147,9 @@ impl Facts {
     fn let_in(&self, from: IpAddr, port: u16) -> String {
         let firewall = self.firewall();
         let verdict = firewall.verdict(Protocol::Udp, port);
-        let rule = verdict.closing.first().filter(|_| !verdict.open.contains(from));
+        let closed = [&verdict.closed_beside_docker, &verdict.dropped_early];
+        let rule =
+            verdict.closing.first().filter(|_| closed.iter().any(|some| some.contains(from)));
         if let Some(rule) = rule.filter(|rule| !firewall.opener_overrides(rule)) {
             return format!("this node's rule `{rule}` drops UDP port {port}; let {from} through");
         }

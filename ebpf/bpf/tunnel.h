@@ -1,0 +1,111 @@
+/* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
+/* The networks, and the form of packets in their tunnel. */
+#pragma once
+#include "rewrite.h"
+
+/* Returns the network of a task's link, or 0 if there is none. */
+static __always_inline __u32 network_of(__u32 ifindex)
+{
+	__u32 *network = bpf_map_lookup_elem(&links, &ifindex);
+	return network ? *network : 0;
+}
+
+/* The node that sent a packet through the tunnel, in host order, and the network of the packet's VNI. 0 means none. */
+struct origin {
+	__u32 node, network;
+	__u32 has_key; /* the kernel has attached the tunnel's metadata to the packet */
+};
+
+static __always_inline void read_origin(struct __sk_buff *skb, struct origin *origin)
+{
+	struct bpf_tunnel_key key = {};
+	/* Packets of the VXLAN link always have a key. Tests run the programs on packets without one. */
+	if (bpf_skb_get_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, 0)) {
+		*origin = (struct origin){skb->mark, network_of(skb->ifindex), 0};
+		return;
+	}
+	__u32 *network = bpf_map_lookup_elem(&vnis, &key.tunnel_id);
+	*origin = (struct origin){key.remote_ipv4, network ? *network : 0, 1};
+}
+
+/* Returns true if an address belongs to a node, a task or a service on the network. */
+static __always_inline int is_on(const struct network *network, const struct address *ip)
+{
+	if ((ip->word[3] & network->mask) != network->subnet)
+		return 0;
+	if (ip->word[0] && (ip->word[0] != network->prefix[0] || ip->word[1] != network->prefix[1] || ip->word[2] != network->prefix[2]))
+		return 0;
+	struct range_key key = {.length = 64, .range = {.vni = network->vni, .ip = ip->word[3]}};
+	return bpf_map_lookup_elem(&ranges, &key) != 0;
+}
+
+/* Returns the size of the largest packet that a network's tunnel carries. The kernel fragments it where necessary. */
+static __always_inline __u32 mtu_of(const struct network *network, const struct packet *p)
+{
+	return p->v6 && network->mtu < IPV6_MIN_MTU ? IPV6_MIN_MTU : network->mtu;
+}
+
+/* Returns true if an address is this node's IPv4 address on the network. It may be outside the subnet. */
+static __always_inline int is_gateway(const struct network *network, const struct address *ip)
+{
+	return !ip->word[0] && ip->word[3] == network->gateway;
+}
+
+/* Lowers the MSS that a SYN or SYN-ACK offers to what fits the tunnel. */
+static __always_inline void clamp_mss(struct __sk_buff *skb, const struct packet *p, const struct network *network)
+{
+	if (!(p->tcp & TCP_SYN))
+		return;
+	__u32 l4 = p->v6 ? L4_OF_V6 : L4;
+	clamp(skb, l4, mtu_of(network, p) - (l4 - ETH_HLEN) - 20);
+}
+
+/* The Ethernet header of the fast path's packets in the tunnel. It names the task to which, or from which, a packet
+ * goes. The packet itself keeps the addresses that the client sees, and only the task's node replaces them. All other
+ * packets in the tunnel have the Ethernet addresses of nodes, which begin with 02:70 (mesh/overlay/src/names.rs). */
+struct label {
+	__u8 local, kind; /* 02, and TO_TASK, TO_CLIENT, ASK_TASK or NOT_HERE */
+	__be32 task;	  /* the task's IPv4 address */
+	__u8 source; /* 02, because a source must not be a multicast address */
+	__u8 asked; /* ASK_TASK and NOT_HERE: the number of backends that were asked; see `search` in client.h. TO_TASK: DELIVER_ bits. */
+	__be16 port;	  /* the task's port */
+	__be16 idle;	  /* the idle timeout in seconds; 0 is none. ASK_TASK and NOT_HERE: the slot where the search began. */
+} __attribute__((packed, aligned(2)));
+
+#define TO_TASK 0x71
+#define TO_CLIENT 0x72
+/* The task's node does not know the connection, and returns the packet. */
+#define NOT_HERE 0x73
+/* Only for a task that knows the connection. */
+#define ASK_TASK 0x74
+/* Never in the tunnel: the packet passes the VXLAN link once more, and leaves by the link in `task` (exit.h). */
+#define ONWARD 0x75
+/* Replies must pass the client's node. */
+#define DELIVER_NO_DIRECT 1
+/* The client is a task that dialled a virtual address. */
+#define DELIVER_FROM_TASK 2
+/* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
+#define ONLY_ONE 255
+
+static __always_inline int is_labelled(const struct label *label)
+{
+	return label->kind >= TO_TASK && label->kind <= ASK_TASK;
+}
+
+/* Prepares a packet for the tunnel to a node. It then has to leave by the network's link. Returns 0 on success. */
+__noinline int encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const struct label *label)
+{
+	struct network *network = bpf_map_lookup_elem(&networks, &id);
+	if (!label || !network)
+		return -1;
+	struct bpf_tunnel_key key = {
+		.tunnel_id = network->vni,
+		.remote_ipv4 = node,
+		.local_ipv4 = network->underlay,
+		.tunnel_ttl = 64,
+	};
+	/* With the short key the kernel chooses the source address. proof.h finds out if the other node accepts that. */
+	if (bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) && bpf_skb_set_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, BPF_F_ZERO_CSUM_TX))
+		return -1;
+	return put(skb, 0, *label);
+}
