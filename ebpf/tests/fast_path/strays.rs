@@ -25,7 +25,7 @@ fn ask(socket: &UdpSocket, to: SocketAddr) -> Result<Vec<u8>> {
 }
 
 /// Returns what a node sends to another one through the tunnel: a datagram in a packet in a frame, with the tunnel's
-/// header. The frame names the task to which or from which the packet goes (`struct label` of `bpf/packet.h`).
+/// header. The frame names the task to which or from which the packet goes (`struct label` of `bpf/tunnel.h`).
 fn tunnelled(
     vni: u32,
     kind: u8,
