@@ -28,7 +28,12 @@ fn told(rig: &mut Rig, tracer: &mut Tracer, program: &str, packet: &[u8]) -> Tra
     let event = event.expect("an event");
     assert!(events.len() <= 1, "{events:?}");
     if verdict == REDIRECT && !event.icmp_error {
-        assert_eq!(as_ends(event.after), ends(&after));
+        // The client's node does not know the port under which a task sees another task.
+        let (from, to) = as_ends(event.after);
+        assert_eq!(
+            (if from.0 == LOCAL.0 && to == REMOTE { shifted(from) } else { from }, to),
+            ends(&after)
+        );
     }
     event
 }

@@ -373,15 +373,8 @@ fn the_gate_has_exceptions_behind_dockers_rules_while_its_link_exists() -> Resul
             "-A FORWARD -i eth8 -j REJECT",
         ];
         run("ip", "link add ptg0 type veth peer name ptg1")?;
-        let replies = ["-A FORWARD -i ptg0 -j ACCEPT", "-A DOCKER-USER -i ptg0 -j ACCEPT"];
-        become_rules(&[
-            replies[0],
-            user,
-            docker,
-            "-A FORWARD -o ptg0 -j ACCEPT",
-            last,
-            replies[1],
-        ])?;
+        let (replies, requests) = ("-A FORWARD -i ptg0 -j ACCEPT", "-A FORWARD -o ptg0 -j ACCEPT");
+        become_rules(&[replies, user, docker, requests, last])?;
         run("ip", "link delete ptg0")?;
         become_rules(&[user, docker, last])?;
         let cleaned = cluster.overlays[0].run(Overlay::clean);
