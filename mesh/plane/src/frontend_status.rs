@@ -95,7 +95,12 @@ impl FrontendStatus {
     /// Returns the rules whose clients cannot take the gate, or `None` if there are none.
     pub fn rules_without_gate(&self) -> Option<String> {
         let limits = self.limits.as_ref().filter(|_| self.needs_gate())?;
-        (!limits.gates_all(&self.spec)).then(|| listed(&limits.verdict.deciding))
+        // The gate passes `DOCKER-USER`, so any other rule is the likelier cause.
+        let all = &limits.verdict.deciding;
+        let others: BTreeSet<String> =
+            all.iter().filter(|rule| !rule.starts_with("DOCKER-USER ")).cloned().collect();
+        (!limits.gates_all(&self.spec))
+            .then(|| listed(if others.is_empty() { all } else { &others }))
     }
 
     /// Returns why the node's firewall keeps a client from the frontend, or `None` if it does not.

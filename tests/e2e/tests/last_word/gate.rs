@@ -93,6 +93,13 @@ fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> 
     let status = says(&["status"], "take the gate")?;
     ensure!(!status.contains("do not see") && hidden()? < 1.0, "{status}");
     says(&["explain", &client], "*:8080/udp through the firewall and the gate")?;
+    // The gate's packets do not pass this chain.
+    let limit = "INPUT -p tcp -m tcp --dport 7007 -m mark --mark 0x9 -j DROP";
+    iptables(&cluster, &format!("-A {limit}"))?;
+    says(
+        &["status"],
+        &format!("only the relay can serve the clients that may match the rule `{limit}`"),
+    )?;
     n1.set_sysctl("net.ipv4.conf.eth0.forwarding", "0")?;
     says(
         &["status"],
