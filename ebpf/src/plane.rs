@@ -230,9 +230,8 @@ impl DataPlane for EbpfPlane {
     }
 
     fn apply(&mut self, plan: &Plan) -> Vec<Failure> {
-        let has_udp = |plane: &Self| plane.served.keys().any(sockets::needs_udp_hooks);
-        let had_udp =
-            plan.ops.iter().all(|op| !sockets::needs_udp_hooks(op.frontend())) || has_udp(self);
+        let adds_first_udp_port = plan.ops.iter().any(|op| sockets::needs_udp_hooks(op.frontend()))
+            && !self.served.keys().any(sockets::needs_udp_hooks);
         let mut failures = Vec::new();
         for op in &plan.ops {
             let done = match op {
@@ -242,7 +241,7 @@ impl DataPlane for EbpfPlane {
             failures
                 .extend(done.err().map(|error| Failure { frontend: op.frontend().clone(), error }));
         }
-        if !had_udp && self.node_config.cards.values().any(Card::forwards) {
+        if adds_first_udp_port && self.node_config.cards.values().any(Card::forwards) {
             // The next call of `configure` reports the errors.
             drop(self.settle_links());
         }

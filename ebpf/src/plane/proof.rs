@@ -43,7 +43,7 @@ pub(super) struct Proofs {
     own: Proof,
     /// The nodes that have not returned a probe yet, with the time of the first one.
     waiting: BTreeMap<NodeId, Instant>,
-    /// Those of them whose time is up.
+    /// The nodes that have waited for longer than [`PEER_TIMEOUT`].
     failed: BTreeSet<NodeId>,
 }
 

@@ -46,23 +46,27 @@ fn rules_of_hardening_guides_close_what_they_close_for_docker(plane: Plane) -> R
         let line = format!("echo x | socat -t1 - TCP:{},connect-timeout=1 | grep x", node.at(port));
         anyhow::Ok(!cluster.client.output(["sh", "-c", &line])?.status.success())
     };
-    for (number, (hook, rule, closes)) in RULES.into_iter().enumerate() {
-        // The status names the second chain once the agent has read the rules.
+    let is_read = |expected: bool| {
+        cluster.wait_for(0, "the agent has read the rules", &["status"], |status| {
+            status["ports"].to_string().contains("inet own ") == expected
+        })
+    };
+    for (hook, rule, closes) in RULES {
+        // The second chain closes another port, so the status names the table once the agent has read it.
         nft(
             node,
             &format!(
-                "table inet own\ndelete table inet own\ntable inet own {{
+                "table inet own {{
                 set wan {{ type ifname; elements = {{ eth0 }}; }}
                 chain tested {{ type filter hook {hook}; {rule}; }}
-                chain a{number} {{ type filter hook input priority 0; tcp dport 1000 drop; }}\n}}\n"
+                chain marker {{ type filter hook input priority 0; tcp dport 1000 drop; }}\n}}\n"
             ),
         )?;
-        cluster.wait_for(0, "the agent has read the rules", &["status"], |status| {
-            let ports = status["ports"].to_string();
-            ports.contains(&format!("own a{number} ")) || ports.contains("own tested ")
-        })?;
+        is_read(true)?;
         ensure!(is_closed(9090)? == closes, "the kernel differs: {rule}");
         wait_until(PATIENCE, rule, || Ok((is_closed(8080)? == closes).then_some(())))?;
+        run(node, &["nft delete table inet own"])?;
+        is_read(false)?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the tests put around the nodes: bridges of containers, routers, VPN links and echo servers.
+//! Bridges of containers, routers, VPN links and echo servers for the tests.
 
 use std::{
     fs,

@@ -6,6 +6,7 @@ mod rules;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Instant,
@@ -169,8 +170,7 @@ impl Gate {
 
     fn apply(&mut self, rules: Rules) -> Result<(), String> {
         if self.applied.as_ref() != Some(&rules) {
-            run_filter_program("nft", &["-f", "-"], &rules.script())
-                .map_err(|error| format!("nft: {error}"))?;
+            nft(&rules.script()).map_err(|error| format!("nft: {error}"))?;
             (self.applied, self.is_open) = (Some(rules), Some(true));
         }
         Ok(())
@@ -185,28 +185,18 @@ pub(crate) fn clean() -> Result<(), String> {
     if !exists() {
         return Ok(());
     }
-    let removed = run_filter_program(
-        "nft",
-        &["-f", "-"],
-        &format!(
-            "delete table {TABLE}
-"
-        ),
-    );
-    removed.map(drop).map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
+    let removed = nft(&format!("delete table {TABLE}\n"));
+    removed.map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
 }
 
 fn exists() -> bool {
-    let listed = run_filter_program(
-        "nft",
-        &["-f", "-"],
-        &format!(
-            "list set {TABLE} lease
-"
-        ),
-    );
+    let listed = nft(&format!("list set {TABLE} lease\n"));
     // A program that hangs says nothing about the table.
-    listed.map_or_else(|error| error.kind() == std::io::ErrorKind::TimedOut, |_| true)
+    listed.map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |()| true)
+}
+
+fn nft(script: &str) -> io::Result<()> {
+    run_filter_program("nft", &["-f", "-"], script).map(drop)
 }
 
 /// Lets the UDP flows to some ports leave the gate, so that the relay or Docker gets their next datagram.

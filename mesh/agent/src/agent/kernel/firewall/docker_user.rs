@@ -65,7 +65,7 @@ impl BackEnd {
         let rules: String = ranges(ports)
             .iter()
             .flat_map(|range| chains.iter().map(move |chain| (range, chain)))
-.map(|((protocol, first, last), chain)| {
+            .map(|((protocol, first, last), chain)| {
                 format!(
                     "-A {USER_CHAIN} -p {protocol} -m {protocol} --dport {first}:{last} -j {chain}\n"
                 )
