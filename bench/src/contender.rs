@@ -15,6 +15,8 @@ pub(crate) enum Contender {
     FastRemote,
     /// Portolan's fast path, with the task on the entry node and no tunnel.
     FastLocal,
+    /// Portolan's fast path behind a rule that only the kernel can apply, with the task on another node.
+    Gate,
     /// Portolan's relay, with the task on another node.
     RelayRemote,
     /// Portolan's relay, with the task on the entry node and no tunnel.
@@ -29,12 +31,13 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// All contenders, in the order in which they run.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Direct,
         Self::DirectTracked,
         Self::DirectBeside,
         Self::FastRemote,
         Self::FastLocal,
+        Self::Gate,
         Self::RelayRemote,
         Self::RelayLocal,
         Self::Nft,
@@ -50,6 +53,7 @@ impl Contender {
             Self::DirectBeside => "direct routing, beside agents",
             Self::FastRemote => "portolan fast path, remote task",
             Self::FastLocal => "portolan fast path, local task",
+            Self::Gate => "portolan gate, remote task",
             Self::RelayRemote => "portolan relay, remote task",
             Self::RelayLocal => "portolan relay, local task",
             Self::Nft => "nft DNAT + SNAT",
@@ -77,7 +81,7 @@ impl Contender {
             Self::Nft => 3,
             Self::HaProxy => 4,
             Self::Nginx => 5,
-            Self::FastRemote => 6,
+            Self::FastRemote | Self::Gate => 6,
             Self::FastLocal => 7,
         };
         traffic.first_port() + number

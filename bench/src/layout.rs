@@ -8,7 +8,7 @@
 //! The reference is direct routing through two other nodes, which have no agents. Direct routing also exists through the
 //! agents' nodes, to show what agents cost the traffic of others. It has its own VXLAN link. The overlay does not admit
 //! traffic that other programs forward, so a few additional rules permit the DNAT. The link and the rules exist during
-//! the runs of all contenders.
+//! the runs of all contenders. The gate has a cluster of its own, because it turns on connection tracking for good.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -43,6 +43,7 @@ pub(crate) struct Layout {
     fast_local: Server,
     cluster: Cluster,
     plain: Plain,
+    gated: Gated,
     /// The entry node's own address on the overlay.
     gateway: Ipv4Addr,
 }
@@ -65,6 +66,13 @@ struct Plain {
     entry: Node,
     _far: Node,
     _lab: Lab,
+}
+
+/// A cluster whose entry node has a rule that only the kernel can apply.
+struct Gated {
+    // The fields are dropped in this order.
+    server: Server,
+    cluster: Cluster,
 }
 
 impl Layout {
@@ -90,8 +98,18 @@ impl Layout {
             peers::haproxy(entry, remote.address)?,
             peers::nginx_stream(entry, remote.address, own)?,
         ];
-        let plain = Plain::build()?;
-        Ok(Self { _peers: peers, remote, local, fast_remote, fast_local, cluster, plain, gateway })
+        let (plain, gated) = (Plain::build()?, Gated::build()?);
+        Ok(Self {
+            _peers: peers,
+            remote,
+            local,
+            fast_remote,
+            fast_local,
+            cluster,
+            plain,
+            gated,
+            gateway,
+        })
     }
 
     /// Returns the address to which a contender's clients send this traffic.
@@ -125,12 +143,12 @@ impl Layout {
 
     /// Returns the machine from which a contender's clients connect.
     pub(crate) fn client(&self, contender: Contender) -> &Node {
-        if contender.has_agents() { &self.cluster.client } else { &self.plain.client }
+        if contender.has_agents() { &self.cluster(contender).client } else { &self.plain.client }
     }
 
     /// Returns the node to which a contender's clients connect, or through which they reach the task.
     pub(crate) fn entry(&self, contender: Contender) -> &Node {
-        if contender.has_agents() { self.cluster.node(ENTRY) } else { &self.plain.entry }
+        if contender.has_agents() { self.cluster(contender).node(ENTRY) } else { &self.plain.entry }
     }
 
     /// Returns the task to which a contender forwards.
@@ -138,10 +156,32 @@ impl Layout {
         match contender {
             Contender::FastRemote => &self.fast_remote,
             Contender::FastLocal => &self.fast_local,
+            Contender::Gate => &self.gated.server,
             Contender::RelayLocal => &self.local,
             _ if !contender.has_agents() => &self.plain.server,
             _ => &self.remote,
         }
+    }
+
+    fn cluster(&self, contender: Contender) -> &Cluster {
+        if contender == Contender::Gate { &self.gated.cluster } else { &self.cluster }
+    }
+}
+
+impl Gated {
+    fn build() -> Result<Self> {
+        let mut cluster = Cluster::start("bench-gate", Options::nodes(2).plane(Plane::Ebpf))?;
+        let entry = cluster.node(ENTRY);
+        entry.set_sysctl("net.ipv4.conf.eth0.forwarding", "1")?;
+        run(entry, "iptables-nft -A FORWARD -m mark --mark 7 -p tcp --dport 1:50000 -j DROP")?;
+        run(entry, "iptables-nft -A FORWARD -m mark --mark 7 -p udp --dport 1:50000 -j DROP")?;
+        cluster.apply(ENTRY, &stack())?;
+        let server = Server::of(&mut cluster, "fast-remote", FAR)?;
+        cluster.wait_healthy_everywhere("fast-remote", 1)?;
+        cluster.wait_for(ENTRY, "clients take the gate", &["status"], |status| {
+            status.to_string().contains("take the gate")
+        })?;
+        Ok(Self { server, cluster })
     }
 }
 

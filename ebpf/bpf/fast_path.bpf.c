@@ -424,6 +424,8 @@ __noinline int examine(struct __sk_buff *skb)
 	struct scratch *scratch = get_scratch();
 	if (!node || !scratch || node->handover == HANDOVER_PREPARED)
 		return TCX_NEXT;
+	if (skb->ifindex != node->gate_link && has_returned(skb))
+		return TCX_NEXT;
 	scratch->origin.node = 0;
 	int unpacked = unpack(skb);
 	if (unpacked == FOR_THE_LINK)
@@ -431,7 +433,7 @@ __noinline int examine(struct __sk_buff *skb)
 	parse(skb, &scratch->packet);
 	/* The kernel drops what the programs leave at the far end, because it has the Ethernet address of the other end. */
 	if (skb->ifindex == node->gate_link && !leave_gate(skb))
-		return TCX_NEXT;
+		return skb->mark >> 24 == SCREENED ? return_to_link(skb) : TCX_NEXT;
 	return handle(skb, scratch, unpacked == UNPACKED ? FROM_MESH : FROM_OUTSIDE);
 }
 

@@ -6,6 +6,9 @@
 #pragma once
 #include "exit.h"
 
+/* The upper byte of the mark of a packet that has passed `input`. The rest is the link on which it came. */
+#define SCREENED 0x6f
+
 /* Replaces one address of a packet by what a map has for it. Returns the new address, or 0. */
 static __always_inline const struct address *translate(struct __sk_buff *skb, const struct packet *p, void *map, enum end end)
 {
@@ -33,6 +36,24 @@ __noinline int leave_gate(struct __sk_buff *skb)
 	p->first = 0;
 	p->gated = 1;
 	return 1;
+}
+
+/* Lets a packet arrive once more on its link, if the kernel has sent it here from the end of `input`. This time the kernel
+ * forwards it to the gate (mesh/agent/src/agent/kernel/gate/rules.rs). */
+static __always_inline int return_to_link(struct __sk_buff *skb)
+{
+	__u32 link = skb->mark & 0xffffff;
+	skb->mark = 0;
+	return bpf_redirect(link, BPF_F_INGRESS);
+}
+
+/* Returns true for a packet of `return_to_link`, and keeps the kernel from dropping it for its Ethernet address. */
+static __always_inline int has_returned(struct __sk_buff *skb)
+{
+	__be32 to[2] = {};
+	if (skb->pkt_type != PACKET_OTHERHOST || bpf_skb_load_bytes(skb, 0, to, 6))
+		return 0;
+	return to[0] == htonl(0x02670000) && to[1] == htonl(0x00010000) && !bpf_skb_change_type(skb, PACKET_HOST);
 }
 
 /* Gives a reply the source address that connection tracking expects. `tuple` in `scratch` is that of the client's packets.

@@ -112,9 +112,14 @@ impl<'r> Chain<'r> {
 
     fn for_gate(&self, rules: &Rules, traffic: &Traffic, networks: &[Clients]) -> Vec<Wanted> {
         let hook = self.base.hook;
-        let is_passed = matches!(hook, Hook::Prerouting | Hook::Forward);
-        if !traffic.has_gate || !is_passed || self.table.name == DOCKER_TABLE {
+        if !traffic.has_gate || hook == Hook::Input || self.table.name == DOCKER_TABLE {
             return Vec::new();
+        }
+        // The node itself sends a packet to the gate after it has passed `INPUT`.
+        if hook == Hook::Output {
+            let is_wide = |test: &Test| matches!(test, Test::Destination(_) | Test::Always(true));
+            let end = self.closed_at(&|rule| rule.tests.iter().all(is_wide), &|_| false);
+            return end.iter().map(|end| self.before(TO_GATE, *end)).collect();
         }
         // The gate has IPv4 addresses of a network, and unique local IPv6 addresses.
         let addresses = networks.iter().cloned().chain("fd00::/8".parse()).collect();
@@ -123,7 +128,7 @@ impl<'r> Chain<'r> {
         for family in Family::BOTH.into_iter().filter(|family| self.table.filters(*family)) {
             let (all, addresses) = (family.clients(), gate.clients.and(&family.clients()));
             let request = self.packet(family, &all, slice::from_ref(&gate));
-            let reply = Packet { link: Some(GATE), is_reply: true, ..request };
+            let reply = Packet { link: Some(GATE), is_reply: true, is_first: false, ..request };
             let replies = |rule: &Rule| rule.applies(&reply, &addresses);
             // The users' chain gets an exception only if it is certainly needed. The base chain has one before it anyway.
             let least = if self.name == DOCKER_USER { Holds::Yes } else { Holds::Perhaps };
@@ -137,7 +142,7 @@ impl<'r> Chain<'r> {
             let is_default = |rule: &Rule| {
                 let is_special = rule.names_port() || rule.source.is_partial();
                 !is_special
-                    && !rule.tests.contains(&Test::KernelOnly)
+                    && !rule.tests.iter().any(Test::needs_kernel)
                     && requests(rule) != Holds::No
             };
             let default = self.closed_at(&is_default, &|rule| requests(rule) == Holds::Yes);

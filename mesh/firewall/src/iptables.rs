@@ -76,6 +76,7 @@ fn rule(text: &str, family: Family, is_chain: impl Fn(&str) -> bool) -> Rule {
                 match value {
                     // A client that gets answers sends its packets by the link that leads back to it.
                     "rpfilter" => rule.tests.push(Test::Always(!has("--invert"))),
+                    "set" | "connlimit" => rule.tests.push(Test::PerFlow),
                     _ if !is_known => rule.tests.push(Test::KernelOnly),
                     _ => {}
                 }

@@ -124,8 +124,9 @@ fn rules(mut rule: Rule, statements: &[Value], sets: &Sets<'_>) -> Vec<Rule> {
             ("xt", "match") if text(value, "name") == "comment" => {
                 rule.tests.push(Test::Always(true));
             }
+            ("ct count", _) => rule.tests.push(Test::PerFlow),
             // Statements of sets and meters may contain a limit for each client. Older versions of `nft` leave it out.
-            ("limit" | "quota" | "ct count" | "set" | "meter", _) | ("xt", "match") => {
+            ("limit" | "quota" | "set" | "meter", _) | ("xt", "match") => {
                 rule.tests.push(Test::KernelOnly);
             }
             // Older versions do not tell matches of iptables from targets.
@@ -207,7 +208,7 @@ fn compare(rule: &mut Rule, left: &Value, operator: &str, values: Option<&[Value
     let (header, name) = field(left);
     imply(rule, name.split_once(' ').map_or(header, |(family, _)| family));
     if values.and_then(|values| add_test(rule, left, mask, operator, values)).is_none() {
-        rule.tests.push(Test::KernelOnly);
+        rule.tests.push(if name == "saddr" { Test::PerFlow } else { Test::KernelOnly });
     }
 }
 

@@ -88,8 +88,10 @@ pub(crate) enum Test {
     Not(Box<Self>),
     /// A known result. It also marks a rule with a comment or a log, which is none of Portolan's exceptions.
     Always(bool),
-    /// A condition that only the kernel can check, such as a rate, the time, an `ipset` or a mark.
+    /// A condition that only the kernel can check, such as a rate, the time or a mark.
     KernelOnly,
+    /// The same, if it is enough to check the first packet of a flow: an `ipset`, or the number of connections.
+    PerFlow,
 }
 
 /// A numeric property of a packet. The values are the kernel's.
@@ -136,8 +138,10 @@ pub(crate) struct Packet<'a> {
     pub(crate) dialled: &'a Clients,
     /// The links to which the kernel forwards the packet, with its new destinations. `None` if it goes to the node.
     pub(crate) onward: Option<&'a [Link]>,
-    /// True for an answer, which may leave by any link. Otherwise the packet is the first of its connection.
+    /// True for an answer, which may leave by any link.
     pub(crate) is_reply: bool,
+    /// True for the first packet of a connection.
+    pub(crate) is_first: bool,
     /// The base chain that the packet passes: its hook and its priority.
     pub(crate) at: (Hook, i64),
 }
@@ -204,7 +208,11 @@ impl Test {
     }
 
     pub(crate) fn negated_if(self, not: bool) -> Self {
-        if not && self != Self::KernelOnly { Self::Not(Box::new(self)) } else { self }
+        if not && !self.needs_kernel() { Self::Not(Box::new(self)) } else { self }
+    }
+
+    pub(crate) const fn needs_kernel(&self) -> bool {
+        matches!(self, Self::KernelOnly | Self::PerFlow)
     }
 
     /// Returns the destination ports that the condition mentions.
@@ -220,8 +228,8 @@ impl Test {
 impl<'a> Packet<'a> {
     /// Returns the first packet of any connection to the node.
     pub(crate) const fn any(family: Family, dialled: &'a Clients) -> Self {
-        let (protocol, port, link, at) = (None, None, None, (Hook::Input, 0));
-        Self { family, protocol, port, link, dialled, onward: None, is_reply: false, at }
+        let (protocol, port, link, onward, at) = (None, None, None, None, (Hook::Input, 0));
+        Self { family, protocol, port, link, dialled, onward, is_reply: false, is_first: true, at }
     }
 
     /// Checks if all of these conditions hold.
@@ -263,7 +271,7 @@ impl<'a> Packet<'a> {
                 Holds::Perhaps => Holds::Perhaps,
             },
             Test::Always(holds) => (*holds).into(),
-            Test::KernelOnly => Holds::Perhaps,
+            Test::KernelOnly | Test::PerFlow => Holds::Perhaps,
         }
     }
 
@@ -275,7 +283,7 @@ impl<'a> Packet<'a> {
             Holds::Perhaps => [yes, no].concat(),
         };
         let (tracked, translated) = (self.is_past(TRACKING), self.is_translated());
-        let state = if self.is_reply { 2 } else { 8 };
+        let state = if self.is_first { 8 } else { 2 };
         match field {
             Field::Protocol => {
                 self.protocol.iter().map(|one| if *one == Protocol::Tcp { 6 } else { 17 }).collect()
@@ -288,8 +296,8 @@ impl<'a> Packet<'a> {
                 Vec::new()
             }
             Field::Port | Field::DialledPort => self.port.into_iter().map(u32::from).collect(),
-            Field::TcpFlags if self.is_reply => vec![0x04, 0x10, 0x11, 0x12, 0x14, 0x18],
-            Field::SegmentSize if self.is_reply => Vec::new(),
+            Field::TcpFlags if !self.is_first => vec![0x04, 0x10, 0x11, 0x12, 0x14, 0x18],
+            Field::SegmentSize if !self.is_first => Vec::new(),
             // SYN, without and with the request for ECN.
             Field::TcpFlags => vec![0x02, 0xc2],
             Field::SegmentSize => vec![1400],
@@ -300,7 +308,7 @@ impl<'a> Packet<'a> {
             Field::DestinationType => either(translated, &[1], &[2]),
             Field::State => vec![state],
             Field::StateOrNat => either(translated, &[state | DNAT_STATE], &[state]),
-            Field::Status if self.is_reply => vec![0x1aa, 0x1ae],
+            Field::Status if !self.is_first => vec![0x1aa, 0x1ae],
             Field::Status => either(translated, &[0x120], &[0, 0x100, 0x180]),
             Field::Direction => vec![self.is_reply.into()],
         }

@@ -60,6 +60,10 @@ pub struct Verdict {
     pub open: Clients,
     /// Clients whose packets the kernel judges on their way to the gate as it would on their way to a container of Docker.
     pub gated: Clients,
+    /// Clients that would be in `gated`, but for a rule in `INPUT`. Docker's packets do not pass that chain.
+    pub screened: Clients,
+    /// True if it is not enough that the first packet of a flow passes these rules.
+    pub is_metered: bool,
     /// Clients for whom only the kernel can decide, and who are not in `gated`.
     pub ungated: Clients,
     /// Clients whose packets certainly reach a process on the node. Default policies may keep out the
@@ -77,7 +81,7 @@ pub struct Verdict {
     /// True if the relay may serve the clients in `by_docker_user` too, provided that its packets pass the chains of
     /// [`Rules::chains_before_docker`]. These then decide the same as for Docker's packets.
     pub relay_can_ask: bool,
-    /// True if a default policy, or a rule that does not name the port, keeps IPv4 clients in `open` from the relay.
+    /// True if a default policy, or a rule that does not name the port, keeps IPv4 clients from the relay.
     pub relay_is_shut: bool,
     /// The rules that keep clients out.
     pub closing: BTreeSet<String>,
@@ -182,7 +186,7 @@ impl Firewall {
         // `firm` are the clients that the relay must not serve unless its packets pass the rules of `forward`.
         let [mut doubted, mut firm, mut optional, mut unaskable, mut gateable, mut ungated] =
             <[Clients; 6]>::default();
-        let (mut named, mut at_node) = (Found::default(), Found::default());
+        let [mut named, mut at_node, mut inputs, mut later] = <[Found<'_>; 4]>::default();
         for (link, family) in node.links.iter().flat_map(|link| Family::BOTH.map(|one| (link, one)))
         {
             let clients = link.clients.and(&family.clients());
@@ -199,7 +203,7 @@ impl Firewall {
             let [before_docker, asked, behind_docker, others] = self.forwarded(dockers, &clients);
             // Behind the translation, a rule of `prerouting` may drop only Docker's packet, or only the relay's.
             let only_dockers = early.closed.less(&early_local.doubted);
-            let only_local = early_local.singled_out.less(&early.doubted).or(&input.doubted);
+            let only_local = early_local.singled_out.less(&early.doubted);
             let beside = input.closed.or(&behind_docker.closed);
             let closed = before_docker.closed.or(&others.closed).or(&only_dockers);
             refused.add(&clients, &closed.or(&beside));
@@ -230,15 +234,19 @@ impl Firewall {
                 *sink = sink.or(&limited);
             }
             named.add(expected);
-            named.add(input);
+            inputs.add(input);
+            later.add(walk(&[Hook::Input], Packet { is_first: false, ..local }, Counted::Named));
             at_node.add(early_local);
             at_node.add(walk(&[Hook::Input], local, Counted::All));
         }
-        let (gated, here) = (gateable.less(&ungated), node.own.or(&loopback()));
+        let (gateable, here) = (gateable.less(&ungated), node.own.or(&loopback()));
         let (by_link, refused) = (refused.some.or(&dropped_early.some), refused.all());
+        let gated = gateable.less(&inputs.doubted);
+        let screened = gateable.less(&gated).less(&refused);
         let by_docker_user = firm.less(&refused);
         let served = Clients::all().less(&refused).less(&firm);
-        let open = served.less(&doubted).less(&optional.and(&gated));
+        let open = served.less(&doubted).less(&inputs.doubted).less(&optional.and(&gated));
+        named.add(inputs);
         let texts =
             |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<BTreeSet<_>>();
         let undecided = Clients::all().less(&open).less(&refused).less(&dropped_early.all());
@@ -255,13 +263,15 @@ impl Firewall {
             relay_can_ask: !by_docker_user.is_empty() && !by_docker_user.meets(&unaskable),
             // Only IPv4 clients count here: many nodes have no IPv6 clients, and no rule that lets any in.
             relay_is_shut: !at_node.accepts_by_name
-                && open.and(&Family::V4.clients()).meets(&at_node.closed),
+                && open.or(&screened).and(&Family::V4.clients()).meets(&at_node.closed),
             let_in: Clients::all().less(&at_node.doubted),
             closing: texts(&named.closing),
             deciding: texts(&named.deciding),
             ungated: undecided.less(&gated),
+            is_metered: later.is_metered,
             by_docker_user,
             gated,
+            screened,
             open,
         }
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ptr, slice};
 
 use crate::{
     Clients,
-    rule::{Action, Base, Holds, Packet, Rule, Table},
+    rule::{Action, Base, Holds, Packet, Rule, Table, Test},
 };
 
 /// The prefix of the chains in which ufw applies its default policy to the ports of noisy protocols. The jumps to these
@@ -32,6 +32,8 @@ pub(crate) struct Found<'a> {
     steps: BTreeMap<Step, Clients>,
     /// True if a rule that names the port accepts some clients.
     pub(crate) accepts_by_name: bool,
+    /// True if a rule that names the port has a condition which the kernel has to check for each packet.
+    pub(crate) is_metered: bool,
 }
 
 /// A rule that a client may or may not reach or match. Rules are identified by their address in memory.
@@ -95,6 +97,7 @@ impl Found<'_> {
         self.closing.extend(other.closing);
         self.deciding.extend(other.deciding);
         self.accepts_by_name |= other.accepts_by_name;
+        self.is_metered |= other.is_metered;
         other.steps.into_iter().for_each(|(step, clients)| self.take(step, &clients));
     }
 
@@ -195,6 +198,7 @@ impl<'a> Walk<'a> {
                 uncertain: if is_sure { path.uncertain } else { id },
                 depth: path.depth + 1,
             };
+            self.found.is_metered |= inner.named && rule.tests.contains(&Test::KernelOnly);
             let counts = match self.counted {
                 Counted::All => true,
                 Counted::Bans => {

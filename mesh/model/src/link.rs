@@ -54,6 +54,8 @@ pub struct Card {
     pub has_containers: bool,
     /// The largest packet that the link carries, in bytes.
     pub mtu: u32,
+    /// The kernel's number for the link.
+    pub index: u32,
 }
 
 impl Card {
@@ -82,6 +84,8 @@ pub struct GateLinks {
     pub near_end: String,
     /// The end on which they arrive.
     pub far_end: String,
+    /// The largest packet that the links carry, in bytes.
+    pub mtu: u32,
     /// The addresses behind the gate: at most one range of each IP version.
     pub ranges: BTreeSet<IpNetwork>,
 }

@@ -94,7 +94,7 @@ impl Gate {
             }
             self.routed = Some(wanted);
         }
-        Ok(GateLinks { near_end: near.name, far_end: far.name, ranges })
+        Ok(GateLinks { near_end: near.name, far_end: far.name, mtu, ranges })
     }
 
     /// Makes the next look set the routes again, which another program may have removed.

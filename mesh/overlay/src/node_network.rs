@@ -115,7 +115,7 @@ impl NodeNetwork {
     pub(crate) fn read_cards(&mut self, links: &[Link], addresses: &[Address], underlay: IpAddr) {
         let is_card = |name| self.outside.contains(name) || self.without_ethernet.contains(name);
         let cards = links.iter().filter(|link| is_card(&link.name)).map(|link| {
-            let mut card = Card { mtu: link.mtu, ..settings::card(&link.name) };
+            let mut card = Card { mtu: link.mtu, index: link.index, ..settings::card(&link.name) };
             card.has_containers =
                 node_address::has_only_containers(links, addresses, underlay, link.index);
             // The routes of a VRF are in a table of its own, where the fast path does not look.

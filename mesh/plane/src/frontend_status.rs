@@ -111,12 +111,19 @@ impl FrontendStatus {
 
 impl Limits {
     fn gates(&self, client: IpAddr) -> bool {
-        self.has_gate && self.verdict.gated.contains(client)
+        let is_screened = self.gates_screened() && self.verdict.screened.contains(client);
+        self.has_gate && (is_screened || self.verdict.gated.contains(client))
+    }
+
+    /// Returns true if the gate takes the clients of rules in `INPUT`. These have no effect where Docker listens.
+    fn gates_screened(&self) -> bool {
+        !self.verdict.is_metered || self.undecided == Some(Server::Docker)
     }
 
     /// Returns true if the gate takes all clients for whom only the kernel can decide.
     fn gates_all(&self, spec: &FrontendSpec) -> bool {
-        let left = &self.verdict.ungated;
+        let Verdict { ungated, screened, .. } = &*self.verdict;
+        let left = if self.gates_screened() { &ungated.less(screened) } else { ungated };
         let has_more = if spec.has_ipv6_backends() {
             !left.is_empty()
         } else {
@@ -198,9 +205,11 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             Server::Plane(self.relay().kind())
         };
         let server = fast_path.filter(|_| open).map_or(behind, |plane| Server::Plane(plane.kind()));
-        let relay_is_shut = verdict.as_ref().is_some_and(|verdict| verdict.relay_is_shut);
+        let is_shut = verdict.as_ref().is_some_and(|verdict| {
+            verdict.relay_is_shut && (fast_path.is_none() || !verdict.screened.is_empty())
+        });
         let problem = self.not_served(frontend, behind, fast_path.is_some()).or_else(|| {
-            (relay_is_shut && fast_path.is_none() && behind != Server::Docker).then(|| {
+            (is_shut && behind != Server::Docker).then(|| {
                 let command = self.firewall().opener(frontend.protocol, frontend.port);
                 format!(
                     "the default policy of the node's firewall blocks clients of the relay; to let them in: {command}"

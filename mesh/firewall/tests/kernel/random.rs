@@ -93,11 +93,12 @@ fn compare(
                 &verdict.dropped_early,
             ]
             .map(|clients| clients.contains(probe.client));
+            let is_forwarded = gated || verdict.screened.contains(probe.client);
             let refused = dropped || !relayed && !undecided;
             let holds = if has_docker {
                 (!open || to_docker)
                     && (!refused || !to_docker || is_named)
-                    && (!gated || to_gate == to_docker)
+                    && (!is_forwarded || to_gate == to_docker)
             } else {
                 // A default drop in `forward` does not count here, and the gate has an exception from it.
                 !gated || (!open || to_gate) && (!refused || !to_gate)

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task};
 use portolan_testbed::{Protocol, Signal, wait_until};
 
@@ -78,6 +78,60 @@ fn the_kernel_applies_bans_and_limits_and_the_task_sees_the_client() -> Result<(
 }
 
 #[test]
+fn the_kernel_applies_bans_and_limits_of_input_and_the_task_sees_the_client() -> Result<()> {
+    let (mut cluster, _tasks) = started(1)?;
+    let _vpn = vpn(&cluster)?;
+    let (n1, client) = (cluster.node(0), cluster.client.ipv4());
+    run(n1, &["ipset create banned hash:ip"])?;
+    let ban = "-p tcp -m multiport --dports 8080,7007 -m set --match-set banned src -j REJECT";
+    run(n1, &[&format!("iptables-nft -A INPUT {ban}")])?;
+    for rule in [
+        "-A OUTPUT ! -o ptg0 -j ACCEPT",
+        "-P OUTPUT DROP",
+        "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+        "-A INPUT -p tcp --dport 7007 -m connlimit --connlimit-above 2 -j REJECT",
+        "-A INPUT -p udp --dport 7007 -m limit --limit 1/hour --limit-burst 2 -j ACCEPT",
+        "-A INPUT -p udp --dport 7007 -j DROP",
+        "-A INPUT -p tcp --dport 8080 -m mark --mark 0x7 -j DROP",
+        "-A INPUT -p udp --dport 8080 -m mark --mark 0x7 -j DROP",
+    ] {
+        iptables(&cluster, rule)?;
+    }
+    all_take_gate(&cluster)?;
+    for protocol in PROTOCOLS {
+        takes_gate(&cluster, "100.64.0.11:8080".parse()?, protocol)?;
+    }
+    let status = cluster.cli(0, &["status"])?;
+    ensure!(status.contains("take the gate") && !status.contains("do not see"), "{status}");
+    run(n1, &[&format!("ipset add banned {client}")])?;
+    ensure!(is_closed(&cluster, n1.at(8080))?, "the ban has no effect");
+    run(n1, &["ipset flush banned"])?;
+    iptables(&cluster, "-C OUTPUT -o ptg0 -j ACCEPT")?;
+    let answered = |to, size| -> Result<_> {
+        let socket = udp_from(&cluster.client, 0, to)?;
+        socket.send(&vec![0; size])?;
+        Ok(socket.recv(&mut [0]).is_ok().then_some(socket))
+    };
+    let before = count(&cluster, "gate_flow")?;
+    for to in both_versions(&cluster, 7007) {
+        let held = [tcp_from(&cluster.client, 0, to)?, tcp_from(&cluster.client, 0, to)?];
+        held.iter().try_for_each(|stream| echoes(stream, 300_000))?;
+        ensure!(tcp_from(&cluster.client, 0, to).is_err(), "{to}: the limit has no effect");
+        // Each flow counts once, and its first datagram is not lost.
+        for size in [5, 1300] {
+            datagram_echoes(&answered(to, size)?.context("no answer")?, 4000)?;
+        }
+        ensure!(answered(to, 5)?.is_none(), "{to}: the limit has no effect");
+    }
+    ensure!(count(&cluster, "gate_flow")? == before + 8);
+    cluster.cli(0, &["leave", "--clean"])?;
+    cluster.agent(0)?.wait(PATIENCE)?;
+    let left = cluster.node(0).run(["nft", "list", "ruleset"])?.stdout;
+    ensure!(!left.contains("name \"ptg") && !left.contains("portolan"), "{left}");
+    Ok(())
+}
+
+#[test]
 fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> Result<()> {
     let (cluster, _tasks) = started(1)?;
     let (n1, client) = (cluster.node(0), cluster.client.ipv4().to_string());
@@ -93,7 +147,7 @@ fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> 
     let status = says(&["status"], "take the gate")?;
     ensure!(!status.contains("do not see") && hidden()? < 1.0, "{status}");
     says(&["explain", &client], "*:8080/udp through the firewall and the gate")?;
-    // The gate's packets do not pass this chain.
+    // This rule decides on each packet, and the gate's packets do not pass its chain.
     let limit = "INPUT -p tcp -m tcp --dport 7007 -m mark --mark 0x9 -j DROP";
     iptables(&cluster, &format!("-A {limit}"))?;
     says(

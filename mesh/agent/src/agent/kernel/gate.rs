@@ -43,8 +43,22 @@ pub(crate) struct Gate {
 #[derive(Debug)]
 struct Admitted {
     clients: Arc<Clients>,
+    /// Further clients, whose first packet has to pass `input` too.
+    screened: Arc<Clients>,
     /// True if the fast path does not take all of them by itself.
     is_needed: bool,
+}
+
+/// All that decides on the clients of a port, apart from the firewall.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Port<'a> {
+    /// The list of its service.
+    allow: &'a [IpNetwork],
+    /// See [`Intake::NewFlows`].
+    ipv6: bool,
+    is_partial: bool,
+    /// True if Docker listens on the port.
+    is_shared: bool,
 }
 
 impl Gate {
@@ -82,15 +96,23 @@ impl Gate {
             let verdict = planes.firewall().verdict(frontend.protocol, frontend.port);
             let service = snapshot.services.get(&spec.service);
             let allow = service.map_or(&[][..], |view| &view.service.allow);
+            let port =
+                Port { allow, ipv6, is_partial, is_shared: planes.shared().contains(frontend) };
             // A list of bans can be long, and most ports have the same clients.
-            let key = (Arc::as_ptr(&verdict), allow, ipv6, is_partial);
-            let Admitted { clients, is_needed } =
-                known.entry(key).or_insert_with(|| admit(&verdict, allow, ipv6, is_partial, node));
+            let admitted = known.entry((Arc::as_ptr(&verdict), port));
+            let Admitted { clients, screened, is_needed } =
+                admitted.or_insert_with(|| admit(&verdict, port, node));
             // The kernel puts fragments together if they arrive out of order, and the relay would not get them.
             let has_fragments = frontend.protocol == Protocol::Udp && verdict.relay_is_shut;
-            if !clients.is_empty() && (*is_needed || is_always_needed || has_fragments) {
+            let is_needed = *is_needed || is_always_needed || has_fragments;
+            let groups = [(clients, false)]
+                .into_iter()
+                .filter(|_| is_needed)
+                .chain([(&mut *screened, true)]);
+            for (clients, is_screened) in groups.filter(|(clients, _)| !clients.is_empty()) {
                 let of_clients = entrances.entry((Arc::as_ptr(clients), address));
-                let entrance = of_clients.or_insert_with(|| Entrance::new(address, clients));
+                let entrance =
+                    of_clients.or_insert_with(|| Entrance::new(address, clients, is_screened));
                 entrance.ports.insert((frontend.protocol, frontend.port));
                 frontends.insert(frontend.clone());
             }
@@ -109,7 +131,7 @@ impl Gate {
         let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
         let done = addresses.map_err(|error| crate::agent::with_causes(&error)).and_then(|pairs| {
             let mut entrances: Vec<Entrance> = entrances.into_values().collect();
-            entrances.sort_by(|a, b| (a.address, &a.ports).cmp(&(b.address, &b.ports)));
+            entrances.sort_by(|a, b| a.order().cmp(&b.order()));
             self.apply(Rules {
                 links: links.clone(),
                 cards: node.cards.clone(),
@@ -124,7 +146,7 @@ impl Gate {
             forget(&links.ranges, |port| ports.contains(&port));
         }
         self.problem = done.err().map(|error| {
-            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat and nft_socket")
+            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4")
         });
         let mut cards = node.cards.values();
         let has_clients = cards.any(|card| card.forwards_ipv4 && !card.has_containers);
@@ -169,10 +191,15 @@ impl Gate {
     }
 
     fn apply(&mut self, rules: Rules) -> Result<(), String> {
-        if self.applied.as_ref() != Some(&rules) {
-            nft(&rules.script()).map_err(|error| format!("nft: {error}"))?;
-            (self.applied, self.is_open) = (Some(rules), Some(true));
+        if self.applied.as_ref() == Some(&rules) {
+            return Ok(());
         }
+        if let Err(error) = nft(&rules.script()) {
+            // Screening needs more modules, and the other clients must not depend on them.
+            rules.without_screening().map(|rest| self.apply(rest)).transpose()?;
+            return Err(format!("nft: {error}"));
+        }
+        (self.applied, self.is_open) = (Some(rules), Some(true));
         Ok(())
     }
 }
@@ -185,7 +212,7 @@ pub(crate) fn clean() -> Result<(), String> {
     if !exists() {
         return Ok(());
     }
-    let removed = nft(&format!("delete table {TABLE}\n"));
+    let removed = nft(&rules::removal());
     removed.map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
 }
 
@@ -219,29 +246,35 @@ fn dialled(node: &NodeNetwork) -> BTreeSet<IpAddr> {
     &node.own - &inner.map(IpAddr::V4).collect()
 }
 
-/// Returns the clients of a port that may take the gate. `allow` is the list of its service.
-fn admit(
-    verdict: &Verdict,
-    allow: &[IpNetwork],
-    ipv6: bool,
-    is_partial: bool,
-    node: &NodeNetwork,
-) -> Admitted {
+/// Returns the clients of a port that may take the gate.
+fn admit(verdict: &Verdict, port: Port<'_>, node: &NodeNetwork) -> Admitted {
     // The fast path refuses addresses that belong to tasks, and cannot pass a packet from the gate on to the relay.
     let ingress = node.networks.iter().filter(|(name, _)| name.as_str() == INGRESS_NETWORK);
     let tasks = ingress.flat_map(|(_, network)| &network.ranges);
-    let mut clients = verdict.gated.less(&tasks.copied().map(IpNetwork::V4).collect());
-    if !allow.is_empty() {
-        clients = clients.and(&allow.iter().copied().collect());
+    let mut possible = Clients::all().less(&tasks.copied().map(IpNetwork::V4).collect());
+    if !port.allow.is_empty() {
+        possible = possible.and(&port.allow.iter().copied().collect());
     }
-    if !ipv6 {
-        clients = clients.and(&Family::V4.clients());
+    if !port.ipv6 {
+        possible = possible.and(&Family::V4.clients());
+    }
+    let (mut clients, mut screened) =
+        (verdict.gated.and(&possible), verdict.screened.and(&possible));
+    if port.is_shared {
+        // Docker would serve these clients, and its packets do not pass `input`.
+        clients = clients.or(&std::mem::take(&mut screened));
+    } else if verdict.is_metered {
+        screened = Clients::none();
     }
     let uncertain = clients.less(&verdict.open);
     // The kernel cannot tell the flows that the fast path leaves to the relay from others of the same clients.
-    if is_partial {
+    if port.is_partial {
         let containers = node.containers.iter().copied().map(IpNetwork::V4).collect();
         clients = uncertain.or(&clients.and(&containers));
     }
-    Admitted { clients: Arc::new(clients), is_needed: !uncertain.is_empty() }
+    Admitted {
+        clients: Arc::new(clients),
+        screened: Arc::new(screened),
+        is_needed: !uncertain.is_empty(),
+    }
 }

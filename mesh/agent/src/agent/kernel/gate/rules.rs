@@ -1,5 +1,8 @@
 //! The rules of the table `inet portolan_gate`. Its chains are of the type `nat`, so they see only the first packet of a
 //! flow, and a flow stays on its way whatever the rules become. They come just before Docker's.
+//!
+//! Packets to the gate do not pass `input`. If a rule there decides on a flow, its first packet is *screened*: it goes to the
+//! node itself, and if it reaches the end of `input`, the fast path lets it arrive once more. This time it takes the gate.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +17,15 @@ use portolan_model::{Card, GateLinks, Protocol};
 use crate::agent::kernel::fast_path::LEASE;
 
 pub(super) const TABLE: &str = "inet portolan_gate";
+const NAME: &str = "portolan_gate";
+/// Connection tracking also takes a packet from the middle of a TCP connection for a new flow.
+const ONLY_FIRST: &str = "tcp flags & (syn | ack) != syn accept";
 /// The mark of the packets that renew the lease: `ptgt` in ASCII. Only privileged processes can set a mark.
 pub(super) const RENEWAL_MARK: u32 = 0x7074_6774;
+/// The mark of a screened packet, without the index of its link (`SCREENED` in `ebpf/bpf/gate.h`).
+const SCREENED_MARK: u32 = 0x6f << 24;
+/// A priority behind all chains of other programs, and before connection tracking confirms the flow.
+const END_OF_INPUT: i32 = i32::MAX - 100;
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
@@ -36,14 +46,30 @@ pub(super) struct Rules {
 /// Ports at one address, or at all, with the clients that take the gate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entrance {
-    pub(super) address: Option<IpAddr>,
+    address: Option<IpAddr>,
     pub(super) ports: Ports,
     clients: Arc<Clients>,
+    is_screened: bool,
+}
+
+/// The rules that screen the flows of one IP version.
+struct Screening {
+    /// The objects in [`TABLE`].
+    chains: String,
+    /// The rule that leads a packet to the gate when it arrives for the second time.
+    on_return: String,
+    /// The table that hands a packet to the fast path.
+    table: String,
 }
 
 impl Entrance {
-    pub(super) fn new(address: Option<IpAddr>, clients: &Arc<Clients>) -> Self {
-        Self { address, ports: Ports::new(), clients: Arc::clone(clients) }
+    pub(super) fn new(address: Option<IpAddr>, clients: &Arc<Clients>, is_screened: bool) -> Self {
+        Self { address, ports: Ports::new(), clients: Arc::clone(clients), is_screened }
+    }
+
+    /// Returns a key by which entrances always get the same order.
+    pub(super) const fn order(&self) -> (Option<IpAddr>, &Ports, bool) {
+        (self.address, &self.ports, self.is_screened)
     }
 
     /// Returns the conditions for the packets of one IP version, one for each protocol.
@@ -68,7 +94,8 @@ impl Rules {
     /// Returns the transaction that replaces the table.
     pub(super) fn script(&self) -> String {
         let (gate, seconds) = (&self.links.near_end, LEASE.as_secs());
-        let [mut arriving, mut leaving, mut own, mut chains] = [const { String::new() }; 4];
+        let [mut arriving, mut leaving, mut own, mut chains, mut tables] =
+            [const { String::new() }; 5];
         // Writing to a string does not fail.
         for range in &self.links.ranges {
             let v4 = range.is_ipv4();
@@ -98,35 +125,96 @@ impl Rules {
             let Some(links) = self.links_that(forwards) else { continue };
             // The relay gets packets with IP options or extension headers.
             let plain = if v4 { "ip hdrlength 5" } else { "ip6 nexthdr { tcp, udp }" };
-            let _ = writeln!(arriving, "{plain} iifname {links} goto ports_{ip}");
-            let conditions = self.entrances.iter().flat_map(|entrance| entrance.conditions(v4));
-            let ports: String = conditions.map(|one| one + "goto enter_" + ip + "\n").collect();
+            let is_forwarded = format!("{plain} iifname {links}");
+            let _ = writeln!(arriving, "{is_forwarded} goto ports_{ip}");
+            let mut ports = self.leading_to(v4, false, &format!("goto enter_{ip}"));
+            if let Some(screening) = self.screening(v4, &is_forwarded) {
+                ports += &screening.on_return;
+                chains += &screening.chains;
+                tables += &screening.table;
+            }
             let _ = writeln!(
                 chains,
                 "chain enter_{ip} {{\nmeta pkttype != @lease jump abandoned\ndnat {ip} to {ip} daddr map {there}\n}}\n\
-                 chain ports_{ip} {{\ntcp flags & (syn | ack) != syn accept\n{ports}}}"
+                 chain ports_{ip} {{\n{ONLY_FIRST}\n{ports}}}"
             );
         }
         let shared: String = by_protocol(&self.shared).map(|ports| ports + " accept\n").collect();
-        // Only an existing table can be deleted, so add it first. The lease is an element that expires. Without it, Swarm's
-        // mesh and other listeners get new flows, as in `ebpf/bpf/lease.h`.
-        format!(
-            "table {TABLE}\ndelete table {TABLE}\ntable {TABLE} {{
+        // The lease is an element that expires. Without it, Swarm's mesh and other listeners get new flows, as in
+        // `ebpf/bpf/lease.h`.
+        removal() + &tables + &format!(
+            "table {TABLE} {{
 set lease {{ type pkt_type; size 4; flags dynamic,timeout; timeout {seconds}s; elements = {{ host }} }}
 chain renewal {{\nmeta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }}\ndrop\n}}
 chain abandoned {{\n{shared}socket transparent 0 accept\n}}
 {chains}chain prerouting {{\ntype nat hook prerouting priority -101\n{arriving}}}
-chain postrouting {{\ntype nat hook postrouting priority 99\n{leaving}}}
+chain postrouting {{\ntype nat hook postrouting priority 99\noifname != {gate} iifname != {gate} accept\n{leaving}}}
 chain output {{\ntype nat hook output priority -101\n{own}}}
 }}\n"
         )
     }
 
-    fn links_that(&self, is_wanted: impl Fn(&Card) -> bool) -> Option<String> {
-        // `nft` has no way to write these characters in a name.
-        let cards = self.cards.iter().filter(|(name, _)| !name.contains(['"', '*', '\\']));
-        list(cards.filter(|(_, card)| is_wanted(card)).map(|(name, _)| format!("\"{name}\"")))
+    /// Returns the rules for the clients that are not screened, or `None` if these are all.
+    pub(super) fn without_screening(mut self) -> Option<Self> {
+        let screened = self.entrances.extract_if(.., |one| one.is_screened).count();
+        (screened > 0).then_some(self)
     }
+
+    /// Returns the rules that send the packets of some entrances on with a statement.
+    fn leading_to(&self, v4: bool, is_screened: bool, statement: &str) -> String {
+        let entrances = self.entrances.iter().filter(|one| one.is_screened == is_screened);
+        entrances.flat_map(|one| one.conditions(v4)).map(|one| one + statement + "\n").collect()
+    }
+
+    /// Returns the rules that screen the flows of one IP version, or `None` if no flow needs that.
+    fn screening(&self, v4: bool, is_forwarded: &str) -> Option<Screening> {
+        let (ip, GateLinks { near_end, mtu, ranges, .. }) = (header(v4), &self.links);
+        let ports = self.leading_to(v4, true, &format!("goto screen_{ip}"));
+        let gate = ranges.iter().find(|range| range.is_ipv4() == v4 && !ports.is_empty())?.ip();
+        let mark = |card: &Card| format!("{:#x}", SCREENED_MARK | card.index);
+        let marks = list(self.links().map(|(_, card)| mark(card)))?;
+        let by_link =
+            list(self.links().map(|(name, card)| format!("\"{name}\" : {}", mark(card))))?;
+        let address = if v4 { "ipv4_addr" } else { "ipv6_addr" };
+        let (flow, passed) =
+            (format!("{ip} saddr . meta l4proto . th sport . th dport"), format!("passed_{ip}"));
+        // A packet that does not return, or that does not fit the gate or the set, goes on to the relay.
+        let chains = format!(
+            "set {passed} {{ type {address} . inet_proto . inet_service . inet_service; size 65535; flags dynamic,timeout; timeout 3s; }}
+chain screen_{ip} {{\nmeta pkttype != @lease jump abandoned
+{flow} != @{passed} meta length <= {mtu} add @{passed} {{ {flow} }} meta mark set iifname map {by_link}\n}}
+chain screened_{ip} {{\n{ONLY_FIRST}\n{ports}}}
+chain input_{ip} {{\ntype filter hook input priority {END_OF_INPUT}\nct state new {is_forwarded} goto screened_{ip}\n}}\n"
+        );
+        let on_return = format!("{flow} @{passed} delete @{passed} {{ {flow} }} goto enter_{ip}\n");
+        // Tables of the family `inet` cannot send a packet.
+        let table = format!(
+            "table {ip} {NAME} {{\nchain input {{\ntype filter hook input priority {}
+meta mark {marks} ct state new dup to {gate} device {near_end} drop\n}}\n}}\n",
+            END_OF_INPUT + 1
+        );
+        Some(Screening { chains, on_return, table })
+    }
+
+    fn links(&self) -> impl Iterator<Item = (&String, &Card)> {
+        // `nft` has no way to write these characters in a name, and a mark has room for 24 bits of an index.
+        self.cards
+            .iter()
+            .filter(|(name, card)| !name.contains(['"', '*', '\\']) && card.index >> 24 == 0)
+    }
+
+    fn links_that(&self, is_wanted: impl Fn(&Card) -> bool) -> Option<String> {
+        list(
+            self.links().filter(|(_, card)| is_wanted(card)).map(|(name, _)| format!("\"{name}\"")),
+        )
+    }
+}
+
+/// Returns the transaction that removes the tables. Only an existing table can be deleted, so it adds them first.
+pub(super) fn removal() -> String {
+    ["inet", "ip", "ip6"]
+        .map(|family| format!("table {family} {NAME}\ndelete table {family} {NAME}\n"))
+        .concat()
 }
 
 const fn family(v4: bool) -> Family {
