@@ -148,7 +148,7 @@ set lease {{ type pkt_type; size 4; flags dynamic,timeout; timeout {seconds}s; e
 chain renewal {{\nmeta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }}\ndrop\n}}
 chain abandoned {{\n{shared}socket transparent 0 accept\n}}
 {chains}chain prerouting {{\ntype nat hook prerouting priority -101\n{arriving}}}
-chain postrouting {{\ntype nat hook postrouting priority 99\noifname != {gate} iifname != {gate} accept\n{leaving}}}
+chain postrouting {{\ntype nat hook postrouting priority 99\n{leaving}}}
 chain output {{\ntype nat hook output priority -101\n{own}}}
 }}\n"
         )
