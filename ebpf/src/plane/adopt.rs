@@ -144,6 +144,7 @@ impl EbpfPlane {
                 proxy_protocol: None,
                 allow,
                 plane: PlaneChoice::Auto,
+                is_swarms: false,
             },
             sources: None,
         };

@@ -241,6 +241,8 @@ impl Service {
     pub const DEFAULT_NODE_TIMEOUT_MS: u32 = 30_000;
     /// The longest such time. The other nodes forget a dead node after it.
     pub const MAX_NODE_TIMEOUT_MS: u32 = 600_000;
+    /// The lowest [`Self::spec_version`] of a Swarm's service. It is greater than any time, which is the version of others.
+    pub const FIRST_OF_SWARM: u64 = 1 << 62;
 
     /// Creates a service with default options, without networks and ports.
     pub fn new(id: ServiceId) -> Self {

@@ -42,6 +42,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             proxy_protocol: None,
             allow: Clients::all(),
             plane: PlaneChoice::Auto,
+            is_swarms: false,
         },
         sources: None,
     }

@@ -7,7 +7,7 @@ use std::{
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    Endpoint, EndpointMode, INGRESS_NETWORK, Protocol, PublishMode, ServiceView, Snapshot,
+    Endpoint, EndpointMode, INGRESS_NETWORK, Protocol, PublishMode, Service, ServiceView, Snapshot,
     Standing, TaskState, TaskView, claims, ipv6_of,
 };
 
@@ -98,6 +98,8 @@ fn spec(
 ) -> FrontendSpec {
     let service = &view.service;
     let east_west = matches!(frontend.address, FrontendAddress::Vip(..));
+    let is_swarms = service.spec_version >= Service::FIRST_OF_SWARM
+        && frontend.address == FrontendAddress::Node;
     FrontendSpec {
         frontend,
         service: service.id.clone(),
@@ -116,6 +118,7 @@ fn spec(
                 service.allow.iter().copied().collect()
             },
             plane: service.plane,
+            is_swarms,
         },
         sources: sources(snapshot, network),
     }

@@ -107,6 +107,9 @@ pub struct Policy {
     pub allow: Clients,
     /// The plane that the service asks for.
     pub plane: PlaneChoice,
+    /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.
+    #[serde(default)]
+    pub is_swarms: bool,
 }
 
 /// A frontend with everything that a plane needs to know.

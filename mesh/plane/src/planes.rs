@@ -72,6 +72,11 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         self.relay.plane()
     }
 
+    /// Returns the relay, for settings that are not part of a plan.
+    pub const fn relay_mut(&mut self) -> &mut R {
+        self.relay.plane_mut()
+    }
+
     /// Returns the fast path.
     pub fn fast_path(&self) -> Option<&F> {
         self.fast_path.as_ref().map(Reconciler::plane)
@@ -102,8 +107,8 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         self.synced
     }
 
-    /// Sets the frontends whose ports dockerd holds for the same services. From the next step on, the fast path serves
-    /// them although the relay cannot listen there. Returns true if the set has changed.
+    /// Sets the frontends that Swarm's own mesh serves for the same services. From the next step on, the fast path serves
+    /// them even if the relay does not. Returns true if the set has changed.
     pub fn set_shared(&mut self, shared: BTreeSet<Frontend>) -> bool {
         let news = self.shared != shared;
         self.shared = shared;

@@ -10,6 +10,7 @@
 //!   Replies leave from the address that the client used.
 //! - Virtual addresses: one transparent socket per protocol serves all ports. The caller has to lead the packets there,
 //!   see [`Relay::transparent_port`].
+//! - The ports of a Swarm's services stay free for Docker. The caller has to lead their packets to [`Relay::detours`].
 //! - At a reload, [`Relay::hand_over`] gives all sockets and unsent bytes to the next relay.
 //!
 //! The relay does not decide what to serve. It does not check the health of tasks, and does not know nodes, networks or
@@ -20,6 +21,7 @@ mod admission;
 mod balance;
 mod candidates;
 mod config;
+mod detour;
 mod engine;
 mod flows;
 mod handover;
@@ -36,6 +38,7 @@ mod vips;
 mod workers;
 
 pub use config::{REPLY_MARK, RelayConfig, raise_open_files};
+pub use detour::{DETOUR_MARK, Detours};
 pub use handover::{Handover, Luggage, Parked};
 pub use relay::Relay;
 pub use udp::datagram;

@@ -139,7 +139,7 @@ fn one_by_one(frontend: &Frontend, every: IpAddr) -> io::Result<Vec<Socket>> {
     own.into_iter().map(|own| bind(own, frontend.protocol)).collect()
 }
 
-fn bind(address: SocketAddr, protocol: Protocol) -> io::Result<Socket> {
+pub(crate) fn bind(address: SocketAddr, protocol: Protocol) -> io::Result<Socket> {
     let kind = match protocol {
         Protocol::Tcp => Type::STREAM,
         Protocol::Udp => Type::DGRAM,
@@ -170,14 +170,18 @@ fn bind(address: SocketAddr, protocol: Protocol) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn lacks_family(error: &io::Error) -> bool {
+pub(crate) fn lacks_family(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     errno == Some(Errno::AFNOSUPPORT) || errno == Some(Errno::ADDRNOTAVAIL)
 }
 
+pub(crate) fn in_use(frontend: &Frontend) -> OpError {
+    OpError::PortInUse { port: format!("{}/{}", frontend.port, frontend.protocol) }
+}
+
 fn refusal(frontend: &Frontend, ip: IpAddr, source: io::Error) -> OpError {
     if source.kind() == ErrorKind::AddrInUse {
-        return OpError::PortInUse { port: format!("{}/{}", frontend.port, frontend.protocol) };
+        return in_use(frontend);
     }
     OpError::Kernel {
         operation: format!("bind {}/{}", SocketAddr::new(ip, frontend.port), frontend.protocol),

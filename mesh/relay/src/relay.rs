@@ -3,13 +3,13 @@
 mod succession;
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     io,
     sync::{Arc, PoisonError, RwLock, atomic::Ordering},
     time::Duration,
 };
 
-use portolan_model::ServiceId;
+use portolan_model::{Protocol, ServiceId};
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op, OpError, Plan, PlaneKind,
     PlaneStats, Remainders,
@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     RelayConfig,
+    detour::{self, Detours, Held},
     engine::Engine,
     handover::Handover,
     listener::{self, Listener, Serves},
@@ -45,6 +46,9 @@ pub struct Relay {
     /// The number of frontends in the table that have their own sockets.
     ports: usize,
     vips: Vips,
+    detours: Detours,
+    /// The ports that Docker holds for Swarm's own mesh.
+    dockers: BTreeSet<(Protocol, u16)>,
     ended: CancellationToken,
 }
 
@@ -67,12 +71,30 @@ impl Relay {
         self.vips.port
     }
 
+    /// Returns the sockets that expect the packets for the ports of a Swarm's services. Their datagrams have the mark
+    /// [`DETOUR_MARK`], and need the published port as their source.
+    ///
+    /// [`DETOUR_MARK`]: crate::DETOUR_MARK
+    pub const fn detours(&self) -> &Detours {
+        &self.detours
+    }
+
+    /// Sets the ports that Docker holds for Swarm's own mesh. The relay serves no other port that a process holds.
+    pub fn set_dockers_ports(&mut self, ports: BTreeSet<(Protocol, u16)>) {
+        self.dockers = ports;
+    }
+
     /// Returns the number of times that a backend has not answered.
     pub fn unanswered(&self) -> u64 {
         self.engine.quarantine.unanswered.load(Ordering::Relaxed)
     }
 
-    fn upsert(&mut self, spec: &Arc<FrontendSpec>) -> Result<(), OpError> {
+    fn upsert(&mut self, spec: &Arc<FrontendSpec>, held: &mut Held) -> Result<(), OpError> {
+        let (frontend, is_swarms) = (&spec.frontend, spec.policy.is_swarms);
+        if self.specs.get(frontend).is_some_and(|old| old.policy.is_swarms != is_swarms) {
+            self.remove(frontend);
+            *held = Held::default();
+        }
         let present = read(&self.table).get(&spec.frontend).cloned();
         if let Some(served) = present {
             served.update(spec);
@@ -91,7 +113,11 @@ impl Relay {
             return Err(OpError::TooManyPorts { most });
         }
         let served = Arc::new(Served::new(spec, &self.ended));
-        let sockets = listener::open(&spec.frontend)?;
+        let port = (frontend.protocol, frontend.port);
+        if is_swarms && !self.dockers.contains(&port) && held.contains(frontend) {
+            return Err(listener::in_use(frontend));
+        }
+        let sockets = if is_swarms { detour::open(frontend)? } else { listener::open(frontend)? };
         let listening =
             sockets.into_iter().try_for_each(|socket| self.listen(&served, socket).map(drop));
         if let Err(source) = listening {
@@ -110,7 +136,11 @@ impl Relay {
         write(&self.table).insert(frontend, served);
     }
 
-    fn listen(&self, served: &Arc<Served>, socket: Socket) -> io::Result<Listener> {
+    fn listen(&mut self, served: &Arc<Served>, socket: Socket) -> io::Result<Listener> {
+        if served.route().spec.policy.is_swarms {
+            let port = (served.frontend.protocol, served.frontend.port);
+            self.detours.entry(port).or_default().extend(socket.local_addr()?.as_socket());
+        }
         let (socket, serves) =
             ((socket, served.frontend.protocol), Serves::One(Arc::clone(served)));
         let listener =
@@ -129,7 +159,10 @@ impl Relay {
     }
 
     /// Ends a frontend's listeners and flows. Its port is free when this returns.
-    fn end(&self, served: &Served) {
+    fn end(&mut self, served: &Served) {
+        if served.route().spec.policy.is_swarms {
+            self.detours.remove(&(served.frontend.protocol, served.frontend.port));
+        }
         served.ended.cancel();
         served.tasks.close();
         lock(&served.listeners).clear();
@@ -160,11 +193,11 @@ impl DataPlane for Relay {
     }
 
     fn apply(&mut self, plan: &Plan) -> Vec<Failure> {
-        let mut failures = Vec::new();
+        let (mut failures, mut held) = (Vec::new(), Held::default());
         for op in small_services_first(plan) {
             match op {
                 Op::Upsert(spec) => {
-                    if let Err(error) = self.upsert(spec) {
+                    if let Err(error) = self.upsert(spec, &mut held) {
                         failures.push(Failure { frontend: spec.frontend.clone(), error });
                     }
                 }

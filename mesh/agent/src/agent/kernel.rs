@@ -9,6 +9,7 @@ pub(super) mod firewall;
 pub(super) mod gate;
 pub(super) mod link_changes;
 mod mailbox;
+mod nft;
 pub(super) mod overlay;
 pub(super) mod planes;
 mod swarm_mesh;

@@ -7,7 +7,7 @@
 const ROOM: u32 = 20;
 /// The base of the versions of Swarm objects. It is greater than any time. Otherwise Swarm objects
 /// would always be older than objects whose version is a time.
-const SWARM: u64 = 1 << 62;
+const SWARM: u64 = portolan_model::Service::FIRST_OF_SWARM;
 
 /// Returns the version of a Swarm object. `index` counts the changes of all objects in the Swarm.
 pub(super) fn of_swarm(index: u64) -> u64 {

@@ -1,6 +1,11 @@
 //! The end of a relay at a reload, and the start of the next one.
 
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use portolan_model::Protocol;
 use portolan_plane::Frontends;
@@ -9,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Relay, read};
 use crate::{
-    RelayConfig,
+    Detours, RelayConfig,
     engine::Engine,
     handover::{Handover, Parked, ParkedFrontend},
     listener::Listener,
@@ -69,6 +74,8 @@ impl Relay {
             specs: Frontends::new(),
             ports: 0,
             vips: Vips::new(),
+            detours: Detours::new(),
+            dockers: BTreeSet::new(),
             ended: CancellationToken::new(),
         };
         let mut sockets = Vec::new();

@@ -3,6 +3,7 @@
 
 use std::{
     io::{Write, read_to_string},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -44,6 +45,7 @@ fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane
     ensure!(answers(8081)?.contains("nginx"), "the port was taken from its holder");
     let by_docker = answers(8080)?.contains("mesh");
     ensure!(by_docker == (plane == Plane::Relay), "by docker: {by_docker}");
+    docker_opens_a_port_whenever_it_likes(&mut cluster, plane)?;
     if plane == Plane::Relay {
         return Ok(());
     }
@@ -65,6 +67,46 @@ fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane
         "the next agent took a connection of Swarm's mesh"
     );
     Ok(())
+}
+
+/// Docker 29.8 opens a port of its mesh as it does for a container on the gateway's bridge. So a green one stands for the mesh.
+fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) -> Result<()> {
+    cluster.docker(0, "service create -d --name late -p 80:80 -p 80:80/udp web:blue")?;
+    cluster.wait_served("late", 1)?;
+    let (v4, v6) = (cluster.node(0).at(80), cluster.node(0).at_v6(80));
+    let shows = |cluster: &Cluster, at: SocketAddr, colour: &str| {
+        wait_until(PATIENCE, format!("{at} is {colour}"), || {
+            let page = cluster.client.run(["curl", "-sSm2", &format!("http://{at}/page")])?.stdout;
+            Ok(page.contains(colour).then_some(()))
+        })
+    };
+    shows(cluster, v6, "blue")?;
+    cluster.ask(v6, Protocol::Udp)?;
+    let from_container = format!("run --rm web:green wget -qO- http://{v4}/page");
+    ensure!(cluster.docker(0, &from_container)?.contains("blue"));
+    // A reload of the firewall removes the rules.
+    cluster.node(0).run("nft delete table ip6 portolan_swarm".split(' '))?;
+    shows(cluster, v6, "blue")?;
+
+    cluster.docker(0, "run -d --network docker_gwbridge -p 80:80 -p 80:80/udp web:green")?;
+    let is_taken_over = |cluster: &Cluster| {
+        wait_until(PATIENCE, "the agent knows that Docker serves the port", || {
+            let row = port(cluster, 80)?;
+            ensure!(
+                row["problem"].is_null() && row["active"] == 1 && row["ipv6"] == "relay",
+                "{row}"
+            );
+            Ok(row["plane_reason"].to_string().contains("Swarm's own mesh").then_some(()))
+        })?;
+        shows(cluster, v4, if plane == Plane::Ebpf { "blue" } else { "green" })?;
+        shows(cluster, v6, "blue")
+    };
+    is_taken_over(cluster)?;
+    cluster.stop_agent(0, Duration::from_secs(20))?;
+    shows(cluster, v4, "green")?;
+    cluster.start_agent(0)?;
+    cluster.wait_ready()?;
+    is_taken_over(cluster)
 }
 
 /// Returns the row of a port in `portolan status`.

@@ -48,6 +48,8 @@ fn a_real_swarm_keeps_its_mesh_and_gets_the_fast_path_before_it() -> Result<()> 
     cluster.node(0).run(rule.split(' '))?;
     are_served(&cluster, &unwanted, 8080, "a rule in DOCKER-USER holds", [true, false])?;
 
+    is_taken_over_from_docker_29_8(&cluster)?;
+
     // Docker's virtual addresses work with IPVS, so the agents leave them alone.
     let line = "run --rm --network front web:green wget -qO- http://shop/page";
     ensure!(cluster.docker(0, line)?.starts_with("page: blue"), "a container does not find shop");
@@ -55,6 +57,26 @@ fn a_real_swarm_keeps_its_mesh_and_gets_the_fast_path_before_it() -> Result<()> 
 
     stop_agents(&mut cluster)?;
     served(&cluster, "Swarm's own mesh again", |seen| seen != client)
+}
+
+/// Docker 29.8 needs the socket of a port, and has its rule in the chain `DOCKER`.
+fn is_taken_over_from_docker_29_8(cluster: &Cluster) -> Result<()> {
+    let node = cluster.node(0);
+    // The agents were there before this port.
+    let holder = node.run("ss -Hltnp sport 8081".split(' '))?.stdout;
+    ensure!(holder.contains("docker") && !holder.contains("portolan"), "{holder}");
+    let as_29_8 = "iptables-save | sed 's/^-A DOCKER-INGRESS -p/-A DOCKER ! -i docker_gwbridge -p/' | iptables-restore";
+    node.run(["sh", "-c", as_29_8])?;
+    // The agent has read the new rules when it counts this one.
+    node.run("iptables -A INPUT -s 192.0.2.1 -p tcp --dport 8080 -j DROP".split(' '))?;
+    let status = wait_until(DOCKER, "the agent has read the rules", || {
+        Ok(Some(cluster.cli(0, &["status"])?).filter(|status| status.contains("and 1 more")))
+    })?;
+    ensure!(status.contains("Swarm's own mesh") && !status.contains("another process"), "{status}");
+    let client = cluster.client.ipv4().to_string();
+    served(cluster, "the fast path", |seen| seen == client)?;
+    // Docker's own socket accepts no connection.
+    http_get(&cluster.client, &node.at_v6(8080).to_string()).map(drop)
 }
 
 fn start_agents(cluster: &mut Cluster, plane: Plane) -> Result<()> {

@@ -2,8 +2,10 @@
 //!
 //! The planes cannot apply all rules themselves. In that case the kernel sends the relay's packets
 //! through Docker's chain for users ([`docker_user`]). If Docker serves a port, the kernel applies
-//! the service's list of clients, which Docker does not know ([`docker_ports`]).
+//! the service's list of clients, which Docker does not know ([`docker_ports`]). If the port is a Swarm's and
+//! Docker does not serve a client, the kernel leads it to the relay ([`detours`]).
 
+mod detours;
 mod docker_ports;
 mod docker_user;
 mod reading;
@@ -20,11 +22,11 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
-use portolan_docker::is_of_swarm;
 use portolan_firewall::{Clients, Family, Firewall, Link, Node};
 use portolan_model::{Protocol, Snapshot};
 use portolan_overlay::NodeNetwork;
-use portolan_plane::{Frontend, FrontendAddress, FrontendSpec, Frontends};
+use portolan_plane::{Frontend, FrontendAddress, Frontends};
+use portolan_relay::Detours;
 
 use docker_ports::DockerPorts;
 use docker_user::DockerUser;
@@ -50,6 +52,7 @@ pub(crate) struct Watcher {
     known: Option<(Arc<Reading>, Node)>,
     docker_user: DockerUser,
     docker_ports: DockerPorts,
+    detours: detours::Tables,
 }
 
 impl Watcher {
@@ -62,6 +65,7 @@ impl Watcher {
             known: None,
             docker_user: DockerUser::default(),
             docker_ports: DockerPorts::default(),
+            detours: detours::Tables::default(),
         }
     }
 
@@ -111,18 +115,34 @@ impl Watcher {
         Some(Arc::new(firewall))
     }
 
-    /// Returns the published frontends that Swarm's own mesh serves for the same services.
-    pub(crate) fn shared(&self, told: &Frontends, snapshot: &Snapshot) -> BTreeSet<Frontend> {
-        let Some((reading, _)) = &self.known else {
+    /// Returns the ports that Docker leads to Swarm's own mesh.
+    pub(crate) fn dockers_ports(&self) -> BTreeSet<Port> {
+        let Some((reading, node)) = &self.known else {
             return BTreeSet::new();
         };
-        let shared = told.values().filter(|spec| {
-            let frontend = &spec.frontend;
-            frontend.address == FrontendAddress::Node
-                && reading.swarm_mesh.contains(&(frontend.protocol, frontend.port))
-                && is_swarms(spec, snapshot)
+        let gateway = node.containers.iter().filter(|link| link.name == GATEWAY_BRIDGE);
+        let gateway = gateway.map(|link| link.clients.clone()).collect();
+        let of_mesh = reading.translations.iter().filter(|one| one.leads_to_mesh(&gateway));
+        of_mesh.map(|one| one.port).collect()
+    }
+
+    /// Returns the published frontends that Swarm's own mesh serves for the same services.
+    pub(crate) fn shared(&self, told: &Frontends) -> BTreeSet<Frontend> {
+        let ports = self.dockers_ports().into_iter();
+        let frontends = ports.map(|(protocol, port)| Frontend {
+            address: FrontendAddress::Node,
+            port,
+            protocol,
         });
-        shared.map(|spec| spec.frontend.clone()).collect()
+        frontends.filter(|one| told.get(one).is_some_and(|spec| spec.policy.is_swarms)).collect()
+    }
+
+    /// Leads clients to the relay's sockets for the ports of a Swarm's services.
+    pub(crate) fn lead_to(&mut self, detours: &Detours, node_network: Option<&NodeNetwork>) {
+        let resolvers = node_network.into_iter().flat_map(|node| {
+            node.networks.values().map(|network| network.gateway).chain(node.resolver)
+        });
+        self.detours.program(detours, &self.dockers_ports(), &resolvers.collect(), &self.reading);
     }
 
     /// Sends packets through the rules that only the kernel can apply, and restricts the clients of
@@ -145,13 +165,15 @@ impl Watcher {
         for spec in published {
             let port = (spec.frontend.protocol, spec.frontend.port);
             let verdict = firewall.verdict(port.0, port.1);
-            if !shared.contains(&spec.frontend) {
-                if verdict.relay_can_ask {
-                    via_docker_user.insert(port);
-                }
-                if !has_ipvs || !is_swarms(spec, snapshot) {
-                    continue;
-                }
+            let is_shared = shared.contains(&spec.frontend);
+            // Swarm's mesh leaves IPv6 clients to the relay.
+            if verdict.relay_can_ask
+                && (!is_shared || verdict.by_docker_user.meets(&Family::V6.clients()))
+            {
+                via_docker_user.insert(port);
+            }
+            if !(is_shared || has_ipvs && spec.policy.is_swarms) {
+                continue;
             }
             let service = snapshot.services.get(&spec.service);
             let allow = service.map_or(&[][..], |view| &view.service.allow);
@@ -170,18 +192,17 @@ impl Watcher {
     /// Returns the reasons why some rules are not obeyed.
     pub(crate) fn problems(&self) -> Vec<String> {
         let unread = self.reading.problems.clone();
-        let own = self.docker_user.problem.iter().chain(&self.docker_ports.problem);
+        let own = self
+            .docker_user
+            .problem
+            .iter()
+            .chain(&self.docker_ports.problem)
+            .chain(&self.detours.problem);
         unread.into_iter().chain(own.cloned()).collect()
     }
 }
 
-/// Returns true if a frontend belongs to a service of a Swarm.
-fn is_swarms(spec: &FrontendSpec, snapshot: &Snapshot) -> bool {
-    let view = snapshot.services.get(&spec.service);
-    view.is_some_and(|view| is_of_swarm(view.service.spec_version))
-}
-
-/// Removes the rules that [`Watcher::enforce`] created in the kernel.
+/// Removes the rules that [`Watcher`] created in the kernel.
 ///
 /// # Errors
 /// Returns what could not be removed.
@@ -190,7 +211,9 @@ pub(crate) fn clean() -> Result<(), String> {
     let (mut user, mut ports) = (DockerUser::default(), DockerPorts::default());
     user.ask(BTreeSet::new(), &reading);
     ports.limit(BTreeMap::new(), &reading);
-    match user.problem.or(ports.problem) {
+    let mut detours = detours::Tables::default();
+    detours.program(&Detours::new(), &BTreeSet::new(), &BTreeSet::new(), &reading);
+    match user.problem.or(ports.problem).or(detours.problem) {
         Some(problem) => Err(problem),
         None => Ok(()),
     }

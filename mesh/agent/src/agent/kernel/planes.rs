@@ -299,6 +299,7 @@ impl Worker {
                 if let Some(firewall) = self.firewall.changed(node_network.as_ref()) {
                     ruled = true;
                     self.gate.check();
+                    self.planes.relay_mut().set_dockers_ports(self.firewall.dockers_ports());
                     self.enforce(&firewall);
                     self.planes.set_firewall(firewall, self.via_docker_user.clone());
                 }
@@ -310,7 +311,7 @@ impl Worker {
                 } else {
                     self.planes.step()
                 };
-                let shared = self.firewall.shared(self.planes.desired_state(), &self.snapshot);
+                let shared = self.firewall.shared(self.planes.desired_state());
                 let wait = if self.planes.set_shared(shared) { self.planes.step() } else { wait };
                 let firewall = Arc::clone(self.planes.firewall());
                 let wait = if self.enforce(&firewall) {
@@ -319,6 +320,8 @@ impl Worker {
                 } else {
                     wait
                 };
+                let node_network = self.overlay.borrow().node_network.clone();
+                self.firewall.lead_to(self.planes.relay().detours(), node_network.as_ref());
                 retry_at = wait.map(|wait| Instant::now() + wait);
             }
             self.fast.settle(&mut self.planes);

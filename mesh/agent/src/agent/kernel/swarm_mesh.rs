@@ -1,11 +1,29 @@
-//! Docker Swarm's own routing mesh. It replaces the destination of all IPv4 packets to the ports that
-//! the Swarm publishes, and IPVS forwards them. So these packets never reach the relay, even if the
-//! relay has opened the port. The fast path gets packets before Docker does, and Docker still serves
-//! those that the fast path lets pass.
+//! Docker Swarm's own routing mesh. It replaces the destination of IPv4 packets to the ports that the Swarm publishes, so
+//! these never reach the relay. The fast path gets packets before Docker does, and Docker still serves those that the fast
+//! path lets pass.
+//!
+//! The Swarm tells which ports are its own. The node's rules only tell whether Docker serves one at the moment.
 
-use std::path::Path;
+use std::{net::SocketAddr, path::Path};
 
+use portolan_firewall::Clients;
 use portolan_model::Protocol;
+use serde_json::Value;
+
+/// A rule that replaces the destination of the packets to one port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Translation {
+    pub(crate) port: (Protocol, u16),
+    /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
+    to: Option<SocketAddr>,
+}
+
+impl Translation {
+    /// Returns true if the rule leads to Swarm's mesh, which has an address in `gateway` and expects the published port.
+    pub(crate) fn leads_to_mesh(&self, gateway: &Clients) -> bool {
+        self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
+    }
+}
 
 /// Returns true if the kernel has IPVS. Docker loads it if it can. With IPVS, Docker's own mesh and
 /// virtual addresses work.
@@ -13,41 +31,85 @@ pub(crate) fn has_ipvs() -> bool {
     Path::new("/proc/thread-self/net/ip_vs").exists()
 }
 
-/// Returns the ports that Docker's mesh serves, from the output of `iptables-save`.
-pub(crate) fn ports(rules: &str) -> impl Iterator<Item = (Protocol, u16)> {
-    rules.lines().filter_map(|rule| {
-        let rule = rule.strip_prefix("-A DOCKER-INGRESS ")?;
-        let words: Vec<&str> = rule.split(' ').collect();
-        let value = |option: &str| {
-            let pair = words.windows(2).find(|pair| pair.first() == Some(&option))?;
-            pair.get(1).copied()
-        };
-        let protocol = match value("-p")? {
-            "tcp" => Protocol::Tcp,
-            "udp" => Protocol::Udp,
-            _ => return None,
-        };
-        let port = value("--dport")?.parse().ok()?;
-        (value("-j") == Some("DNAT")).then_some((protocol, port))
+/// Returns the translations in the output of `iptables-save`.
+pub(crate) fn in_iptables(rules: &str) -> impl Iterator<Item = Translation> {
+    rules.lines().filter(|rule| rule.contains(" -j DNAT ")).filter_map(|rule| {
+        let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
+        let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
+        let to = value("--to-destination")?.parse().ok()?;
+        Some(Translation { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
     })
+}
+
+/// Returns the translations in the output of `nft -j list ruleset`.
+pub(crate) fn in_nft(rules: &str) -> Vec<Translation> {
+    // The output may have millions of banned addresses.
+    let rules = rules.split("{\"rule\": ").skip(1).filter(|rule| rule.contains("\"dnat\": "));
+    let rules = rules.filter_map(|text| {
+        serde_json::Deserializer::from_str(text).into_iter::<Value>().next()?.ok()
+    });
+    let translation = |rule: Value| {
+        let statements = || rule.get("expr").and_then(Value::as_array).into_iter().flatten();
+        let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
+        let port = statements().find_map(|statement| {
+            let field = statement.pointer("/match/left/payload")?;
+            let protocol = protocol(field.get("protocol")?.as_str()?);
+            let port = number(statement.pointer("/match/right")?);
+            protocol.zip(port).filter(|_| field.get("field").is_some_and(|name| name == "dport"))
+        })?;
+        let to = statements().find_map(|statement| statement.get("dnat"))?;
+        let to = SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
+        Some(Translation { port, to: Some(to) })
+    };
+    rules.filter_map(translation).collect()
+}
+
+fn protocol(name: &str) -> Option<Protocol> {
+    // Without `/etc/protocols`, iptables prints numbers.
+    match name {
+        "tcp" | "6" => Some(Protocol::Tcp),
+        "udp" | "17" => Some(Protocol::Udp),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn of_mesh(all: impl IntoIterator<Item = Translation>) -> Vec<(Protocol, u16)> {
+        let gateway = "172.18.0.0/16".parse().unwrap();
+        all.into_iter().filter(|one| one.leads_to_mesh(&gateway)).map(|one| one.port).collect()
+    }
+
     #[test]
     fn the_ports_of_dockers_mesh_are_those_that_it_translates() {
-        // From Docker 26.1 on Debian 13, with another protocol added.
         let rules = "*nat\n:DOCKER-INGRESS - [0:0]\n\
                      -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER-INGRESS\n\
                      -A DOCKER-INGRESS -p tcp -m tcp --dport 8080 -j DNAT --to-destination 172.18.0.2:8080\n\
                      -A DOCKER-INGRESS -p udp -m udp --dport 53 -j DNAT --to-destination 172.18.0.2:53\n\
                      -A DOCKER-INGRESS -p sctp -m sctp --dport 9 -j DNAT --to-destination 172.18.0.2:9\n\
                      -A DOCKER-INGRESS -j RETURN\n\
-                     -A DOCKER -p tcp -m tcp --dport 81 -j DNAT --to-destination 172.17.0.2:80\nCOMMIT\n\
+                     -A DOCKER ! -i docker_gwbridge -p tcp -m tcp --dport 443 -j DNAT --to-destination 172.18.0.2:443\n\
+                     -A DOCKER -p tcp -m tcp --dport 81 -j DNAT --to-destination 172.17.0.2:81\n\
+                     -A DOCKER -p tcp -m tcp --dport 82 -j DNAT --to-destination 172.18.0.3:80\nCOMMIT\n\
                      *filter\n-A DOCKER-INGRESS -p tcp -m tcp --dport 8082 -j ACCEPT\nCOMMIT\n";
-        let ports: Vec<_> = ports(rules).collect();
-        assert_eq!(ports, [(Protocol::Tcp, 8080), (Protocol::Udp, 53)]);
+        let expected = [(Protocol::Tcp, 8080), (Protocol::Udp, 53), (Protocol::Tcp, 443)];
+        assert_eq!(of_mesh(in_iptables(rules)), expected);
+    }
+
+    #[test]
+    fn docker_may_use_nftables() {
+        let rule = |port, to| {
+            format!(
+                r#"{{"rule": {{"table": "docker-bridges", "expr": [
+                {{"match": {{"op": "!=", "left": {{"meta": {{"key": "iifname"}}}}, "right": "docker_gwbridge"}}}},
+                {{"match": {{"op": "==", "left": {{"payload": {{"protocol": "udp", "field": "dport"}}}}, "right": {port}}}}},
+                {{"counter": {{"packets": 0, "bytes": 0}}}}, {{"dnat": {{"addr": "{to}", "port": {port}}}}}]}}}}"#
+            )
+        };
+        let rules =
+            format!(r#"{{"nftables": [{}, {}]}}"#, rule(53, "172.18.0.2"), rule(54, "172.17.0.2"));
+        assert_eq!(of_mesh(in_nft(&rules)), [(Protocol::Udp, 53)]);
     }
 }

@@ -11,6 +11,7 @@ use super::{
     Port,
     reading::{PORTS_TABLE, Reading},
 };
+use crate::agent::kernel::nft::removal;
 
 /// The lists of clients for Docker's ports.
 #[derive(Debug, Default)]
@@ -37,8 +38,7 @@ impl DockerPorts {
 }
 
 fn script(lists: &BTreeMap<Port, Clients>) -> String {
-    // Only an existing table can be deleted, so add it first. That does nothing if it exists.
-    let mut script = format!("table inet {PORTS_TABLE}\ndelete table inet {PORTS_TABLE}\n");
+    let mut script = removal(&["inet"], PORTS_TABLE);
     if lists.is_empty() {
         return script;
     }

@@ -1,7 +1,7 @@
 //! Reads the firewall rules with the programs that print them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs,
     io::{self, ErrorKind},
     sync::Arc,
@@ -11,11 +11,12 @@ use std::{
 use portolan_firewall::{Family, Rules};
 use portolan_overlay::{filter_fingerprint, run_filter_program_within};
 
-use super::Port;
-use crate::agent::kernel::swarm_mesh;
+use crate::agent::kernel::swarm_mesh::{self, Translation};
 
 /// The agent's table of nftables, which restricts the clients of Docker's ports.
 pub(super) const PORTS_TABLE: &str = "portolan_docker";
+/// The agent's tables that lead clients to the relay at the ports of a Swarm's services.
+pub(super) const DETOURS_TABLE: &str = "portolan_swarm";
 /// The agent's chain in iptables, which sends packets to `DOCKER-USER`.
 pub(super) const USER_CHAIN: &str = "PORTOLAN";
 /// The back ends of iptables, with the programs that print their rules. A node may use several at
@@ -76,8 +77,10 @@ pub(super) struct Reading {
     pub(super) docker_user: BTreeMap<usize, Vec<String>>,
     /// The back ends that send the relay's packets to these chains.
     pub(super) via_docker_user: Vec<usize>,
-    /// The ports that Docker Swarm's own mesh serves.
-    pub(super) swarm_mesh: BTreeSet<Port>,
+    /// The rules that may lead to Docker Swarm's own mesh.
+    pub(super) translations: Vec<Translation>,
+    /// The number of tables with the name [`DETOURS_TABLE`].
+    pub(super) detours: usize,
     /// True if the table with the clients of Docker's ports exists.
     pub(super) lists: bool,
     fingerprint: Option<u64>,
@@ -117,7 +120,7 @@ impl Reading {
             let Some(output) = reading.output(back_end.program, &[], optional, before) else {
                 continue;
             };
-            reading.swarm_mesh.extend(swarm_mesh::ports(&output));
+            reading.translations.extend(swarm_mesh::in_iptables(&output));
             (back_end.add)(&mut reading.rules, back_end.family, &output);
             let chains = reading.rules.chains_before_docker(&back_end.editors()[0]);
             if !chains.is_empty() {
@@ -129,6 +132,8 @@ impl Reading {
         }
         if let Some(output) = reading.output("nft", &["-j", "list", "ruleset"], false, before) {
             reading.lists = output.contains(PORTS_TABLE);
+            reading.detours = output.matches(&format!("\"name\": \"{DETOURS_TABLE}\"")).count();
+            reading.translations.extend(swarm_mesh::in_nft(&output));
             reading.expires = first_expiry(&output)
                 .map(|after| Instant::now() + after.max(begun.elapsed() * REST));
             if let Err(error) = reading.rules.add_nft(&output) {

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::{Display, Write as _},
+    fmt::Write as _,
     net::IpAddr,
     sync::Arc,
 };
@@ -14,7 +14,10 @@ use std::{
 use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
 
-use crate::agent::kernel::fast_path::LEASE;
+use crate::agent::kernel::{
+    fast_path::LEASE,
+    nft::{self, list},
+};
 
 pub(super) const TABLE: &str = "inet portolan_gate";
 const NAME: &str = "portolan_gate";
@@ -210,11 +213,9 @@ meta mark {marks} ct state new dup to {gate} device {near_end} drop\n}}\n}}\n",
     }
 }
 
-/// Returns the transaction that removes the tables. Only an existing table can be deleted, so it adds them first.
+/// Returns the transaction that removes the tables.
 pub(super) fn removal() -> String {
-    ["inet", "ip", "ip6"]
-        .map(|family| format!("table {family} {NAME}\ndelete table {family} {NAME}\n"))
-        .concat()
+    nft::removal(&["inet", "ip", "ip6"], NAME)
 }
 
 const fn family(v4: bool) -> Family {
@@ -231,10 +232,4 @@ fn by_protocol(ports: &Ports) -> impl Iterator<Item = String> {
         let numbers = ports.iter().filter(|port| port.0 == protocol).map(|port| port.1);
         Some(format!("{protocol} dport {}", list(numbers)?))
     })
-}
-
-/// Returns the elements in the syntax of an `nft` set, or `None` if there are none.
-fn list(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
-    let elements: Vec<String> = elements.into_iter().map(|one| one.to_string()).collect();
-    (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
 }

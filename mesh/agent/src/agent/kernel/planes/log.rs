@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use portolan_plane::{Frontend, Server};
+use portolan_plane::Frontend;
 
 use super::PlanesStatus;
 
@@ -27,15 +27,7 @@ pub(super) fn changes(before: Option<&PlanesStatus>, now: &PlanesStatus) {
 
 fn of_relay(status: &PlanesStatus) -> Failures<'_> {
     let relay = &status.relay;
-    // Docker holds the ports of a Swarm's services, and serves them. That is no failure.
-    let is_dockers =
-        |frontend| status.frontends.get(frontend).is_some_and(|of| of.behind == Server::Docker);
-    relay
-        .failures
-        .iter()
-        .chain(&relay.unsupported)
-        .filter(|(frontend, _)| !is_dockers(*frontend))
-        .collect()
+    relay.failures.iter().chain(&relay.unsupported).collect()
 }
 
 fn of_fast(status: &PlanesStatus) -> Failures<'_> {

@@ -20,10 +20,11 @@ impl Facts {
             FrontendAddress::Node | FrontendAddress::Ip(IpAddr::V6(_)) => {}
             FrontendAddress::Ip(IpAddr::V4(_)) | FrontendAddress::Vip(..) => return (None, None),
         }
-        if plane != PlaneKind::Ebpf.to_string() {
-            return (Some(plane.to_owned()), None);
-        }
         let relay = Some(PlaneKind::Relay.to_string());
+        // Swarm's own mesh has only IPv4 clients.
+        if plane != PlaneKind::Ebpf.to_string() {
+            return (relay, None);
+        }
         let service = self.snapshot.services.get(&spec.service);
         if !service.is_some_and(|view| view.service.ipv6) {
             return (relay, None);

@@ -1,0 +1,121 @@
+//! Leads clients to the relay at the ports of a Swarm's services, which the relay leaves free for Docker. The rules come after
+//! Docker's translation, and have no effect without the relay's sockets. So Docker serves whatever it would serve anyway.
+
+use std::{
+    collections::BTreeSet,
+    fmt::Write as _,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    path::Path,
+};
+
+use portolan_model::Protocol;
+use portolan_overlay::run_filter_program;
+use portolan_relay::{DETOUR_MARK, Detours};
+
+use super::{
+    Port,
+    reading::{DETOURS_TABLE, Reading},
+};
+use crate::agent::kernel::nft::{list, removal};
+
+/// The tables that lead to the relay.
+#[derive(Debug, Default)]
+pub(super) struct Tables {
+    /// The definitions that were last programmed.
+    applied: String,
+    pub(super) problem: Option<String>,
+}
+
+impl Tables {
+    /// Leads to these sockets. Swarm's mesh serves the IPv4 clients of the ports in `dockers`. The agent's DNS server
+    /// answers at the addresses in `resolvers`.
+    pub(super) fn program(
+        &mut self,
+        detours: &Detours,
+        dockers: &BTreeSet<Port>,
+        resolvers: &BTreeSet<Ipv4Addr>,
+        reading: &Reading,
+    ) {
+        let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let tables = loopback.map(|ip| table(ip, detours, dockers, resolvers));
+        let (count, tables) =
+            (tables.iter().flatten().count(), tables.into_iter().flatten().collect::<String>());
+        // If another program has removed a table, the reading does not contain it.
+        if self.applied == tables && reading.detours == count {
+            return;
+        }
+        let done = run_filter_program(
+            "nft",
+            &["-f", "-"],
+            &(removal(&["ip", "ip6"], DETOURS_TABLE) + &tables),
+        );
+        self.problem = done.as_ref().err().map(|error| {
+            format!("cannot lead clients to the relay at the ports of Swarm's services: nft: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
+        });
+        if done.is_ok() {
+            self.applied = tables;
+        }
+    }
+}
+
+/// Returns the table for the IP version of a loopback address, or `None` if no client needs it. Its hooks cost every packet.
+fn table(
+    loopback: IpAddr,
+    detours: &Detours,
+    dockers: &BTreeSet<Port>,
+    resolvers: &BTreeSet<Ipv4Addr>,
+) -> Option<String> {
+    let v4 = loopback.is_ipv4();
+    let (ip, to) = if v4 { ("ip", loopback.to_string()) } else { ("ip6", format!("[{loopback}]")) };
+    let [mut ports, mut leads, mut output] = [const { String::new() }; 3];
+    // Writing to a string does not fail.
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let all = detours
+            .iter()
+            .filter(|(port, _)| port.0 == protocol && !(v4 && dockers.contains(port)));
+        let pairs = all.filter_map(|(port, sockets)| {
+            Some((port.1, sockets.iter().find(|at| at.ip() == loopback)?.port()))
+        });
+        let Some(published) = list(pairs.clone().map(|(published, _)| published)) else { continue };
+        let there = list(pairs.clone().map(|(published, own)| format!("{published} : {own}")))?;
+        let _ = writeln!(ports, "{protocol} dport {published} goto published");
+        // Before 29.8 Docker holds the port for IPv6 too, and accepts no connection. Other processes keep their clients.
+        let idle = pairs.clone().filter(|(published, _)| dockers.contains(&(protocol, *published)));
+        let not_idle = list(idle.map(|(published, _)| published))
+            .map(|idle| format!("{protocol} dport != {idle} "));
+        let _ = writeln!(
+            leads,
+            "meta l4proto {protocol} {}socket transparent 0 accept\nmeta l4proto {protocol} tproxy to {to}:{protocol} dport map {there}",
+            not_idle.unwrap_or_default()
+        );
+        if protocol == Protocol::Udp {
+            let back = list(pairs.map(|(published, own)| format!("{own} : {published}")))?;
+            output = format!(
+                "chain output {{\ntype filter hook output priority -301\nmeta mark {DETOUR_MARK:#x} udp sport set udp sport map {back} meta mark set 0\n}}\n"
+            );
+        }
+    }
+    let resolvers = list(resolvers.iter().filter(|_| v4));
+    let queries =
+        resolvers.map(|all| format!("th dport 53 ip daddr {all} accept")).unwrap_or_default();
+    // `mesh/overlay/src/packet_filter/rules.rs` has the reason for this chain. Only the second pass has a state.
+    let bridged = Path::new("/proc/sys/net/bridge").exists().then(|| {
+        format!(
+            "chain bridged {{\ntype filter hook prerouting priority {}\nmeta iifkind \"bridge\" ct state != invalid goto ports\n}}\n",
+            i32::MIN
+        )
+    });
+    // A socket with an address of its own belongs to a connection, to a virtual address, or to another process.
+    (!ports.is_empty()).then(|| {
+        format!(
+            "table {ip} {DETOURS_TABLE} {{
+chain published {{
+iifname \"ptbr*\" accept\niifname ptvx accept\n{queries}
+socket wildcard 0 accept\nfib daddr type != local accept\n{leads}}}
+chain ports {{\n{ports}}}
+chain prerouting {{\ntype filter hook prerouting priority -90\ngoto ports\n}}
+{}{output}}}\n",
+            bridged.unwrap_or_default()
+        )
+    })
+}
