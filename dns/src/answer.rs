@@ -23,6 +23,9 @@ pub(crate) enum Action<'a> {
     Reply(Reply),
     /// Forward this query to an upstream.
     Forward(&'a Query),
+    /// Forward this query, and send this reply unless the upstream knows the name. Clients cache
+    /// the reply only briefly, so they soon find a service that starts under that name.
+    ForwardOr(&'a Query, Reply),
 }
 
 /// Decides how to answer a query. `scope` has the names that the client may see. A client without a
@@ -49,6 +52,9 @@ pub(crate) fn answer<'a>(
     match (found, scope.others) {
         (Found::Foreign, Others::Forward) => Action::Forward(query),
         (Found::Foreign, Others::Refuse) => reply(ResponseCode::Refused),
+        (Found::NoName, Others::Forward) if query.name().iter().len() == 1 => {
+            Action::ForwardOr(query, found_reply(scope, request, query, Found::NoName))
+        }
         (found, _) => Action::Reply(found_reply(scope, request, query, found)),
     }
 }

@@ -1,12 +1,12 @@
-//! Forwards queries for names outside the mesh to the node's resolvers. Hickory's client sends
-//! them, and its cache keeps the answers for their TTL.
+//! Forwards queries for names outside the mesh to the node's resolvers, and passes on their
+//! response codes and records.
 //!
 //! This module chooses the resolver as resolv.conf(5) describes: in the listed order, and the next
-//! one if one fails. A single [`NameServerPool`] with all resolvers would query two at once. This
-//! breaks setups in which a node-local resolver serves private domains. It would also accept the
-//! first SERVFAIL as the answer. The pool is the highest layer that keeps response codes, DNSSEC
-//! flags and signatures. Hickory's `Resolver`, and so its `ForwardZoneHandler`, drops them.
+//! one if one fails. Asking two at once would break setups in which a node-local resolver serves
+//! private domains.
 
+mod cache;
+mod client;
 mod upstreams;
 
 use std::{
@@ -19,39 +19,28 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use hickory_server::{
-    net::{
-        DnsError, NetError,
-        runtime::TokioRuntimeProvider,
-        xfer::{DnsHandle, FirstAnswer},
-    },
     proto::op::{DnsRequest, DnsRequestOptions, Message, Query, ResponseCode},
-    resolver::{
-        NameServerPool, PoolContext, ResponseCache, TlsConfig, TtlConfig,
-        config::{ConnectionConfig, NameServerConfig, ResolverOpts},
-    },
     server::Request,
 };
 use portolan_model::shares::{Shares, source};
 use tokio::time::timeout;
 
-pub(crate) use self::upstreams::nameservers;
+pub(crate) use self::{client::Client, upstreams::nameservers};
 use crate::{
     DnsConfig,
     reply::Reply,
     stats::{Counters, count},
 };
+use cache::{Cache, is_negative};
 use upstreams::Source;
 
 /// The number of attempts that fit into the timeout.
 const ATTEMPTS: u32 = 3;
 /// The time for which resolvers that did not respond are asked last.
 const AVOIDED: Duration = Duration::from_secs(30);
-/// The maximum time for which an answer is cached. It limits the wait after a change of a record
-/// with a TTL of a week.
-const MAX_TTL: Duration = Duration::from_hours(1);
-/// The maximum time for which a negative answer is cached (RFC 2308, section 5, allows three
-/// hours).
-const MAX_NEGATIVE_TTL: Duration = Duration::from_mins(5);
+/// The time that upstreams have for a name with one label. A resolver that knows such a name is
+/// near, and clients that wait for a service must not wait for one that is down.
+const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_millis(750);
 /// The maximum length of a cached answer, in bytes. With it, the number of entries limits the
 /// memory.
 const MAX_KEPT: usize = 4096;
@@ -63,21 +52,16 @@ pub(crate) struct Forwarder {
     /// The queries in progress, by client. One container must not keep the others from asking.
     under_way: Arc<Shares<IpAddr>>,
     timeout: Duration,
-    options: ResolverOpts,
+    cache_entries: usize,
 }
 
 /// The current resolvers and their cached answers.
 struct Resolvers {
     addresses: Vec<SocketAddr>,
-    /// One pool for each address.
-    pools: Vec<NameServerPool<TokioRuntimeProvider>>,
     /// The resolver to ask first, until this time, because those before it did not respond.
     preferred: Mutex<Option<(usize, Instant)>>,
-    cache: ResponseCache,
+    cache: Cache,
 }
-
-/// The result of a forwarded query.
-type Outcome = Result<Message, NetError>;
 
 impl fmt::Debug for Forwarder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,21 +72,12 @@ impl fmt::Debug for Forwarder {
 
 impl Forwarder {
     pub(crate) fn new(config: &DnsConfig) -> Self {
-        let mut options = ResolverOpts::default();
-        options.timeout = config.forward_timeout / ATTEMPTS;
-        options.cache_size = config.cache_entries as u64;
-        options.positive_max_ttl = Some(MAX_TTL);
-        options.negative_max_ttl = Some(MAX_NEGATIVE_TTL);
-        options.max_active_requests = config.max_forwards;
-        // Let the kernel choose source ports from its own range. Hickory would use any port from
-        // 1024, even one that a service is about to publish.
-        options.os_port_selection = true;
         Self {
             source: Source::new(config.upstreams.clone()),
             resolvers: ArcSwapOption::empty(),
             under_way: Shares::new(config.max_forwards, 1),
             timeout: config.forward_timeout,
-            options,
+            cache_entries: config.cache_entries,
         }
     }
 
@@ -140,8 +115,8 @@ impl Forwarder {
         let current = self.resolvers.load();
         if current.as_ref().is_none_or(|now| now.addresses != addresses) {
             tracing::debug!(?addresses, "resolvers of the node");
-            let resolvers = Resolvers::new(addresses, &self.options);
-            let resolvers = resolvers.map_err(|error| error.to_string())?;
+            let cache = Cache::new(self.cache_entries);
+            let resolvers = Resolvers { addresses, preferred: Mutex::default(), cache };
             self.resolvers.store(Some(Arc::new(resolvers)));
         }
         Ok(())
@@ -168,6 +143,23 @@ impl Forwarder {
         adopt(request, query, outcome)
     }
 
+    /// Forwards a query for a name with one label, which may also be a service that is about to
+    /// start. Returns `None` unless an upstream says soon that the name exists.
+    pub(crate) async fn find(
+        &self,
+        request: &Request,
+        query: &Query,
+        counters: &Counters,
+    ) -> Option<Reply> {
+        count(&counters.forwarded);
+        let resolvers = self.resolvers.load_full()?;
+        let asked = self.ask(&resolvers, request, query, counters);
+        let answer = timeout(SINGLE_LABEL_TIMEOUT, asked).await.ok()??;
+        let exists =
+            answer.metadata.response_code == ResponseCode::NoError || !answer.answers.is_empty();
+        exists.then(|| adopt(request, query, answer))
+    }
+
     /// Answers a query from the cache or from an upstream. Queries with special flags bypass the
     /// cache, because its key is only the question.
     async fn ask(
@@ -176,7 +168,7 @@ impl Forwarder {
         request: &Request,
         query: &Query,
         counters: &Counters,
-    ) -> Option<Outcome> {
+    ) -> Option<Message> {
         let metadata = &request.metadata;
         let plain =
             metadata.recursion_desired && !metadata.checking_disabled && !is_dnssec_ok(request);
@@ -185,56 +177,44 @@ impl Forwarder {
             return Some(kept);
         }
         let _share = self.under_way.take(source(request.src().ip()))?;
-        let upstream = upstream_request(request, query);
-        let answered = timeout(self.timeout, resolvers.ask(&upstream)).await;
-        let (outcome, keep) = answered.ok()??;
+        let asked = resolvers.ask(request, query, self.timeout / ATTEMPTS);
+        let (answer, keep) = timeout(self.timeout, asked).await.ok()??;
         if plain && keep {
-            let kept = outcome.clone();
-            resolvers.cache.insert(query.clone(), kept, Instant::now());
+            resolvers.cache.insert(query, &answer, Instant::now());
         }
-        Some(outcome)
+        Some(answer)
     }
 }
 
 impl Resolvers {
-    fn new(addresses: Vec<SocketAddr>, options: &ResolverOpts) -> Result<Self, NetError> {
-        let context = Arc::new(PoolContext::new(options.clone(), TlsConfig::new()?));
-        let pool = |address: &SocketAddr| {
-            let (mut udp, mut tcp) = (ConnectionConfig::udp(), ConnectionConfig::tcp());
-            (udp.port, tcp.port) = (address.port(), address.port());
-            let server = NameServerConfig::new(address.ip(), true, vec![udp, tcp]);
-            NameServerPool::from_config([server], Arc::clone(&context), TokioRuntimeProvider::new())
-        };
-        Ok(Self {
-            pools: addresses.iter().map(pool).collect(),
-            addresses,
-            preferred: Mutex::default(),
-            cache: ResponseCache::new(options.cache_size, TtlConfig::from_opts(options)),
-        })
-    }
-
     /// Returns the first answer, and true if the cache may keep it. It returns an error code (SERVFAIL,
     /// REFUSED and the like) only if no upstream has an answer. Upstreams that did not respond are
     /// tried again, those that returned an error code are not.
-    async fn ask(&self, request: &DnsRequest) -> Option<(Outcome, bool)> {
-        let mut asked: Vec<_> = self.pools.iter().enumerate().collect();
+    async fn ask(
+        &self,
+        request: &Request,
+        query: &Query,
+        timeout: Duration,
+    ) -> Option<(Message, bool)> {
+        let mut asked: Vec<_> = self.addresses.iter().copied().enumerate().collect();
         let preferred = *self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
         let preferred = preferred.filter(|(_, until)| Instant::now() < *until);
         asked.rotate_left(preferred.map_or(0, |(at, _)| at));
         let (mut failure, mut were_silent) = (None, false);
-        for _ in 0..ATTEMPTS {
+        for attempt in 1..=ATTEMPTS {
+            // Some resolvers drop a query with EDNS, or reject it without repeating its question.
+            let use_edns = attempt < ATTEMPTS || request.edns.is_some();
             let mut silent = Vec::new();
-            for (at, pool) in asked {
-                match pool.send(request.clone()).first_answer().await {
-                    Err(error @ NetError::Dns(DnsError::ResponseCode(_))) => {
-                        failure = Some((Err(error), false));
-                    }
-                    Err(error) if !error.is_no_records_found() => {
-                        tracing::debug!(server = ?self.addresses.get(at), %error, "no answer");
-                        silent.push((at, pool));
+            for (at, server) in asked {
+                let upstream = upstream_request(request, query, use_edns);
+                match Client::new(server, timeout).ask(upstream).await {
+                    Err(error) => {
+                        tracing::debug!(%server, %error, "no answer");
+                        silent.push((at, server));
                         were_silent = true;
                     }
-                    answer => {
+                    Ok(answer) if is_failure(&answer) => failure = Some((answer.into(), false)),
+                    Ok(answer) => {
                         // The first resolver may know names that the others do not, so ask it again soon.
                         if were_silent {
                             let mut preferred =
@@ -242,9 +222,9 @@ impl Resolvers {
                             *preferred = Some((at, Instant::now() + AVOIDED));
                         }
                         // For the same reason, do not keep what the others do not find.
-                        let keep =
-                            answer.as_ref().map_or(at == 0, |a| a.as_buffer().len() <= MAX_KEPT);
-                        return Some((answer.map(Into::into), keep));
+                        let keep = answer.as_buffer().len() <= MAX_KEPT
+                            && (at == 0 || !is_negative(query, &answer));
+                        return Some((answer.into(), keep));
                     }
                 }
             }
@@ -252,6 +232,10 @@ impl Resolvers {
         }
         failure
     }
+}
+
+fn is_failure(answer: &Message) -> bool {
+    !matches!(answer.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
 
 fn is_dnssec_ok(request: &Request) -> bool {
@@ -262,8 +246,9 @@ fn is_dnssec_ok(request: &Request) -> bool {
 /// Creates the query for an upstream. It always asks for AD, which [`adopt`] removes again if the
 /// client did not ask for it (RFC 6840, section 5.7). So one cached answer serves both kinds of
 /// clients.
-fn upstream_request(request: &Request, query: &Query) -> DnsRequest {
+fn upstream_request(request: &Request, query: &Query, use_edns: bool) -> DnsRequest {
     let mut options = DnsRequestOptions::default();
+    options.use_edns = use_edns;
     options.recursion_desired = request.metadata.recursion_desired;
     options.edns_set_dnssec_ok = is_dnssec_ok(request);
     let mut upstream = DnsRequest::from_query(query.clone(), options);
@@ -273,27 +258,17 @@ fn upstream_request(request: &Request, query: &Query) -> DnsRequest {
 }
 
 /// Converts an upstream's answer to the reply to a query. The question keeps the client's spelling.
-fn adopt(request: &Request, query: &Query, outcome: Outcome) -> Reply {
-    let mut reply = Reply::new(request, ResponseCode::ServFail);
+fn adopt(request: &Request, query: &Query, answer: Message) -> Reply {
+    let code = answer.metadata.response_code;
+    // An extended code, such as BADVERS, is about this server's own OPT record.
+    let mut reply =
+        Reply::new(request, if code.high() == 0 { code } else { ResponseCode::ServFail });
     reply.metadata.recursion_available = true;
-    match outcome {
-        Ok(answer) => {
-            reply.metadata.response_code = answer.metadata.response_code;
-            reply.metadata.authentic_data = answer.metadata.authentic_data
-                && (request.metadata.authentic_data || is_dnssec_ok(request));
-            reply.answers = answer.answers;
-            reply.authorities = answer.authorities;
-            reply.additionals = answer.additionals;
-        }
-        Err(NetError::Dns(DnsError::NoRecordsFound(absence))) => {
-            reply.metadata.response_code = absence.response_code;
-            reply.authorities = absence.authorities.map(|a| a.to_vec()).unwrap_or_default();
-        }
-        Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused))) => {
-            reply.metadata.response_code = ResponseCode::Refused;
-        }
-        Err(_) => {}
-    }
+    reply.metadata.authentic_data = answer.metadata.authentic_data
+        && (request.metadata.authentic_data || is_dnssec_ok(request));
+    reply.answers = answer.answers;
+    reply.authorities = answer.authorities;
+    reply.additionals = answer.additionals;
     let name = query.name();
     for record in reply.answers.iter_mut().filter(|r| r.name == *name) {
         record.name.clone_from(name);

@@ -56,7 +56,7 @@ pub fn fuzz_query(bytes: &[u8]) {
 }
 
 fn check(request: &Request, action: Action<'_>) {
-    let Action::Reply(reply) = action else { return };
+    let (Action::Reply(reply) | Action::ForwardOr(_, reply)) = action else { return };
     let Some(bytes) = encoded(request, reply) else {
         return;
     };

@@ -5,7 +5,7 @@
 //!   addresses, and replaces the zones at each change. Queries read the zones without a lock.
 //! - The zones are a pure function of the [`portolan_model::Snapshot`], and an answer is a pure
 //!   function of the zones and the query. Only forwarded queries have to wait.
-//! - [`hickory_server`] provides sockets, messages, the client for upstreams and its cache.
+//! - [`hickory_server`] provides sockets, messages, and the transports to upstreams.
 //!
 //! The server does *not* support recursion, zone transfers, dynamic updates, or DNSSEC signing or
 //! validation. It passes on the upstream's AD bit and signatures. It does not answer clients that
@@ -26,7 +26,8 @@
 //! that it queries takes precedence. This is necessary because a stub resolver believes the first
 //! server that says that a name does not exist.
 //!
-//! Unknown names with a single label and unknown addresses of the mesh get NXDOMAIN. Until the
+//! Unknown addresses of the mesh get NXDOMAIN, and so do names with a single label that no
+//! upstream knows either. Until the
 //! snapshot is synced they get SERVFAIL, so that a restart does not make clients believe that a
 //! name is gone. Other names are forwarded, except from internal networks. There, clients that are
 //! on no other network get NXDOMAIN, because musl treats REFUSED like a timeout. Clients that can

@@ -1,22 +1,25 @@
 //! Looks up names for the node itself.
 
-use std::{fs, net::IpAddr, time::Duration};
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use hickory_server::{
-    net::runtime::TokioRuntimeProvider,
     proto::{
         op::Query,
         rr::{Name, RecordType},
     },
     resolver::{
-        Hosts, TokioResolver,
+        Hosts, Resolver,
         config::{LookupIpStrategy, NameServerConfig, ResolverConfig, ResolverOpts},
         system_conf::parse_resolv_conf,
     },
 };
 use tokio::time::timeout;
 
-use crate::forward::nameservers;
+use crate::forward::{Client, nameservers};
 
 /// The time that each resolver has to answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,15 +39,16 @@ pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
     }
     let text = fs::read("/etc/resolv.conf")
         .map_err(|error| format!("cannot read /etc/resolv.conf: {error}"))?;
-    let (config, mut options) = configuration(&text);
+    let (servers, config, mut options) = configuration(&text);
     options.ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
-    let (domain, search, servers) = config.into_parts();
+    let (domain, search, _) = config.into_parts();
     // Often only the first resolver knows internal names. One resolver with all servers would ask two at once.
     let mut failed = "/etc/resolv.conf names no resolver".to_owned();
     for server in servers {
-        let ip = server.ip;
+        let (ip, client) = (server.ip(), Client::new(server, TIMEOUT));
+        let server = NameServerConfig::udp_and_tcp(ip);
         let config = ResolverConfig::from_parts(domain.clone(), search.clone(), vec![server]);
-        let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
+        let resolver = Resolver::builder_with_config(config, client)
             .with_options(options.clone())
             .build()
             .map_err(|error| error.to_string())?;
@@ -68,14 +72,13 @@ fn in_hosts(hosts: &Hosts, name: &Name) -> Option<Vec<IpAddr>> {
     Some(found.answers().iter().filter_map(|record| record.data.ip_addr()).collect())
 }
 
-/// Parses resolv.conf(5).
-fn configuration(text: &[u8]) -> (ResolverConfig, ResolverOpts) {
-    parse_resolv_conf(text).unwrap_or_else(|_| {
-        // Hickory refuses the whole file for one wrong search domain.
-        let servers = nameservers(&String::from_utf8_lossy(text));
-        let servers = servers.iter().map(|server| NameServerConfig::udp_and_tcp(server.ip()));
-        (ResolverConfig::from_name_servers(servers.collect()), ResolverOpts::default())
-    })
+/// Parses resolv.conf(5) into the resolvers, the search domains and the options.
+fn configuration(text: &[u8]) -> (Vec<SocketAddr>, ResolverConfig, ResolverOpts) {
+    // Hickory refuses the whole file for one wrong search domain, and drops the zones of addresses.
+    let (config, options) = parse_resolv_conf(text).unwrap_or_else(|_| {
+        (ResolverConfig::from_name_servers(Vec::new()), ResolverOpts::default())
+    });
+    (nameservers(&String::from_utf8_lossy(text)), config, options)
 }
 
 #[cfg(test)]
@@ -99,9 +102,8 @@ mod tests {
     fn a_wrong_search_domain_does_not_hide_the_resolvers() {
         for search in ["corp", ".corp"] {
             let text = format!("search {search}\nnameserver 10.0.0.1\nnameserver 10.0.0.2\n");
-            let (config, _) = configuration(text.as_bytes());
-            let servers: Vec<String> =
-                config.name_servers().iter().map(|server| server.ip.to_string()).collect();
+            let (servers, ..) = configuration(text.as_bytes());
+            let servers: Vec<String> = servers.iter().map(|it| it.ip().to_string()).collect();
             assert_eq!(servers, ["10.0.0.1", "10.0.0.2"], "{search}");
         }
     }

@@ -195,6 +195,9 @@ impl DnsServer {
         let reply = match answer::answer(scope.as_ref(), &self.rotation, request) {
             Action::Reply(reply) => reply,
             Action::Forward(query) => self.forwarder.forward(request, query, &self.counters).await,
+            Action::ForwardOr(query, absent) => {
+                self.forwarder.find(request, query, &self.counters).await.unwrap_or(absent)
+            }
         };
         let qtype = answer::question(request).map(Query::query_type);
         self.counters.reply(qtype, reply.metadata.response_code);

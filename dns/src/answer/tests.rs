@@ -50,7 +50,7 @@ fn act(
     let (network, allow) = (network_name(network), ["203.0.113.0/24".parse().unwrap()]);
     let scope = zones.on(&network, client.ip(), &allow);
     match answer(scope.as_ref(), &Rotation::default(), &request) {
-        Action::Reply(reply) => encoded(&request, reply),
+        Action::Reply(reply) | Action::ForwardOr(_, reply) => encoded(&request, reply),
         Action::Forward(_) => None,
     }
 }

@@ -1,6 +1,11 @@
 //! Finds the node's resolvers.
 
-use std::{fmt, net::SocketAddr};
+use std::{
+    fmt,
+    net::{SocketAddr, SocketAddrV6},
+};
+
+use nix::net::if_::if_nametoindex;
 
 use crate::Upstreams;
 
@@ -45,11 +50,20 @@ impl Source {
 /// Returns the addresses in the lines `nameserver`, as resolv.conf(5) describes them. Ignores everything else.
 pub(crate) fn nameservers(text: &str) -> Vec<SocketAddr> {
     let server = |line: &str| {
-        let mut words = line.split_whitespace();
-        let ip = words.next().filter(|word| *word == "nameserver").and(words.next())?;
-        Some(SocketAddr::new(ip.parse().ok()?, PORT))
+        let mut words = line.split(['#', ';']).next()?.split_whitespace();
+        address(words.next().filter(|word| *word == "nameserver").and(words.next())?)
     };
     text.lines().filter_map(server).collect()
+}
+
+/// Parses an address. An IPv6 address may have a zone, which is the name or the index of a link
+/// (RFC 4007, section 11). Returns `None` while no link has that name.
+fn address(text: &str) -> Option<SocketAddr> {
+    let Some((ip, zone)) = text.split_once('%') else {
+        return Some(SocketAddr::new(text.parse().ok()?, PORT));
+    };
+    let index = if_nametoindex(zone).ok().or_else(|| zone.parse().ok())?;
+    Some(SocketAddrV6::new(ip.parse().ok()?, PORT, 0, index).into())
 }
 
 #[cfg(test)]
@@ -62,5 +76,12 @@ mod tests {
                     nameserver x\nnameserver\noptions ndots:1 nosuch:2\nnosuch line\n";
         let found: Vec<String> = nameservers(text).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.0.0.1:53", "[::1]:53"]);
+    }
+
+    #[test]
+    fn a_zone_is_the_name_or_the_index_of_a_link() {
+        let text = "nameserver fe80::1%lo\nnameserver fe80::2%7\nnameserver fe80::3%nosuch\n";
+        let found: Vec<String> = nameservers(text).iter().map(ToString::to_string).collect();
+        assert_eq!(found, ["[fe80::1%1]:53", "[fe80::2%7]:53"]);
     }
 }

@@ -69,7 +69,7 @@ async fn dig_finds_services_tasks_ports_and_names_of_addresses() {
     assert_eq!(count("SRV", "NOERROR"), 1);
     assert_eq!(count("A", "NXDOMAIN"), 1);
     assert_eq!(count("PTR", "NOERROR"), 2);
-    assert_eq!((stats.listeners, stats.forwarded), (1, 0));
+    assert_eq!((stats.listeners, stats.forwarded), (1, 1), "only nosuch is forwarded");
     running.stop().await;
 }
 

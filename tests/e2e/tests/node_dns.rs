@@ -24,7 +24,7 @@ networks:
   closed: {internal: true}
 ";
 
-/// A DNS server that returns the same address for every name.
+/// A DNS server that returns the same address for every name, except `hidden` and `front`.
 const UPSTREAM: &str = r"
 import socket, sys
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -32,6 +32,9 @@ s.bind((sys.argv[1], 53))
 while True:
     query, client = s.recvfrom(4096)
     end = query.index(b'\0', 12) + 5
+    if query[13:end - 5] in (b'hidden', b'front'):
+        s.sendto(query[:2] + b'\x81\x83\x00\x01' + bytes(6) + query[12:end], client)
+        continue
     answer = b'\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x05\x00\x04' + bytes([192, 0, 2, 80])
     s.sendto(query[:2] + b'\x81\x80\x00\x01\x00\x01\x00\x00\x00\x00' + query[12:end] + answer, client)
 ";

@@ -14,7 +14,7 @@ use hickory_server::proto::{
     op::{Edns, Message, ResponseCode},
     rr::{
         Name, RData, Record, RecordType,
-        rdata::{A, SOA},
+        rdata::{A, CNAME, SOA},
     },
 };
 use tokio::{
@@ -24,14 +24,16 @@ use tokio::{
 };
 
 use super::{
-    harness::{Running, ask, config, eventually, eventually_async, query},
+    harness::{Namespace, Running, ask, config, eventually, eventually_async, ip, query},
     world,
 };
 use crate::{DnsConfig, Upstreams};
 
 /// A fake resolver. Its answer depends on the first label: `www`, `nx`, `nodata`, `refused`,
 /// `fail`, `fickle` (fails on addresses that end in 53), `signed` (with AD if requested), `big`
-/// (truncated over UDP), `silent`, `forged` (sends wrong answers first).
+/// (truncated over UDP), `silent`, `forged` (sends wrong answers first), `alias` and `dangling`
+/// (an alias of a name without records, and of none), `notimp`, `old` (rejects EDNS), `deaf`
+/// (drops EDNS).
 struct Upstream {
     address: SocketAddr,
     asked: Arc<AtomicUsize>,
@@ -90,15 +92,24 @@ fn replies(own: SocketAddr, query: &Message, udp: bool) -> Vec<Message> {
         Record::from_rdata(asked.name().clone(), 30, data)
     };
     match asked.name().iter().next().unwrap().to_ascii_lowercase().as_slice() {
-        label @ (b"nx" | b"nodata") => {
+        label @ (b"nx" | b"nodata" | b"alias" | b"dangling") => {
             let zone = Name::from_ascii("example.com.").unwrap();
             let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 30);
-            if label == b"nx" {
+            if matches!(label, b"alias" | b"dangling") {
+                let target = RData::CNAME(CNAME(zone.prepend_label("target").unwrap()));
+                reply.add_answer(Record::from_rdata(asked.name().clone(), 30, target));
+            }
+            if matches!(label, b"nx" | b"dangling") {
                 reply.metadata.response_code = ResponseCode::NXDomain;
             }
             reply.add_authority(Record::from_rdata(zone, 30, RData::SOA(soa)));
         }
         b"refused" => reply.metadata.response_code = ResponseCode::Refused,
+        b"notimp" => reply.metadata.response_code = ResponseCode::NotImp,
+        b"old" if query.edns.is_some() => {
+            (reply.metadata.response_code, reply.edns) = (ResponseCode::FormErr, None);
+        }
+        b"deaf" if query.edns.is_some() => return Vec::new(),
         b"fail" => reply.metadata.response_code = ResponseCode::ServFail,
         b"fickle" if own.ip().to_string().ends_with(".53") => {
             reply.metadata.response_code = ResponseCode::ServFail;
@@ -156,9 +167,67 @@ async fn an_upstream_answers_what_is_not_ours() {
     let before = upstream.asked();
     assert_eq!(running.short("web").await, ["127.77.20.100"]);
     assert!(running.short("web AAAA").await.is_empty());
-    assert!(running.dig("nosuch").await.contains("status: NXDOMAIN"));
+    assert!(running.dig("-x 127.77.20.200").await.contains("status: NXDOMAIN"));
     assert_eq!(upstream.asked(), before, "our names are not asked elsewhere");
     running.stop().await;
+}
+
+#[tokio::test]
+async fn a_forwarded_answer_equals_the_upstreams_and_so_does_the_kept_one() {
+    let upstream = Upstream::start("127.77.60.53:0").await;
+    let patient = DnsConfig {
+        forward_timeout: Duration::from_millis(1500),
+        ..forwarding_to(vec![upstream.address])
+    };
+    let running = Running::start(60, patient, &world(60)).await;
+    let content =
+        |it: Message| (it.metadata.response_code, it.answers, it.authorities, it.additionals);
+    let labels = ["www", "nx", "nodata", "alias", "dangling", "refused", "notimp", "old", "deaf"];
+    let names = labels.map(|label| format!("{label}.example.com."));
+    for name in names.iter().map(String::as_str).chain(["nas.", "nodata."]) {
+        for qtype in [RecordType::A, RecordType::ANY] {
+            let question = query(1, name, qtype);
+            let direct = content(ask(running.client(), upstream.address, &question).await);
+            for turn in ["first", "again"] {
+                let forwarded = ask(running.client(), running.address, &question).await;
+                assert_eq!(content(forwarded), direct, "{name} {qtype}, {turn}");
+            }
+        }
+    }
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_single_label_that_no_upstream_knows_is_absent_only_briefly() {
+    let upstream = Upstream::start("127.77.61.53:0").await;
+    let running = Running::start(61, forwarding_to(vec![upstream.address]), &world(61)).await;
+    for name in ["nx.", "fail.", "refused.", "silent."] {
+        let reply = ask(running.client(), running.address, &query(1, name, RecordType::A)).await;
+        assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{name}");
+        assert_eq!(reply.authorities[0].ttl, 5, "{name}");
+    }
+    running.stop().await;
+}
+
+#[test]
+fn a_link_local_resolver_is_asked_on_its_own_link() {
+    Namespace::new("zone").run(async || {
+        ip("link set lo up").await;
+        ip("link add other type veth peer name eth0").await;
+        ip("link set other up").await;
+        ip("link set eth0 up").await;
+        ip("address add fe80::1/64 dev eth0 nodad").await;
+        let index = nix::net::if_::if_nametoindex("eth0").unwrap();
+        let _upstream = Upstream::start(&format!("[fe80::1%{index}]:53")).await;
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        writeln!(file, "nameserver fe80::1%eth0").unwrap();
+        let upstreams = Upstreams::ResolvConf(file.path().into());
+        let running = Running::start(62, DnsConfig { upstreams, ..config() }, &world(62)).await;
+        let answered = async || running.short("www.example.com").await == ["192.0.2.80"];
+        eventually_async("the resolver is asked", answered).await;
+        assert_eq!(running.short("big.example.com").await.len(), 150, "over TCP");
+        running.stop().await;
+    });
 }
 
 #[tokio::test]
