@@ -83,9 +83,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     reload::unblock();
     // The relay comes first, because inherited connections wait for it.
     let open_files = portolan_relay::raise_open_files();
-    let relay_config =
-        RelayConfig { tcp_connections: config.max_connections, ..RelayConfig::default() }
-            .within(open_files);
+    let relay_config = RelayConfig::with_max_connections(config.max_connections).within(open_files);
     if relay_config.tcp_connections < config.max_connections {
         tracing::warn!(
             open_files,

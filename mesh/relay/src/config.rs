@@ -48,6 +48,12 @@ impl Default for RelayConfig {
 }
 
 impl RelayConfig {
+    /// Creates a configuration for this number of TCP connections, and as many UDP flows. They are counted apart, so
+    /// that datagrams with forged senders cannot keep TCP clients out.
+    pub fn with_max_connections(limit: usize) -> Self {
+        Self { tcp_connections: limit, udp_flows: limit, ..Self::default() }
+    }
+
     /// Lowers the limits to fit the number of file descriptors that the process can open. TCP connections get half of
     /// them, published ports a quarter, UDP flows an eighth, and pipes a thirty-second. The rest stays free, so that
     /// operators can always reach the agent.

@@ -118,7 +118,7 @@ keys! {
     Log: "log", Text, "FILTER",
         "Log level, or directives such as info,portolan_gossip=debug [default: info]";
     MaxConnections: "max_connections", Number, "N",
-        "Connections and UDP flows that the relay carries at once; it refuses more [default: 100000]";
+        "TCP connections, and as many UDP flows, that the relay carries at once; it refuses more [default: 100000]";
 }
 
 impl ConfigKey {
