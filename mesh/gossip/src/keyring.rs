@@ -206,6 +206,8 @@ impl Keyring {
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let mut ring = Self { keys: Vec::new(), file: None };
         for (line, text) in (1..).zip(text.lines()) {
+            // Editors on Windows start a file with a byte order mark, and `cat` joins such files.
+            let text = text.trim_start_matches('\u{feff}');
             let text = text.split('#').next().unwrap_or_default().trim();
             if text.is_empty() {
                 continue;

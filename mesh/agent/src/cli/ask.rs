@@ -267,17 +267,17 @@ pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
     if file == Path::new("-") {
         let mut text = String::new();
         let read = io::stdin().read_to_string(&mut text);
-        return read
-            .map(|_| (text, "stdin".to_owned()))
-            .map_err(|error| Failure::input(format!("stdin: {error}; give the file's path")));
+        return read.map(|_| (text, "stdin".to_owned())).map_err(|error| {
+            let remedy = crate::config::remedy(&error, "give the file's path");
+            Failure::input(format!("stdin: {error}; {remedy}"))
+        });
     }
     let source = file.display().to_string();
     std::fs::read_to_string(file)
         .map_err(|error| {
             let reason = crate::config::reason(&error);
-            Failure::input(format!(
-                "{source}: cannot be read: {reason}; give the path of a stack file"
-            ))
+            let remedy = crate::config::remedy(&error, "give the path of a stack file");
+            Failure::input(format!("{source}: cannot be read: {reason}; {remedy}"))
         })
         .map(|text| (text, source))
 }

@@ -9,7 +9,7 @@ use super::{
     print,
 };
 use crate::config::{
-    Config, ConfigKey, Layer, ThisMachine, parse_env, parse_toml, reason, resolve,
+    Config, ConfigKey, Layer, ThisMachine, parse_env, parse_toml, reason, remedy, resolve,
 };
 
 /// Checks stack files, and the configuration if one is given or there are no stack files.
@@ -93,7 +93,8 @@ fn read_config(file: &Path) -> Result<Layer, Failure> {
     let shown = file.display().to_string();
     let text = std::fs::read_to_string(file).map_err(|error| {
         let reason = reason(&error);
-        Failure::input(format!("{shown}: cannot be read: {reason}; give the path of a TOML file"))
+        let remedy = remedy(&error, "give the path of a TOML file");
+        Failure::input(format!("{shown}: cannot be read: {reason}; {remedy}"))
     })?;
     Ok(parse_toml(&text, &shown))
 }

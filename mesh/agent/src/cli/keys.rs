@@ -59,8 +59,9 @@ pub(crate) fn read_key(from: &str) -> Result<Key, Failure> {
     };
     read.map_err(|error| {
         Failure::input(format!(
-            "{from}: cannot be read: {}; give a file that `portolan keygen` made",
-            crate::config::reason(&error)
+            "{from}: cannot be read: {}; {}",
+            crate::config::reason(&error),
+            crate::config::remedy(&error, "give a file that `portolan keygen` made")
         ))
     })?;
     let wrong = |error| Failure::input(format!("{from}: {}", with_causes(&error)));

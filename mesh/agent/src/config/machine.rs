@@ -81,7 +81,7 @@ pub(crate) fn check_key_file(machine: &impl Machine, file: &Path) -> Result<(), 
     let (text, mode) = machine.read(file).map_err(|error| {
         let remedy = match error.kind() {
             io::ErrorKind::NotFound => format!("create it with `portolan keygen {shown}`"),
-            _ => "allow the agent's user to read it".to_owned(),
+            _ => remedy(&error, "allow the agent's user to read it").to_owned(),
         };
         Fault::new(format!("{shown} cannot be read: {}", reason(&error)), remedy)
     })?;
@@ -106,5 +106,13 @@ pub(crate) fn reason(error: &io::Error) -> String {
     match text.split_once(" (os error") {
         Some((reason, _)) => reason.to_lowercase(),
         None => text,
+    }
+}
+
+/// Returns the remedy for a text file that cannot be read: `usual`, unless its encoding is wrong.
+pub(crate) fn remedy<'a>(error: &io::Error, usual: &'a str) -> &'a str {
+    match error.kind() {
+        io::ErrorKind::InvalidData => "save it as UTF-8, not as UTF-16 or in a Windows code page",
+        _ => usual,
     }
 }

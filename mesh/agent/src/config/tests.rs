@@ -191,6 +191,14 @@ fn gossip_in_the_clear_has_to_be_asked_for() {
 }
 
 #[test]
+fn a_key_file_in_utf_16_is_to_be_saved_again() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, b"\xff\xfea\0b\0").unwrap();
+    let fault = machine::check_key_file(&ThisMachine::default(), file.path());
+    assert!(format!("{fault:?}").contains("save it as UTF-8"), "{fault:?}");
+}
+
+#[test]
 fn the_key_file_is_a_key_file_and_closed_to_others() {
     let found = problems("key_file = '/open'");
     assert_eq!(

@@ -11,6 +11,14 @@ fn a_key_is_read_in_both_spellings() {
 }
 
 #[test]
+fn a_byte_order_mark_is_no_part_of_a_key() {
+    let [a, b] = [(); 2].map(|()| Key::generate().unwrap().reveal());
+    for text in [format!("\u{feff}{a}\r\n\u{feff}{b}\r\n"), format!("\u{feff}# keys\n{a}\n{b}")] {
+        assert_eq!(Keyring::parse(&text).unwrap().reveal(), format!("{a}\n{b}\n"));
+    }
+}
+
+#[test]
 fn a_wrong_line_is_named_with_the_remedy() {
     let good = Key::generate().unwrap().reveal();
     let text = format!("# primary\n{good} # of May\n\nnonsense\n");
