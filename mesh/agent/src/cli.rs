@@ -25,7 +25,7 @@ use std::{
 
 use clap::{CommandFactory, Parser};
 
-use crate::whoami;
+use crate::{terminal::printable, whoami};
 use args::{Cli, Command};
 use failure::Failure;
 
@@ -73,7 +73,7 @@ fn manual(dir: &Path) -> Result<(), Failure> {
 /// Writes to standard output.
 fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match out.write_all(printable(text).as_bytes()).and_then(|()| out.flush()) {
         // The reader has closed the pipe, as in `portolan tasks | head`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         done => done.map_err(|error| Failure::failed(format!("standard output: {error}"))),
@@ -84,6 +84,6 @@ fn print(text: &str) -> Result<(), Failure> {
 fn complain(lines: &[String]) {
     let mut err = io::stderr().lock();
     for line in lines {
-        let _ = writeln!(err, "{line}");
+        let _ = writeln!(err, "{}", printable(line));
     }
 }

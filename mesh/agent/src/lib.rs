@@ -9,4 +9,5 @@ pub mod config;
 pub mod demo;
 mod log;
 pub mod reload;
+mod terminal;
 pub mod whoami;

@@ -16,7 +16,10 @@ use rustix::{
 };
 use tracing_subscriber::EnvFilter;
 
-use crate::config::{Config, LogFormat};
+use crate::{
+    config::{Config, LogFormat},
+    terminal::printable,
+};
 
 /// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
 /// any client can cause. The `log` key can name its crates to show them.
@@ -75,9 +78,10 @@ pub(crate) fn dropped_lines() -> u64 {
 
 impl Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let safe = printable(&String::from_utf8_lossy(line));
         let mut queue = lock();
-        if queue.waiting.len() + line.len() <= ROOM {
-            queue.waiting.extend_from_slice(line);
+        if queue.waiting.len() + safe.len() <= ROOM {
+            queue.waiting.extend_from_slice(safe.as_bytes());
             CHANGED.notify_all();
         } else {
             DROPPED.fetch_add(1, Ordering::Relaxed);
