@@ -142,6 +142,7 @@ impl EbpfPlane {
                 tcp_idle_ms: (label.tcp_idle_ms > 0).then_some(label.tcp_idle_ms),
                 udp_idle_ms: label.udp_idle_ms,
                 proxy_protocol: None,
+                proxy_every_datagram: false,
                 allow,
                 plane: PlaneChoice::Auto,
             },

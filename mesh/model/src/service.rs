@@ -230,6 +230,13 @@ pub struct Service {
     #[n(21)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_timeout_ms: Option<u32>,
+    /// True if every UDP datagram has the header of [`ProxyProtocol::V2`], not only a flow's first.
+    /// This is not a variant of [`ProxyProtocol`]: an older agent would take an unknown variant in
+    /// a record for none, and could not open a stored state that has it.
+    #[n(22)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_every_datagram: bool,
 }
 
 impl Service {
@@ -267,6 +274,7 @@ impl Service {
             turn: 0,
             docker_vips: Vec::new(),
             node_timeout_ms: None,
+            proxy_every_datagram: false,
         }
     }
 

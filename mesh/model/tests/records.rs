@@ -5,8 +5,8 @@
 use std::net::Ipv4Addr;
 
 use portolan_model::{
-    Catalog, Endpoint, MAX_RECORD_BYTES, Node, NodeId, NodeState, Protocol, PublishedPort, Record,
-    RecordKey, Service, ServiceNetwork, Task, TaskState,
+    Catalog, Endpoint, MAX_RECORD_BYTES, Node, NodeId, NodeState, Protocol, ProxyProtocol,
+    PublishedPort, Record, RecordKey, Service, ServiceNetwork, Task, TaskState,
 };
 use proptest::prelude::*;
 
@@ -116,6 +116,32 @@ fn a_service_of_an_older_version_has_no_ipv6_and_no_operator() {
     assert_eq!(decoded(20), (true, true));
     assert_eq!(decoded(19), (true, false));
     assert_eq!(decoded(18), (false, false));
+}
+
+#[test]
+fn a_header_in_every_datagram_is_v2_for_an_older_node_which_is_reported() {
+    /// The part of a service that an agent without the option decodes.
+    #[derive(minicbor::Decode)]
+    struct Older {
+        #[n(11)]
+        proxy_protocol: Option<ProxyProtocol>,
+    }
+    let v2 = Service { proxy_protocol: Some(ProxyProtocol::V2), ..service("dns", 1, 1, 53) };
+    let every = Record::Service(Service { proxy_every_datagram: true, ..v2.clone() });
+    let bytes = every.encode().unwrap();
+    assert_eq!(Record::decode(&every.key(), &bytes).unwrap(), every);
+    assert_eq!(minicbor::decode::<Older>(&bytes).unwrap().proxy_protocol, v2.proxy_protocol);
+
+    let problems = |service: &Record, max_records| {
+        let Record::Node(n1) = node("n1", NodeState::Up) else { unreachable!() };
+        let mut catalog = Catalog::new(NodeId::of_name("n1"));
+        let records = [Record::Node(Node { max_records, ..n1 }), service.clone()];
+        catalog.set_owner(NodeId::of_name("n1"), true, records);
+        catalog.snapshot(true).find_service("dns").unwrap().problems.clone()
+    };
+    assert!(problems(&every, None)[0].to_string().starts_with("node n1 runs an older version"));
+    assert_eq!(problems(&every, Some(1)), []);
+    assert_eq!(problems(&Record::Service(v2), None), []);
 }
 
 #[test]

@@ -40,6 +40,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             tcp_idle_ms: None,
             udp_idle_ms: Service::DEFAULT_UDP_IDLE_MS,
             proxy_protocol: None,
+            proxy_every_datagram: false,
             allow: Clients::all(),
             plane: PlaneChoice::Auto,
         },

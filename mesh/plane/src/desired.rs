@@ -109,6 +109,7 @@ fn spec(
             tcp_idle_ms: service.tcp_idle_ms,
             udp_idle_ms: service.udp_idle_ms,
             proxy_protocol: service.proxy_protocol,
+            proxy_every_datagram: service.proxy_every_datagram,
             // The list of clients only applies to clients outside. Tasks on a common network may always connect.
             allow: if east_west || service.allow.is_empty() {
                 Clients::all()

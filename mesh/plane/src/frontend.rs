@@ -103,6 +103,9 @@ pub struct Policy {
     pub udp_idle_ms: u32,
     /// The version of the PROXY protocol towards the backends.
     pub proxy_protocol: Option<ProxyProtocol>,
+    /// Send the header of the PROXY protocol in every UDP datagram, not only in a flow's first.
+    #[serde(default)]
+    pub proxy_every_datagram: bool,
     /// Clients that may connect.
     pub allow: Clients,
     /// The plane that the service asks for.

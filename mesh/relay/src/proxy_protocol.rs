@@ -22,8 +22,8 @@ pub(crate) fn for_tcp(
     }
 }
 
-/// Returns the header that precedes the payload of a flow's first datagram, as in HAProxy and nginx. Version 1 does not
-/// support datagrams, so the header is empty.
+/// Returns the header that precedes the payload of a datagram. Version 1 does not support datagrams, so the header is
+/// empty.
 pub(crate) fn for_udp(
     version: ProxyProtocol,
     client: SocketAddr,

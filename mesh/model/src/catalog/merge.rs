@@ -264,6 +264,7 @@ fn merge_services(
                 )));
             }
         }
+        problems.extend(header_only_in_first_datagram(&service, snapshot));
         let mut own = tasks.remove(&id).unwrap_or_default();
         // The sort is stable, so tasks of one slot stay sorted by id.
         own.sort_by_key(|task| task.slot);
@@ -279,6 +280,19 @@ fn merge_services(
         );
     }
     (services, removed)
+}
+
+/// Reports a node that does not know [`Service::proxy_every_datagram`]. The release a160b14 is the
+/// one whose node records have no `max_records`.
+fn header_only_in_first_datagram(service: &Service, snapshot: &Snapshot) -> Option<Problem> {
+    if !service.proxy_every_datagram {
+        return None;
+    }
+    let older = snapshot.nodes.values().find(|node| node.max_records.is_none())?;
+    Some(Problem(format!(
+        "node {} runs an older version, which sends the PROXY header only in the first datagram of a flow; upgrade it",
+        older.name
+    )))
 }
 
 /// The declarations of one object: the one that counts, and the nodes that declare it. Nodes that

@@ -170,3 +170,14 @@ proptest! {
         prop_assert!(!labels.fits || portolan_model::Record::Service(service).encode().is_ok());
     }
 }
+
+#[test]
+fn a_header_in_every_datagram_is_a_form_of_v2() {
+    for (value, every) in [("v2", false), ("v2-every-datagram", true)] {
+        let mut service = Service::new("dns".parse().unwrap());
+        let labels = Labels::apply([("portolan.proxy_protocol", value)], "dns", &mut service);
+        assert_eq!(labels.wrong, []);
+        assert_eq!(service.proxy_protocol, Some(ProxyProtocol::V2));
+        assert_eq!(service.proxy_every_datagram, every);
+    }
+}

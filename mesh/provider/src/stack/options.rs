@@ -58,8 +58,13 @@ pub(crate) fn read_option(
         "node_timeout" => service.node_timeout_ms = node_timeout(at),
         "health" => service.health = read_health(at),
         "proxy_protocol" => {
-            service.proxy_protocol =
-                at.choice(&[("v1", ProxyProtocol::V1), ("v2", ProxyProtocol::V2)]);
+            let chosen = at.choice(&[
+                ("v1", (ProxyProtocol::V1, false)),
+                ("v2", (ProxyProtocol::V2, false)),
+                ("v2-every-datagram", (ProxyProtocol::V2, true)),
+            ]);
+            service.proxy_protocol = chosen.map(|(version, _)| version);
+            service.proxy_every_datagram = chosen.is_some_and(|(_, every)| every);
         }
         "plane" => {
             set(

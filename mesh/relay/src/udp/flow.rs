@@ -68,9 +68,12 @@ struct State {
 struct Upstream {
     socket: UdpSocket,
     open: OpenFlow,
-    /// The header of the PROXY protocol, for the first datagram.
+    /// The header of the PROXY protocol. It is empty if the service does not use the protocol.
     header: Vec<u8>,
-    header_sent: AtomicBool,
+    /// True if every datagram has the header, not only the first.
+    repeats_header: bool,
+    /// True if the next datagram needs the header.
+    header_due: AtomicBool,
     /// False if the path to the backend does not support GSO.
     uses_gso: AtomicBool,
     /// The last datagram without a reply. ICMP reports a closed port only later, and the datagram then goes to the next
@@ -141,8 +144,10 @@ impl UdpFlow {
     /// Takes the backend and the socket that the flow had in an earlier relay.
     pub(super) fn resume(&self, parked: &ParkedUpstream, luggage: &mut Luggage) -> Option<()> {
         let socket = UdpSocket::from_std(luggage.take(parked.socket)?.into()).ok()?;
-        let upstream =
-            self.upstream(socket, parked.address, self.served.reserve(&parked.backend), Vec::new());
+        let reserved = self.served.reserve(&parked.backend);
+        let upstream = self.upstream(socket, parked.address, reserved, &self.served.route());
+        // The earlier relay has sent the flow's first datagram.
+        upstream.header_due.fetch_and(upstream.repeats_header, Ordering::Relaxed);
         lock(&self.state).upstream = Some(Arc::new(upstream));
         Some(())
     }
@@ -334,11 +339,7 @@ impl UdpFlow {
         };
         let address = SocketAddr::new(spec.ip, port);
         let socket = self.socket_to(route, address)?;
-        let version = route.spec.policy.proxy_protocol;
-        let header = version
-            .map(|version| proxy_protocol::for_udp(version, self.client, self.destination))
-            .unwrap_or_default();
-        Ok(self.upstream(socket, address, reserved, header))
+        Ok(self.upstream(socket, address, reserved, route))
     }
 
     fn upstream(
@@ -346,13 +347,19 @@ impl UdpFlow {
         socket: UdpSocket,
         address: SocketAddr,
         reserved: Reserved,
-        header: Vec<u8>,
+        route: &Route,
     ) -> Upstream {
+        let policy = &route.spec.policy;
+        let header = policy
+            .proxy_protocol
+            .map(|version| proxy_protocol::for_udp(version, self.client, self.destination))
+            .unwrap_or_default();
         let flows = &self.engine.flows;
         Upstream {
             socket,
             open: flows.begin(&self.served, self.client, address, reserved),
-            header_sent: AtomicBool::new(header.is_empty()),
+            repeats_header: policy.proxy_every_datagram,
+            header_due: AtomicBool::new(!header.is_empty()),
             header,
             uses_gso: AtomicBool::new(true),
             unanswered: Mutex::default(),
@@ -412,11 +419,10 @@ impl Upstream {
     /// backend are errors, and `left` then contains the datagrams that were not sent.
     fn send(&self, left: &mut &[&[u8]]) -> Result<(), Fault> {
         while let Some(first) = left.first() {
-            let header_sent = self.header_sent.load(Ordering::Relaxed);
-            let (sent, count) = if !header_sent {
+            let (sent, count) = if self.header_due.load(Ordering::Relaxed) {
                 let first = [&self.header[..], first].concat();
                 let sent = send(&self.socket, &first, SendFlags::DONTWAIT);
-                self.header_sent.store(sent.is_ok(), Ordering::Relaxed);
+                self.header_due.store(self.repeats_header || sent.is_err(), Ordering::Relaxed);
                 (sent, 1)
             } else if let Some(sent) = self.send_gso(left) {
                 sent

@@ -244,6 +244,34 @@ fn only_the_first_datagram_has_the_proxy_header() {
 }
 
 #[test]
+fn every_datagram_can_have_the_proxy_header_also_in_a_burst_and_after_a_reload() {
+    for every in [true, false] {
+        let server = Server::start("");
+        let mut rig = Rig::new();
+        let mut spec = spec(Protocol::Udp, &[server.address]);
+        spec.policy.proxy_protocol = Some(ProxyProtocol::V2);
+        spec.policy.proxy_every_datagram = every;
+        rig.serve(&spec);
+        let client = client(Ipv4Addr::LOCALHOST);
+        // The server's answer is a space and what it received.
+        let (first, _) = ask(&client, at(&spec), b"");
+        assert_eq!(first.len(), 1 + 28);
+        let prefix = if every { &first[..] } else { b" " };
+        assert_eq!(ask(&client, at(&spec), b"x").0, [prefix, b"x"].concat());
+        let _rig = rig.reload(|| {
+            for number in 0..10 {
+                client.send_to(&[number], at(&spec)).unwrap();
+            }
+        });
+        let mut bytes = [0; 512];
+        for number in 0..10 {
+            let length = client.recv(&mut bytes).unwrap();
+            assert_eq!(bytes[..length], [prefix, &[number]].concat());
+        }
+    }
+}
+
+#[test]
 fn clients_outside_the_list_are_dropped_and_counted() {
     let server = Server::start("a");
     let mut rig = Rig::new();
@@ -261,7 +289,7 @@ fn clients_outside_the_list_are_dropped_and_counted() {
 #[test]
 fn flows_beyond_the_limit_are_refused() {
     let server = Server::start("a");
-    let mut rig = Rig::with(portolan_relay::RelayConfig { udp_flows: 1, ..Default::default() });
+    let mut rig = Rig::with(portolan_relay::RelayConfig::with_max_connections(1));
     let spec = spec(Protocol::Udp, &[server.address]);
     rig.serve(&spec);
     let (first, second) = (client(Ipv4Addr::LOCALHOST), client(Ipv4Addr::LOCALHOST));
