@@ -233,14 +233,16 @@ impl Field<'_> {
     }
 
     /// Reports an unknown key. Keys that start with `x-` belong to other programs, as Compose
-    /// specifies.
+    /// specifies, unless they are a typo of `x-portolan`.
     pub(crate) fn unknown(&self, known: &[&str]) {
         if self.name == "x-portolan" {
             self.error(
                 "x-portolan is not allowed here",
                 "move it into a service, or to the top level for `tasks`",
             );
-        } else if nearest(self.name, known).is_some() || !self.name.starts_with("x-") {
+        } else if !self.name.starts_with("x-")
+            || nearest(self.name, known).is_some_and(|near| near.starts_with("x-"))
+        {
             self.error("unknown key", instead(self.name, known, "use"));
         }
     }
@@ -293,6 +295,10 @@ fn one_of(words: &[&str]) -> String {
 
 /// Returns the word of `known` that differs by one or two typos.
 pub(crate) fn nearest<'w>(word: &str, known: &[&'w str]) -> Option<&'w str> {
+    // A comparison takes time in proportion to both lengths.
+    if word.len() > LONGEST_KEY {
+        return None;
+    }
     known
         .iter()
         .filter(|candidate| word.len().abs_diff(candidate.len()) <= 2)

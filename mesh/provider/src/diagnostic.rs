@@ -4,6 +4,9 @@ use std::{cell::RefCell, collections::BTreeSet, fmt};
 
 use serde::Serialize;
 
+/// The maximum number of problems that are listed for one file.
+const MAX_LISTED: usize = 200;
+
 /// A line and a column of a file, both from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Position {
@@ -128,14 +131,20 @@ impl Report {
         self.wrong.into_inner()
     }
 
-    /// Returns the value that was read if there are no problems. Otherwise, returns all problems in
-    /// the order of the file.
+    /// Returns the value that was read if there are no problems. Otherwise, returns the first
+    /// [`MAX_LISTED`] problems in the order of the file, and the number of the others.
     pub(crate) fn finish<T>(self, read: Option<T>) -> Result<T, Vec<Diagnostic>> {
         let mut wrong = self.wrong.into_inner();
         match read {
             Some(read) if wrong.is_empty() => Ok(read),
             _ => {
                 wrong.sort_by_key(|d| (d.line, d.column));
+                if wrong.len() > MAX_LISTED {
+                    let message = format!("{MAX_LISTED} of {} problems are shown", wrong.len());
+                    let remedy = Some("correct these, and check the file again");
+                    wrong.truncate(MAX_LISTED);
+                    wrong.push(Diagnostic::of_object(&self.source, "", &message, remedy));
+                }
                 Err(wrong)
             }
         }

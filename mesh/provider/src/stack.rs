@@ -1,6 +1,7 @@
 //! Reads a whole stack file, and defines the result.
 
 mod context;
+mod extends;
 mod network;
 pub(crate) mod options;
 pub(crate) mod service;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cursor::At,
-    diagnostic::{Diagnostic, Fault, Report, quoted},
+    diagnostic::{Diagnostic, Fault, Report},
     yaml::Node,
 };
 use context::Context;
@@ -79,7 +80,7 @@ pub enum TaskLocator {
     Address(IpAddr),
 }
 
-const ROOT_KEYS: &[&str] = &["name", "networks", "services", "version", "x-portolan"];
+const ROOT_KEYS: &[&str] = &["include", "name", "networks", "services", "version", "x-portolan"];
 const ROOT_OPTIONS: &[&str] = &["tasks"];
 
 /// Parses a stack file.
@@ -89,7 +90,8 @@ const ROOT_OPTIONS: &[&str] = &["tasks"];
 /// Without a stack name, these names stay unchanged.
 ///
 /// # Errors
-/// All problems of the file in the order of their position. The list is never empty.
+/// The problems of the file in the order of their position, at most 200 and then their number.
+/// The list is never empty.
 pub fn parse(text: &str, source: &str, stack_name: Option<&str>) -> Result<Stack, Vec<Diagnostic>> {
     let report = Report::new(source);
     let stack = match Node::parse(text) {
@@ -108,8 +110,10 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
         return None;
     }
     let (mut name, mut networks, mut services, mut options) = (None, None, None, None);
+    let mut includes = false;
     for field in root.fields() {
         match field.name {
+            "include" => includes = extends::check_include(&field),
             "name" => name = Some(field.value),
             "networks" => networks = Some(field.value),
             "services" => services = Some(field.value),
@@ -118,7 +122,7 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
             _ => field.ignore("", ROOT_KEYS),
         }
     }
-    if services.is_none() && networks.is_none() {
+    if services.is_none() && networks.is_none() && !includes {
         declares_nothing(root);
     }
     let entries = |at: &Option<At<'_>>| at.as_ref().map_or(0, At::len);
@@ -173,8 +177,6 @@ fn read_name(in_file: Option<&At<'_>>, asked: Option<&str>, report: &Report) -> 
 const MAX_RECORDS: usize = 32_768;
 /// The maximum number of networks of one file. Each is compared with all others.
 const MAX_NETWORKS: usize = 2048;
-/// The number of declared names with which an unknown one is compared. A large file may have thousands of both.
-const MAX_SUGGESTED: usize = 256;
 
 /// Rejects a file that declares too many objects, before its entries are compared with each other.
 fn check_size(root: &At<'_>, records: usize) -> Option<()> {
@@ -188,19 +190,4 @@ fn check_size(root: &At<'_>, records: usize) -> Option<()> {
         "split it into several stacks, and apply them on different nodes",
     );
     None
-}
-
-/// Creates the fault for a name that is not declared.
-fn undeclared<'a>(
-    what: &str,
-    name: &str,
-    known: impl Iterator<Item = &'a String>,
-    where_to: &str,
-) -> Fault {
-    let known: Vec<&str> = known.take(MAX_SUGGESTED).map(String::as_str).collect();
-    let remedy = crate::cursor::nearest(name, &known).map_or_else(
-        || format!("declare it under {where_to}"),
-        |near| format!("did you mean {near}? Otherwise declare it under {where_to}"),
-    );
-    Fault::new(format!("{what} {} is not declared", quoted(name)), remedy)
 }

@@ -64,6 +64,11 @@ impl Node {
             budget: serde_saphyr::budget! {
                 max_depth: MAX_DEPTH,
                 max_nodes: MAX_NODES,
+                // The number of values already bounds what aliases can cost.
+                max_aliases: MAX_NODES,
+                max_anchors: MAX_NODES,
+                max_merge_keys: MAX_NODES,
+                enforce_alias_anchor_ratio: false,
             },
             alias_limits: serde_saphyr::alias_limits! {
                 max_total_replayed_events: 2 * MAX_NODES,
@@ -74,9 +79,24 @@ impl Node {
         };
         serde_saphyr::from_str_with_options(text, options).map_err(|error| {
             let at = error.location().and_then(place);
-            (at, fault_of(&error))
+            let mut fault = fault_of(&error);
+            fault.remedy = fault.remedy.or_else(|| pasting_remedy(text, at?).map(str::to_owned));
+            (at, fault)
         })
     }
+}
+
+/// Returns the remedy for a syntax error that comes from copying text out of a web page. The parser
+/// may notice a no-break space only in the next line.
+fn pasting_remedy(text: &str, at: Position) -> Option<&'static str> {
+    text.lines().take(at.line).skip(at.line.saturating_sub(2)).find_map(|line| {
+        if line.starts_with("```") {
+            return Some("remove the lines with ```, which are Markdown");
+        }
+        line.contains('\u{a0}').then_some(
+            "replace the no-break spaces (U+00A0) in this line or the one before with spaces",
+        )
+    })
 }
 
 fn fault_of(error: &Error) -> Fault {
@@ -89,6 +109,10 @@ fn fault_of(error: &Error) -> Fault {
         ),
         Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => Fault::new(
             format!("the file has more than {MAX_NODES} values after its aliases are expanded"),
+            "split it into several stacks, or use fewer aliases",
+        ),
+        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => Fault::new(
+            "the file is too large after its aliases are expanded",
             "split it into several stacks, or use fewer aliases",
         ),
         other => Fault {

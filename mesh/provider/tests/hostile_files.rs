@@ -86,6 +86,59 @@ fn files_with_too_much_are_refused_before_all_is_compared() {
     }
 }
 
+#[test]
+fn a_long_text_behind_many_aliases_does_not_fill_the_memory() {
+    let bomb = format!("x-a: &a {}\nx-b: [{}]", "x".repeat(100_000), "*a, ".repeat(10_000));
+    let wrong = parse(&bomb, "stack.yml", None).unwrap_err();
+    assert_eq!(wrong[0].message, "the file is too large after its aliases are expanded");
+}
+
+#[test]
+fn only_the_first_undeclared_names_are_compared_and_shown() {
+    let declared = text((0..256).map(|i| format!("  network-a{i}:\n")));
+    let used = text((0..40_000).map(|i| format!("network-b{}, ", i % 256)));
+    let file = format!("networks:\n{declared}services: {{web: {{networks: [{used}]}}}}");
+    let wrong = parse(&file, "stack.yml", None).unwrap_err();
+    let suggestions = wrong.iter().filter(|it| it.to_string().contains("did you mean"));
+    assert_eq!((suggestions.count(), wrong.len()), (32, 201));
+    assert_eq!(
+        wrong[200].to_string(),
+        "stack.yml: 200 of 40000 problems are shown; correct these, and check the file again"
+    );
+}
+
+#[test]
+fn a_port_is_not_compared_with_thousands_of_its_own_number() {
+    let ports = text((0..2000).map(|i| format!("'10.0.{}.{}:80:80', ", i / 250, i % 250 + 1)));
+    let wrong = parse(&format!("services: {{web: {{ports: [{ports}]}}}}"), "stack.yml", None);
+    let expected = "the file publishes port 80/tcp more than 1024 times";
+    assert!(wrong.unwrap_err().iter().any(|it| it.message == expected));
+}
+
+#[test]
+fn no_value_or_key_brings_a_control_character_into_a_stack_or_a_message() {
+    let netns = r#"services: {web: {x-portolan: {tasks: [{node: a, netns: "/run/\e[2J"}]}}}"#;
+    assert_eq!(
+        parse(netns, "stack.yml", None).unwrap_err()[0].message,
+        r"the path '/run/\u{1b}[2J' contains a control character"
+    );
+    let file = r#"{name: "s", services: {"web": {"image": "a", "ports": ["80:80"],
+        "networks": {"app": {"aliases": ["www"]}}, "x-portolan": {"health": {"http": "/a"},
+        "allow": ["10.0.0.0/8"], "tasks": [{"node": "n1", "netns": "/run/netns/a"}]}}},
+        "networks": {"app": {"name": "app", "driver": "portolan:latest", "driver_opts": {"a": "b"}}}}"#;
+    assert!(parse(file, "stack.yml", None).is_ok());
+    for (end, _) in file.match_indices('"').skip(1).step_by(2) {
+        let changed = format!("{}\\e{}", &file[..end], &file[end..]);
+        match parse(&changed, "stack.yml", None) {
+            // `Debug` escapes the character. In `ignored` it is already escaped, with a backslash.
+            Ok(stack) => {
+                assert!(!format!("{stack:?}").replace(r"\\", "").contains(r"\u{1b}"), "{changed}")
+            }
+            Err(wrong) => assert!(wrong.iter().all(|it| !it.to_string().contains('\x1b'))),
+        }
+    }
+}
+
 /// Changes a text at character boundaries: it removes or doubles a part, and inserts `insert`.
 fn mutate(
     text: &str,

@@ -278,7 +278,7 @@ fn options_of_a_service() {
             "1:95: services.web.x-portolan.idle_timeout: '5 days' is not a duration; write a number and its unit, such as 500ms, 10s or 1m30s",
             "1:121: services.web.x-portolan.udp_idle_timeout: the duration is 0; write a longer one, such as 30s",
             "1:132: services.web.x-portolan.plane: 'epbf' is not a valid value; did you mean ebpf?",
-            "1:154: services.web.x-portolan.proxy_protocol: 'v3' is not a valid value; write v1 or v2",
+            "1:154: services.web.x-portolan.proxy_protocol: 'v3' is not a valid value; write v1, v2 or v2-every-datagram",
             "1:166: services.web.x-portolan.allow[0]: 10.0.0.1/8 is a host address, not a network; write 10.0.0.0/8",
             "1:178: services.web.x-portolan.allow[1]: 'x' is not a network; write an address and a prefix length, such as 10.1.0.0/20",
             "1:189: services.web.x-portolan.tasks: found a map; write a list",
@@ -290,7 +290,7 @@ fn options_of_a_service() {
     check(
         "services: {web: {x-portolan: {proxy_protocol: v1, plane: ebpf}, ports: ['53:53/udp']}}",
         &[
-            "1:30: services.web.x-portolan: proxy_protocol v1 does not support udp, which the service publishes; use v2",
+            "1:30: services.web.x-portolan: proxy_protocol v1 does not support udp, which the service publishes; use v2-every-datagram or v2",
             "1:30: services.web.x-portolan: the plane ebpf forwards packets unchanged and cannot add the PROXY protocol; remove `plane`, or `proxy_protocol`: with ebpf a task sees the client's address anyway",
         ],
     );

@@ -1,18 +1,27 @@
 //! The parts of the file that were already read. Later parts refer to them.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_NETWORK, NetworkName, PortHolders, ServiceId};
+use portolan_model::{INGRESS_NETWORK, NetworkName, PortHolders, Protocol, ServiceId};
 
-use super::{StackNetwork, StaticTask, TaskLocator, undeclared};
-use crate::{cursor::At, diagnostic::Fault};
+use super::{StackNetwork, StaticTask, TaskLocator};
+use crate::{
+    cursor::{At, nearest},
+    diagnostic::{Fault, quoted},
+};
 
 /// The key of the network for services that list no networks.
 pub(super) const DEFAULT_NETWORK: &str = "default";
+/// The number of declared names with which an unknown one is compared.
+const MAX_COMPARED: usize = 256;
+/// The number of unknown names that are compared with declared ones. A large file may have
+/// thousands of both.
+const MAX_SUGGESTIONS: usize = 32;
 
 /// The state while a file is read.
 #[derive(Default)]
@@ -26,6 +35,8 @@ pub(super) struct Context {
     /// chosen.
     pub(super) ports: PortHolders<Rc<str>>,
     pub(super) port_count: usize,
+    /// The number of entries in `ports` for each port.
+    pub(super) port_uses: BTreeMap<(Protocol, u16), usize>,
     /// The services by their keys in the file. The value is `None` for invalid names, which were
     /// already reported.
     pub(super) services: BTreeMap<String, Option<ServiceId>>,
@@ -35,6 +46,8 @@ pub(super) struct Context {
     pub(super) slots: BTreeSet<(ServiceId, u32)>,
     pub(super) places: BTreeSet<(ServiceId, String, TaskLocator)>,
     default_is_used: bool,
+    /// The number of undeclared names so far.
+    undeclared_count: Cell<usize>,
 }
 
 impl Context {
@@ -69,7 +82,7 @@ impl Context {
             ));
         }
         if key != DEFAULT_NETWORK {
-            return Err(undeclared(
+            return Err(self.undeclared(
                 "network",
                 key,
                 self.networks.keys(),
@@ -78,6 +91,24 @@ impl Context {
         }
         self.default_is_used = true;
         Ok(self.full_name(key).parse().ok())
+    }
+
+    /// Creates the fault for a name that is not declared.
+    pub(super) fn undeclared<'a>(
+        &self,
+        what: &str,
+        name: &str,
+        known: impl Iterator<Item = &'a String>,
+        where_to: &str,
+    ) -> Fault {
+        let earlier = self.undeclared_count.replace(self.undeclared_count.get() + 1);
+        let compared = if earlier < MAX_SUGGESTIONS { MAX_COMPARED } else { 0 };
+        let known: Vec<&str> = known.take(compared).map(String::as_str).collect();
+        let remedy = nearest(name, &known).map_or_else(
+            || format!("declare it under {where_to}"),
+            |near| format!("did you mean {near}? Otherwise declare it under {where_to}"),
+        );
+        Fault::new(format!("{what} {} is not declared", quoted(name)), remedy)
     }
 
     /// Returns the default network if services use it and the file does not declare it.

@@ -132,7 +132,10 @@ fn read_driver(at: &At<'_>) {
         return;
     }
     let Some(driver) = at.text() else { return };
-    if !matches!(driver.as_str(), "" | "overlay" | "bridge" | "default") {
+    // The name of a plugin may have a registry, a tag or a digest: `example.org/portolan:latest`.
+    let plugin = driver.rsplit('/').next().and_then(|name| name.split([':', '@']).next());
+    let is_ours = plugin == Some("portolan");
+    if !is_ours && !matches!(driver.as_str(), "" | "overlay" | "bridge" | "default") {
         at.error(
             format!("the driver {} is not supported", quoted(&driver)),
             "write overlay, or remove it",
@@ -176,21 +179,21 @@ fn read_ipam(at: &At<'_>, context: &Context) -> Option<Ipv4Network> {
 }
 
 fn read_pools(at: &At<'_>, context: &Context) -> Option<Ipv4Network> {
-    let mut found: Option<Ipv4Network> = None;
+    let mut found: Option<(Ipv4Network, bool)> = None;
     for pool in at.items() {
         for option in pool.fields() {
             match option.name {
                 "subnet" => {
-                    let Some(subnet) = read_subnet(&option.value, context) else {
+                    let Some(subnet) = option.value.parse(parse_subnet) else {
                         continue;
                     };
-                    if let Some(first) = found {
-                        option.value.error(
+                    match found {
+                        Some((first, _)) => option.value.error(
                             format!("the network already has the subnet {first}"),
                             "keep one subnet, and make it larger if it is too small",
-                        );
+                        ),
+                        None => found = Some((subnet, is_free(&option.value, subnet, context))),
                     }
-                    found = found.or(Some(subnet));
                 }
                 "gateway" | "ip_range" | "aux_addresses" => {
                     option.value.ignore(&format!("networks.ipam.config.{}", option.name));
@@ -199,17 +202,17 @@ fn read_pools(at: &At<'_>, context: &Context) -> Option<Ipv4Network> {
             }
         }
     }
-    found
+    found.and_then(|(subnet, is_free)| is_free.then_some(subnet))
 }
 
-fn read_subnet(at: &At<'_>, context: &Context) -> Option<Ipv4Network> {
-    let subnet = at.parse(parse_subnet)?;
+/// Reports a subnet that overlaps that of an earlier network, and returns false then.
+fn is_free(at: &At<'_>, subnet: Ipv4Network, context: &Context) -> bool {
     if let Some((other, name)) = context.subnets.iter().find(|(o, _)| o.overlaps(subnet)) {
         at.error(
             format!("{subnet} overlaps {other} of network {name}"),
             "give each network a subnet of its own",
         );
-        return None;
+        return false;
     }
-    Some(subnet)
+    true
 }

@@ -2,7 +2,7 @@
 
 mod ports;
 
-use std::net::Ipv4Addr;
+use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use portolan_model::{
     EncodeError, Endpoint, EndpointMode, HealthProbe, MAX_RECORD_BYTES, MacAddress, NameError,
@@ -12,6 +12,7 @@ use portolan_model::{
 
 use super::{
     context::{Context, DEFAULT_NETWORK},
+    extends::{self, NetworkSettings},
     options, task,
 };
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
     diagnostic::{Fault, quoted},
 };
 
-const KEYS: &[&str] = &["deploy", "networks", "ports", "x-portolan"];
+const KEYS: &[&str] = &["deploy", "extends", "networks", "ports", "x-portolan"];
 const DEPLOY_KEYS: &[&str] = &["endpoint_mode", "mode", "replicas"];
 const PLACE_KEYS: &[&str] = &["aliases"];
 
@@ -34,10 +35,15 @@ pub(super) fn read_all(at: &At<'_>, context: &mut Context) -> Vec<Service> {
             .ok();
         context.services.insert(field.name.to_owned(), id);
     }
-    fields.iter().filter_map(|field| read(field, context)).collect()
+    let settings = extends::network_settings(&fields);
+    fields.iter().filter_map(|field| read(field, &settings, context)).collect()
 }
 
-fn read(field: &Field<'_>, context: &mut Context) -> Option<Service> {
+fn read(
+    field: &Field<'_>,
+    settings: &NetworkSettings<'_>,
+    context: &mut Context,
+) -> Option<Service> {
     let id: Option<ServiceId> = context.services.get(field.name).cloned().flatten();
     // An invalid name was already reported. Use a placeholder, so that the rest of the service is
     // checked too.
@@ -52,6 +58,7 @@ fn read(field: &Field<'_>, context: &mut Context) -> Option<Service> {
             "ports" => service.ports = ports::read_all(&option.value, field.name, context),
             "networks" => networks = Some(option.value),
             "deploy" => service.endpoint_mode = read_deploy(&option.value),
+            "extends" => extends::check(&option, settings, context),
             "x-portolan" => extra = Some(option.value),
             _ => option.ignore("", KEYS),
         }
@@ -144,15 +151,15 @@ fn join(
         Ok(None) => return,
         Err(undeclared) => return fault(undeclared),
     };
-    if places.iter().any(|place| place.name == name) {
+    let lower = service.name.to_ascii_lowercase();
+    let other = context.names.insert((name.clone(), lower), service.name.to_owned());
+    if other.as_deref() == Some(service.name) {
         fault(Fault::new(
             format!("the service is on network {} twice", quoted(key)),
             "remove one of the two",
         ));
         return;
     }
-    let lower = service.name.to_ascii_lowercase();
-    let other = context.names.insert((name.clone(), lower), service.name.to_owned());
     if let Some(other) = other {
         fault(Fault::new(
             format!(
@@ -170,13 +177,13 @@ fn join(
 
 /// Reads the aliases of a service on one network.
 fn read_place(at: &At<'_>) -> Vec<String> {
-    let mut aliases: Vec<String> = Vec::new();
+    let (mut aliases, mut seen) = (Vec::new(), BTreeSet::new());
     for option in at.fields() {
         match option.name {
             "aliases" => {
                 for item in option.value.items() {
                     if let Some(alias) = item.parse(check_alias)
-                        && !aliases.contains(&alias)
+                        && seen.insert(alias.clone())
                     {
                         aliases.push(alias);
                     }
@@ -231,7 +238,7 @@ pub(crate) fn contradictions(service: &Service) -> Vec<(Fault, Mend)> {
     if service.proxy_protocol == Some(ProxyProtocol::V1) && has(Protocol::Udp) {
         let fault = Fault::new(
             "proxy_protocol v1 does not support udp, which the service publishes",
-            "use v2",
+            "use v2-every-datagram or v2",
         );
         found.push((fault, |service| service.proxy_protocol = None));
     }

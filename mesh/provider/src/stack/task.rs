@@ -4,7 +4,7 @@ use std::{net::IpAddr, path::PathBuf};
 
 use portolan_model::ServiceId;
 
-use super::{StaticTask, TaskLocator, context::Context, undeclared};
+use super::{StaticTask, TaskLocator, context::Context};
 use crate::{cursor::At, diagnostic::quoted};
 
 const KEYS_IN_SERVICE: &[&str] = &["address", "netns", "node", "pid", "slot", "weight"];
@@ -72,7 +72,7 @@ fn read_service(at: &At<'_>, context: &Context) -> Option<ServiceId> {
     if let Some(found) = context.services.get(&key).or_else(|| context.services.get(short?)) {
         return found.clone();
     }
-    at.fault(undeclared("service", &key, context.services.keys(), "`services`"));
+    at.fault(context.undeclared("service", &key, context.services.keys(), "`services`"));
     None
 }
 
@@ -95,7 +95,14 @@ fn read_node(at: &At<'_>) -> Option<String> {
 
 fn read_netns(at: &At<'_>) -> Option<TaskLocator> {
     let path = at.text()?;
-    if !path.starts_with('/') || path.contains('\0') {
+    if path.contains(char::is_control) {
+        at.error(
+            format!("the path {} contains a control character", quoted(&path)),
+            "remove the character, or rename the namespace",
+        );
+        return None;
+    }
+    if !path.starts_with('/') {
         at.error(
             format!("{} is not an absolute path", quoted(&path)),
             format!("write the path of a network namespace, such as /run/netns/{}", name_of(&path)),

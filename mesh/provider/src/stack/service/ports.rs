@@ -1,5 +1,7 @@
 //! Reads `services.*.ports` in the short and the long syntax.
 
+use std::collections::HashSet;
+
 use portolan_model::{Protocol, PublishMode, PublishedPort};
 
 use crate::{
@@ -14,14 +16,21 @@ const KEYS: &[&str] =
 
 /// The maximum number of ports, with each port of a range: all ports of both protocols, twice.
 const MAX_PORTS: usize = 1 << 18;
+/// The maximum number of entries for one port, which differ in their address or are in host mode.
+/// Each is compared with all others.
+const MAX_USES: usize = 1024;
 
 pub(super) fn read_all(at: &At<'_>, service: &str, context: &mut Context) -> Vec<PublishedPort> {
-    let mut ports = Vec::new();
+    let (mut ports, mut seen) = (Vec::new(), HashSet::new());
     for item in at.items() {
         let port = if item.is_map() { read_long(&item) } else { item.parse(parse_port) };
         let Some(port) = port else { continue };
         // Ports that are still to be chosen cannot collide.
         if port.published > 0 {
+            // `0.0.0.0:80:80` and `[::]:80:80` are the same port here.
+            if !seen.insert(port) {
+                continue;
+            }
             context.port_count += usize::from(port.count.max(1));
             if context.port_count > MAX_PORTS {
                 item.error(
@@ -32,6 +41,9 @@ pub(super) fn read_all(at: &At<'_>, service: &str, context: &mut Context) -> Vec
             }
             if is_taken(&item, &port, service, context) {
                 continue;
+            }
+            if !count_use(&item, &port, context) {
+                break;
             }
             context.ports.add(&service.into(), &[port]);
         }
@@ -88,6 +100,25 @@ fn read_long(at: &At<'_>) -> Option<PublishedPort> {
         .map_err(|error| at.fault(Fault::of(&error)))
         .ok()?;
     Some(PublishedPort { protocol, mode, address, ..port })
+}
+
+/// Counts an entry for each of its ports. Returns false, and reports it, if one has too many.
+fn count_use(at: &At<'_>, port: &PublishedPort, context: &mut Context) -> bool {
+    for (published, _) in port.pairs() {
+        let uses = context.port_uses.entry((port.protocol, published)).or_default();
+        if *uses == MAX_USES {
+            at.error(
+                format!(
+                    "the file publishes port {published}/{} more than {MAX_USES} times",
+                    port.protocol
+                ),
+                "split it into several stacks",
+            );
+            return false;
+        }
+        *uses += 1;
+    }
+    true
 }
 
 /// Reports a port that the file already publishes, and returns true if there is one.
