@@ -142,6 +142,7 @@ pub struct ServiceNetwork {
 /// The declaration of a service. Of several declarations, the one with the greatest
 /// [`Service::version`] counts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a record")]
 pub struct Service {
     /// The service's id. Declarations with the same id describe the same service.
     #[n(0)]

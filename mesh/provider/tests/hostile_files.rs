@@ -132,7 +132,7 @@ fn no_value_or_key_brings_a_control_character_into_a_stack_or_a_message() {
         match parse(&changed, "stack.yml", None) {
             // `Debug` escapes the character. In `ignored` it is already escaped, with a backslash.
             Ok(stack) => {
-                assert!(!format!("{stack:?}").replace(r"\\", "").contains(r"\u{1b}"), "{changed}")
+                assert!(!format!("{stack:?}").replace(r"\\", "").contains(r"\u{1b}"), "{changed}");
             }
             Err(wrong) => assert!(wrong.iter().all(|it| !it.to_string().contains('\x1b'))),
         }
