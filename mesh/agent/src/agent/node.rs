@@ -97,8 +97,9 @@ pub(super) struct Node {
 
 impl Node {
     /// Creates a node that remembers `state` and knows no other node yet.
-    pub(super) fn new(identity: Identity, state: LocalState) -> Self {
+    pub(super) fn new(identity: Identity, mut state: LocalState) -> Self {
         let id = identity.id;
+        repeat::decode_again(&mut state);
         // The kernel still has the attachments of an earlier agent. If such a task counted as
         // starting until it is attached again, its connections would end on every node.
         let remembered = state.tasks.values().filter(|task| !task.endpoints.is_empty());

@@ -7,7 +7,10 @@
 use portolan_docker::is_of_swarm;
 use portolan_model::{Network, NetworkName, Record, RecordKey, Service, ServiceId};
 
-use super::{Node, state::Repeated};
+use super::{
+    Node,
+    state::{LocalState, Repeated},
+};
 
 /// The time for which an unused declaration is still repeated, in milliseconds. A task may be about
 /// to be replaced.
@@ -21,6 +24,23 @@ pub(super) fn service_key(id: &ServiceId) -> String {
 /// Returns the key of a network in the same maps.
 pub(super) fn network_key(name: &NetworkName) -> String {
     format!("network {name}")
+}
+
+/// Decodes the repeated services from their original bytes. An older version has stored only the
+/// fields that it knew. A copy without the others could replace the declaration on every node,
+/// because both have the same version.
+pub(super) fn decode_again(state: &mut LocalState) {
+    let original = |stored: &Service| {
+        let came = &state.repeated.get(&service_key(&stored.id))?.came;
+        match Record::decode(&RecordKey::Service(stored.id.clone()), came) {
+            Ok(Record::Service(service)) if service.version() == stored.version() => Some(service),
+            _ => None,
+        }
+    };
+    let originals: Vec<Service> = state.services.values().filter_map(original).collect();
+    for service in originals {
+        state.services.insert(service.id.clone(), service);
+    }
 }
 
 impl Node {

@@ -170,11 +170,11 @@ fn a_removal_waits_for_members_that_are_away() {
 /// Returns the record as a later version would encode it, with one more field.
 fn newer(record: &Record) -> Vec<u8> {
     let mut bytes = record.encode().unwrap();
-    // An array of fewer than 24 elements (RFC 8949, section 3).
-    assert!((0x80..0x96).contains(&bytes[0]), "{:x}", bytes[0]);
-    // The last known field is optional, and was left out.
-    bytes[0] += 2;
-    bytes.extend([0xf6, 7]);
+    // An array of 21 elements becomes one of 24 (RFC 8949, section 3).
+    assert_eq!(bytes[0], 0x80 + 21);
+    bytes.splice(..1, [0x98, 24]);
+    // The last two known fields are optional, and were left out.
+    bytes.extend([0xf6, 0xf4, 7]);
     bytes
 }
 
@@ -193,4 +193,15 @@ fn a_repeated_record_stays_as_it_came() {
     let repeat = Record::Repeat(record.key());
     assert!(again.records(NOW).contains(&repeat));
     assert!(!nodes[0].records(NOW).contains(&repeat));
+}
+
+#[test]
+fn an_upgraded_node_repeats_the_fields_that_it_did_not_know() {
+    let mut nodes = swarm();
+    let worker = &mut nodes[1];
+    let known = (*web(worker).unwrap().service).clone();
+    let whole = Service { proxy_every_datagram: true, node_timeout_ms: Some(5), ..known };
+    let whole = Record::Service(whole);
+    worker.store_original_bytes(|_| whole.encode().ok());
+    assert!(restarted("n2", worker.state().clone()).records(NOW).contains(&whole));
 }
