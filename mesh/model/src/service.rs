@@ -142,6 +142,7 @@ pub struct ServiceNetwork {
 /// The declaration of a service. Of several declarations, the one with the greatest
 /// [`Service::version`] counts.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a record")]
 pub struct Service {
     /// The service's id. Declarations with the same id describe the same service.
     #[n(0)]
@@ -230,6 +231,13 @@ pub struct Service {
     #[n(21)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_timeout_ms: Option<u32>,
+    /// True if every UDP datagram has the header of [`ProxyProtocol::V2`], not only a flow's first.
+    /// This is not a variant of [`ProxyProtocol`]: an older agent would take an unknown variant in
+    /// a record for none, and could not open a stored state that has it.
+    #[n(22)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub proxy_every_datagram: bool,
 }
 
 impl Service {
@@ -269,6 +277,7 @@ impl Service {
             turn: 0,
             docker_vips: Vec::new(),
             node_timeout_ms: None,
+            proxy_every_datagram: false,
         }
     }
 
