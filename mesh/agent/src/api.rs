@@ -310,6 +310,9 @@ pub struct Applied {
     pub tasks: Vec<String>,
     /// Compose keys that were ignored because they do not concern the network.
     pub ignored: Vec<String>,
+    /// Settings that may be missing because they are in other files.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// Published ports that Portolan chose, such as `web: 30123:80/tcp`.
     pub chosen_ports: Vec<String>,
     /// The problems of the stack's objects.

@@ -262,7 +262,7 @@ impl Field<'_> {
         self.fault(Fault::new(message, remedy));
     }
 
-    fn report(&self) -> &Report {
+    pub(crate) fn report(&self) -> &Report {
         self.value.report
     }
 }

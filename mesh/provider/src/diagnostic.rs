@@ -94,6 +94,7 @@ pub(crate) struct Report {
     source: String,
     wrong: RefCell<Vec<Diagnostic>>,
     ignored: RefCell<BTreeSet<String>>,
+    warnings: RefCell<BTreeSet<String>>,
 }
 
 impl Report {
@@ -102,6 +103,7 @@ impl Report {
             source: printable(source.to_owned()),
             wrong: RefCell::default(),
             ignored: RefCell::default(),
+            warnings: RefCell::default(),
         }
     }
 
@@ -119,6 +121,16 @@ impl Report {
     /// Notes a key that does not concern the network.
     pub(crate) fn ignore(&self, key: &str) {
         self.ignored.borrow_mut().insert(printable(key.to_owned()));
+    }
+
+    /// Notes something that may be wrong, but does not keep the file from being applied.
+    pub(crate) fn warn(&self, text: &str) {
+        self.warnings.borrow_mut().insert(text.to_owned());
+    }
+
+    /// Returns the warnings, each once.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warnings.borrow().iter().cloned().collect()
     }
 
     /// Returns the ignored keys, each once, in alphabetical order.

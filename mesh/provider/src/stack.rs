@@ -36,6 +36,8 @@ pub struct Stack {
     /// The ignored Compose keys, which do not concern the network. Each is listed once, in
     /// alphabetical order.
     pub ignored: Vec<String>,
+    /// The settings that may be missing because they are in other files, with the remedy.
+    pub warnings: Vec<String>,
 }
 
 /// A network in a stack file.
@@ -110,10 +112,9 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
         return None;
     }
     let (mut name, mut networks, mut services, mut options) = (None, None, None, None);
-    let mut includes = false;
     for field in root.fields() {
         match field.name {
-            "include" => includes = extends::check_include(&field),
+            "include" => extends::check_include(&field),
             "name" => name = Some(field.value),
             "networks" => networks = Some(field.value),
             "services" => services = Some(field.value),
@@ -122,7 +123,7 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
             _ => field.ignore("", ROOT_KEYS),
         }
     }
-    if services.is_none() && networks.is_none() && !includes {
+    if services.is_none() && networks.is_none() {
         declares_nothing(root);
     }
     let entries = |at: &Option<At<'_>>| at.as_ref().map_or(0, At::len);
@@ -148,7 +149,14 @@ fn read(root: &At<'_>, stack_name: Option<&str>, report: &Report) -> Option<Stac
     declared.extend(context.default_network(root));
     let tasks = std::mem::take(&mut context.tasks);
     check_size(root, declared.len() + services.len() + tasks.len())?;
-    Some(Stack { name, networks: declared, services, tasks, ignored: report.ignored() })
+    Some(Stack {
+        name,
+        networks: declared,
+        services,
+        tasks,
+        ignored: report.ignored(),
+        warnings: report.warnings(),
+    })
 }
 
 fn declares_nothing(root: &At<'_>) {

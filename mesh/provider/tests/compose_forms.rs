@@ -98,20 +98,21 @@ fn extends_loses_no_setting_of_the_network() {
 fn what_is_not_in_the_file_is_not_passed_over() {
     for (text, expected) in [
         (
-            "services: {web: {extends: {file: a.yml, service: web}}}",
-            "extends.file: other files are not read",
-        ),
-        (
             "services: {web: {extends: bsae}, base: }",
             "service 'bsae' is not declared; did you mean base?",
         ),
         ("services: {web: {extends: {}}}", "`extends` names no service"),
         ("services: {web: {extend: base}}", "did you mean extends?"),
-        ("include: [a.yml]", "include: other files are not read"),
-        ("include: [{path: a.yml}]\nservices: {web: }", "include: other files are not read"),
     ] {
         let wrong = wrong(text);
         assert!(matches!(&wrong[..], [only] if only.contains(expected)), "{wrong:?}");
+    }
+    for text in [
+        "services: {web: {extends: {file: a.yml, service: web}}}",
+        "include: [{path: a.yml}]\nservices: {web: }",
+    ] {
+        let warnings = stack(text).warnings;
+        assert!(matches!(&warnings[..], [only] if only.contains("not read")), "{warnings:?}");
     }
     assert_eq!(stack("include: []\nservices: {web: }"), stack("services: {web: }"));
 }

@@ -205,6 +205,7 @@ fn applied_lines(applied: &Applied) -> String {
             applied.ignored.join(", ")
         );
     }
+    lines(&mut text, "warning:", &applied.warnings);
     lines(&mut text, "problem:", &applied.problems);
     text
 }

@@ -54,6 +54,9 @@ pub(crate) fn stack_file(file: &Path) -> Result<String, Failure> {
     if !stack.ignored.is_empty() {
         let _ = write!(line, "; ignored: {}", stack.ignored.join(", "));
     }
+    for warning in &stack.warnings {
+        let _ = write!(line, "\n{source}: warning: {warning}");
+    }
     line.push('\n');
     Ok(line)
 }

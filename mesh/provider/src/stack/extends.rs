@@ -1,8 +1,8 @@
 //! Checks `extends` and `include`, which bring in settings from elsewhere.
 //!
 //! The parser follows neither. It sees one file, and not the tags `!reset` and `!override` that
-//! steer Compose's merge. Ignoring them could lose a port or an `allow` list, so they are errors
-//! unless it is certain that nothing about the network is lost.
+//! steer Compose's merge. Ignoring them could lose a port or an `allow` list. A certain loss is an
+//! error. Another file may have nothing for the network, so it gets a warning.
 
 use std::collections::BTreeMap;
 
@@ -67,10 +67,9 @@ fn read_base(extends: &Field<'_>) -> Option<String> {
             "service" => service = Some(option.value),
             "file" if option.value.is_null() => {}
             "file" => {
-                option.error(
-                    "other files are not read, so the ports, networks and `x-portolan` of the extended service would be lost",
-                    USE_MERGED,
-                );
+                option.report().warn(&format!(
+                    "`extends` names another file, which is not read, so its ports, networks and `allow` lists do not apply; {USE_MERGED}"
+                ));
                 return None;
             }
             _ => option.unknown(KEYS),
@@ -82,14 +81,11 @@ fn read_base(extends: &Field<'_>) -> Option<String> {
     service?.text()
 }
 
-/// Reports an `include` that names files, and returns true if it does.
-pub(super) fn check_include(include: &Field<'_>) -> bool {
-    let names_files = !include.value.is_empty();
-    if names_files {
-        include.error(
-            "other files are not read, so their services and networks would be lost",
-            USE_MERGED,
-        );
+/// Warns of an `include` that names files.
+pub(super) fn check_include(include: &Field<'_>) {
+    if !include.value.is_empty() {
+        include.report().warn(&format!(
+            "`include` names other files, which are not read, so their services and networks are missing; {USE_MERGED}"
+        ));
     }
-    names_files
 }

@@ -83,7 +83,8 @@ impl Node {
     ) -> Result<Applied, Vec<DeclareError>> {
         let before = self.state.clone();
         let published = published_ports(&self.snapshot);
-        let mut applied = Applied { ignored: stack.ignored.clone(), ..Applied::default() };
+        let (ignored, warnings) = (stack.ignored.clone(), stack.warnings.clone());
+        let mut applied = Applied { ignored, warnings, ..Applied::default() };
         let mut errors = Vec::new();
         for network in &stack.networks {
             if let Err(error) =

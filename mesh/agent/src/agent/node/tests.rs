@@ -73,6 +73,7 @@ fn stack(services: &[(&str, u16)]) -> Stack {
         services: services.collect(),
         tasks: Vec::new(),
         ignored: Vec::new(),
+        warnings: Vec::new(),
     }
 }
 

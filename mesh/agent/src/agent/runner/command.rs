@@ -121,9 +121,12 @@ impl Runner {
             let text = std::fs::read_to_string(path)
                 .with_context(|| format!("stack: cannot read {}", path.display()))?;
             let source = path.display().to_string();
-            if let Err(problems) = portolan_provider::parse(&text, &source, None) {
+            let stack = portolan_provider::parse(&text, &source, None).map_err(|problems| {
                 let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                anyhow::bail!("stack: {}", lines.join("\n"));
+                anyhow::anyhow!("stack: {}", lines.join("\n"))
+            })?;
+            for warning in stack.warnings {
+                tracing::warn!(file = source, "{warning}");
             }
             let hash = hash_of(&text);
             if self.node.state().stack_files.get(&source) != Some(&hash) {
