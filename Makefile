@@ -82,6 +82,12 @@ check: lint ## Run everything that needs no root: format, clippy, docs, and the 
 	$(CARGO) nextest run --locked $(TESTS) -E 'group(@global)'
 	$(CARGO) test --locked --workspace --doc --quiet
 
+# The release of Debian with the newest Docker.
+DOCKER_SUITE ?= forky
+# The Docker that tests use: `installed`, or `newest` for that of DOCKER_SUITE.
+TEST_DOCKER ?= installed
+FETCH_DOCKER = tests/fetch-docker $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
+
 .PHONY: test
 test: root deps lint build ## Run the lints, all tests on this kernel, and the demo
 	@$(MAKE) --no-print-directory fuzz-smoke
@@ -90,9 +96,11 @@ test: root deps lint build ## Run the lints, all tests on this kernel, and the d
 	$(PORTOLAN) demo --once
 
 .PHONY: test-docker
-test-docker: root build ## Test only Docker and Swarm, with real engines
+test-docker: root build ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
 	@.ci/deps demo test
-	@$(MAKE) --no-print-directory nextest TESTS="-p portolan-e2e --test 'docker*'"
+	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
+	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="-p portolan-e2e --test 'docker*'" || exit; \
+	done
 
 .PHONY: test-kernels
 test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
@@ -134,6 +142,7 @@ test-packages: root build packages ## Install, upgrade and remove the packages o
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck bench/many-services
+	shellcheck tests/debian.sh tests/fetch-docker
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
@@ -141,6 +150,8 @@ lint: ## Check format, clippy, docs and scripts
 	    || { echo 'Run `cargo update -w` in tests/fuzz.' >&2; exit 1; }
 
 TESTS := --workspace --lib --bins --tests
+# A part of the names of the tests that `make nextest` runs.
+ONLY ?=
 # More than CPUs, because tests with Docker engines and network namespaces often wait.
 TESTS_AT_ONCE = $$(($$(nproc) + 2))
 # The first kernel with the fast path is 5.15.
@@ -150,12 +161,17 @@ NO_FAST_PATH := $(shell uname -r | awk -F. '$$1 * 1000 + $$2 < 5015 { print "--p
 .PHONY: nextest
 nextest:
 	@[ -z '$(NO_FAST_PATH)' ] || echo "Linux $$(uname -r) has no fast path: the tests that need it are left out." >&2
-	@if $(CARGO) nextest --version >/dev/null 2>&1 \
+	@case '$(TEST_DOCKER)' in \
+	    installed) ;; \
+	    newest) .ci/deps debian && docker=$$($(FETCH_DOCKER)) && PATH=$$docker:$$PATH || exit ;; \
+	    *) echo 'TEST_DOCKER is $(TEST_DOCKER): use installed or newest' >&2; exit 2 ;; \
+	esac; \
+	if $(CARGO) nextest --version >/dev/null 2>&1 \
 	    || $(CARGO) install --locked cargo-nextest --version $(NEXTEST_VERSION); then \
-	    set -x; exec $(CARGO) nextest run --locked --test-threads $(TESTS_AT_ONCE) $(NO_FAST_PATH) $(TESTS); \
+	    set -x; exec $(CARGO) nextest run --locked --test-threads $(TESTS_AT_ONCE) $(NO_FAST_PATH) $(TESTS) $(ONLY); \
 	else \
 	    echo 'cargo-nextest cannot be installed: using cargo test' >&2; \
-	    exec $(CARGO) test --locked $(TESTS) -- --test-threads=2; \
+	    exec $(CARGO) test --locked $(TESTS) -- --test-threads=2 $(ONLY); \
 	fi
 
 .PHONY: fuzz-smoke
