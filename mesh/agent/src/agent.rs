@@ -138,6 +138,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         version: VERSION.to_owned(),
     };
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
+    let (docker_watcher, docker) = docker::watcher(&config, state.images.clone()).unzip();
     let mut node = Node::new(identity, state)
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())
@@ -157,7 +158,6 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let (snapshot_sender, snapshots) = watch::channel(empty);
     let (reason_sender, reasons) = watch::channel(Reasons::default());
     let (beat_sender, beat) = watch::channel(());
-    let (docker_watcher, docker) = docker::watcher(&config).unzip();
     let (history_sender, history) = watch::channel(History::default());
     let (arrivals_sender, arrivals) = watch::channel(reach::Arrivals::default());
     let (greetings, greeted) = mpsc::channel(64);

@@ -35,7 +35,7 @@ pub enum EngineError {
     },
     /// The engine supports no version of the API that this client understands.
     #[error(
-        "the Docker engine at {} is too old: it supports API version {api}, but Portolan needs {}.{}; install Docker 20.10 or later",
+        "the {product} engine at {} is too old: it supports API version {api}, but Portolan needs {}.{}; install {product} {release} or later",
         .socket.display(), API.0, API.1
     )]
     TooOld {
@@ -43,6 +43,10 @@ pub enum EngineError {
         socket: PathBuf,
         /// The latest version that it supports.
         api: String,
+        /// `Docker` or `Podman`.
+        product: &'static str,
+        /// The product's first release that is recent enough.
+        release: &'static str,
     },
     /// The program at the socket is not a Docker engine.
     #[error(
@@ -106,6 +110,13 @@ pub async fn swarm_address(socket: &Path) -> Result<Option<IpAddr>, EngineError>
     Ok(engine.and_then(|engine| engine.swarm?.address))
 }
 
+/// Returns true if an answer to `/version` comes from Podman.
+fn is_podman(version: &Value) -> bool {
+    let components = version.get("Components").and_then(Value::as_array).into_iter().flatten();
+    let mut names = components.filter_map(|component| component.get("Name")?.as_str());
+    names.any(|name| name.starts_with("Podman"))
+}
+
 fn unreachable_because(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => {
@@ -150,9 +161,13 @@ impl Client {
             return Err(EngineError::NoEngine(client.socket));
         };
         if latest < API {
+            let (product, release) =
+                if is_podman(&answer) { ("Podman", "4.2") } else { ("Docker", "20.10") };
             return Err(EngineError::TooOld {
                 socket: client.socket,
                 api: format!("{}.{}", latest.0, latest.1),
+                product,
+                release,
             });
         }
         let (major, minor) = version("MinAPIVersion").unwrap_or(API).max(API);

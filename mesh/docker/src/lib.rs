@@ -13,11 +13,13 @@
 //! of objects as a whole: a single unknown value in one service makes all services unreadable.
 
 mod engine;
+mod images;
 pub mod observed;
 mod translate;
 mod watch;
 
 pub use engine::{EngineError, swarm_address};
+pub use images::KnownImages;
 pub use observed::Observed;
 pub use translate::{
     DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, Finding, LabelPolicy,

@@ -190,6 +190,8 @@ pub struct Container {
     pub name: String,
     /// The image, as requested.
     pub image: String,
+    /// The id of the image.
+    pub image_id: String,
     /// The name of a service of this task in Nomad, `JOB-GROUP-TASK`, according to the container's environment. An image
     /// can contain these variables too.
     pub nomad_service: Option<String>,
@@ -219,7 +221,7 @@ pub struct Container {
     pub on_host_network: bool,
     /// The configured stop signal, as a name or a number. If it is empty, the signal is SIGTERM.
     pub stop_signal: String,
-    /// The configured time from the stop signal to SIGKILL, in seconds.
+    /// The configured time from the stop signal to SIGKILL, in seconds. `None` also if it is unlimited.
     pub stop_timeout_s: Option<u32>,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,

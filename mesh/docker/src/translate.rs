@@ -38,6 +38,9 @@ pub struct DesiredState {
     pub labelled_networks: BTreeSet<NetworkName>,
     /// The tasks of this node.
     pub tasks: Vec<DesiredTask>,
+    /// The tasks that containers would be if all their labels counted. This cannot be proven, because their images were
+    /// never read. They must not become tasks. One that already is a task should stay, with its service, slot and weight.
+    pub unproven: Vec<DesiredTask>,
     /// True if the lists contain all services and networks of the Swarm. Then a missing object was
     /// removed. Otherwise a missing object may still exist.
     pub knows_swarm: bool,
@@ -199,6 +202,9 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     let plain = plain::services(&containers, &networks, &mut wanted.diagnostics);
     services.extend(plain.into_iter().map(|s| (s.service.id.clone(), s)));
     wanted.tasks = task::tasks(&containers, &observed.tasks, &networks, &mut wanted.diagnostics);
+    let unproven = observed.containers.iter().filter(|it| labels::is_unproven(it, policy));
+    let unproven: Vec<Container> = unproven.cloned().collect();
+    wanted.unproven = task::tasks(&unproven, &[], &networks, &mut Vec::new());
     if wanted.knows_swarm {
         // A manager knows all services, so remove the tasks of services that Portolan does not
         // serve.

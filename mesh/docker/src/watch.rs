@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    DesiredState, LabelPolicy, Observed,
+    DesiredState, KnownImages, LabelPolicy, Observed,
     engine::{Client, EngineError},
     translate,
 };
@@ -76,6 +76,7 @@ pub struct EngineState {
 pub struct Watcher {
     socket: PathBuf,
     labels: LabelPolicy,
+    images: KnownImages,
     resync: Duration,
     seen: watch::Sender<EngineView>,
 }
@@ -86,7 +87,8 @@ pub fn watch(socket: &Path) -> (Watcher, watch::Receiver<EngineView>) {
     let (seen, receiver) = watch::channel(EngineView { link: EngineLink::Connecting, known: None });
     let socket = socket.to_owned();
     let resync = RESYNC;
-    let watcher = Watcher { socket, labels: LabelPolicy::default(), resync, seen };
+    let (labels, images) = Default::default();
+    let watcher = Watcher { socket, labels, images, resync, seen };
     (watcher, receiver)
 }
 
@@ -95,6 +97,13 @@ impl Watcher {
     #[must_use]
     pub fn with_labels(mut self, labels: LabelPolicy) -> Self {
         self.labels = labels;
+        self
+    }
+
+    /// Sets the images that an earlier watcher has seen.
+    #[must_use]
+    pub fn with_images(mut self, images: KnownImages) -> Self {
+        self.images = images;
         self
     }
 
@@ -108,7 +117,7 @@ impl Watcher {
     /// Follows the engine until all receivers are dropped. If the engine is away or not there yet,
     /// the watcher keeps trying. Dropping the future stops it, and no cleanup is needed.
     pub async fn run(self) {
-        let mut memory = Memory::default();
+        let mut memory = Memory::new(self.images.clone());
         let mut retry = FIRST_RETRY;
         let follow = async {
             loop {

@@ -6,7 +6,7 @@ mod swarm;
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::{DockerNetwork, Engine, Swarm, time::unix_ms};
 
@@ -56,6 +56,13 @@ impl From<Info> for Engine {
             }),
         }
     }
+}
+
+/// Reads a count or a length of time. The engine has 64 bits for them, and writes -1 for "unlimited". A negative number
+/// becomes `None`, and one that is too large becomes the maximum.
+fn amount<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u32>, D::Error> {
+    let number = serde_json::Number::deserialize(from)?;
+    Ok(number.as_u64().map(|number| u32::try_from(number).unwrap_or(u32::MAX)))
 }
 
 /// Parses the address of a machine, with or without a port. Returns `None` for an unspecified

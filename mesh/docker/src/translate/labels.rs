@@ -92,7 +92,7 @@ pub(super) fn judge(
                 &format!(
                     "its image was removed, so Portolan cannot tell which labels come from the image, and ignores them all: {ignored}"
                 ),
-                "run it again from an image that exists",
+                "run it again from an image that exists; until then it keeps only a service that it already had",
             );
         } else if answer.is_none() {
             complain(
@@ -109,6 +109,14 @@ pub(super) fn judge(
         );
     }
     Container { labels, ..container.clone() }
+}
+
+/// Returns true if a container's labels are ignored only because its image is unknown.
+pub(super) fn is_unproven(container: &Container, policy: &LabelPolicy) -> bool {
+    policy.source == LabelSource::Containers
+        && !container.of_swarm
+        && container.image_labels.is_none()
+        && !container.labels.keys().any(|name| policy.ignores(name))
 }
 
 impl LabelPolicy {

@@ -15,7 +15,7 @@ use super::{
     signal,
 };
 use crate::{
-    Observed,
+    KnownImages, Observed,
     engine::{Change, EngineError, Event},
     observed::{
         Container, DockerNetwork, Engine, Kind, Listed, Readable, SwarmNode, SwarmService,
@@ -38,6 +38,7 @@ pub(super) struct Memory {
     tasks: Option<Vec<SwarmTask>>,
     nodes: Option<Vec<SwarmNode>>,
     containers: BTreeMap<String, Container>,
+    images: KnownImages,
     /// True if the list of containers is known. `unseen` has the containers that were not inspected
     /// yet.
     listed: bool,
@@ -67,6 +68,10 @@ pub(super) struct Memory {
 const OF_SWARM: [Question; 3] = [Question::Services, Question::Tasks, Question::Nodes];
 
 impl Memory {
+    pub(super) fn new(images: KnownImages) -> Self {
+        Self { images, ..Self::default() }
+    }
+
     /// Returns the time from which to resume the events.
     pub(super) fn last_event_ns(&self) -> Option<u64> {
         self.last_event_ns
@@ -387,8 +392,9 @@ impl Memory {
                 // The image may have been removed since. Its labels are still valid for the
                 // container.
                 if container.image_labels.is_none() {
-                    let known = self.containers.get(id);
-                    container.image_labels = known.and_then(|known| known.image_labels.clone());
+                    let known = self.containers.get(id).and_then(|it| it.image_labels.as_ref());
+                    let known = known.or_else(|| self.images.labels(&container.image_id));
+                    container.image_labels = known.cloned();
                 }
                 let labelled = container.labels.keys().any(|name| crate::concerns_us(name));
                 let ours =
@@ -442,6 +448,7 @@ impl Memory {
         if self.told.as_ref() == Some(&observed) {
             return None;
         }
+        self.images.learn(&observed.containers);
         self.told = Some(observed.clone());
         Some(observed)
     }

@@ -60,6 +60,9 @@ async fn an_engine_that_is_too_old_or_none_is_told() {
             "the Docker engine at {shown} is too old: it supports API version 1.40, but Portolan needs 1.41; install Docker 20.10 or later"
         )
     );
+    fake.state().engine["version"]["Components"] = json!([{"Name": "Podman Engine"}]);
+    let of_podman = reason(&fake.socket()).await;
+    assert!(of_podman.ends_with("install Podman 4.2 or later"), "{of_podman}");
     fake.state().engine["version"] = json!({"hello": "world"});
     assert_eq!(
         reason(&fake.socket()).await,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use portolan_docker::{EngineLink, EngineView, watch};
+use portolan_docker::{EngineLink, EngineView, KnownImages, watch};
 use serde_json::{Value, json};
 
 use crate::fake::{Fake, Followed, task};
@@ -115,4 +115,25 @@ async fn labels_make_no_task_of_a_swarm() {
             .iter()
             .any(|finding| { finding.diagnostic.message.contains("the Swarm did not start it") })
     );
+}
+
+#[tokio::test]
+async fn the_next_watcher_knows_an_image_that_the_engine_has_dropped() {
+    let fake = Fake::worker();
+    let before = Followed::new(&fake.socket()).known().await.known.unwrap();
+    let mut images = KnownImages::default();
+    images.learn(&before.observed.containers);
+    for container in &before.observed.containers {
+        let path = format!("/images/{}/json", container.image_id);
+        fake.state().instead.insert(path, (404, "{}".to_owned()));
+    }
+    let without = Followed::new(&fake.socket()).known().await;
+    assert!(task(&without, "plain").is_none());
+    assert!(without.known.unwrap().wanted.unproven.iter().any(|task| task.name == "plain"));
+
+    let saved = serde_json::from_value(serde_json::to_value(images).unwrap()).unwrap();
+    let (watcher, seen) = watch(&fake.socket());
+    let after = Followed::with((watcher.with_images(saved), seen)).known().await.known.unwrap();
+    assert_eq!(after.wanted.services, before.wanted.services);
+    assert_eq!(after.wanted.tasks, before.wanted.tasks);
 }

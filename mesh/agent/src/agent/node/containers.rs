@@ -23,7 +23,10 @@ impl Node {
             .get(&NetworkName::ingress())
             .and_then(|view| view.gateway(&self.identity.id));
         let mut here = BTreeSet::new();
-        for task in &wanted.tasks {
+        let kept: Vec<DesiredTask> =
+            wanted.unproven.iter().filter_map(|task| self.as_before(task)).collect();
+        let proven = wanted.tasks.iter().filter(|task| kept.iter().all(|kept| kept.id != task.id));
+        for task in proven.chain(&kept) {
             let service = task.service.as_ref();
             let networks: Vec<NetworkName> = match service.map(|id| snapshot.services.get(id)) {
                 // The service is not one of ours, or not known yet.
@@ -46,6 +49,17 @@ impl Node {
         }
         let tasks = &mut self.state.tasks;
         tasks.retain(|id, task| task.docker.is_none() || here.contains(id));
+    }
+
+    /// Returns a container as the task that it has been so far. Returns `None` if it has been no task of a service.
+    fn as_before(&self, task: &DesiredTask) -> Option<DesiredTask> {
+        let before = self.state.tasks.get(&task.id).filter(|before| before.docker.is_some())?;
+        Some(DesiredTask {
+            service: Some(before.service.clone()?),
+            slot: Some(before.slot),
+            weight: Some(before.weight),
+            ..task.clone()
+        })
     }
 
     fn follow_container(

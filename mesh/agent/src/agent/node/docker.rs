@@ -33,6 +33,7 @@ impl Node {
     /// Stores the latest state of this node's engine. Every refresh applies it again, because other
     /// changes matter too: a worker may know a container before it knows its service.
     pub(crate) fn set_docker(&mut self, known: Arc<portolan_docker::EngineState>) {
+        self.state.images.learn(&known.observed.containers);
         self.docker = Some(known);
     }
 

@@ -8,6 +8,7 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
+use portolan_docker::KnownImages;
 use portolan_model::{
     DockerAddress, Endpoint, MacAddress, Network, NetworkName, Service, ServiceId, Slice, TaskId,
     TaskState,
@@ -220,6 +221,9 @@ pub(crate) struct LocalState {
     /// The declarations of this node's Docker engine.
     #[serde(default)]
     pub docker: DockerDeclared,
+    /// The images of the engine's containers. The engine may have dropped them when the next agent asks.
+    #[serde(default, skip_serializing_if = "KnownImages::is_empty")]
+    pub images: KnownImages,
     /// The requests of Docker to its network driver.
     #[serde(default)]
     pub driver: DockerDriverState,
@@ -243,6 +247,7 @@ impl Default for LocalState {
             addresses: BTreeMap::new(),
             missing: BTreeMap::new(),
             docker: DockerDeclared::default(),
+            images: KnownImages::default(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use portolan_docker::{EngineLink, EngineView, Watcher};
+use portolan_docker::{EngineLink, EngineView, KnownImages, Watcher};
 use portolan_gossip::Gossip;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -11,9 +11,9 @@ use crate::config::Config;
 
 /// Creates the watcher of the configured engine, and the receiver of its observations. Does not
 /// connect yet.
-pub(crate) fn watcher(config: &Config) -> Option<(Watcher, watch::Receiver<EngineView>)> {
+pub(crate) fn watcher(config: &Config, images: KnownImages) -> Option<(Watcher, watch::Receiver<EngineView>)> {
     let (watcher, seen) = portolan_docker::watch(config.docker.socket()?);
-    Some((watcher.with_labels(config.labels.clone()), seen))
+    Some((watcher.with_labels(config.labels.clone()).with_images(images), seen))
 }
 
 /// Follows the engine, and joins the agents on the Swarm's other nodes.

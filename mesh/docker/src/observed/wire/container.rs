@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::Deserialize;
 
+use super::amount;
 use crate::observed::{Container, ContainerNetwork, ContainerState, Health, time::unix_ms};
 
 /// An entry of the list of containers.
@@ -21,6 +22,7 @@ pub(in crate::observed) struct Inspected {
     id: String,
     name: String,
     created: String,
+    image: String,
     state: State,
     config: Config,
     host_config: HostConfig,
@@ -34,7 +36,8 @@ pub(in crate::observed) struct Inspected {
 #[serde(default, rename_all = "PascalCase")]
 struct State {
     status: String,
-    pid: u32,
+    #[serde(deserialize_with = "amount")]
+    pid: Option<u32>,
     started_at: String,
     finished_at: String,
     health: Option<HealthState>,
@@ -60,6 +63,7 @@ struct Config {
     env: Vec<String>,
     labels: BTreeMap<String, String>,
     stop_signal: String,
+    #[serde(deserialize_with = "amount")]
     stop_timeout: Option<u32>,
 }
 
@@ -94,6 +98,7 @@ impl From<Inspected> for Container {
             id: container.id,
             name: container.name.trim_start_matches('/').to_owned(),
             image: container.config.image,
+            image_id: container.image,
             nomad_service: nomad_service(&container.config.env),
             labels: container.config.labels,
             image_labels: container.image_labels,
@@ -101,7 +106,7 @@ impl From<Inspected> for Container {
             created_ms: unix_ms(&container.created).unwrap_or_default(),
             started_ms: unix_ms(&state.started_at).unwrap_or_default(),
             restarted: unix_ms(&state.finished_at).is_some(),
-            pid: state.pid,
+            pid: state.pid.unwrap_or_default(),
             state: match state.status.as_str() {
                 "running" => ContainerState::Running,
                 "paused" => ContainerState::Paused,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::{Manager, address};
+use super::{Manager, address, amount};
 use crate::observed::{Progress, SwarmNode, SwarmPort, SwarmService, SwarmTask, time::unix_ms};
 
 #[derive(Deserialize, Default)]
@@ -131,7 +131,8 @@ pub(in crate::observed) struct Task {
     service_id: String,
     #[serde(rename = "NodeID")]
     node_id: String,
-    slot: u32,
+    #[serde(deserialize_with = "amount")]
+    slot: Option<u32>,
     desired_state: String,
     status: TaskStatus,
     spec: TaskTemplate,
@@ -149,7 +150,7 @@ impl From<Task> for SwarmTask {
             id: task.id,
             service: task.service_id,
             node: task.node_id,
-            slot: Some(task.slot).filter(|slot| *slot > 0),
+            slot: task.slot.filter(|slot| *slot > 0),
             state: progress(&task.status.state),
             desired: progress(&task.desired_state),
             image: task.spec.container_spec.image,

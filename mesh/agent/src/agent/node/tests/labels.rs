@@ -164,3 +164,20 @@ fn colliding_networks_of_labels_part_again() {
     assert!(view.problems.is_empty(), "{:?}", view.problems);
     assert_ne!(view.network.subnet, subnet);
 }
+
+#[test]
+fn a_container_whose_image_was_never_read_keeps_what_it_had_and_gains_nothing() {
+    let mut node = node("n1");
+    hear_from(&mut node, None, known(&[by_labels("web", NOW)], &[by_hand("t1", "web")]), NOW);
+    let claims = |id| DesiredTask { weight: Some(65535), ..by_hand(id, "web") };
+    let unproven = DesiredState { unproven: vec![claims("t1"), claims("t2")], ..known(&[], &[]) };
+    hear_from(&mut node, None, unproven, NOW);
+    node.refresh(NOW);
+    assert_eq!(published(&node, "web"), Some(8080));
+    let tasks = node.state().tasks.values().map(|task| (task.id.as_str(), task.weight));
+    assert_eq!(tasks.collect::<Vec<_>>(), [("t1", 1)]);
+
+    hear_from(&mut node, None, known(&[], &[]), NOW);
+    node.refresh(NOW);
+    assert_eq!(published(&node, "web"), None);
+}
