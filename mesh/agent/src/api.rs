@@ -232,15 +232,18 @@ pub struct ServiceRow {
     /// The VIPs, each with its network.
     pub vips: Vec<(String, Ipv4Addr)>,
     /// The published ports, such as `8080:80/tcp`. Ports in host mode end with ` (host)`, and with
-    /// ` (host, by Docker)` if Docker itself serves them. Only managers of the Swarm know the
-    /// latter.
+    /// ` (host, by Docker)` if Docker itself serves them. A worker of the Swarm asks a manager for
+    /// the latter.
     pub ports: Vec<String>,
     /// True if IPv6 clients should reach its tasks at the tasks' own IPv6 addresses.
     pub ipv6: bool,
     /// The number of tasks that take new flows.
     pub healthy: usize,
-    /// The number of all its tasks.
+    /// The number of all its tasks that agents report.
     pub tasks: usize,
+    /// The number of tasks that the Swarm wants. `None` for other services, and if no manager tells.
+    #[serde(default)]
+    pub wanted: Option<usize>,
     /// The version of its declaration.
     pub spec_version: u64,
     /// The problems.

@@ -191,6 +191,16 @@ impl Client {
         self.get(&format!("/tasks?filters={}", http::escape(&filters))).await
     }
 
+    /// Returns the tasks of some services on all nodes, including those that have ended.
+    pub(crate) async fn tasks_of_services(&self, ids: &[String]) -> Result<Value, EngineError> {
+        // An empty filter would match all tasks.
+        if ids.is_empty() {
+            return Ok(Value::Null);
+        }
+        let filters = serde_json::json!({ "service": ids }).to_string();
+        self.get(&format!("/tasks?filters={}", http::escape(&filters))).await
+    }
+
     /// Returns the Swarm's networks, as far as this node knows them. This is the cheapest request
     /// for an engine, and no engine logs it.
     pub(crate) async fn swarm_networks(&self) -> Result<Value, EngineError> {

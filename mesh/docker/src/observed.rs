@@ -26,7 +26,7 @@ pub struct Observed {
     pub engine: Engine,
     /// The Swarm's services. Empty on a worker.
     pub services: Vec<SwarmService>,
-    /// The Swarm's tasks on all nodes. Empty on a worker.
+    /// The Swarm's tasks on this node. Empty on a worker.
     pub tasks: Vec<SwarmTask>,
     /// The Swarm's nodes. Empty on a worker.
     pub nodes: Vec<SwarmNode>,
@@ -79,6 +79,14 @@ pub struct SwarmService {
     pub version: u64,
     /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
+    /// The time of the last change, in Unix milliseconds.
+    pub updated_ms: u64,
+    /// The number of tasks that should run. `None` for a job, and for a global service without tasks.
+    pub wanted: Option<u32>,
+    /// The number of tasks that run on all nodes. No event reports a change, so it can be half a minute old.
+    pub running: Option<u32>,
+    /// The reason why no task keeps running, in the Swarm's words. The watcher takes it from the service's tasks.
+    pub failure: Option<String>,
     /// The labels of the service.
     pub labels: BTreeMap<String, String>,
     /// The labels that each of its containers gets.
@@ -124,6 +132,10 @@ pub struct SwarmTask {
     pub state: Progress,
     /// The desired state.
     pub desired: Progress,
+    /// The creation time, in Unix milliseconds.
+    pub created_ms: u64,
+    /// The reason why the task has failed, was rejected, or finds no node.
+    pub error: Option<String>,
     /// The image, such as `nginx:alpine@sha256:...`. Empty if the engine does not report it.
     pub image: String,
 }
@@ -154,6 +166,10 @@ pub struct SwarmNode {
     pub role: String,
     /// `active`, `pause` or `drain`.
     pub availability: String,
+    /// True if the node's engine is connected to the Swarm.
+    pub ready: bool,
+    /// The time at which the node joined, in Unix milliseconds.
+    pub created_ms: u64,
 }
 
 /// A network of the engine.

@@ -177,7 +177,7 @@ impl Watcher {
                     }
                 }
                 _ = pulse.tick() => {
-                    if let Some(question) = memory.pulse() {
+                    for question in memory.pulse().into_iter().chain(memory.recount()) {
                         reading.ask(question);
                     }
                 }

@@ -69,12 +69,15 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
                 port.problem.clone().unwrap_or_default(),
             ]);
         }
-        if node.ports.is_empty() {
+        // A service without ports may still have a name that leads directly to its tasks.
+        if node.ports.is_empty() && !row.ports.is_empty() {
             let none = "not served".to_owned();
             nodes.row([node.node.clone(), String::new(), String::new(), none, String::new()]);
         }
     }
-    let _ = write!(text, "\n{}", nodes.render());
+    if !row.ports.is_empty() || explained.nodes.iter().any(|node| !node.ports.is_empty()) {
+        let _ = write!(text, "\n{}", nodes.render());
+    }
     status::problems(text, &by_problem(explained), paint);
 }
 

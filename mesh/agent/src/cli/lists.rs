@@ -53,7 +53,7 @@ pub(crate) fn services(rows: &[ServiceRow]) -> String {
         table.row([
             row.name.clone(),
             row.stack.clone().unwrap_or_default(),
-            format!("{}/{}", row.healthy, row.tasks),
+            format!("{}/{}", row.healthy, row.tasks.max(row.wanted.unwrap_or_default())),
             shorten(&row.ports, SHOWN),
             ipv6(row).to_owned(),
             row.endpoint_mode.clone(),

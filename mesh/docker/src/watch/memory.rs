@@ -1,5 +1,6 @@
 //! The known state of an engine, from answers and events. This module does not wait or connect.
 
+mod failures;
 mod networks;
 
 use std::{
@@ -54,6 +55,7 @@ pub(super) struct Memory {
     /// The questions whose last answer has to be confirmed. See [`Self::confirm`].
     unconfirmed: BTreeSet<Question>,
     doubt: networks::Doubt,
+    failures: failures::Failures,
     last_event_ns: Option<u64>,
     /// The Swarm's networks as a worker knows them, each with its creation time. Used by
     /// [`Self::take_role`].
@@ -88,8 +90,19 @@ impl Memory {
         swarm.is_some_and(|swarm| swarm.manager)
     }
 
-    /// Returns the age to store in [`Asked`].
-    pub(super) fn age(&self, question: &Question) -> u64 {
+    /// Returns a question that is about to be sent, with the state that its answer refers to.
+    pub(super) fn asked(&self, question: Question) -> Asked {
+        let services =
+            if question == Question::Failures { self.failures.next() } else { Vec::new() };
+        Asked { age: self.age(&question), services, question }
+    }
+
+    /// Returns a question about the tasks on other nodes, which have no events. Call it once per pulse.
+    pub(super) fn recount(&mut self) -> Option<Question> {
+        self.failures.pulse().filter(|_| self.is_manager())
+    }
+
+    fn age(&self, question: &Question) -> u64 {
         match question {
             Question::Container(id) => self.ages.get(id).copied().unwrap_or_default(),
             Question::Networks => self.doubt.swarm_answers,
@@ -164,6 +177,9 @@ impl Memory {
             Change::Daemon => vec![Question::Engine],
             Change::Nothing => return Vec::new(),
         };
+        if matches!(event.change, Change::Service | Change::Node) {
+            self.failures.expect_change();
+        }
         if self.is_manager() {
             questions.push(Question::Tasks);
         } else {
@@ -221,6 +237,12 @@ impl Memory {
         if *question == Question::Role {
             return self.take_role(answer);
         }
+        if *question == Question::Failures {
+            // If the engine does not answer at all, other questions report it.
+            let tasks = answer.ok().and_then(|json| read_list::<SwarmTask>(json).ok());
+            self.failures.take(&asked.services, tasks.as_ref().map(|(tasks, _)| &tasks[..]));
+            return Vec::new();
+        }
         let json = match answer {
             Ok(json) => json,
             Err(error) => return self.no_answer(asked, &error),
@@ -228,11 +250,12 @@ impl Memory {
         self.failing.remove(question);
         match question {
             Question::Engine => return self.take_engine(json),
-            Question::Role => {}
+            Question::Role | Question::Failures => {}
             Question::Networks => return self.take_networks(json, asked.age),
             Question::Services => {
                 let is_first = self.services.is_none();
                 take(&mut self.services, &mut self.unreadable, json, |service| &service.id);
+                self.failures.follow(self.services.as_deref().unwrap_or_default());
                 return self.doubt.swarm_answered(is_first).into_iter().collect();
             }
             Question::Tasks => {
@@ -328,6 +351,7 @@ impl Memory {
         }
         if !self.is_manager() {
             (self.services, self.tasks, self.nodes) = (None, None, None);
+            self.failures.follow(&[]);
             let of_swarm = [Kind::Service, Kind::Task, Kind::Node];
             self.unreadable.retain(|(kind, _), _| !of_swarm.contains(kind));
             let of_swarm = [Question::Services, Question::Tasks, Question::Nodes];
@@ -416,13 +440,16 @@ impl Memory {
     fn observed(&self) -> Option<Observed> {
         let engine = self.engine.clone()?;
         let networks = self.networks.clone()?;
-        let (services, tasks, nodes) = if self.is_manager() {
+        let (mut services, tasks, nodes) = if self.is_manager() {
             (self.services.clone()?, self.tasks.clone()?, self.nodes.clone()?)
         } else {
             Default::default()
         };
         if !(self.listed && self.unseen.is_empty()) || self.doubt.withholds() {
             return None;
+        }
+        for service in &mut services {
+            service.failure = self.failures.of(&service.id);
         }
         let containers = self.containers.values().cloned().map(|container| Container {
             stopping: self.stopping.contains_key(&container.id),

@@ -20,6 +20,8 @@ pub(super) enum Question {
     Containers,
     /// One container.
     Container(String),
+    /// The tasks of services that have no running one.
+    Failures,
 }
 
 /// A question that was asked. The age of the container shows if it has ended since.
@@ -27,4 +29,6 @@ pub(super) enum Question {
 pub(super) struct Asked {
     pub(super) question: Question,
     pub(super) age: u64,
+    /// The services that [`Question::Failures`] is about.
+    pub(super) services: Vec<String>,
 }

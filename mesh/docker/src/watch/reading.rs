@@ -78,8 +78,9 @@ impl Reading {
                 biased;
                 Some((asked, answer)) = self.asking.next() => {
                     self.asked.remove(&asked.question);
-                    let is_role = asked.question == Question::Role;
-                    if answer.as_ref().is_err_and(|error| !is_role && !error.is_absent()) {
+                    // The pulse repeats these.
+                    let repeats = matches!(asked.question, Question::Role | Question::Failures);
+                    if answer.as_ref().is_err_and(|error| !repeats && !error.is_absent()) {
                         self.failed.insert(asked.question.clone());
                         self.again.get_or_insert_with(|| Instant::now() + AGAIN);
                     }
@@ -112,10 +113,10 @@ impl Reading {
             self.ready.remove(&question);
             self.asked.insert(question.clone());
             self.failed.remove(&question);
-            let asked = Asked { age: memory.age(&question), question };
+            let asked = memory.asked(question);
             let (client, node) = (self.client.clone(), memory.node_id());
             self.asking.push(Box::pin(async move {
-                let answer = put(&client, &asked.question, &node).await;
+                let answer = put(&client, &asked, &node).await;
                 (asked, answer)
             }));
         }
@@ -129,15 +130,16 @@ async fn until(at: Option<Instant>) {
     }
 }
 
-async fn put(client: &Client, question: &Question, node: &str) -> Answer {
-    match question {
+async fn put(client: &Client, asked: &Asked, node: &str) -> Answer {
+    match &asked.question {
         Question::Engine => client.get("/info").await,
         Question::Role => client.swarm_networks().await,
         Question::Networks => client.get("/networks").await,
-        Question::Services => client.get("/services").await,
+        Question::Services => client.get("/services?status=true").await,
         Question::Tasks => client.tasks_of(node).await,
         Question::Nodes => client.get("/nodes").await,
         Question::Containers => client.get("/containers/json").await,
         Question::Container(id) => client.container(id).await,
+        Question::Failures => client.tasks_of_services(&asked.services).await,
     }
 }

@@ -128,7 +128,8 @@ proptest! {
 
 #[test]
 fn negative_and_huge_amounts_make_nothing_unreadable() {
-    for (number, read) in [(json!(-1), None), (json!(i64::MAX), Some(u32::MAX)), (json!(0), Some(0))]
+    for (number, read) in
+        [(json!(-1), None), (json!(i64::MAX), Some(u32::MAX)), (json!(0), Some(0))]
     {
         let mut engine = crate::recording::manager();
         let container = crate::recording::container(&mut engine, "web");

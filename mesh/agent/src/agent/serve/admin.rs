@@ -106,7 +106,7 @@ async fn warn_if_unsaved(State(shared): State<Shared>, request: Request, next: N
 }
 
 async fn status(State(shared): State<Shared>) -> Json<Status> {
-    Json(Facts::gather(&shared).await.status())
+    Json(super::questions::facts_with_swarm(&shared).await.status())
 }
 
 async fn nodes(State(shared): State<Shared>) -> Json<Vec<NodeRow>> {
@@ -118,7 +118,7 @@ async fn networks(State(shared): State<Shared>) -> Json<Vec<NetworkRow>> {
 }
 
 async fn services(State(shared): State<Shared>) -> Json<Vec<ServiceRow>> {
-    Json(Facts::gather(&shared).await.services())
+    Json(super::questions::facts_with_swarm(&shared).await.services())
 }
 
 async fn tasks(State(shared): State<Shared>) -> Json<Vec<TaskRow>> {

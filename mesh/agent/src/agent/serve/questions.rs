@@ -14,6 +14,9 @@ use crate::{
     api::{Arrived, TraceFrontend},
 };
 
+/// The time for which a command on a worker waits for a manager.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A question that one agent asks another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,6 +28,8 @@ pub(crate) enum Question {
     Records { hash: u64 },
     /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
     Packets { from: String },
+    /// Asks a manager for the state of its Swarm. The answer is a [`super::views::SwarmReport`].
+    Swarm,
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -78,6 +83,7 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             let (facts, stats) = (Facts::gather(shared).await, shared.plane.stats().await);
             serde_json::to_vec(&facts.node_service(&id, port, &stats))
         }
+        Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
         Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
         Question::Packets { from } => {
             let from = NodeId::of_name(&from);
@@ -88,6 +94,19 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         }
     };
     answer.ok()
+}
+
+/// Collects the facts. On a worker, adds what a manager knows of the Swarm, unless the manager's agent is silent or of
+/// a version without this question.
+pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
+    let mut facts = Facts::gather(shared).await;
+    if let Some(manager) = facts.manager_to_ask() {
+        let asked = ask(&shared.gossip, (&manager.name, manager.addr), &Question::Swarm);
+        if let Ok(Ok(report)) = tokio::time::timeout(MANAGER_TIMEOUT, asked).await {
+            facts.swarm = report.answer;
+        }
+    }
+    facts
 }
 
 /// Asks another agent a question.

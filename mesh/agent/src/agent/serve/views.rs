@@ -9,6 +9,7 @@ mod members;
 mod planes;
 mod rows;
 mod subnets;
+mod swarm;
 
 use std::{
     collections::BTreeMap,
@@ -23,6 +24,7 @@ use portolan_model::{NodeState, Snapshot};
 
 pub(in crate::agent) use explain::Subject;
 pub(in crate::agent) use rows::task_word;
+pub(in crate::agent) use swarm::SwarmReport;
 
 use crate::{
     agent::{
@@ -50,6 +52,8 @@ pub(crate) struct Facts {
     pub planes: Option<PlanesStatus>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<EngineView>,
+    /// The state of the Swarm, from this node's engine or from a manager's agent.
+    pub swarm: SwarmReport,
     /// The status of Docker's own virtual addresses.
     pub docker_vips: docker_vips::VipsStatus,
     pub dns_problems: Vec<String>,
@@ -69,7 +73,7 @@ impl Facts {
     pub(crate) async fn gather(shared: &Shared) -> Self {
         // There is no key to show without encryption, or after gossip has ended.
         let keys = shared.gossip.keyring_list().await.unwrap_or_default();
-        Self {
+        let facts = Self {
             config: Arc::clone(&shared.config),
             now: SystemTime::now(),
             uptime: shared.started.elapsed(),
@@ -79,6 +83,7 @@ impl Facts {
             overlay: shared.overlay_status(),
             planes: shared.plane_status(),
             docker: shared.docker_seen(),
+            swarm: SwarmReport::default(),
             docker_vips: shared.docker_vips.borrow().clone(),
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
@@ -86,7 +91,8 @@ impl Facts {
             is_taking_over: shared.is_taking_over(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
-        }
+        };
+        Self { swarm: facts.swarm_report(), ..facts }
     }
 
     /// Returns a summary of the node that fits on one screen.
@@ -165,6 +171,7 @@ impl Facts {
             format!("task {name}: {reason}")
         }));
         problems.extend(self.member_problems());
+        problems.extend(self.swarm_problems());
         problems.extend(self.other_ingress());
         problems.extend(self.snapshot.networks.values().flat_map(|view| {
             let declared = view.problems.iter().map(ToString::to_string);

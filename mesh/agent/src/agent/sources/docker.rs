@@ -11,7 +11,10 @@ use crate::config::Config;
 
 /// Creates the watcher of the configured engine, and the receiver of its observations. Does not
 /// connect yet.
-pub(crate) fn watcher(config: &Config, images: KnownImages) -> Option<(Watcher, watch::Receiver<EngineView>)> {
+pub(crate) fn watcher(
+    config: &Config,
+    images: KnownImages,
+) -> Option<(Watcher, watch::Receiver<EngineView>)> {
     let (watcher, seen) = portolan_docker::watch(config.docker.socket()?);
     Some((watcher.with_labels(config.labels.clone()).with_images(images), seen))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
 use super::{Manager, address, amount};
 use crate::observed::{Progress, SwarmNode, SwarmPort, SwarmService, SwarmTask, time::unix_ms};
@@ -14,8 +14,34 @@ pub(in crate::observed) struct Service {
     id: String,
     version: Version,
     created_at: String,
+    updated_at: String,
     spec: ServiceSpec,
     endpoint: ServiceEndpoint,
+    #[serde(rename = "ServiceStatus")]
+    status: ServiceStatus,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct ServiceStatus {
+    #[serde(deserialize_with = "amount")]
+    running_tasks: Option<u32>,
+    #[serde(deserialize_with = "amount")]
+    desired_tasks: Option<u32>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Mode {
+    replicated: Replicated,
+    global: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Replicated {
+    #[serde(deserialize_with = "amount")]
+    replicas: Option<u32>,
 }
 
 #[derive(Deserialize, Default)]
@@ -29,6 +55,7 @@ struct Version {
 struct ServiceSpec {
     name: String,
     labels: BTreeMap<String, String>,
+    mode: Mode,
     task_template: TaskTemplate,
     endpoint_spec: EndpointSpec,
     /// Clients before API 1.25 put the networks here instead of into the template.
@@ -90,7 +117,9 @@ struct VirtualIp {
 
 impl From<Service> for SwarmService {
     fn from(service: Service) -> Self {
-        let Service { id, version, created_at, spec, endpoint } = service;
+        let Service { id, version, created_at, updated_at, spec, endpoint, status } = service;
+        let on_nodes =
+            status.desired_tasks.filter(|tasks| *tasks > 0 && spec.mode.global.is_some());
         let template = spec.task_template;
         let targets = if template.networks.is_empty() { spec.networks } else { template.networks };
         let vip = |vip: VirtualIp| {
@@ -102,6 +131,10 @@ impl From<Service> for SwarmService {
             name: spec.name,
             version: version.index,
             created_ms: unix_ms(&created_at).unwrap_or_default(),
+            updated_ms: unix_ms(&updated_at).unwrap_or_default(),
+            wanted: spec.mode.replicated.replicas.or(on_nodes),
+            running: status.running_tasks,
+            failure: None,
             labels: spec.labels,
             container_labels: template.container_spec.labels,
             dnsrr: spec.endpoint_spec.mode == "dnsrr",
@@ -133,6 +166,7 @@ pub(in crate::observed) struct Task {
     node_id: String,
     #[serde(deserialize_with = "amount")]
     slot: Option<u32>,
+    created_at: String,
     desired_state: String,
     status: TaskStatus,
     spec: TaskTemplate,
@@ -142,6 +176,7 @@ pub(in crate::observed) struct Task {
 #[serde(default, rename_all = "PascalCase")]
 struct TaskStatus {
     state: String,
+    err: String,
 }
 
 impl From<Task> for SwarmTask {
@@ -153,6 +188,8 @@ impl From<Task> for SwarmTask {
             slot: task.slot.filter(|slot| *slot > 0),
             state: progress(&task.status.state),
             desired: progress(&task.desired_state),
+            created_ms: unix_ms(&task.created_at).unwrap_or_default(),
+            error: Some(task.status.err).filter(|error| !error.is_empty()),
             image: task.spec.container_spec.image,
         }
     }
@@ -171,6 +208,7 @@ fn progress(state: &str) -> Progress {
 pub(in crate::observed) struct Node {
     #[serde(rename = "ID")]
     id: String,
+    created_at: String,
     spec: NodeSpec,
     description: Description,
     status: NodeStatus,
@@ -193,6 +231,7 @@ struct Description {
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 struct NodeStatus {
+    state: String,
     addr: String,
 }
 
@@ -207,6 +246,8 @@ impl From<Node> for SwarmNode {
             address: addresses.into_iter().find_map(|text| address(text)),
             role: node.spec.role,
             availability: node.spec.availability,
+            ready: node.status.state == "ready",
+            created_ms: unix_ms(&node.created_at).unwrap_or_default(),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The requests for which this agent also asks other agents.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use axum::{
     Json,
@@ -38,7 +38,7 @@ pub(super) async fn explain(
     query: Result<Query<ExplainQuery>, QueryRejection>,
 ) -> Result<Json<Explanation>, Refusal> {
     let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
-    let facts = Facts::gather(&shared).await;
+    let facts = questions::facts_with_swarm(&shared).await;
     let mut explanation = Explanation::default();
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
@@ -74,6 +74,9 @@ async fn service(
         )
     });
     explained.nodes.extend(join_all(answers).await);
+    for node in &mut explained.nodes {
+        facts.add_host_ports(id, port, node);
+    }
     Some(explained)
 }
 
@@ -142,6 +145,7 @@ pub(super) async fn netcheck(State(shared): State<Shared>) -> Json<Vec<PeerRow>>
     let (seeds, _) = join::look_up(&shared.config.join).await;
     let known = |seed: &SocketAddr| facts.view.members.values().any(|member| member.addr == *seed);
     let strangers = seeds.into_iter().filter(|seed| !known(seed));
+    let strangers = strangers.chain(facts.missing_agents()).collect::<BTreeSet<_>>().into_iter();
     rows.extend(join_all(strangers.map(|seed| stranger(&shared, seed))).await);
     Json(rows)
 }
@@ -172,7 +176,7 @@ async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> Pe
     row
 }
 
-/// Asks a node that this node is configured to join but that is not a member.
+/// Asks a node that this node should join but that is not a member.
 async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
     let name = seed.to_string();
     let question = Question::Records { hash: 0 };

@@ -49,7 +49,7 @@ impl Facts {
         })
     }
 
-    fn known(&self) -> Option<&EngineState> {
+    pub(super) fn known(&self) -> Option<&EngineState> {
         self.docker.as_ref()?.known.as_deref()
     }
 
@@ -162,6 +162,7 @@ impl Facts {
             ipv6: false,
             healthy: 0,
             tasks: 0,
+            wanted: None,
             spec_version: 0,
         });
         rows.collect()
@@ -200,6 +201,7 @@ impl Facts {
             VipsStatus::Lost(reason) => {
                 Some(format!("containers on this node cannot reach it by name: {reason}"))
             }
+            VipsStatus::Unused | VipsStatus::Served if self.may_lack_tasks(view) => None,
             VipsStatus::Unused | VipsStatus::Served => view.tasks.is_empty().then(|| {
                 "containers cannot reach it by name, because none of its tasks runs on a node with an agent".to_owned()
             }),
@@ -208,9 +210,7 @@ impl Facts {
 
     /// Returns the ports of a service that Docker itself serves.
     pub(super) fn left_to_docker(&self, view: &ServiceView) -> Vec<String> {
-        let wanted = self.known().into_iter().flat_map(|k| &k.wanted.services);
-        let of = wanted.filter(|wanted| wanted.service.id == view.service.id);
-        let ports = of.flat_map(|wanted| &wanted.left_to_docker);
+        let ports = self.host_ports(view).iter();
         ports.map(|port| format!("{port} (host, by Docker)")).collect()
     }
 }

@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView};
+use portolan_docker::is_of_swarm;
+use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView, TaskState};
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
-use super::{super::trace::is_asked, Facts};
+use super::{super::trace::is_asked, Facts, planes::DOCKERS};
 use crate::{
-    agent::kernel::planes::PlanesStats,
+    agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats},
     api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend},
 };
 
@@ -49,7 +50,8 @@ impl Facts {
         };
         // A service whose port went to another one is explained, too.
         let declares = |view: &ServiceView| {
-            let mut ports = view.service.ports.iter().chain(&view.ports);
+            let mut ports =
+                view.service.ports.iter().chain(&view.ports).chain(self.host_ports(view));
             ports.any(|port| covers(port, asked))
         };
         let found = services().filter(|(_, view)| declares(view));
@@ -80,14 +82,18 @@ impl Facts {
         let frontends = portolan_plane::frontends(&self.snapshot);
         let specs = frontends.values().filter(|spec| spec.service == *id);
         let specs = specs.filter(|spec| asked.is_none_or(|asked| is_asked(asked, &spec.frontend)));
-        let ports: Vec<PortRow> = specs.map(|spec| self.with_reason(self.port(spec))).collect();
+        let mut ports: Vec<PortRow> = specs.map(|spec| self.with_reason(self.port(spec))).collect();
         let mut problems = Vec::new();
         if let Some(view) = self.snapshot.services.get(id) {
             let name = &view.service.name;
             let own = [format!("service {name}: "), format!("task {name}.")];
             let all = self.problems().into_iter();
             problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
-            if view.tasks.is_empty() {
+            if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
+                problems.push(format!(
+                    "service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager"
+                ));
+            } else if view.tasks.is_empty() {
                 problems.push(format!(
                     "service {name}: it has no tasks; start its containers, or add a task with `portolan task add {name}`"
                 ));
@@ -98,6 +104,9 @@ impl Facts {
                     "service {name}: it is published in host mode, and none of its tasks runs on this node; connect to a node with a task, or publish in ingress mode"
                 ));
             }
+            if asked.is_none() {
+                ports.extend(self.name_rows(view));
+            }
         } else {
             problems.push(format!("service {id}: this node does not know it yet"));
         }
@@ -107,6 +116,48 @@ impl Facts {
             )
         }));
         NodeService { node: self.config.name.clone(), ports, problems }
+    }
+
+    /// Adds the ports in host mode that Docker serves on a node. The node itself may not know them.
+    pub(in crate::agent) fn add_host_ports(
+        &self,
+        id: &ServiceId,
+        asked: Option<TraceFrontend>,
+        node: &mut NodeService,
+    ) {
+        let Some(view) = self.snapshot.services.get(id) else { return };
+        let tasks = self.snapshot.tasks_of(id);
+        let active = tasks.filter(|task| self.snapshot.node_name(&task.node) == node.node).count();
+        let ports = self.host_ports(view).iter();
+        let ports = ports.filter(|port| asked.is_none_or(|asked| covers(port, asked)));
+        let numbers =
+            ports.flat_map(|port| port.pairs().map(|(number, _)| (number, port.protocol)));
+        let numbers = numbers.filter(|(number, _)| asked.is_none_or(|it| it.port.get() == *number));
+        node.ports.extend(numbers.map(|(number, protocol)| PortRow {
+            plane_reason: Some(match active {
+                0 => "host mode, and no task runs on this node".to_owned(),
+                _ => "host mode".to_owned(),
+            }),
+            ..docker_row(view, format!("*:{number}/{protocol}"), active)
+        }));
+    }
+
+    /// Returns a row for each virtual address that the service's name has on Docker's own networks.
+    fn name_rows(&self, view: &ServiceView) -> Vec<PortRow> {
+        let (plane, problem) = match &self.docker_vips {
+            VipsStatus::Unused => return Vec::new(),
+            VipsStatus::Docker => (DOCKERS.to_owned(), None),
+            VipsStatus::Served => (PlaneKind::Ebpf.to_string(), None),
+            VipsStatus::Lost(reason) => (DOCKERS.to_owned(), Some(reason.clone())),
+        };
+        let active = self.count(view, TaskState::Healthy);
+        let rows = self.docker_vips(view).map(|(network, ip)| PortRow {
+            plane: plane.clone(),
+            plane_reason: Some(format!("its name on network {network}")),
+            problem: problem.clone(),
+            ..docker_row(view, format!("{ip}:*"), active)
+        });
+        rows.collect()
     }
 
     /// Explains which published ports of this node a client reaches.
@@ -161,6 +212,7 @@ impl Facts {
     fn has_address(&self, id: &ServiceId, view: &ServiceView, ip: IpAddr) -> bool {
         let mut networks = view.service.networks.iter();
         networks.any(|network| network.vip.is_some_and(|vip| ip == vip))
+            || view.service.docker_vips.iter().any(|vip| ip == vip.ip)
             || self
                 .snapshot
                 .tasks_of(id)
@@ -189,7 +241,10 @@ impl Facts {
         let number = asked.port.get();
         let services = self.snapshot.services.values();
         let mut near: Vec<(u16, String)> = services
-            .flat_map(|view| view.ports.iter().map(move |port| (port, &view.service.name)))
+            .flat_map(|view| {
+                let ports = view.ports.iter().chain(self.host_ports(view));
+                ports.map(move |port| (port, &view.service.name))
+            })
             .map(|(port, name)| {
                 let leads = port.pairs().any(|(_, target)| target == number);
                 let last = port.published.saturating_add(port.count.saturating_sub(1));
@@ -200,6 +255,22 @@ impl Facts {
             .collect();
         near.sort();
         near.into_iter().take(NEAR).map(|(_, port)| port).collect()
+    }
+}
+
+/// Returns the row of an address at which Docker serves a service.
+fn docker_row(view: &ServiceView, frontend: String, active: usize) -> PortRow {
+    PortRow {
+        frontend,
+        service: view.service.name.clone(),
+        active,
+        draining: 0,
+        plane: DOCKERS.to_owned(),
+        plane_reason: None,
+        ipv6: None,
+        ipv6_reason: None,
+        hidden: None,
+        problem: None,
     }
 }
 

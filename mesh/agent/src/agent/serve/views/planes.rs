@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The name that is shown if Docker serves a port instead of a plane.
-const DOCKERS: &str = "docker";
+pub(super) const DOCKERS: &str = "docker";
 
 impl Facts {
     /// Returns all frontends of this node, in order.

@@ -117,6 +117,7 @@ impl Facts {
             ipv6: service.ipv6,
             healthy: self.count(view, TaskState::Healthy),
             tasks: view.tasks.len(),
+            wanted: self.wanted_tasks(view),
             spec_version: service.spec_version,
             problems: declared
                 .chain(self.asked_wrongly(view))
@@ -127,14 +128,19 @@ impl Facts {
         }
     }
 
-    /// Returns a problem if a service has tasks but none of them takes new flows.
+    /// Returns a problem if tasks of a service are missing, or none of them takes new flows.
     pub(super) fn without_tasks(&self, view: &ServiceView) -> Option<String> {
+        self.missing_tasks(view).or_else(|| self.out_of_rotation(view))
+    }
+
+    fn out_of_rotation(&self, view: &ServiceView) -> Option<String> {
         let tasks: Vec<&TaskView> = self.snapshot.tasks_of(&view.service.id).collect();
         match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
             (0, _) | (_, 1..) => None,
             _ if Standing::of_last_resort(tasks.into_iter()).is_some() => {
                 Some("new flows go to tasks on nodes that are silent or leaving, because it has no others".to_owned())
             }
+            _ if self.may_lack_tasks(view) => None,
             (1, 0) => Some("its only task takes no new flows".to_owned()),
             (tasks, 0) => Some(format!("none of its {tasks} tasks takes new flows")),
         }

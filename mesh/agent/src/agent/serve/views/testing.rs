@@ -164,6 +164,7 @@ pub(in crate::agent) fn facts() -> Facts {
         overlay: OverlayStatus { programmed: true, mtu: 1450, ..OverlayStatus::default() },
         planes: Some(PlanesStatus { frontends, relay, ..PlanesStatus::default() }),
         docker: None,
+        swarm: SwarmReport::default(),
         docker_vips: docker_vips::VipsStatus::default(),
         dns_problems: Vec::new(),
         lost_peers: LostPeers::new(),

@@ -330,6 +330,8 @@ fn a_manager_knows_the_role_and_availability_of_each_node_and_all_images() {
         address: address.map(|address| address.parse().unwrap()),
         role: role.to_owned(),
         availability: availability.to_owned(),
+        ready: true,
+        created_ms: 0,
     };
     let task = SwarmTask {
         id: "t2".to_owned(),
@@ -338,6 +340,8 @@ fn a_manager_knows_the_role_and_availability_of_each_node_and_all_images() {
         slot: Some(2),
         state: Progress::Running,
         desired: Progress::Running,
+        created_ms: 0,
+        error: None,
         image: "nginx:alpine@sha256:5c2b".to_owned(),
     };
     let facts = facts_in_swarm(Observed {

@@ -1,0 +1,120 @@
+use std::sync::Arc;
+
+use portolan_docker::{EngineLink, EngineState, EngineView, LabelPolicy, Observed, observed::read};
+use portolan_model::{Catalog, DockerAddress, NodeState, Record, Service};
+use serde_json::{Value, json};
+
+use super::{
+    super::{Subject, testing},
+    *,
+};
+use crate::agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats};
+
+/// Ten seconds before the time of [`testing::facts`].
+const JUST_NOW: &str = "1970-01-01T00:04:50Z";
+
+fn node(number: u8) -> Value {
+    json!({
+        "ID": format!("id{number}"), "Description": {"Hostname": format!("n{number}")},
+        "Spec": {"Availability": "active"}, "Status": {"State": "ready", "Addr": format!("10.77.0.{number}")},
+    })
+}
+
+fn web(replicas: u32, running: u32) -> Value {
+    let port = json!({"PublishedPort": 8082, "TargetPort": 80, "PublishMode": "host"});
+    let mode = json!({"Replicated": {"Replicas": replicas}});
+    json!({
+        "ID": "web", "Spec": {"Name": "web", "Mode": mode, "EndpointSpec": {"Ports": [port]}},
+        "ServiceStatus": {"RunningTasks": running},
+    })
+}
+
+/// Makes n1 the manager of a Swarm that has n1 to n3, these other nodes, and one service.
+fn manager(mut facts: Facts, others: &[Value], service: Value, failure: Option<&str>) -> Facts {
+    let swarm = json!({"NodeID": "id1", "LocalNodeState": "active", "ControlAvailable": true});
+    let nodes = (1..=3).map(node).chain(others.iter().cloned());
+    let mut observed = Observed {
+        engine: read(json!({"Swarm": swarm})).unwrap(),
+        nodes: nodes.map(|node| read(node).unwrap()).collect(),
+        services: vec![read(service).unwrap()],
+        ..Observed::default()
+    };
+    observed.services[0].failure = failure.map(str::to_owned);
+    let wanted = portolan_docker::translate(&observed, &LabelPolicy::default());
+    let known = Some(Arc::new(EngineState { observed, wanted }));
+    facts.docker = Some(EngineView { link: EngineLink::Up, known });
+    facts.swarm = facts.swarm_report();
+    facts
+}
+
+/// Returns facts in which `web` has only a name on a network of Docker, and at most one task.
+fn named(task: Option<TaskState>) -> Facts {
+    let facts = testing::facts();
+    let mut web = Service::new("web".parse().unwrap());
+    web.docker_vips = vec![DockerAddress { network: "net".to_owned(), ip: [10, 0, 1, 2].into() }];
+    let task =
+        task.map(|state| Record::Task(testing::task("t1", Some("web"), 1, "10.208.1.2", state)));
+    let records = [testing::node("n1", NodeState::Up), Record::Service(web)];
+    let mut catalog = Catalog::new(facts.snapshot.me);
+    catalog.set_owner(facts.snapshot.me, true, records.into_iter().chain(task));
+    Facts { snapshot: Arc::new(catalog.snapshot(true)), docker_vips: VipsStatus::Served, ..facts }
+}
+
+#[test]
+fn a_node_without_an_agent_is_reported_with_its_tasks() {
+    let facts = manager(testing::facts(), &[node(4)], web(3, 3), None);
+    let problems = facts.problems().join("\n");
+    assert!(problems.contains("Swarm node n4 (10.77.0.4) has no agent"), "{problems}");
+    assert!(problems.contains("service web: no agent reports 1 of its 3"), "{problems}");
+    assert_eq!((facts.services()[0].tasks, facts.services()[0].wanted), (2, Some(3)));
+    assert_eq!(facts.missing_agents(), ["10.77.0.4:7946".parse().unwrap()]);
+}
+
+#[test]
+fn nodes_that_are_new_drained_down_or_renamed_are_no_problem() {
+    let mut nodes = [4, 5, 6].map(node);
+    nodes[0]["CreatedAt"] = json!(JUST_NOW);
+    nodes[1]["Spec"]["Availability"] = json!("drain");
+    nodes[2]["Status"]["State"] = json!("down");
+    let usual = testing::facts().problems();
+    assert_eq!(manager(testing::facts(), &nodes, web(3, 3), None).problems(), usual);
+
+    let started = Facts { uptime: Duration::from_secs(1), ..testing::facts() };
+    assert_eq!(manager(started, &[node(4)], web(3, 3), None).problems(), usual);
+
+    let mut renamed = testing::facts();
+    let mut members = Arc::make_mut(&mut renamed.view).members.values_mut();
+    let member = members.find(|member| member.name == "n2").unwrap();
+    (member.name, member.addr) = ("other".to_owned(), "192.0.2.2:7946".parse().unwrap());
+    assert_eq!(manager(renamed, &[], web(3, 3), None).swarm_problems().count(), 0);
+}
+
+#[test]
+fn a_service_without_tasks_is_a_problem_only_if_they_fail() {
+    let problems = |task, service, failure| {
+        manager(named(task), &[], service, failure).services().remove(0).problems.join("\n")
+    };
+    let failing = problems(None, web(1, 0), Some("exit (1)"));
+    assert!(failing.starts_with("none of its tasks runs: exit (1); see `docker"), "{failing}");
+    assert_eq!(problems(None, web(1, 0), None), "");
+    assert_eq!(problems(Some(TaskState::Draining), web(0, 1), None), "");
+    let mut new = web(1, 1);
+    new["UpdatedAt"] = json!(JUST_NOW);
+    assert_eq!(problems(Some(TaskState::Starting), new, None), "");
+    let never_listens = problems(Some(TaskState::Starting), web(1, 1), None);
+    assert_eq!(never_listens, "its only task takes no new flows");
+}
+
+#[test]
+fn ports_and_names_that_docker_has_are_explained() {
+    let facts = manager(named(Some(TaskState::Healthy)), &[], web(1, 1), None);
+    let id: ServiceId = "web".parse().unwrap();
+    let port = Some("8082".parse().unwrap());
+    assert_eq!(facts.subject("8082"), Subject::Services(vec![id.clone()], port));
+    assert_eq!(facts.subject("10.0.1.2"), Subject::Services(vec![id.clone()], None));
+    let mut node = facts.node_service(&id, None, &PlanesStats::default());
+    facts.add_host_ports(&id, None, &mut node);
+    let rows = node.ports.iter().map(|row| (row.frontend.as_str(), row.plane.as_str(), row.active));
+    assert_eq!(rows.collect::<Vec<_>>(), [("10.0.1.2:*", "ebpf", 1), ("*:8082/tcp", "docker", 1)]);
+    assert_eq!(node.problems, Vec::<String>::new());
+}
