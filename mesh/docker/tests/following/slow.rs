@@ -60,7 +60,7 @@ async fn a_part_that_is_refused_is_told_and_the_rest_goes_on() {
     assert_eq!(
         seen.link,
         EngineLink::Troubled(
-            "the Docker engine refuses /v1.41/services (503): The swarm does not have a leader."
+            "the Docker engine refuses /v1.41/services?status=true (503): The swarm does not have a leader."
                 .into()
         )
     );

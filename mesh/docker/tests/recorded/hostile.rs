@@ -131,13 +131,13 @@ fn negative_and_huge_amounts_make_nothing_unreadable() {
     for (number, read) in
         [(json!(-1), None), (json!(i64::MAX), Some(u32::MAX)), (json!(0), Some(0))]
     {
-        let mut engine = crate::recording::manager();
+        let mut engine = manager();
         let container = crate::recording::container(&mut engine, "web");
         container["Config"]["StopTimeout"] = number.clone();
         container["State"]["Pid"] = number.clone();
         engine["tasks"][0]["Slot"] = number.clone();
         engine["services"][0]["Spec"]["Mode"]["Replicated"]["Replicas"] = number;
-        let observed = crate::recording::observe(&engine);
+        let observed = observe(&engine);
         assert_eq!(observed.unreadable, []);
         let web = observed.containers.iter().find(|it| it.name.starts_with("web")).unwrap();
         assert_eq!(web.stop_timeout_s, read);

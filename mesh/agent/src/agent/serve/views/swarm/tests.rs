@@ -76,7 +76,7 @@ fn nodes_that_are_new_drained_down_or_renamed_are_no_problem() {
     nodes[0]["CreatedAt"] = json!(JUST_NOW);
     nodes[1]["Spec"]["Availability"] = json!("drain");
     nodes[2]["Status"]["State"] = json!("down");
-    let usual = testing::facts().problems();
+    let usual = manager(testing::facts(), &[], web(2, 2), None).problems();
     assert_eq!(manager(testing::facts(), &nodes, web(3, 3), None).problems(), usual);
 
     let started = Facts { uptime: Duration::from_secs(1), ..testing::facts() };
