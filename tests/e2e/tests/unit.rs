@@ -92,6 +92,15 @@ echo "services: {echo: {ports: ['8080:80']}}" | portolan apply -f -
 portolan task add echo --netns /run/netns/box
 "#;
 
+/// Imitates a user who logs in after the agent has started, and whose Podman only reports its version.
+const OLD_ROOTLESS_PODMAN: &str = r#"
+mkdir -p /run/user/1000
+mount -t tmpfs -o uid=1000,gid=1000,mode=700 user /run/user/1000
+printf 'HTTP/1.0 200 OK\r\n\r\n{"ApiVersion": "1.40", "Components": [{"Name": "Podman Engine"}]}' > /run/version
+systemd-run socat UNIX-LISTEN:/run/user/1000/podman.sock,fork,user=1000,group=1000,mode=660 \
+    'SYSTEM:head -n 3 >/dev/null; cat /run/version'
+"#;
+
 /// A booted machine.
 struct Booted {
     unshare: Process,
@@ -242,6 +251,22 @@ fn the_unit_serves_with_a_full_and_with_a_read_only_disk() -> Result<()> {
     machine.run(&["mount", "-o", "remount,rw", "/var/lib/portolan"])?;
     machine.run(&["sh", "-ec", WRITABLE_AGAIN])?;
     machine.wait_status("No problems")
+}
+
+#[test]
+fn the_unit_reaches_the_podman_of_a_user() -> Result<()> {
+    let cluster = Cluster::prepare("unituser", Options::nodes(1))?;
+    let socket =
+        r#"sed -i 's,^docker = .*,docker = "/run/user/1000/podman.sock",' etc/portolan.toml"#;
+    let machine = Booted::with_unit(&cluster, 0, socket)?;
+    machine.wait("ActiveState", "=active")?;
+    machine.run(&["sh", "-ec", OLD_ROOTLESS_PODMAN])?;
+    machine.wait_status("install Podman 4.2 or later")?;
+    let pid = machine.run(&["systemctl", "show", "portolan", "--value", "-p", "MainPID"])?;
+    let homes = ["home", "root"].map(|dir| format!("/proc/{}/root/{dir}", pid.trim()));
+    let seen = machine.run(&["find", &homes[0], &homes[1], "-mindepth", "1", "-maxdepth", "1"])?;
+    ensure!(seen.is_empty(), "the agent sees {seen}");
+    Ok(())
 }
 
 #[test]

@@ -4,8 +4,12 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, Plane, answers::refused};
+use portolan_testbed::output_within;
 
-use crate::{answered, start};
+use crate::{
+    answered::{self, DOCKER},
+    start,
+};
 
 /// Labels of an image that would take the traffic of `shop_web`, and publish another port.
 const GREEDY: &str =
@@ -81,6 +85,45 @@ fn no_label_publishes_a_port_where_labels_are_off() -> Result<()> {
     cluster.kill_agent(0)?;
     cluster.start_agent(0)?;
     cluster.wait_served("web", 1)?;
+    answered::by_all_nodes(&cluster, 8080, 1)
+}
+
+/// The containerd image store forgets an image whose name goes to another one, even if a container uses it. An engine
+/// without that store ignores the setting.
+#[test]
+fn a_container_keeps_its_labels_when_its_image_is_built_again() -> Result<()> {
+    let mut cluster = Cluster::prepare("dt-built", Options::nodes(1).on(Machines::Engines))?;
+    let engine = cluster.engine_mut(0)?;
+    let store =
+        r#"echo '{"features": {"containerd-snapshotter": true}}' > /etc/docker/daemon.json"#;
+    output_within(engine.command("sh").args(["-c", store]), DOCKER)?.success()?;
+    engine.stop()?;
+    engine.start_again()?;
+    cluster.load_images()?;
+    cluster.start_agent(0)?;
+    let context = cluster.engine(0)?.dir().join("app");
+    fs::create_dir(&context)?;
+    let build = |cluster: &Cluster, from: &str| {
+        fs::write(context.join("Dockerfile"), format!("FROM {from}\nENV BUILT=1\n"))?;
+        cluster.docker(0, &format!("build -q -t app {}", context.display()))
+    };
+    build(&cluster, "web:blue")?;
+    cluster
+        .docker(0, "run -d --name web --stop-timeout -1 --label portolan.publish=8080:80 app")?;
+    cluster.wait_ready()?;
+    cluster.wait_served("web", 1)?;
+    build(&cluster, "web:green")?;
+    // The builder that needs no plugin keeps the old image as a dangling one. BuildKit does not.
+    let drop_old = r#"ctr="ctr -a /run/docker/containerd/containerd.sock -n moby images"
+        $ctr ls -q | grep dangling | xargs -r $ctr rm"#;
+    output_within(cluster.engine(0)?.command("sh").args(["-c", drop_old]), DOCKER)?.success()?;
+
+    cluster.reload(0)?;
+    // The new agent has read the engine when it serves a new container.
+    cluster.docker(0, "run -d --name new --label portolan.publish=8081:80 app")?;
+    cluster.wait_served("new", 1)?;
+    let status = cluster.cli(0, &["status"])?;
+    ensure!(status.contains("No problems"), "{status}");
     answered::by_all_nodes(&cluster, 8080, 1)
 }
 

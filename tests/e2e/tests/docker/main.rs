@@ -12,6 +12,7 @@ mod outages;
 mod own_mesh;
 mod plain;
 mod removal;
+mod reports;
 mod stacks;
 mod tasks_end;
 mod timing;
@@ -31,6 +32,8 @@ fn a_swarm_is_followed() -> Result<()> {
         .check(verbs::all_kinds_of_services_are_served)
         .check(stacks::a_stack_counts_its_hits)
         .check(timing::dockers_changes_appear_on_every_node_at_once)
+        .check(reports::ordinary_events_log_no_warning)
+        .check(reports::faults_of_the_swarm_are_reported)
         .end()
 }
 

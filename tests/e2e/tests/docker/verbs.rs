@@ -94,5 +94,10 @@ fn left_to_docker(cluster: &Cluster) -> Result<()> {
                 && row["problems"].as_array().is_some_and(Vec::is_empty)
         })
     })?;
+    for node in 0..3 {
+        let explained = cluster.cli(node, &["explain", "8082"])?;
+        let by_docker = |line: &&str| line.contains("*:8082/tcp") && line.contains("docker");
+        ensure!(explained.lines().filter(by_docker).count() == 3, "{explained}");
+    }
     Ok(())
 }
