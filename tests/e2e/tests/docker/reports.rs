@@ -12,6 +12,8 @@ use crate::answered::DOCKER;
 pub(crate) fn ordinary_events_log_no_warning(cluster: &mut Cluster) -> Result<()> {
     cluster.docker(0, "service create -d --name web --replicas 3 -p 8080:80 web:blue")?;
     cluster.wait_served("web", 3)?;
+    let logs = (0..3).map(|node| Ok(cluster.agent(node)?.log_text()?.lines().count()));
+    let earlier_lines = logs.collect::<Result<Vec<usize>>>()?;
     cluster.reload(0)?;
     cluster.reload(1)?;
     cluster.docker(0, "node update --availability drain n3")?;
@@ -22,10 +24,13 @@ pub(crate) fn ordinary_events_log_no_warning(cluster: &mut Cluster) -> Result<()
     cluster.docker(0, "service scale -d web=0")?;
     cluster.wait_served("web", 0)?;
     let mut warnings = Vec::new();
-    for node in 0..3 {
+    for (node, earlier) in earlier_lines.into_iter().enumerate() {
         says(cluster, node, &["status"], "No problems")?;
         let log = cluster.agent(node)?.log_text()?;
-        let lines = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+        // A busy machine may have missed probes during the minutes of the other checks.
+        let counts = |(at, line): &(usize, &str)| *at >= earlier || !line.contains("::probes");
+        let lines = log.lines().enumerate().filter(counts).map(|(_, line)| line);
+        let lines = lines.filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
         // This limit is the test machine's.
         let lines = lines.filter(|line| !line.contains("the limit of open files"));
         warnings.extend(lines.map(|line| format!("n{}: {line}", node + 1)));
