@@ -32,8 +32,9 @@ const REST: u32 = 100;
 /// The number of consecutive calls of [`FastPath::look`] that must fail before the agent tells
 /// other nodes that its fast path is unreliable. A single one may fail on a link that has just disappeared.
 const PATIENCE: u32 = 2;
-/// The time for which an error must last before it is logged. The link of a task that ends disappears before the task.
-const LOGGED_AFTER: Duration = Duration::from_secs(5);
+/// The time for which an error must last before it is logged. The link of a task that ends disappears before the task,
+/// and a busy Docker engine reports the end many seconds later.
+const LOGGED_AFTER: Duration = Duration::from_secs(30);
 /// The wait before another sweep if the last one failed.
 const RESWEEP: Duration = Duration::from_secs(1);
 /// The number of connections after which direct server return is judged.
