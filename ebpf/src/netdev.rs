@@ -14,6 +14,11 @@ pub(crate) fn index(link: &str) -> Result<u32, EbpfError> {
     Ok(index.doing(format_args!("find link {link}"))?)
 }
 
+/// Returns true if there is certainly no network link with this name.
+pub(crate) fn is_gone(link: &str) -> bool {
+    socket().and_then(|socket| name_to_index(socket, link)) == Err(rustix::io::Errno::NODEV)
+}
+
 /// Returns the name of the network link with this index.
 pub(crate) fn name(index: u32) -> rustix::io::Result<String> {
     index_to_name(socket()?, index)

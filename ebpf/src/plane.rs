@@ -116,6 +116,8 @@ impl EbpfPlane {
     /// All errors that occurred. Everything else is done.
     pub fn configure(&mut self, node_config: &NodeConfig) -> Result<(), Vec<EbpfError>> {
         self.node_config = node_config.clone();
+        // The link of a task that ends disappears before the task. An error would cost the node's other tasks the fast path.
+        self.node_config.tasks.retain(|_, task| !crate::netdev::is_gone(&task.link));
         let mut errors = Vec::new();
         let moved = self.write_node_config().unwrap_or_else(|error| {
             errors.push(error);

@@ -45,6 +45,15 @@ fn tcx_is_used_whatever_version_the_kernel_has() {
     });
 }
 
+#[test]
+fn a_task_whose_link_is_gone_is_no_fault_of_the_fast_path() {
+    only(V4, |rig| {
+        let mut node_config = rig.plane.node_config.clone();
+        node_config.tasks.get_mut(&LOCAL.0.into()).unwrap().link = "gone".to_owned();
+        rig.plane.configure(&node_config).unwrap();
+    });
+}
+
 /// The agent notices a missing pin by itself.
 #[test]
 fn a_detached_program_is_reported_once_and_a_missing_pin_is_not() {

@@ -29,12 +29,9 @@ const REOPEN: Duration = Duration::from_secs(30);
 /// The wait before the next attempt, as a multiple of the duration of the last one. The kernel can
 /// spend a minute of CPU time on programs that it then refuses.
 const REST: u32 = 100;
-/// The number of consecutive calls of [`FastPath::look`] that must fail before the agent tells
+/// The number of consecutive calls of [`FastPath::look`] that must fail before the agent logs the errors, and tells
 /// other nodes that its fast path is unreliable. A single one may fail on a link that has just disappeared.
 const PATIENCE: u32 = 2;
-/// The time for which an error must last before it is logged. The link of a task that ends disappears before the task,
-/// and a busy Docker engine reports the end many seconds later.
-const LOGGED_AFTER: Duration = Duration::from_secs(30);
 /// The wait before another sweep if the last one failed.
 const RESWEEP: Duration = Duration::from_secs(1);
 /// The number of connections after which direct server return is judged.
@@ -86,8 +83,6 @@ pub(crate) struct FastPath {
     /// The errors of the last call of [`Self::look`], and the number of consecutive calls with errors.
     errors: BTreeSet<String>,
     failed_looks: u32,
-    /// The beginning of each of these errors, or `None` once it is logged.
-    began: BTreeMap<String, Option<Instant>>,
     /// The time since which the fast path waits only for its configuration.
     waiting: Option<Instant>,
     /// True once the agent has tried to remove the programs of other builds.
@@ -160,7 +155,6 @@ impl FastPath {
             flaw: None,
             errors: BTreeSet::new(),
             failed_looks: 0,
-            began: BTreeMap::new(),
             waiting: None,
             alone: false,
             narrower: None,
@@ -468,15 +462,13 @@ impl FastPath {
             .map(|error| crate::agent::with_causes(error))
             .collect();
         let failed = if errors.is_empty() { 0 } else { self.failed_looks.saturating_add(1) };
-        if errors.is_empty() && self.began.values().any(Option::is_none) {
-            tracing::info!("the fast path is complete again");
-        }
-        self.began.retain(|error, _| errors.contains(error));
-        for error in &errors {
-            let began = self.began.entry(error.clone()).or_insert_with(|| Some(Instant::now()));
-            if began.take_if(|began| began.elapsed() >= LOGGED_AFTER).is_some() {
+        if failed >= PATIENCE {
+            let is_new = |error: &&String| failed == PATIENCE || !self.errors.contains(*error);
+            for error in errors.iter().filter(is_new) {
                 tracing::warn!(error, "part of the fast path cannot be set up; trying again");
             }
+        } else if failed == 0 && self.failed_looks >= PATIENCE {
+            tracing::info!("the fast path is complete again");
         }
         self.failed_looks = failed;
         self.errors = errors;
