@@ -1,6 +1,7 @@
-//! A read-only client of the engine's API, which is HTTP over a unix socket.
+//! Clients of the engine's API, which is HTTP over a unix socket. Only [`Control`] changes anything.
 
 mod container;
+mod control;
 mod event;
 mod http;
 
@@ -14,6 +15,7 @@ use std::{
 use serde_json::Value;
 
 use crate::observed::{Engine, read};
+pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.

@@ -7,7 +7,8 @@
 //!   tasks.
 //! - [`watch()`] follows an engine's events, and publishes both whenever they change.
 //!
-//! This crate changes nothing. The agent attaches containers and publishes records.
+//! These layers change nothing. The agent attaches containers and publishes records. [`Control`] sends
+//! the requests by which `portolan swarm` deploys and removes the agents.
 //!
 //! A small client of its own reads the engine's API. The generated models of bollard parse a list
 //! of objects as a whole: a single unknown value in one service makes all services unreadable.
@@ -17,7 +18,7 @@ pub mod observed;
 mod translate;
 mod watch;
 
-pub use engine::{EngineError, swarm_address};
+pub use engine::{Control, EngineError, swarm_address};
 pub use observed::Observed;
 pub use translate::{
     DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, Finding, LabelPolicy,

@@ -3,8 +3,8 @@
 use std::{error::Error, future::Future, path::Path, pin::Pin};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::{Request, Response, body::Incoming, header};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::{Request, Response, body::Incoming, header, http::request::Builder};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::UnixStream;
@@ -23,6 +23,16 @@ pub(super) async fn open(
     socket: &Path,
     path: &str,
 ) -> Result<(Response<Incoming>, Connection), EngineError> {
+    send(socket, path, Request::builder(), Bytes::new()).await
+}
+
+/// Sends a request with the method and the headers of `head`, and returns the start of the answer.
+async fn send(
+    socket: &Path,
+    path: &str,
+    head: Builder,
+    content: Bytes,
+) -> Result<(Response<Incoming>, Connection), EngineError> {
     let broken = |error: Box<dyn Error + Send + Sync>| EngineError::Broken {
         path: path.to_owned(),
         source: error,
@@ -34,9 +44,10 @@ pub(super) async fn open(
         .await
         .map_err(|error| broken(error.into()))?;
     let mut connection: Connection = Box::pin(connection);
-    let request = Request::get(path)
+    let request = head
+        .uri(path)
         .header(header::HOST, "docker")
-        .body(Empty::<Bytes>::new())
+        .body(Full::new(content))
         .map_err(|error| broken(error.into()))?;
     let mut answer = std::pin::pin!(sender.send_request(request));
     let answer = tokio::select! {
@@ -72,6 +83,18 @@ pub(super) async fn get(socket: &Path, path: &str) -> Result<Value, EngineError>
     let broken = |source| EngineError::Broken { path: path.to_owned(), source };
     let body = body(answer, &mut connection).await.map_err(broken)?;
     serde_json::from_slice(&body).map_err(|error| broken(error.into()))
+}
+
+/// Sends a request with the method and the headers of `head`, and returns the whole answer.
+pub(super) async fn exchange(
+    socket: &Path,
+    path: &str,
+    head: Builder,
+    content: Bytes,
+) -> Result<Bytes, EngineError> {
+    let (answer, mut connection) = send(socket, path, head, content).await?;
+    let broken = |source| EngineError::Broken { path: path.to_owned(), source };
+    body(answer, &mut connection).await.map_err(broken)
 }
 
 async fn body(
