@@ -1,13 +1,13 @@
-# Runs Portolan on every node of a Swarm, as a global service. docs/swarm.md has the commands.
-#
-# `make image` builds the image. No registry has it, so load it on every node. If your nodes use systemd, prefer
-# deploy/portolan.service: then the agent does not depend on the engine that it serves.
+# Runs Portolan on every node of a Swarm, as a global service. `portolan swarm install` deploys the service that this
+# file describes. docs/swarm.md shows how to deploy it by hand.
 version: "3.9"
 
 services:
   agent:
     image: ${PORTOLAN_IMAGE:-portolan:0.1.0}
     command: ["agent", "--key-file", "/etc/portolan.key"]
+    environment:
+      PORTOLAN_BPF_DIR: /host/bpf/portolan
     networks: [host]
     cap_drop: [ALL]
     cap_add:
@@ -31,8 +31,9 @@ services:
       # The engine's socket, the namespaces of its containers, and the agent's own socket. The network plugin and the
       # program `portolan` on the node use that socket.
       - {type: bind, source: /run, target: /run, bind: {propagation: rslave}}
-      # The fast path's programs and maps. They keep working between two agents.
-      - {type: bind, source: /sys/fs/bpf, target: /sys/fs/bpf}
+      # The fast path's programs and maps. They keep working between two agents. Docker's AppArmor profile denies
+      # writes below /sys/fs/bpf, so the container has them at another path.
+      - {type: bind, source: /sys/fs/bpf, target: /host/bpf}
       # The node's cgroups. The fast path connects the node's own processes to services by them.
       - {type: bind, source: /sys/fs/cgroup, target: /host/cgroup, read_only: true}
       # The node's processes: shows who uses a port, and leads to containers that share another one's network.
@@ -44,6 +45,8 @@ services:
     stop_grace_period: 30s
     deploy:
       mode: global
+      placement:
+        constraints: [node.platform.os == linux]
       update_config:
         # Two agents on one node would need the same ports.
         order: stop-first

@@ -8,7 +8,7 @@ use std::{
 };
 
 use aya::{
-    maps::{Map, MapData, MapError},
+    maps::{Array, Map, MapData, MapError},
     programs::{
         TcAttachType,
         links::Link,
@@ -17,7 +17,7 @@ use aya::{
 };
 use portolan_plane::OpError;
 
-use crate::{ABI, error::Doing, hooks, links::TO_OUTSIDE, netdev};
+use crate::{ABI, error::Doing, hooks, layout::Host, links::TO_OUTSIDE, netdev};
 
 /// Returns the pins of this build below `root`. Those that attach programs come first.
 pub fn list(root: &Path) -> Vec<PathBuf> {
@@ -28,6 +28,23 @@ pub fn list(root: &Path) -> Vec<PathBuf> {
 pub fn are_at_work(root: &Path) -> bool {
     let mut pins = layouts(root).into_iter().flatten().flat_map(|dir| entries(&dir));
     pins.any(|pin| of_pin(&pin).is_some_and(|(program, _)| program == "from_mesh"))
+}
+
+/// Ends the lease of this build's programs, if any are pinned. They keep their flows, and leave new ones to Swarm's mesh
+/// and other listeners. Returns false if the programs of another build go on taking new flows.
+///
+/// # Errors
+/// The map cannot be written.
+pub fn end_lease(root: &Path) -> Result<bool, OpError> {
+    let pin = root.join(ABI).join("host");
+    if !pin.exists() {
+        return Ok(!are_at_work(root));
+    }
+    let mut hosts: Array<MapData, Host> = map(&pin)?;
+    let host = hosts.get(&0, 0).doing("read the lease")?;
+    // A lease of 0 never ends.
+    hosts.set(0, Host { lease: 1, ..host }, 0).doing("end the lease")?;
+    Ok(true)
 }
 
 /// Detaches the fast path's programs of all builds, and removes their pins.

@@ -35,6 +35,7 @@ use crate::{
     config::Config,
     reload::{self, Inheritance},
 };
+pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, overlay, planes};
 use monitor::{
     askers,

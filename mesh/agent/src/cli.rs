@@ -13,6 +13,7 @@ mod lists;
 mod node;
 mod status;
 mod support;
+mod swarm;
 mod table;
 mod trace;
 
@@ -35,6 +36,7 @@ pub fn main() -> ExitCode {
     let done = match command {
         Command::Agent(args) => node::agent(socket, args),
         Command::Leave(args) => node::leave(socket, args),
+        Command::Swarm(command) => swarm::run(command),
         Command::Check(args) => check::check(socket, args),
         Command::Keygen(args) => keys::keygen(args.file.as_deref()),
         Command::Completion(args) => completion(args.shell),

@@ -7,6 +7,7 @@ pub(super) mod docker_vips;
 pub(super) mod fast_path;
 pub(super) mod firewall;
 pub(super) mod gate;
+pub(super) mod installation;
 pub(super) mod link_changes;
 mod mailbox;
 pub(super) mod overlay;

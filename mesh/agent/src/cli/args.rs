@@ -5,6 +5,7 @@ use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+use super::swarm::SwarmCommand;
 use crate::{
     api::{TraceClient, TraceFrontend},
     config::Flags,
@@ -18,7 +19,7 @@ use crate::{
     name = "portolan",
     version,
     after_help = "Exit codes: 0 done, 1 failed or refused, 2 wrong input, 3 no agent at the socket.\n\
-                  Start with `portolan demo`, or `portolan keygen FILE` and `portolan agent --key-file FILE`."
+                  Start with `portolan demo`, `portolan swarm install`, or `portolan keygen FILE` and `portolan agent --key-file FILE`."
 )]
 pub(crate) struct Cli {
     #[arg(
@@ -44,6 +45,9 @@ pub(crate) enum Command {
                       Example: portolan agent --advertise 10.0.0.11 --join 10.0.0.12 --key-file /etc/portolan/key"
     )]
     Agent(AgentArgs),
+    /// Install, upgrade or remove Portolan on all nodes of a Docker Swarm
+    #[command(subcommand)]
+    Swarm(SwarmCommand),
     /// Run a demo cluster on this machine, in network namespaces
     #[command(after_help = "Example: sudo portolan demo --nodes 5")]
     Demo(DemoArgs),
@@ -432,7 +436,7 @@ pub(crate) struct TraceArgs {
     pub(crate) listing: Listing,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     match portolan_provider::parse_duration(text) {
         Ok(0) => Err("the time must be longer than 0; give one such as 30s".to_owned()),
         Ok(ms) => Ok(Duration::from_millis(ms.into())),

@@ -142,6 +142,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         Command::Agent(_)
         | Command::Trace(_)
         | Command::Demo(_)
+        | Command::Swarm(_)
         | Command::Whoami(_)
         | Command::Leave(_)
         | Command::Keygen(_)

@@ -13,8 +13,8 @@ use rustix::{
     mount::{MountFlags, UnmountFlags, mount, unmount},
 };
 
-/// The usual mount point.
-const USUAL: &str = "/sys/fs/bpf";
+/// The usual mount point, and its path in the container of deploy/portolan-stack.yml.
+const USUAL: [&str; 2] = ["/sys/fs/bpf", "/host/bpf"];
 /// `BPF_FS_MAGIC` (linux/magic.h).
 const MAGIC: u64 = 0xcafe_4a11;
 /// The source name by which the agent recognises its own mounts. This file system does not use the
@@ -36,7 +36,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
     }
     let at = mount_point(dir);
     let what = || format!("cannot mount a BPF file system at {}", at.display());
-    if at != Path::new(USUAL) {
+    if !at.exists() {
         fs::create_dir_all(&at).with_context(what)?;
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -75,7 +75,7 @@ pub(crate) fn release(dir: &Path) -> Result<()> {
 }
 
 fn mount_point(dir: &Path) -> PathBuf {
-    if dir.starts_with(USUAL) { USUAL.into() } else { dir.into() }
+    USUAL.into_iter().find(|usual| dir.starts_with(usual)).map_or_else(|| dir.into(), PathBuf::from)
 }
 
 /// Returns true if the agent made the topmost mount at a path. Reads the format of
@@ -104,7 +104,7 @@ mod tests {
         let theirs = "30 23 0:26 / /sys/fs/bpf rw,nosuid shared:9 - bpf bpf rw,mode=700\n";
         let ours = "31 23 0:27 / /run/my\\040pins rw - bpf portolan rw,mode=700\n";
         let mounts = format!("{theirs}{ours}");
-        assert!(!is_ours(&mounts, Path::new(USUAL)));
+        assert!(!is_ours(&mounts, Path::new(USUAL[0])));
         assert!(is_ours(&mounts, Path::new("/run/my pins")));
         assert!(!is_ours(&mounts, Path::new("/run")));
     }

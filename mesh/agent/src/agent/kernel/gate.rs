@@ -216,6 +216,15 @@ pub(crate) fn clean() -> Result<(), String> {
     removed.map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
 }
 
+/// Ends the lease of the rules, so that Swarm's mesh and other listeners get new flows.
+pub(crate) fn end_lease() -> Result<(), String> {
+    if !exists() {
+        return Ok(());
+    }
+    let ended = nft(&format!("flush set {TABLE} lease\n"));
+    ended.map_err(|error| format!("cannot change the table {TABLE}: nft: {error}"))
+}
+
 fn exists() -> bool {
     let listed = nft(&format!("list set {TABLE} lease\n"));
     // A program that hangs says nothing about the table.

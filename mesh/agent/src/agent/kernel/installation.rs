@@ -1,0 +1,65 @@
+//! The work in a node's kernel before its first agent starts, and after its last one has ended.
+
+use std::net::IpAddr;
+
+use portolan_model::{Protocol, with_causes};
+use serde::{Deserialize, Serialize};
+
+use super::{firewall::Watcher, gate};
+use crate::config::Config;
+
+/// The port of Swarm's own gossip, which the nodes of a working Swarm let through.
+const SWARM_GOSSIP: u16 = 7946;
+
+/// The ports of the agent that the node's firewall closes to other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ClosedPorts {
+    /// The commands that open the ports.
+    pub(crate) commands: Vec<String>,
+    /// The commands for ports that may be open already: the rules leave the same doubt about Swarm's own port.
+    pub(crate) doubtful: Vec<String>,
+}
+
+/// Evaluates the node's firewall for gossip and overlay packets from other nodes.
+pub(crate) fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
+    let firewall = Watcher::start().changed(None).unwrap_or_default();
+    let mut closed = ClosedPorts::default();
+    let ports = [
+        (Protocol::Tcp, config.gossip_port),
+        (Protocol::Udp, config.gossip_port),
+        (Protocol::Udp, config.data_path_port),
+    ];
+    for (protocol, port) in ports {
+        let (verdict, of_swarm) =
+            (firewall.verdict(protocol, port), firewall.verdict(protocol, SWARM_GOSSIP));
+        let stubborn = verdict.closing.iter().find(|rule| !firewall.opener_overrides(rule));
+        for &peer in peers.iter().filter(|peer| !verdict.let_in.contains(**peer)) {
+            let command = match stubborn {
+                Some(rule) => {
+                    format!("# let {peer} reach {port}/{protocol} before the rule: {rule}")
+                }
+                None => firewall.opener_to(peer, protocol, port),
+            };
+            if of_swarm.let_in.contains(peer) || verdict.closed_beside_docker.contains(peer) {
+                closed.commands.push(command);
+            } else {
+                closed.doubtful.push(command);
+            }
+        }
+    }
+    closed
+}
+
+/// Leaves new flows to Swarm's mesh. The fast path keeps its open flows. Call this only if no agent runs.
+///
+/// # Errors
+/// Fails if the fast path takes new flows until its lease runs out.
+pub(crate) fn release_ports(config: &Config) -> Result<(), String> {
+    gate::end_lease()?;
+    match portolan_ebpf::pins::end_lease(&config.bpf_dir) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err("the fast path is of another version".to_owned()),
+        Err(error) => Err(with_causes(&error)),
+    }
+}

@@ -1,0 +1,129 @@
+//! The options of `portolan swarm`.
+
+use std::{env, net::IpAddr, path::PathBuf, time::Duration};
+
+use clap::{Args, Subcommand};
+
+use crate::cli::{args::duration, failure::Failure};
+
+/// The socket of Docker's engine, unless it is configured.
+pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SwarmCommand {
+    /// Run an agent on every node, or upgrade the agents. Run this on a manager
+    #[command(
+        after_help = "Checks every node first, and changes nothing if one lacks the image or closes Portolan's ports. \
+                      Running it again is harmless.\n\n\
+                      Examples: portolan swarm install --ssh\n          \
+                      docker run --rm -v /var/run/docker.sock:/var/run/docker.sock IMAGE swarm install"
+    )]
+    Install(InstallArgs),
+    /// Give the ports back to Swarm's mesh, and remove Portolan from every node. Run this on a manager
+    #[command(after_help = "Example: portolan swarm uninstall")]
+    Uninstall(UninstallArgs),
+    /// Do one node's part of an installation or a removal
+    #[command(subcommand, hide = true)]
+    Node(Step),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InstallArgs {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// Copy the image over ssh to the nodes that lack it, as this user [default: as ssh is configured]
+    #[arg(long, value_name = "USER", num_args = 0..=1, default_missing_value = "", value_parser = user)]
+    pub(super) ssh: Option<String>,
+    /// Install even if a node's firewall seems to close Portolan's ports
+    #[arg(long)]
+    pub(super) ignore_firewall: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UninstallArgs {
+    #[command(flatten)]
+    pub(super) target: Target,
+    /// The time for open connections to end, while Swarm's mesh already gets the new ones
+    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = duration)]
+    pub(super) drain: Duration,
+}
+
+/// The options that both commands have.
+#[derive(Debug, Args)]
+pub(super) struct Target {
+    /// Portolan's image [default: that of this container, of the installation, or of this version]
+    #[arg(long, value_name = "NAME", value_parser = image)]
+    pub(super) image: Option<String>,
+    /// Send the credentials of `docker login` for the image's registry to the nodes
+    #[arg(long)]
+    pub(super) with_registry_auth: bool,
+    /// Give up when no node has made progress for this time
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration)]
+    pub(super) timeout: Duration,
+    /// The socket of the manager's engine [default: that in $DOCKER_HOST, or /var/run/docker.sock]
+    #[arg(long, value_name = "PATH")]
+    #[expect(clippy::doc_markdown, reason = "this is help for a terminal")]
+    docker: Option<PathBuf>,
+}
+
+/// The work of a job on one node.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Step {
+    /// Report whether the node can run an agent
+    Check {
+        /// The image to identify
+        #[arg(long)]
+        image: Option<String>,
+        /// The addresses of the nodes
+        #[arg(long, num_args = 0..)]
+        peers: Vec<IpAddr>,
+    },
+    /// Wait for the node's agent and report its state. On a manager, install the program
+    Report {
+        /// The tasks whose agents are about to be replaced
+        #[arg(long, num_args = 0..)]
+        outdated: Vec<String>,
+        /// The addresses of the nodes that run agents
+        #[arg(long, num_args = 0..)]
+        peers: Vec<IpAddr>,
+    },
+    /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
+    Release,
+    /// Remove everything that the agent and the installation left on the node
+    Clean,
+}
+
+impl Target {
+    /// Returns the engine's socket.
+    ///
+    /// # Errors
+    /// Fails if `DOCKER_HOST` names a remote engine. The local one may belong to another Swarm.
+    pub(super) fn socket(&self) -> Result<PathBuf, Failure> {
+        let host = env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
+        match (&self.docker, host) {
+            (Some(socket), _) => Ok(socket.clone()),
+            (None, None) => Ok(DEFAULT_ENGINE.into()),
+            (None, Some(host)) => host.strip_prefix("unix://").map(PathBuf::from).ok_or_else(|| {
+                Failure::input(
+                    "DOCKER_HOST: not a unix socket; run the command on a manager without this variable, or use `docker run --rm -v /var/run/docker.sock:/var/run/docker.sock IMAGE swarm ...`",
+                )
+            }),
+        }
+    }
+}
+
+fn image(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:/@".contains(c);
+    let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if begins_well && text.chars().all(is_allowed) && !text.contains("..") {
+        return Ok(text.to_owned());
+    }
+    Err("not the name of an image; give one such as registry.example.com/portolan:0.1.0".to_owned())
+}
+
+fn user(text: &str) -> Result<String, String> {
+    if text.starts_with('-') || text.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        return Err("not the name of a user; give one such as root".to_owned());
+    }
+    Ok(text.to_owned())
+}

@@ -1,0 +1,161 @@
+//! `portolan swarm install`: checks the nodes, deploys the service, and sums up what the agents report.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use portolan_gossip::Key;
+use serde_json::{Value, json};
+
+use super::{
+    args::InstallArgs,
+    image::Image,
+    manager::{Manager, Node, Service, names, text},
+    ports,
+    preflight::{self, Plan},
+    rollout, say,
+    spec::{SECRET, SERVICE, Spec},
+    step::Report,
+};
+use crate::cli::status::count;
+
+/// The highest number of the agents' problems to show.
+const SHOWN: usize = 15;
+
+pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> {
+    let (nodes, installed) = (manager.nodes().await?, manager.service().await?);
+    let old = installed.as_ref().map(|service| Spec(service.spec.clone()));
+    let image = Image::choose(&mut manager, &args.target, old.as_ref()).await?;
+    let spec = Spec::new(old.as_ref().map(|old| &old.0), &image)?;
+    say(&format!("Checking {} with {}", count(nodes.len(), "node"), image.name));
+    let running = manager.running(installed.as_ref()).await?;
+    let plan = preflight::run(&manager, args, (&spec, &image), &nodes, &running).await?;
+
+    let service = deploy(&manager, args, &image, &plan).await?;
+    let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();
+    let reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
+
+    ports::show(&manager, &nodes, &reports).await?;
+    show_problems(&fit, &reports);
+    let cut_off = show_losses(&plan, &reports);
+    let failed = fit.iter().filter(|node| !reports.contains_key(&node.id));
+    let failed = names(failed.chain(&plan.faulty).copied());
+    let back = if installed.is_some() {
+        format!("`docker service rollback {SERVICE}` goes back to the last version")
+    } else {
+        "`portolan swarm uninstall` removes Portolan".to_owned()
+    };
+    ensure!(
+        failed.is_empty(),
+        "no new agent runs on {failed}; remove the causes above and run the command again; {back}"
+    );
+    ensure!(
+        cut_off.is_empty(),
+        "packets of other agents do not reach {}; open the ports as shown above, and check with `portolan netcheck`",
+        names(cut_off)
+    );
+    say("");
+    say(&format!(
+        "Portolan runs on {} of {}. On a manager, `portolan status` shows more.",
+        reports.len(),
+        count(nodes.len(), "node")
+    ));
+    Ok(())
+}
+
+/// Creates or updates the service, and returns it as the Swarm has stored it.
+async fn deploy(
+    manager: &Manager,
+    args: &InstallArgs,
+    image: &Image,
+    plan: &Plan<'_>,
+) -> Result<Service> {
+    // The service may have changed during the check.
+    let installed = manager.service().await?;
+    let mut spec = Spec::new(installed.as_ref().map(|service| &service.spec), image)?;
+    spec.exclude(&plan.excluded.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
+    if let Some((_, checked)) = plan.fit.first() {
+        spec.set_version(&checked.version);
+    }
+    match installed {
+        None => {
+            spec.set_secret(&key(manager).await?);
+            say(&format!("Starting the service {SERVICE}"));
+            manager.engine.post::<Value>("/services/create", &spec.0).await?;
+        }
+        // Any update resumes one that is paused, and stores new credentials.
+        Some(old) if old.spec == spec.0 && !old.is_paused && !args.target.with_registry_auth => {
+            say(&format!("The service {SERVICE} is up to date"));
+        }
+        Some(old) => {
+            say(&format!("Updating the service {SERVICE}, one node after the other"));
+            let path = format!("/services/{}/update?version={}", old.id, old.version);
+            let updated = manager.engine.post::<Value>(&path, &spec.0).await;
+            updated.context("cannot update the service; run the command again")?;
+        }
+    }
+    manager.service().await?.with_context(|| format!("somebody has removed the service {SERVICE}"))
+}
+
+/// Returns the id of the secret with the key. Creates it unless it exists.
+async fn key(manager: &Manager) -> Result<String> {
+    let secrets: Vec<Value> = manager.engine.list("/secrets", ("name", SECRET)).await?;
+    if let Some(secret) = secrets.iter().find(|secret| text(secret, "/Spec/Name") == SECRET) {
+        say(&format!("Using the key in the secret {SECRET}"));
+        return Ok(text(secret, "/ID").to_owned());
+    }
+    let data = STANDARD.encode(format!("{}\n", Key::generate()?.reveal()));
+    let secret = json!({"Name": SECRET, "Data": data});
+    let created: Value = manager.engine.post("/secrets/create", &secret).await?;
+    say(&format!("Created a key in the secret {SECRET}"));
+    Ok(text(&created, "/ID").to_owned())
+}
+
+/// Prints each problem of the agents once, with the nodes that have it.
+fn show_problems(nodes: &[&Node], reports: &BTreeMap<String, Report>) {
+    let mut problems = BTreeMap::<&str, Vec<&Node>>::new();
+    for node in nodes {
+        let Some(report) = reports.get(&node.id) else { continue };
+        for problem in report.problems.iter().filter(|it| !report.losses.contains(it)) {
+            problems.entry(problem).or_default().push(node);
+        }
+    }
+    if !problems.is_empty() {
+        say("");
+        say(&count(problems.len(), "problem"));
+    }
+    for (problem, nodes) in problems.iter().take(SHOWN) {
+        say(&format!("  {}: {problem}", names(nodes.iter().copied())));
+    }
+    if problems.len() > SHOWN {
+        say(&format!("  and {} more: portolan status", problems.len() - SHOWN));
+    }
+}
+
+/// Prints the remedies for the nodes that miss packets of other agents, and returns these nodes.
+fn show_losses<'a>(plan: &Plan<'a>, reports: &BTreeMap<String, Report>) -> Vec<&'a Node> {
+    let mut cut_off = Vec::new();
+    for (node, checked) in &plan.fit {
+        let Some(report) = reports.get(&node.id) else { continue };
+        let misses_members = report.members < reports.len();
+        if !misses_members && report.losses.is_empty() {
+            continue;
+        }
+        if cut_off.is_empty() {
+            say("");
+        }
+        cut_off.push(*node);
+        report.losses.iter().for_each(|loss| node.say(loss));
+        if misses_members {
+            node.say(&format!(
+                "knows only {} of {} agents; let UDP and TCP port {} through the firewalls of the nodes, and through the cloud's if there is one",
+                report.members,
+                reports.len(),
+                report.gossip_port
+            ));
+            let commands = [checked.firewall.commands.as_slice(), &checked.firewall.doubtful];
+            preflight::say_commands(node, "its firewall may close the ports", &commands.concat());
+        }
+    }
+    cut_off
+}

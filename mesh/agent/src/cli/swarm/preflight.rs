@@ -1,0 +1,251 @@
+//! Checks every node before an installation changes anything.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail, ensure};
+
+use super::{
+    args::InstallArgs,
+    image::Image,
+    job::{self, NoAnswer, Outcome},
+    manager::{Manager, Node, Obstacle, Task, addresses, names},
+    say,
+    spec::Spec,
+    ssh,
+    step::Checked,
+};
+
+/// The end of every refusal.
+const UNCHANGED: &str = "the Swarm is unchanged";
+
+/// The nodes of a Swarm that Portolan can be installed on.
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    /// The nodes that can run an agent.
+    pub(super) fit: Vec<(&'a Node, Checked)>,
+    /// The nodes on which the image does not run.
+    pub(super) excluded: Vec<&'a Node>,
+    /// Those of them that have the right architecture.
+    pub(super) faulty: Vec<&'a Node>,
+}
+
+/// Runs the image on every node, and prints a line for each node that will get no agent.
+///
+/// # Errors
+/// Fails if an installation would leave the Swarm worse than it is.
+pub(super) async fn run<'a>(
+    manager: &Manager,
+    args: &InstallArgs,
+    (spec, image): (&Spec, &Image),
+    nodes: &'a [Node],
+    running: &BTreeMap<String, Task>,
+) -> Result<Plan<'a>> {
+    for node in nodes {
+        if let Some(obstacle) = node.obstacle {
+            node.say(&format!("skipped: {}", describe(obstacle, node, image)));
+        }
+    }
+    let active: Vec<&Node> = nodes.iter().filter(|node| node.obstacle.is_none()).collect();
+    let identify = image.build.iter().flat_map(|_| ["--image".to_owned(), image.name.clone()]);
+    let options: Vec<String> =
+        identify.chain(["--peers".to_owned()]).chain(addresses(active.iter().copied())).collect();
+    let timeout = args.target.timeout;
+    let check = || job::run::<Checked>(manager, spec, ("check", &options), &active, timeout);
+
+    let mut outcomes = check().await?;
+    refuse_other_agents(&outcomes)?;
+    let lacking = lacking_image(&outcomes, image);
+    if let Some(user) = args.ssh.as_deref().filter(|_| image.build.is_some() && !image.is_own)
+        && !lacking.is_empty()
+    {
+        ensure!(
+            ssh::copy(manager, &image.name, &lacking, user, timeout).await?,
+            "cannot copy the image to all nodes; `ssh ADDRESS docker version` has to work without a question, or name another user with --ssh USER; {UNCHANGED}"
+        );
+        outcomes = check().await?;
+        refuse_other_agents(&outcomes)?;
+    }
+    refuse_missing_image(&lacking_image(&outcomes, image), image, args)?;
+    let plan = sort(outcomes, image, running)?;
+    // Managers that keep their agents will do.
+    let keeps =
+        |node: &Node| node.obstacle == Some(Obstacle::Paused) && running.contains_key(&node.id);
+    ensure!(
+        plan.fit.iter().any(|(node, _)| node.is_manager)
+            || (!plan.fit.is_empty() && nodes.iter().any(|node| node.is_manager && keeps(node))),
+        "no manager can run an agent, and only managers know the services; make one available with `docker node update --availability active NODE`, or use systemd units (docs/swarm.md); {UNCHANGED}"
+    );
+    if !args.ignore_firewall {
+        refuse_closed_ports(&plan, running)?;
+    }
+    Ok(plan)
+}
+
+/// Prints the commands that open a node's firewall.
+pub(super) fn say_commands(node: &Node, heading: &str, commands: &[String]) {
+    if !commands.is_empty() {
+        node.say(&format!("{heading}; run there:"));
+    }
+    for command in commands {
+        say(&format!("    {command}"));
+    }
+}
+
+fn describe(obstacle: Obstacle, node: &Node, image: &Image) -> String {
+    let state = match obstacle {
+        Obstacle::NotLinux => return "Portolan runs only on Linux".to_owned(),
+        Obstacle::Down => "down",
+        Obstacle::Drained => "drained",
+        Obstacle::Paused => "paused",
+    };
+    let first = match image.build {
+        Some(_) => format!(", if it has the image: {}", ssh::command(&image.name, node, "")),
+        None => String::new(),
+    };
+    format!("the node is {state}; Swarm starts this agent there once the node is active{first}")
+}
+
+/// Returns the nodes that could run the image, but have none or another one of that name.
+fn lacking_image<'a>(outcomes: &[(&'a Node, Outcome<Checked>)], image: &Image) -> Vec<&'a Node> {
+    let lacking = outcomes.iter().filter(|(node, outcome)| {
+        image.runs_on(&node.architecture)
+            && match outcome {
+                Ok(checked) => checked.build != image.build,
+                Err(NoAnswer::NoImage) => true,
+                // The manager's copy may be a newer one.
+                Err(NoAnswer::OldImage) => {
+                    image.build.is_some() && outcomes.iter().any(|(_, other)| other.is_ok())
+                }
+                Err(_) => false,
+            }
+    });
+    lacking.map(|(node, _)| *node).collect()
+}
+
+fn refuse_missing_image(lacking: &[&Node], image: &Image, args: &InstallArgs) -> Result<()> {
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    let (name, nodes) = (&image.name, names(lacking.iter().copied()));
+    if image.build.is_none() {
+        for node in lacking {
+            node.say(&format!("cannot pull {name}"));
+        }
+        bail!(
+            "{nodes} cannot pull the image; `docker pull {name}` there shows why, and a private registry needs --with-registry-auth; {UNCHANGED}"
+        );
+    }
+    for node in lacking {
+        let command = ssh::command(name, node, args.ssh.as_deref().unwrap_or_default());
+        node.say(&format!("lacks this node's {name}; run here: {command}"));
+    }
+    let registry = image.registry_error.as_ref().map(|error| format!(" (it says: {error})"));
+    let automatic = if image.is_own { "" } else { "add --ssh, or " };
+    bail!(
+        "no registry has the image{}, and it is missing on {nodes}; {automatic}run the commands above and try again; {UNCHANGED}",
+        registry.unwrap_or_default()
+    )
+}
+
+/// Fails if a node has an agent that is not a task of the service.
+pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Result<()> {
+    let taken = outcomes.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.has_other_agent));
+    let taken = names(taken.map(|(node, _)| *node));
+    ensure!(
+        taken.is_empty(),
+        "an agent already runs on {taken}, as a systemd unit or by hand, and this command manages only the global service; to remove that agent, run `portolan leave --clean` and `systemctl disable portolan` there; {UNCHANGED}"
+    );
+    Ok(())
+}
+
+/// Sorts the nodes by their outcomes, and prints a line for each one that has failed.
+fn sort<'a>(
+    outcomes: Vec<(&'a Node, Outcome<Checked>)>,
+    image: &Image,
+    running: &BTreeMap<String, Task>,
+) -> Result<Plan<'a>> {
+    let (mut plan, mut endangered, mut silent) = (Plan::default(), Vec::new(), Vec::new());
+    for (node, outcome) in outcomes {
+        match outcome {
+            Ok(checked) => {
+                plan.fit.push((node, checked));
+                continue;
+            }
+            Err(reason @ NoAnswer::Unscheduled) => {
+                node.say(&format!("skipped: {reason}"));
+                continue;
+            }
+            Err(NoAnswer::OldImage) => bail!(
+                "{} is too old for `portolan swarm`; name a newer image with --image; {UNCHANGED}",
+                image.name
+            ),
+            Err(_) if !image.runs_on(&node.architecture) => {
+                node.say(&format!("skipped: the image is not built for {}", node.architecture));
+            }
+            Err(reason) => {
+                node.say(&format!("cannot run Portolan: {reason}"));
+                plan.faulty.push(node);
+                silent.extend(matches!(reason, NoAnswer::Late(_)).then_some(node));
+            }
+        }
+        plan.excluded.push(node);
+        endangered.extend(running.contains_key(&node.id).then_some(node));
+    }
+    ensure!(
+        endangered.is_empty(),
+        "the image does not run on {}, where an agent works now; {UNCHANGED}",
+        names(endangered)
+    );
+    ensure!(
+        silent.is_empty(),
+        "no answer from {}; try again, or leave a node out with `docker node update --availability pause NODE`; {UNCHANGED}",
+        names(silent)
+    );
+    Ok(plan)
+}
+
+/// Fails if a new agent could not talk to the others. It would take over ports, and not reach their tasks.
+fn refuse_closed_ports(plan: &Plan<'_>, running: &BTreeMap<String, Task>) -> Result<()> {
+    if plan.fit.iter().all(|(node, _)| running.contains_key(&node.id)) {
+        return Ok(());
+    }
+    let closed = plan.fit.iter().filter(|(_, checked)| !checked.firewall.commands.is_empty());
+    for (node, checked) in closed.clone() {
+        say_commands(node, "its firewall closes Portolan's ports", &checked.firewall.commands);
+    }
+    let closed = names(closed.map(|(node, _)| *node));
+    ensure!(
+        closed.is_empty(),
+        "a firewall is in the way on {closed}; run the commands above and try again, or add --ignore-firewall; {UNCHANGED}"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_node_that_cannot_run_the_image_is_left_out_unless_its_agent_works() {
+        let node = |id: &str, architecture: &str| json!({"ID": id, "Description": {"Platform": {"Architecture": architecture}}});
+        let nodes =
+            Node::parse_all(&[node("a", "x86_64"), node("b", "aarch64"), node("c", "x86_64")]);
+        let image = Image { architectures: vec!["amd64".into()], ..Image::default() };
+        let outcomes = |last: NoAnswer| {
+            nodes.iter().zip([Ok(Checked::default()), Err(NoAnswer::NoImage), Err(last)]).collect()
+        };
+        let rejected: Vec<_> = outcomes(NoAnswer::Failed("no such mount".into()));
+        assert!(lacking_image(&rejected, &image).is_empty());
+        let plan = sort(rejected.clone(), &image, &BTreeMap::new()).unwrap();
+        assert_eq!((names(plan.excluded), names(plan.faulty)), ("b, c".into(), "c".into()));
+
+        let running = [("b".to_owned(), Task::default())].into();
+        let error = sort(rejected, &image, &running).unwrap_err().to_string();
+        assert!(error.starts_with("the image does not run on b,"), "{error}");
+        let silent = outcomes(NoAnswer::Late(String::new()));
+        let error = sort(silent, &image, &BTreeMap::new()).unwrap_err().to_string();
+        assert!(error.starts_with("no answer from c;"), "{error}");
+    }
+}

@@ -1,0 +1,263 @@
+//! The work of a job on one node. Each step prints its answer as one line of JSON.
+
+use std::{fs, io, net::IpAddr, os::unix::net::UnixStream, path::Path, time::Duration};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use portolan_docker::Control;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::{
+    runtime::Runtime,
+    time::{Instant, sleep},
+};
+
+use super::{
+    POLL,
+    args::{DEFAULT_ENGINE, Step},
+    image,
+    job::ANSWER,
+    manager::{is_manager, text},
+    program,
+    spec::{NODE_USR, SERVICE, VOLUME},
+};
+use crate::{
+    agent::{self, ClosedPorts},
+    api::{PeerRow, PortRow, Status},
+    cli::{args::Sources, check::configuration, print},
+    client::Client,
+    config::{Config, ConfigKey, DEFAULT_SOCKET, DockerChoice, Flags, ThisMachine},
+};
+
+/// The time after which a job ends by itself, if the command that started it was killed.
+const LIFETIME: Duration = Duration::from_hours(6);
+/// The time that Docker has to stop an agent, or to remove its container.
+const REMOVAL: Duration = Duration::from_mins(1);
+/// The time that a ready agent has to meet the others.
+const SETTLING: Duration = Duration::from_secs(20);
+/// The time for which ports and problems have to stay the same.
+const STEADY: Duration = Duration::from_millis(1500);
+
+/// The answer of the step `check`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Checked {
+    /// The version of the program in the image.
+    pub(super) version: String,
+    /// The identity of the node's copy of the image.
+    pub(super) build: Option<String>,
+    /// True if an agent runs that is not a task of the service.
+    pub(super) has_other_agent: bool,
+    pub(super) firewall: ClosedPorts,
+}
+
+/// The answer of the step `report`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub(super) version: String,
+    /// The reason why the node has no fast path.
+    pub(super) no_fast_path: Option<String>,
+    /// The number of agents that this one knows to be alive, with itself.
+    pub(super) members: usize,
+    pub(super) gossip_port: u16,
+    /// The ports that are published on all addresses of the node.
+    pub(super) ports: Vec<PortRow>,
+    /// The packets of other agents that do not arrive, with remedies.
+    pub(super) losses: Vec<String>,
+    pub(super) problems: Vec<String>,
+}
+
+/// Does a step on this node.
+pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
+    let config = config()?;
+    let socket = match &config.docker {
+        DockerChoice::At(socket) => socket.as_path(),
+        DockerChoice::Auto | DockerChoice::Off => Path::new(DEFAULT_ENGINE),
+    };
+    let engine = runtime.block_on(Control::connect(socket))?;
+    let answer = match step {
+        Step::Check { image, peers } => {
+            let (checked, own) = runtime.block_on(check(&engine, &config, image))?;
+            let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
+            let firewall = agent::closed_ports(&config, &peers);
+            serde_json::to_string(&Checked { firewall, ..checked })?
+        }
+        Step::Report { outdated, peers } => {
+            let report = report(&engine, &config, &outdated, &peers);
+            let report = runtime.block_on(async { tokio::time::timeout(LIFETIME, report).await });
+            serde_json::to_string(&report.context("no agent has started")??)?
+        }
+        Step::Release => {
+            runtime.block_on(end_of_agent(&engine, &config))?;
+            agent::release_ports(&config).map_err(|error| anyhow!(error))?;
+            "true".to_owned()
+        }
+        Step::Clean => {
+            runtime.block_on(end_of_agent(&engine, &config))?;
+            let mut errors = agent::clean(&config).err().unwrap_or_default();
+            let rest = [remove_files(&config), runtime.block_on(remove_volume(&engine))];
+            errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
+            ensure!(errors.is_empty(), "{}", errors.join("; "));
+            "true".to_owned()
+        }
+    };
+    print(&format!("{ANSWER}{answer}\n")).map_err(|failure| anyhow!(failure.lines().join("; ")))
+}
+
+/// Reads the agent's configuration from the environment. A step needs neither a key nor an address.
+fn config() -> Result<Config> {
+    let mut flags = Flags::default();
+    flags.0.set_flag(ConfigKey::Insecure, "true");
+    flags.0.set_flag(ConfigKey::Advertise, "127.0.0.1");
+    configuration(None, Sources { config: None, flags }, ThisMachine::default())
+        .map_err(|failure| anyhow!(failure.lines().join("; ")))
+}
+
+/// Returns the answer without the firewall, and the node's address in the Swarm.
+async fn check(
+    engine: &Control,
+    config: &Config,
+    image: Option<String>,
+) -> Result<(Checked, String)> {
+    let build = match image {
+        Some(name) => Some(image::build(&engine.get(&format!("/images/{name}/json")).await?)),
+        None => None,
+    };
+    // The service's agent may start or end between two of these questions.
+    let has_other_agent =
+        agents(engine).await?.is_empty() && is_answered(config) && agents(engine).await?.is_empty();
+    let info: Value = engine.get("/info").await?;
+    let version = agent::VERSION.to_owned();
+    let checked = Checked { version, build, has_other_agent, ..Checked::default() };
+    Ok((checked, text(&info, "/Swarm/NodeAddr").to_owned()))
+}
+
+async fn report(
+    engine: &Control,
+    config: &Config,
+    outdated: &[String],
+    peers: &[IpAddr],
+) -> Result<Report> {
+    while agents(engine).await.unwrap_or_default().iter().all(|task| outdated.contains(task)) {
+        sleep(POLL).await;
+    }
+    let client = Client::new(&config.socket);
+    let status = settled(&client, peers.len()).await;
+    let fast_path = status.planes.iter().find(|plane| plane.plane == "ebpf");
+    let mut report = Report {
+        no_fast_path: fast_path.filter(|plane| !plane.serving).map(|plane| plane.reason.clone()),
+        members: alive(&status),
+        gossip_port: config.gossip_port,
+        losses: losses(&client, peers).await,
+        ports: status.ports.into_iter().filter(|port| port.frontend.starts_with("*:")).collect(),
+        version: status.version,
+        problems: status.problems,
+    };
+    let usr = Path::new(NODE_USR);
+    let placed = if is_manager(&engine.get("/info").await?) {
+        fs::read("/proc/self/exe").and_then(|own| program::install(usr, &own))
+    } else {
+        program::remove(usr)
+    };
+    report.problems.extend(placed.err().map(|error| {
+        format!("cannot write /usr/local/bin/portolan: {error}; put `docker exec $(docker ps -qf name={SERVICE})` before each `portolan`")
+    }));
+    Ok(report)
+}
+
+/// Waits until the agent is ready, and then for a limited time until it has met the others and its state is steady.
+async fn settled(client: &Client, members: usize) -> Status {
+    let (mut ready_at, mut changed_at, mut last) = (None, Instant::now(), None);
+    loop {
+        sleep(POLL).await;
+        let status = client.get::<Status>("/v1/status").await.ok();
+        let is_ready = |status: &Status| {
+            status.waiting_for.is_empty() && !status.planes.iter().any(|plane| plane.loading)
+        };
+        let Some(status) = status.filter(is_ready) else { continue };
+        let state = Some((status.ports.clone(), status.problems.len(), alive(&status)));
+        if state != last {
+            (last, changed_at) = (state, Instant::now());
+        }
+        let is_steady = alive(&status) >= members && changed_at.elapsed() > STEADY;
+        if is_steady || ready_at.get_or_insert_with(Instant::now).elapsed() > SETTLING {
+            return status;
+        }
+    }
+}
+
+fn alive(status: &Status) -> usize {
+    status.members.iter().filter(|(state, _)| state == "alive").map(|(_, count)| count).sum()
+}
+
+/// Tests the connections with the other agents. Tries again after a loss, because one of them may just be restarting.
+async fn losses(client: &Client, peers: &[IpAddr]) -> Vec<String> {
+    let mut losses = Vec::new();
+    for pause in [Duration::ZERO, STEADY, STEADY * 2] {
+        sleep(pause).await;
+        let rows: Vec<PeerRow> = client.get("/v1/netcheck").await.unwrap_or_default();
+        let rows =
+            rows.into_iter().filter(|row| row.address.parse().is_ok_and(|ip| peers.contains(&ip)));
+        // Each node reports its own side.
+        let own = rows.flat_map(|row| {
+            let theirs = format!("{}: ", row.node);
+            row.problems.into_iter().filter(move |problem| !problem.starts_with(&theirs))
+        });
+        losses = own.collect();
+        if losses.is_empty() {
+            break;
+        }
+    }
+    losses
+}
+
+/// Returns the ids of the service's tasks that run on this node.
+async fn agents(engine: &Control) -> Result<Vec<String>> {
+    let label = format!("com.docker.swarm.service.name={SERVICE}");
+    let containers: Vec<Value> = engine.list("/containers/json", ("label", &label)).await?;
+    Ok(containers
+        .iter()
+        .map(|it| text(it, "/Labels/com.docker.swarm.task.id").to_owned())
+        .collect())
+}
+
+fn is_answered(config: &Config) -> bool {
+    UnixStream::connect(&config.socket).is_ok()
+}
+
+async fn end_of_agent(engine: &Control, config: &Config) -> Result<()> {
+    let begin = Instant::now();
+    while !agents(engine).await?.is_empty() {
+        ensure!(
+            begin.elapsed() < REMOVAL,
+            "the agent still runs; `docker ps -f name={SERVICE}` shows its container"
+        );
+        sleep(POLL).await;
+    }
+    ensure!(!is_answered(config), "another agent runs here; stop it with `portolan leave --clean`");
+    Ok(())
+}
+
+fn remove_files(config: &Config) -> Result<()> {
+    let absent = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    };
+    let socket = &config.socket;
+    fs::remove_file(socket).or_else(absent).with_context(|| socket.display().to_string())?;
+    if let Some(dir) = Path::new(DEFAULT_SOCKET).parent() {
+        fs::remove_dir(dir).or_else(absent).with_context(|| dir.display().to_string())?;
+    }
+    program::remove(Path::new(NODE_USR)).context("cannot remove /usr/local/bin/portolan")
+}
+
+/// Removes the volume, once Swarm has removed the ended containers that use it.
+async fn remove_volume(engine: &Control) -> Result<()> {
+    let begin = Instant::now();
+    loop {
+        match engine.remove(&format!("/volumes/{VOLUME}")).await {
+            Err(_) if begin.elapsed() < REMOVAL => sleep(POLL).await,
+            done => return Ok(done?),
+        }
+    }
+}
