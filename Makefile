@@ -42,14 +42,12 @@ release: ## Build the program for use, target/release/portolan
 	@cp $(STATIC_DIR)/portolan $(STATIC_DIR)/../../release/portolan
 
 .PHONY: image
-image: ## Build the image portolan:VERSION, for deploy/portolan-stack.yml; DOCKER_HOST names the engine
-	@.ci/deps build image
-	$(STATIC) -p portolan-agent
+image: release ## Build the program, and the image portolan:VERSION for `portolan swarm install`; DOCKER_HOST names the engine
+	@.ci/deps image
 	@deploy/image $(STATIC_DIR)/portolan portolan:$(VERSION) $(STATIC_DIR)/portolan-image.tar
 	docker load -i $(STATIC_DIR)/portolan-image.tar
-	@echo 'Load the image on every node:'
-	@echo '    docker save portolan:$(VERSION) | ssh NODE docker load'
-	@echo 'Then, on a manager: docker stack deploy -c deploy/portolan-stack.yml portolan (docs/swarm.md).'
+	@echo 'If this is a manager, install or upgrade Portolan on all nodes of its Swarm (docs/swarm.md):'
+	@echo '    $(or $(CARGO_TARGET_DIR),target)/release/portolan swarm install --ssh'
 
 .PHONY: packages
 packages: ## Build a .deb, an .rpm, a tar file, the image and their installer, in target/packages
@@ -93,6 +91,7 @@ test: root deps lint build ## Run the lints, all tests on this kernel, and the d
 test-docker: root build ## Test only Docker and Swarm, with real engines
 	@.ci/deps demo test
 	@$(MAKE) --no-print-directory nextest TESTS="-p portolan-e2e --test 'docker*'"
+	$(CARGO) nextest run --locked -p portolan-e2e --test docker_install --test docker_in_docker --run-ignored only
 
 .PHONY: test-kernels
 test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some

@@ -12,6 +12,7 @@
 
 pub mod answers;
 mod cluster;
+pub mod installation;
 mod kernel;
 mod plane;
 mod shared;

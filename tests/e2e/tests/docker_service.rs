@@ -1,62 +1,48 @@
-//! Portolan as a global service of a Swarm, from its image and its stack file, as docs/swarm.md says.
+//! Portolan as a global service of a Swarm: `portolan swarm` installs, upgrades and removes it, as docs/swarm.md says.
 
 #![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
 
-use std::{path::Path, process::Command, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, Plane, stream::PacedStream};
-use portolan_testbed::{Load, LoadOptions, Protocol, Report, binary, output_within, wait_until};
+use portolan_e2e::{
+    Cluster, Machines, Options, Plane,
+    installation::{self, DOCKER_RUN, IMAGE, REGISTRY, sh},
+    stream::PacedStream,
+};
+use portolan_testbed::{Load, LoadOptions, Protocol, Report, wait_until};
 use serde_json::Value;
 
 /// The maximum time for Docker to carry out a command.
 const DOCKER: Duration = Duration::from_mins(1);
-fn deploy(file: &str) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
-    dir.join(file).to_string_lossy().into_owned()
-}
 
-/// Creates a Swarm of three nodes, and loads two versions of Portolan's image on each. No agent runs yet.
+/// Creates a Swarm of three nodes. Only the manager has Portolan's image.
 fn machines() -> Result<Cluster> {
     let options = Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf);
     let cluster = Cluster::prepare("pl-gs", options)?;
     cluster.load_images()?;
-    // Pack two images with different creation times.
-    let mut images = Vec::new();
-    for image in ["portolan:0.1.0", "portolan:next"] {
-        let tar = cluster.file(0, &image.replace(':', "-"));
-        let mut pack = Command::new(deploy("image"));
-        output_within(pack.arg(binary()?).arg(image).arg(&tar), DOCKER)?.success()?;
-        images.push(tar);
-    }
     for node in 0..cluster.len() {
-        let engine = cluster.engine(node)?;
-        // Give each node a second address. The stack file is the same for all nodes, so it cannot say which address to
-        // use.
+        // Give each node a second address. The service is the same for all nodes, so it cannot say which address to use.
         let second = format!("192.0.2.{}/24", node + 1);
         let add = ["ip", "address", "add", &second, "dev", "eth0"];
         cluster.node(node).run(add)?;
-        // Mount the BPF file system, as systemd does.
-        let mut mount = engine.command("mount");
-        output_within(mount.args(["-t", "bpf", "bpf", "/sys/fs/bpf"]), DOCKER)?.success()?;
-        for tar in &images {
-            engine.docker(&["load", "-i", &tar.to_string_lossy()])?;
-        }
+        installation::prepare(cluster.engine(node)?)?;
     }
+    let manager = cluster.engine(0)?;
+    installation::load(manager, &installation::pack(manager)?)?;
     Ok(cluster)
 }
 
-/// Returns the id of the agent's container on a node, if it runs from this image.
-fn agent(cluster: &Cluster, node: usize, image: &str) -> Result<Option<String>> {
-    let line = format!("ps -q --filter name=portolan_agent --filter ancestor={image}");
-    let id = cluster.docker(node, &line)?;
+/// Returns the id of the agent's container on a node.
+fn agent(cluster: &Cluster, node: usize) -> Result<Option<String>> {
+    let id = cluster.docker(node, "ps -q --filter name=portolan_agent")?;
     Ok((!id.is_empty()).then_some(id))
 }
 
 /// Returns the logs of the agents, by node.
 fn logs(cluster: &Cluster) -> String {
     let of = |node| {
-        let id = agent(cluster, node, "portolan:next").ok().flatten();
+        let id = agent(cluster, node).ok().flatten();
         let text = cluster.try_docker(node, &format!("logs {}", id.unwrap_or_default()));
         text.map_or_else(|error| format!("{error:#}"), |output| output.stderr)
     };
@@ -65,8 +51,8 @@ fn logs(cluster: &Cluster) -> String {
 }
 
 /// Checks that the agent on a node reports no problem and uses the fast path.
-fn is_well(cluster: &Cluster, node: usize, image: &str) -> Result<Option<()>> {
-    let Some(agent) = agent(cluster, node, image)? else {
+fn is_well(cluster: &Cluster, node: usize) -> Result<Option<()>> {
+    let Some(agent) = agent(cluster, node)? else {
         return Ok(None);
     };
     let status = cluster.docker(node, &format!("exec {agent} portolan status"))?;
@@ -75,8 +61,8 @@ fn is_well(cluster: &Cluster, node: usize, image: &str) -> Result<Option<()>> {
 }
 
 /// Checks that the fast path of a node serves a published port and has a task for it.
-fn is_carried(cluster: &Cluster, node: usize, image: &str, port: u16) -> Result<Option<()>> {
-    let Some(agent) = agent(cluster, node, image)? else {
+fn is_carried(cluster: &Cluster, node: usize, port: u16) -> Result<Option<()>> {
+    let Some(agent) = agent(cluster, node)? else {
         return Ok(None);
     };
     let status = format!("exec {agent} portolan status --format json");
@@ -87,14 +73,26 @@ fn is_carried(cluster: &Cluster, node: usize, image: &str, port: u16) -> Result<
     Ok(carried.then_some(()))
 }
 
+/// Checks that an installation has printed a line for each node, and the port of `web`.
+fn is_reported(printed: &str) -> Result<()> {
+    println!("{printed}");
+    let ready =
+        printed.lines().filter(|line| line.contains(" ready, ") && line.ends_with(", fast path"));
+    ensure!(ready.count() == 3, "{printed}");
+    let is_web = |line: &&str| line.starts_with("8080/tcp") && line.contains(" web ");
+    let web = printed.lines().find(is_web).context("no port")?;
+    ensure!(web.ends_with("the fast path on all nodes"), "{printed}");
+    Ok(())
+}
+
 #[test]
-fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
+fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<()> {
     let cluster = machines()?;
-    let key = cluster.file(0, "key");
-    cluster.docker(0, &format!("secret create portolan_key {}", key.display()))?;
+    let engines = [cluster.engine(0)?, cluster.engine(1)?, cluster.engine(2)?];
+    let manager = engines[0];
+    let _sshd = installation::start_sshd(manager, &engines[1..])?;
+    let _registry = installation::start_registry(&engines, "")?;
     let _mesh = cluster.imitate_mesh(0, 8090)?;
-    let stack = deploy("portolan-stack.yml");
-    cluster.docker(0, &format!("stack deploy --resolve-image never -c {stack} portolan"))?;
     cluster.docker(
         0,
         "service create -d -q --no-resolve-image --name web --replicas 2 -p 8080:80 -p 8090:80 web:blue",
@@ -106,8 +104,13 @@ fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
         0,
         "run -d --name second --network container:first --label portolan.publish=8070:80 web:green",
     )?;
+
+    // The imitation of Swarm's mesh serves this port before and after Portolan.
+    let meshed = cluster.node(0).at(8090);
+    let steady = Load::start(&cluster.client, &format!("{meshed}/"), LoadOptions::per_second(30))?;
+    is_reported(&sh(manager, "$PORTOLAN swarm install --ssh")?)?;
     for node in 0..cluster.len() {
-        wait_until(DOCKER, "the agent is well", || is_well(&cluster, node, "portolan:0.1.0"))?;
+        wait_until(DOCKER, "the agent is well", || is_well(&cluster, node))?;
         let at = cluster.node(node).at(8080);
         wait_until(DOCKER, format!("{at} is answered"), || {
             let seen = cluster.answers(at, Protocol::Tcp, 4)?;
@@ -121,9 +124,7 @@ fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
         "service create -d -q --no-resolve-image --name echo -p 9000:90 web:blue nc -ll -p 90 -e cat",
     )?;
     let streams = (0..cluster.len()).map(|node| {
-        wait_until(DOCKER, "the fast path carries echo", || {
-            is_carried(&cluster, node, "portolan:0.1.0", 9000)
-        })?;
+        wait_until(DOCKER, "the fast path carries echo", || is_carried(&cluster, node, 9000))?;
         PacedStream::start(&cluster.client, cluster.node(node).at(9000))
     });
     let streams: Vec<PacedStream> = streams.collect::<Result<_>>()?;
@@ -131,8 +132,7 @@ fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
         cluster.ask(cluster.node(1).at(8070), Protocol::Tcp).map(Some)
     })?;
     // The agent has to recognise Docker's rule for port 8090 from inside its container.
-    let agent = agent(&cluster, 0, "portolan:0.1.0")?.context("no agent")?;
-    let status = cluster.docker(0, &format!("exec {agent} portolan status --format json"))?;
+    let status = sh(manager, "/usr/local/bin/portolan status --format json")?;
     ensure!(status.contains("Swarm's own mesh serves the port"), "{status}");
     let by = cluster.ask(cluster.node(0).at(8090), Protocol::Tcp)?;
     ensure!(!by.contains("mesh"), "{by}");
@@ -142,12 +142,14 @@ fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
         cluster.load_path(at, "/page", LoadOptions::per_second(30))
     });
     let loads: Vec<Load> = loads.collect::<Result<_>>()?;
-    cluster.docker(
-        0,
-        "service update -d -q --no-resolve-image --image portolan:next portolan_agent",
-    )?;
+    let next = format!("{REGISTRY}/portolan:next");
+    sh(manager, &format!("docker tag {IMAGE} {next} && docker push -q {next}"))?;
+    is_reported(&sh(manager, &format!("{DOCKER_RUN} {next} swarm install"))?)?;
     for node in 0..cluster.len() {
-        wait_until(DOCKER, "the next agent is well", || is_well(&cluster, node, "portolan:next"))?;
+        wait_until(DOCKER, "the next agent is well", || is_well(&cluster, node))?;
+        let id = agent(&cluster, node)?.context("no agent")?;
+        let image = cluster.docker(node, &format!("inspect -f {{{{.Config.Image}}}} {id}"))?;
+        ensure!(image.starts_with(&format!("{next}@sha256:")), "{image}");
     }
     for stream in streams {
         stream.goes_on(20)?;
@@ -158,22 +160,8 @@ fn a_global_service_publishes_and_is_upgraded_under_load() -> Result<()> {
         report.with_context(|| logs(&cluster))?;
     }
 
-    cluster.remove_stack("portolan")?;
-    for node in 0..cluster.len() {
-        wait_until(DOCKER, "the agent has ended", || {
-            let gone = cluster.docker(node, "ps -aq --filter name=portolan_agent")?;
-            Ok(gone.is_empty().then_some(()))
-        })?;
-        cluster.docker(
-            node,
-            "run --rm --network host --cap-add NET_ADMIN --cap-add SYS_ADMIN -v /run:/run \
-             -v /sys/fs/bpf:/sys/fs/bpf -v portolan_state:/var/lib/portolan portolan:next leave --clean",
-        )?;
-        let links = cluster.node(node).run(["ip", "-br", "link"])?.stdout;
-        ensure!(!links.contains("ptbr"), "{links}");
-        let mut pins = cluster.engine(node)?.command("find");
-        let pins = output_within(pins.args(["/sys/fs/bpf/portolan", "-type", "f"]), DOCKER)?;
-        ensure!(pins.stdout.is_empty(), "{}", pins.stdout);
-    }
-    Ok(())
+    println!("{}", sh(manager, "/usr/local/bin/portolan swarm uninstall")?);
+    engines.into_iter().try_for_each(installation::is_clean)?;
+    ensure!(cluster.ask(meshed, Protocol::Tcp)?.contains("mesh"), "the port is not given back");
+    steady.stop()?.without_failures().map(drop)
 }

@@ -90,13 +90,13 @@ fn are_served(
     done.with_context(|| cluster.cli(0, &["status"]).unwrap_or_default())
 }
 
-fn load_ipvs() -> Result<()> {
+pub(crate) fn load_ipvs() -> Result<()> {
     let loaded = output_within(std::process::Command::new("modprobe").arg("ip_vs"), DOCKER)?;
     loaded.success().context("this kernel has no IPVS").map(drop)
 }
 
 /// Waits until the port answers on every node, and `right` accepts the client's address that the task sees.
-fn served(cluster: &Cluster, by: &str, right: impl Fn(&str) -> bool) -> Result<()> {
+pub(crate) fn served(cluster: &Cluster, by: &str, right: impl Fn(&str) -> bool) -> Result<()> {
     for node in 0..cluster.len() {
         let at = cluster.node(node).at(8080).to_string();
         wait_until(DOCKER, format!("{at} is served by {by}"), || {
