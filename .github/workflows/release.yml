@@ -1,4 +1,4 @@
-# Builds the packages for a tag such as v0.1.0, and publishes them with their installer.
+# Builds the packages for a tag such as v0.1.0, and publishes them with their installer and the image.
 name: release
 on:
   push:
@@ -11,7 +11,8 @@ jobs:
     runs-on: ${{ matrix.machine }}
     steps:
       - uses: actions/checkout@v4
-      - run: sudo env "PATH=$PATH" make packages
+      # `portolan swarm install` of these packages uses this image by default.
+      - run: sudo env "PATH=$PATH" "PORTOLAN_RELEASE_IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}" make packages
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.machine }}
@@ -21,15 +22,32 @@ jobs:
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/download-artifact@v4
         with:
           path: packages
           merge-multiple: true
+      - name: Publish the image of both architectures under one tag
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${TAG#v}
+          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          for machine in x86_64 aarch64; do
+            docker load -i "packages/portolan-image_$machine.tar"
+            # This fails if the tag does not name the program's version.
+            docker tag "portolan:${TAG#v}" "$image-$machine"
+            docker push "$image-$machine"
+          done
+          docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
+          echo "IMAGE=$image" >>"$GITHUB_ENV"
+        env:
+          GH_TOKEN: ${{ github.token }}
+          TAG: ${{ github.ref_name }}
       - run: |
           cd packages
           sha256sum * >SHA256SUMS
-          gh release create "$TAG" --repo "$GITHUB_REPOSITORY" --generate-notes *
+          notes="On a manager of a Swarm: \`docker run --rm -v /var/run/docker.sock:/var/run/docker.sock $IMAGE swarm install\`"
+          gh release create "$TAG" --repo "$GITHUB_REPOSITORY" --notes "$notes" --generate-notes *
         env:
           GH_TOKEN: ${{ github.token }}
           TAG: ${{ github.ref_name }}
