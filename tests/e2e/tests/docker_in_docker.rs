@@ -15,8 +15,14 @@ const SKELETON: &str = "mkdir -p root/etc root/run root/tmp root/usr root/var/li
     cp -a /etc/alternatives /etc/passwd /etc/group root/etc && \
     tar -C root -c . | docker import - dind";
 
+/// The options that come closest to `--privileged` on a machine whose root lacks `CAP_SYS_RESOURCE`. Docker 20.10 asks for
+/// all capabilities, and so cannot start a privileged container there.
+const LESS_PRIVILEGED: &str = "--cap-add ALL --cap-drop SYS_RESOURCE --device-cgroup-rule 'a *:* rwm' \
+    --security-opt seccomp=unconfined --security-opt systempaths=unconfined";
+
 /// Starts an engine as the entry point of Docker's image `dind` does.
 const DIND: &str = "mount --make-rshared / && \
+    for dir in /sys $(findmnt -Rnlo TARGET /sys/fs/cgroup); do mount -o remount,bind,rw $dir; done && \
     if [ -e /sys/fs/cgroup/cgroup.controllers ]; then \
         mkdir /sys/fs/cgroup/init && echo 1 >/sys/fs/cgroup/init/cgroup.procs; \
     fi && exec dockerd";
@@ -31,9 +37,11 @@ fn one_command_installs_portolan_on_a_swarm_of_containers() -> Result<()> {
     let (dir, tar) = (dir.display(), tar.display());
     sh(outer, &format!("cd {dir} && docker save -o web.tar web:blue && {SKELETON}"))?;
     let on = |node: &str, line: &str| sh(outer, &format!("docker exec {node} {line}"));
+    let has_all = sh(outer, "setpriv --dump")?.contains("sys_resource");
+    let privileges = if has_all { "--privileged" } else { LESS_PRIVILEGED };
     for node in NODES {
         let run = format!(
-            "docker run -d --privileged --name {node} --hostname {node} --dns 127.0.0.1 -v /usr:/usr:ro -v {dir}:{dir}:ro \
+            "docker run -d {privileges} --name {node} --hostname {node} --dns 127.0.0.1 -v /usr:/usr:ro -v {dir}:{dir}:ro \
              --tmpfs /usr/local/bin:exec -v /var/lib/docker dind sh -c '{DIND}'"
         );
         sh(outer, &run)?;

@@ -68,7 +68,8 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     unit.wait(PATIENCE)?;
 
     // The firewall of a Swarm's node lets in only Docker's own ports.
-    let firewall = "iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT && \
+    let firewall = "iptables -A INPUT -i lo -j ACCEPT && \
+        iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT && \
         iptables -A INPUT -p tcp --dport 7946 -j ACCEPT && \
         iptables -A INPUT -p udp -m multiport --dports 7946,4789 -j ACCEPT && iptables -P INPUT DROP";
     sh(worker, firewall)?;
@@ -89,8 +90,8 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     says(&sh(manager, INSTALL)?, &["is up to date", "runs on 2 of 2 nodes"])?;
 
     // No rule of a node shows what the network between the nodes drops.
-    let cloud = "nft 'add table bridge cloud; add chain bridge cloud all { type filter hook forward priority 0; }; \
-        add rule bridge cloud all udp dport 4799 drop'";
+    let cloud = "nft 'add table bridge cloud; add chain bridge cloud between { type filter hook forward priority 0; }; \
+        add rule bridge cloud between udp dport 4799 drop'";
     cluster.lab.switch().run(["sh", "-c", cloud])?;
     says(&refused(manager, INSTALL)?, &["no overlay packet arrives", "--dport 4799 -j ACCEPT"])?;
 
@@ -109,7 +110,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
 #[ignore = "slow: `make test-docker` runs it"]
 fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     let cluster = machines("pl-hand")?;
-    let engines @ [manager, _] = [cluster.engine(0)?, cluster.engine(1)?];
+    let engines @ [manager, worker] = [cluster.engine(0)?, cluster.engine(1)?];
     let _registry = installation::start_registry(&engines, USERS)?;
     installation::load(manager, &installation::pack(manager)?)?;
     let image = format!("{REGISTRY}/portolan:1");
@@ -140,6 +141,21 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     let running = containers(engines)?;
     says(&sh(manager, INSTALL)?, &["is up to date", &image, "runs on 2 of 2 nodes"])?;
     ensure!(containers(engines)? == running, "agents have restarted");
+
+    // docs/operate.md reads the key in this way.
+    let pid = "$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=portolan_agent))";
+    let key = cluster.file(0, "key");
+    sh(manager, &format!("cmp /proc/{pid}/root/etc/portolan.key {}", key.display()))?;
+
+    // The operator adds a mount whose source the worker lacks.
+    let mount = "--mount-add type=bind,src=/run/extra,dst=/extra";
+    sh(manager, &format!("mkdir /run/extra && docker service update -d {mount} portolan_agent"))?;
+    wait_until(PATIENCE, "the worker rejects its task", || {
+        Ok(sh(manager, "docker service ps portolan_agent")?.contains("Rejected").then_some(()))
+    })?;
+    says(&refused(manager, INSTALL)?, &["cannot run Portolan: ", "/run/extra", "ready, "])?;
+    sh(worker, "mkdir /run/extra")?;
+    says(&sh(manager, INSTALL)?, &["runs on 2 of 2 nodes"])?;
 
     sh(manager, "$PORTOLAN swarm uninstall")?;
     engines.into_iter().try_for_each(installation::is_clean)

@@ -36,6 +36,8 @@ const REMOVAL: Duration = Duration::from_mins(1);
 const SETTLING: Duration = Duration::from_secs(20);
 /// The time for which ports and problems have to stay the same.
 const STEADY: Duration = Duration::from_millis(1500);
+/// The same while something is amiss that may pass, such as a fast path that waits for its test packet.
+const STEADY_AMISS: Duration = Duration::from_secs(8);
 
 /// The answer of the step `check`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -143,13 +145,14 @@ async fn report(
     }
     let client = Client::new(&config.socket);
     let status = settled(&client, peers.len()).await;
-    let fast_path = status.planes.iter().find(|plane| plane.plane == "ebpf");
+    let losses = losses(&client, peers).await;
+    let status = client.get("/v1/status").await.unwrap_or(status);
     let mut report = Report {
-        no_fast_path: fast_path.filter(|plane| !plane.serving).map(|plane| plane.reason.clone()),
+        no_fast_path: no_fast_path(&status),
         members: alive(&status),
         gossip_port: config.gossip_port,
-        losses: losses(&client, peers).await,
-        ports: status.ports.into_iter().filter(|port| port.frontend.starts_with("*:")).collect(),
+        losses,
+        ports: status.ports.into_iter().filter(is_published).collect(),
         version: status.version,
         problems: status.problems,
     };
@@ -179,11 +182,30 @@ async fn settled(client: &Client, members: usize) -> Status {
         if state != last {
             (last, changed_at) = (state, Instant::now());
         }
-        let is_steady = alive(&status) >= members && changed_at.elapsed() > STEADY;
+        let is_fast = no_fast_path(&status).is_none();
+        let mut published = status.ports.iter().filter(|port| is_published(port));
+        let is_well = status.problems.is_empty()
+            && published.all(|port| port.active > 0 && (port.plane == "ebpf" || !is_fast));
+        let steady = if is_well { STEADY } else { STEADY_AMISS };
+        let is_steady = alive(&status) >= members && changed_at.elapsed() > steady;
         if is_steady || ready_at.get_or_insert_with(Instant::now).elapsed() > SETTLING {
             return status;
         }
     }
+}
+
+/// Returns the reason why the fast path serves nothing. It may have loaded, and have lost its test packet.
+fn no_fast_path(status: &Status) -> Option<String> {
+    let plane = status.planes.iter().find(|plane| plane.plane == "ebpf")?;
+    if !plane.serving {
+        return Some(plane.reason.clone());
+    }
+    let problem = status.problems.iter().find_map(|problem| problem.strip_prefix("plane ebpf: "));
+    problem.filter(|_| plane.frontends == 0).map(str::to_owned)
+}
+
+fn is_published(port: &PortRow) -> bool {
+    port.frontend.starts_with("*:")
 }
 
 fn alive(status: &Status) -> usize {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use serde_json::Value;
 
 use super::{
@@ -46,7 +46,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         }
     }
     if let Some((node, reason)) = unable.first().filter(|_| able.is_empty()) {
-        anyhow::bail!(
+        bail!(
             "{} runs on no node ({}: {reason}); name another image with --image, or upgrade first with `portolan swarm install`; the Swarm is unchanged",
             image.name,
             node.name
