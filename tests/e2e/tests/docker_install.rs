@@ -1,7 +1,5 @@
 //! `portolan swarm` on Swarms that are in its way, or that have an installation already.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use anyhow::{Result, ensure};
 use portolan_e2e::{
     Cluster, Machines, Options, PATIENCE,
@@ -21,7 +19,6 @@ fn machines(prefix: &str) -> Result<Cluster> {
 }
 
 fn says(printed: &str, words: &[&str]) -> Result<()> {
-    println!("{printed}");
     ensure!(words.iter().all(|word| printed.contains(word)), "not all of {words:?} in:\n{printed}");
     Ok(())
 }
@@ -151,7 +148,11 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     let mount = "--mount-add type=bind,src=/run/extra,dst=/extra";
     sh(manager, &format!("mkdir /run/extra && docker service update -d {mount} portolan_agent"))?;
     wait_until(PATIENCE, "the worker rejects its task", || {
-        Ok(sh(manager, "docker service ps portolan_agent")?.contains("Rejected").then_some(()))
+        let states = sh(
+            manager,
+            "docker service ps -f node=n2 --format '{{.CurrentState}}' portolan_agent",
+        )?;
+        Ok((states.contains("Rejected") && !states.contains("Running")).then_some(()))
     })?;
     says(&refused(manager, INSTALL)?, &["cannot run Portolan: ", "/run/extra", "ready, "])?;
     sh(worker, "mkdir /run/extra")?;

@@ -75,7 +75,6 @@ fn is_carried(cluster: &Cluster, node: usize, port: u16) -> Result<Option<()>> {
 
 /// Checks that an installation has printed a line for each node, and the port of `web`.
 fn is_reported(printed: &str) -> Result<()> {
-    println!("{printed}");
     let ready =
         printed.lines().filter(|line| line.contains(" ready, ") && line.ends_with(", fast path"));
     ensure!(ready.count() == 3, "{printed}");

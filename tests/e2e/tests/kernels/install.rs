@@ -1,4 +1,4 @@
-//! `portolan swarm install` and `uninstall` on kernels with IPVS and with AppArmor.
+//! `portolan swarm install` and `uninstall` on kernels with IPVS and with `AppArmor`.
 
 use std::{
     env,
@@ -31,6 +31,7 @@ fn swarm(prefix: &str, nodes: usize) -> Result<Cluster> {
 }
 
 /// Runs `portolan swarm` with nothing but Docker. Returns the time that it would take on a machine that is not emulated.
+#[expect(clippy::print_stdout, reason = "the log of a virtual machine shows what users see")]
 fn command(cluster: &Cluster, verb: &str) -> Result<Duration> {
     let slowness = env::var("PORTOLAN_TEST_SLOWNESS").map_or(Ok(1), |factor| factor.parse())?;
     let begin = Instant::now();

@@ -128,7 +128,9 @@ impl<'a> Job<'a> {
                 news.insert(node.clone(), Err(NoAnswer::Late(state.clone())));
             }
         }
-        news.keys().for_each(|node| self.forget(node));
+        for node in news.keys() {
+            self.forget(node);
+        }
         Ok(news.into_iter().collect())
     }
 
