@@ -24,9 +24,11 @@ pub fn deploy(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(file)
 }
 
-/// Gives a node the BPF file system, as systemd does, and a `/usr/local/bin` of its own.
+/// Gives a node shared mounts and the BPF file system, as systemd does, and a `/usr/local/bin` of its own.
+///
+/// Docker checks the first mount at `/run`, which is the machine's own if it has one.
 pub fn prepare(engine: &Engine) -> Result<()> {
-    let script = "mount -t bpf bpf /sys/fs/bpf && mkdir /run/upper /run/work && \
+    let script = "mount --make-rshared / && mount -t bpf bpf /sys/fs/bpf && mkdir /run/upper /run/work && \
         mount -t overlay -o lowerdir=/usr/local/bin,upperdir=/run/upper,workdir=/run/work bin /usr/local/bin && \
         rm -f /usr/local/bin/portolan /usr/local/bin/.portolan.sha256";
     sh(engine, script).map(drop)
