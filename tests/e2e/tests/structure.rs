@@ -53,10 +53,11 @@ const AGENT: &[(&str, &[&str])] = &[
     ("whoami", &[]),
     ("client", &["api"]),
     ("demo", &["api"]),
-    ("log", &["config"]),
+    ("terminal", &[]),
+    ("log", &["config", "terminal"]),
     ("reload", &["log"]),
     ("agent", &["api", "config", "log", "reload"]),
-    ("cli", &["agent", "api", "client", "config", "demo", "log", "reload", "whoami"]),
+    ("cli", &["agent", "api", "client", "config", "demo", "log", "reload", "terminal", "whoami"]),
 ];
 
 /// The other parts of the daemon that each part may import.
