@@ -37,8 +37,8 @@ fn one_command_installs_portolan_on_a_swarm_of_containers() -> Result<()> {
     let (dir, tar) = (dir.display(), tar.display());
     sh(outer, &format!("cd {dir} && docker save -o web.tar web:blue && {SKELETON}"))?;
     let on = |node: &str, line: &str| sh(outer, &format!("docker exec {node} {line}"));
-    let has_all = sh(outer, "setpriv --dump")?.contains("sys_resource");
-    let privileges = if has_all { "--privileged" } else { LESS_PRIVILEGED };
+    let is_possible = sh(outer, "docker run --rm --privileged -v /usr:/usr:ro dind true").is_ok();
+    let privileges = if is_possible { "--privileged" } else { LESS_PRIVILEGED };
     for node in NODES {
         let run = format!(
             "docker run -d {privileges} --name {node} --hostname {node} --dns 127.0.0.1 -v /usr:/usr:ro -v {dir}:{dir}:ro \

@@ -84,9 +84,6 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
     cluster.ask(v6, Protocol::Udp)?;
     let from_container = format!("run --rm web:green wget -qO- http://{v4}/page");
     ensure!(cluster.docker(0, &from_container)?.contains("blue"));
-    // A reload of the firewall removes the rules.
-    cluster.node(0).run("nft delete table ip6 portolan_swarm".split(' '))?;
-    shows(cluster, v6, "blue")?;
 
     cluster.docker(0, "run -d --network docker_gwbridge -p 80:80 -p 80:80/udp web:green")?;
     let is_taken_over = |cluster: &Cluster| {
@@ -102,6 +99,9 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
         shows(cluster, v6, "blue")
     };
     is_taken_over(cluster)?;
+    // A reload of the firewall removes the rules.
+    cluster.node(0).run("nft delete table ip6 portolan_swarm".split(' '))?;
+    shows(cluster, v6, "blue")?;
     cluster.stop_agent(0, Duration::from_secs(20))?;
     shows(cluster, v4, "green")?;
     cluster.start_agent(0)?;
