@@ -7,7 +7,7 @@
 //!   tasks.
 //! - [`watch()`] follows an engine's events, and publishes both whenever they change.
 //!
-//! These layers change nothing. The agent attaches containers and publishes records. [`Control`] sends
+//! No layer changes anything. The agent attaches containers and publishes records. [`Control`] sends
 //! the requests by which `portolan swarm` deploys and removes the agents.
 //!
 //! A small client of its own reads the engine's API. The generated models of bollard parse a list

@@ -18,7 +18,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// A client that may change the engine and its Swarm.
 ///
-/// It uses the engine's latest API, because an update through an older one drops the newer fields of a service.
+/// Requests use the engine's latest API, because an update through an older one drops the newer fields of a service.
 #[derive(Debug, Clone)]
 pub struct Control {
     client: Client,

@@ -25,7 +25,7 @@ pub(super) struct Plan<'a> {
     pub(super) fit: Vec<(&'a Node, Checked)>,
     /// The nodes on which the image does not run.
     pub(super) excluded: Vec<&'a Node>,
-    /// Those of them that have the right architecture.
+    /// The subset with the right architecture.
     pub(super) faulty: Vec<&'a Node>,
 }
 
