@@ -1,7 +1,7 @@
 //! Nodes on which `portolan swarm` installs Portolan: their mounts, the image, a registry and sshd.
 
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -34,8 +34,12 @@ pub fn prepare(engine: &Engine) -> Result<()> {
     sh(engine, script).map(drop)
 }
 
-/// Packs the program under test as [`IMAGE`], and returns the file, which is in the engine's directory.
+/// Packs the program under test as [`IMAGE`], and returns the file, which is in the engine's directory. A virtual machine
+/// gets the file from its host, by `PORTOLAN_IMAGE`.
 pub fn pack(engine: &Engine) -> Result<PathBuf> {
+    if let Some(tar) = env::var_os("PORTOLAN_IMAGE") {
+        return Ok(tar.into());
+    }
     let tar = engine.dir().join("portolan.tar");
     let mut pack = Command::new(deploy("image"));
     output_within(pack.arg(binary()?).arg(IMAGE).arg(&tar), COMMAND)?.success()?;

@@ -15,18 +15,23 @@ use portolan_testbed::{Load, LoadOptions, http_get};
 use crate::swarm::{load_ipvs, served};
 
 /// Creates a Swarm whose nodes have the image, and a service whose port Swarm's own mesh serves.
+#[expect(clippy::print_stdout, reason = "the log of a virtual machine shows how far the test is")]
 fn swarm(prefix: &str, nodes: usize) -> Result<Cluster> {
+    let begin = Instant::now();
     load_ipvs()?;
     let cluster = Cluster::prepare(prefix, Options::nodes(nodes).on(Machines::Swarm))?;
     cluster.load_images()?;
+    println!("the Swarm runs: {:.0?}", begin.elapsed());
     let tar = installation::pack(cluster.engine(0)?)?;
     for node in 0..nodes {
         installation::prepare(cluster.engine(node)?)?;
         installation::load(cluster.engine(node)?, &tar)?;
     }
+    println!("the nodes have the image: {:.0?}", begin.elapsed());
     cluster.docker(0, "service create -d --no-resolve-image --name web -p 8080:80 web:blue")?;
     let client = cluster.client.ipv4().to_string();
     served(&cluster, "Swarm's own mesh", |seen| seen != client)?;
+    println!("Swarm's own mesh serves: {:.0?}", begin.elapsed());
     Ok(cluster)
 }
 
