@@ -3,6 +3,7 @@
 mod alarm;
 mod command;
 mod limiter;
+mod paths;
 mod sockets;
 mod streams;
 
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     boot,
+    codec::datagram,
     config::Config,
     core::{Core, Input, Output, Settings, StreamId},
     encryption::{DatagramCipher, DatagramError, Secrets},
@@ -37,6 +39,8 @@ use crate::{
 use alarm::Alarm;
 pub(crate) use command::{Command, Shared};
 use limiter::Limiter;
+use paths::Paths;
+pub use paths::Tunnel;
 pub use streams::StreamError;
 pub(crate) use streams::ask;
 use streams::{Event, Streams};
@@ -92,6 +96,9 @@ pub struct Driver {
     start: Instant,
     udp: UdpSocket,
     tcp: TcpListener,
+    /// The listener at this node's address in the tunnel.
+    tunnel_tcp: Option<TcpListener>,
+    paths: Paths,
     streams: Streams,
     limiter: Limiter,
     commands: mpsc::Receiver<Command>,
@@ -167,6 +174,8 @@ impl Driver {
             start: Instant::now(),
             udp,
             tcp,
+            tunnel_tcp: None,
+            paths: Paths::new(config.limits.members),
             limiter: Limiter::new(config.limits.datagrams_per_second),
             commands,
             records,
@@ -205,6 +214,7 @@ impl Driver {
                 }
                 event = self.streams.next() => left = self.stream_event(event)?,
                 accepted = self.tcp.accept() => self.accept(accepted),
+                accepted = sockets::accept(self.tunnel_tcp.as_ref()) => self.accept(accepted),
                 ready = self.udp.readable() => ready.map_err(DriverError::Socket)?,
                 due = alarm.until(wake) => due.map_err(DriverError::Timer)?,
             }
@@ -241,7 +251,7 @@ impl Driver {
                 Output::Open { stream, to, bytes } => {
                     self.traffic.tcp_streams_out += 1;
                     let secrets = self.cipher.secrets().clone();
-                    self.streams.open(stream, to, bytes, secrets);
+                    self.streams.open(stream, self.paths.of_stream(None, to), bytes, secrets);
                 }
                 Output::Send { stream, bytes } => self.streams.send(stream, bytes),
                 Output::Close { stream } => self.streams.close(stream),
@@ -261,15 +271,17 @@ impl Driver {
 
     fn send(&mut self, to: SocketAddr, body: &[u8]) {
         let packet = self.cipher.seal(body);
-        match self.udp.try_send_to(&packet, to) {
-            Ok(_) => {
-                self.traffic.udp_packets_out += 1;
-                self.traffic.udp_bytes_out += packet.len() as u64;
-            }
-            // The protocol copes with lost datagrams.
-            Err(error) => {
-                self.traffic.udp_send_errors += 1;
-                tracing::trace!(%to, %error, "datagram not sent");
+        for to in self.paths.of_datagram(to) {
+            match self.udp.try_send_to(&packet, to) {
+                Ok(_) => {
+                    self.traffic.udp_packets_out += 1;
+                    self.traffic.udp_bytes_out += packet.len() as u64;
+                }
+                // The protocol copes with lost datagrams.
+                Err(error) => {
+                    self.traffic.udp_send_errors += 1;
+                    tracing::trace!(%to, %error, "datagram not sent");
+                }
             }
         }
     }
@@ -299,6 +311,7 @@ impl Driver {
                 match self.cipher.open(packet) {
                     Ok((sender, bytes)) => {
                         self.note_heard(sender);
+                        self.note_path(sender, &bytes, from);
                         left |= self.step(Input::Datagram { sender, bytes })?;
                     }
                     Err(refusal) => self.refused(from, refusal),
@@ -306,6 +319,27 @@ impl Driver {
             }
         }
         Ok(left)
+    }
+
+    fn note_path(&mut self, sender: NodeId, body: &Bytes, from: SocketAddr) {
+        if !self.paths.is_direct(self.core.address_of(sender), from)
+            && let Some(source) = datagram::source(body.clone())
+            && source.node == sender
+        {
+            self.paths.note((sender, source.addr), from, self.start.elapsed());
+        }
+    }
+
+    fn set_tunnel(&mut self, tunnel: Tunnel) {
+        if tunnel.own != self.paths.tunnel.own {
+            let at = tunnel.own.map(|ip| SocketAddr::new(ip, self.core.me().addr.port()));
+            let bound = at.map(sockets::listen_ahead).transpose();
+            self.tunnel_tcp = bound.unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot listen in the tunnel; behind NAT, this node gets no questions");
+                None
+            });
+        }
+        self.paths.tunnel = tunnel;
     }
 
     fn note_heard(&mut self, sender: NodeId) {
@@ -428,6 +462,14 @@ impl Driver {
             }
             Command::Secrets(done) => {
                 let _ = done.send(self.cipher.secrets().clone());
+                Ok(false)
+            }
+            Command::Tunnel(tunnel) => {
+                self.set_tunnel(tunnel);
+                Ok(false)
+            }
+            Command::StreamAddress(node, to, done) => {
+                let _ = done.send(self.paths.of_stream(Some(node), to));
                 Ok(false)
             }
             Command::Greet(to) => self.step(Input::Greet(to)),

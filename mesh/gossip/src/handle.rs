@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 use crate::{
     codec::records::{MAX_KEY, MAX_VALUE},
     config::Config,
-    driver::{Command, Driver, Shared, StartError, StreamError, ask},
+    driver::{Command, Driver, Shared, StartError, StreamError, Tunnel, ask},
     encryption::Secrets,
     keyring::{Key, KeyEntry, KeyError, KeyId, Keyring},
     question::Answer,
@@ -195,6 +195,17 @@ impl Gossip {
     pub async fn ask(&self, to: SocketAddr, question: &[u8]) -> Result<Answer, StreamError> {
         let secrets = self.secrets().await.ok_or(StreamError::Closed)?;
         ask(to, question, &secrets).await
+    }
+
+    /// Sets the tunnel through which streams reach members behind NAT.
+    pub async fn set_tunnel(&self, tunnel: Tunnel) {
+        // If the driver has ended, this node is leaving.
+        let _ = self.shared.commands.send(Command::Tunnel(tunnel)).await;
+    }
+
+    /// Returns the address for [`Self::ask`] of a member that advertises `addr`.
+    pub async fn stream_address(&self, node: NodeId, addr: SocketAddr) -> SocketAddr {
+        self.request(|done| Command::StreamAddress(node, addr, done)).await.unwrap_or(addr)
     }
 
     /// Sends a datagram without content to a node. If it arrives, [`Gossip::last_heard`] on that

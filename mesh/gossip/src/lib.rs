@@ -35,7 +35,7 @@ mod view;
 
 pub use codec::records::{MAX_KEY, MAX_VALUE};
 pub use config::{Config, Limits, Timing};
-pub use driver::{Driver, DriverError, StartError, StreamError};
+pub use driver::{Driver, DriverError, StartError, StreamError, Tunnel};
 pub use handle::{Gossip, RecordError, Rejection};
 pub use keyring::{Key, KeyEntry, KeyError, KeyId, Keyring, MAX_KEYS};
 pub use question::{Answer, Question};

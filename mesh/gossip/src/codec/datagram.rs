@@ -75,6 +75,14 @@ pub(crate) fn notice(header: Header, known: &Identity) -> Bytes {
     buf.into()
 }
 
+/// Returns the identity of a datagram's sender. Only messages of the membership protocol have it.
+pub(crate) fn source(buf: Bytes) -> Option<Identity> {
+    match decode(buf).ok()?.1 {
+        Body::Membership(message) => Some(message.header.src),
+        Body::Deltas(_) | Body::Notice(_) => None,
+    }
+}
+
 pub(crate) fn decode(mut buf: Bytes) -> Result<(Header, Body)> {
     let kind = get_u8(&mut buf)?;
     let header = Header {

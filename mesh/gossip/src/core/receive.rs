@@ -1,6 +1,6 @@
 //! Handles datagrams from other members.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use portolan_model::NodeId;
@@ -18,6 +18,11 @@ use crate::{
 };
 
 impl Core {
+    /// Returns the address that a member advertises.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.membership.known().get(&node).map(|known| known.identity.addr)
+    }
+
     pub(super) fn datagram(&mut self, sender: NodeId, bytes: Bytes, now: Duration) {
         if self.leaving {
             return;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use portolan_model::NodeId;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 
+use super::Tunnel;
 use crate::{config::Limits, encryption::Secrets, keyring::Keyring, stats::Stats, view::View};
 
 /// A request from the handle to the driver.
@@ -21,6 +22,8 @@ pub(crate) enum Command {
     Pause(Duration, oneshot::Sender<()>),
     Keys(Keyring),
     Secrets(oneshot::Sender<Secrets>),
+    Tunnel(Tunnel),
+    StreamAddress(NodeId, SocketAddr, oneshot::Sender<SocketAddr>),
     Greet(SocketAddr),
     LastHeard(NodeId, oneshot::Sender<Option<Duration>>),
     Stats(oneshot::Sender<Stats>),
