@@ -139,7 +139,7 @@ test-packages: root build packages ## Install, upgrade and remove the packages o
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
-	shellcheck bench/many-services
+	shellcheck bench/many-services bench/encrypted
 	shellcheck tests/debian.sh tests/fetch-docker
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
@@ -199,6 +199,13 @@ bench-scale: root ## Measure only the fast path with 10,000 services
 bench-services: root release ## Measure an agent that gets 10,000 services from one stack file
 	@.ci/deps demo
 	bench/many-services $(or $(CARGO_TARGET_DIR),target)/release/portolan $(or $(ARGS),10000)
+
+.PHONY: bench-encrypted
+bench-encrypted: root release ## Measure encryption against routing through WireGuard, in a virtual machine
+	@.ci/deps demo bench kernels
+	@tests/kernels/fetch $(or $(CARGO_TARGET_DIR),target)/kernels 6.12=trixie
+	tests/kernels/boot $(or $(CARGO_TARGET_DIR),target)/kernels/6.12 $(abspath bench/encrypted) \
+	    $(abspath $(or $(CARGO_TARGET_DIR),target))/release/portolan $(or $(ARGS),5)
 
 .PHONY: clean
 clean: ## Remove all build results

@@ -5,4 +5,5 @@
   <port protocol="tcp" port="7948"/>
   <port protocol="udp" port="7948"/>
   <port protocol="udp" port="4799"/>
+  <port protocol="udp" port="7949"/>
 </service>

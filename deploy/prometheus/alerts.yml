@@ -73,6 +73,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the overlay drops {{ $value | humanize }} packets per second ({{ $labels.reason }})"
+      - alert: PortolanTunnelDown
+        expr: portolan_tunnel_peers{state="unreachable"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} nodes do not answer through WireGuard"
       - alert: PortolanPingsLost
         expr: >-
           rate(portolan_gossip_lost_pings_total[10m])

@@ -64,6 +64,8 @@ impl World {
             peers: Vec::new(),
             max_records: None,
             unserved: Vec::new(),
+            local: None,
+            encryption: None,
         }));
         self
     }

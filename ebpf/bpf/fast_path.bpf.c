@@ -449,7 +449,10 @@ int from_mesh(struct __sk_buff *skb)
 	struct scratch *scratch = get_scratch();
 	if (!scratch || handover_step() == HANDOVER_PREPARED)
 		return TCX_NEXT;
-	read_origin(skb, &scratch->origin);
+	if (!read_origin(skb, &scratch->origin)) {
+		count(DROP_NOT_MEMBER);
+		return TCX_DROP;
+	}
 	__u32 link = onward_link(skb, &scratch->origin);
 	if (link)
 		return bpf_redirect_neigh(link, 0, 0, 0);

@@ -222,7 +222,21 @@ struct host {
 	__u32 gate_link; /* the far end of the gate (gate.h); 0 is none */
 	__u32 forwards;	 /* nonzero if the kernel forwards packets from outside, and so has connections without sockets */
 	__u32 narrowest; /* the least MTU of the links to other machines; 0 is unknown */
-	__u32 pad;
+	__u32 ways;	 /* WAYS_ bits */
+};
+
+/* Flows know another node by its label, which stays the same when encryption is switched. Unless a map says otherwise,
+ * the label is also the node's address in VXLAN packets. */
+/* The maps `ways` and `labels` have entries. */
+#define WAYS_DIFFER 1
+/* A node that is missing in `ways` gets no packets. */
+#define WAYS_SEND_ENCRYPTED 2
+/* Packets have to come through the WireGuard link (stamp.h). */
+#define WAYS_TAKE_ENCRYPTED 4
+
+/* The outer addresses of VXLAN packets to a node, in host order. */
+struct way {
+	__u32 local, remote;
 };
 
 /* Bits in the map `cards`. */
@@ -307,7 +321,7 @@ SPARSE(BPF_MAP_TYPE_HASH, own_of, struct address, struct address, 256);
 /* The last time, as in `since` of a backend, that a task accepted a connection that the kernel carries, unless
  * it has refused one since. */
 MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u32, 4096);
-/* The nodes that have returned a probe (proof.h), by their underlay address in host order. */
+/* The nodes that have returned a probe (proof.h), by their label in host order. */
 SPARSE(BPF_MAP_TYPE_HASH, proven, __u32, __u32, 4096);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */
 struct pace {
@@ -321,10 +335,13 @@ MAP(BPF_MAP_TYPE_ARRAY, pace, __u32, struct pace, 1);
 #define OWN 1
 #define OWN_RESOLVER 2
 MAP(BPF_MAP_TYPE_HASH, own, struct address, __u32, 2048);
-/* The other nodes with the fast path, by their underlay address in host order. PEER_AWAY marks those that do not answer. */
+/* The other nodes with the fast path, by their label in host order. PEER_AWAY marks those that do not answer. */
 #define PEER 1
 #define PEER_AWAY 2
 MAP(BPF_MAP_TYPE_HASH, peers, __u32, __u32, 4096);
+/* The way to a node by its label, and its label by the source address of its VXLAN packets. */
+SPARSE(BPF_MAP_TYPE_HASH, ways, __u32, struct way, 4096);
+SPARSE(BPF_MAP_TYPE_HASH, labels, __u32, __u32, 8192);
 SPARSE(BPF_MAP_TYPE_HASH, tasks, struct address, struct task, 16384);
 MAP(BPF_MAP_TYPE_PERCPU_ARRAY, counters, __u32, __u64, 64);
 MAP(BPF_MAP_TYPE_PERCPU_ARRAY, connect_times, __u32, struct connect_times, 1);

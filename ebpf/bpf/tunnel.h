@@ -2,6 +2,7 @@
 /* The networks, and the form of packets in their tunnel. */
 #pragma once
 #include "rewrite.h"
+#include "stamp.h"
 
 /* Returns the network of a task's link, or 0 if there is none. */
 static __always_inline __u32 network_of(__u32 ifindex)
@@ -16,16 +17,28 @@ struct origin {
 	__u32 has_key; /* the kernel has attached the tunnel's metadata to the packet */
 };
 
-static __always_inline void read_origin(struct __sk_buff *skb, struct origin *origin)
+/* Returns the WAYS_ bits. */
+static __always_inline __u32 way_bits(void)
+{
+	__u32 key = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &key);
+	return node ? node->ways : WAYS_DIFFER | WAYS_SEND_ENCRYPTED | WAYS_TAKE_ENCRYPTED;
+}
+
+/* Returns false if the packet came in clear text although encryption is on. */
+static __always_inline int read_origin(struct __sk_buff *skb, struct origin *origin)
 {
 	struct bpf_tunnel_key key = {};
 	/* Packets of the VXLAN link always have a key. Tests run the programs on packets without one. */
 	if (bpf_skb_get_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, 0)) {
 		*origin = (struct origin){skb->mark, network_of(skb->ifindex), 0};
-		return;
+		return 1;
 	}
+	__u32 bits = way_bits();
+	__u32 *label = bits & WAYS_DIFFER ? bpf_map_lookup_elem(&labels, &key.remote_ipv4) : 0;
 	__u32 *network = bpf_map_lookup_elem(&vnis, &key.tunnel_id);
-	*origin = (struct origin){key.remote_ipv4, network ? *network : 0, 1};
+	*origin = (struct origin){label ? *label : key.remote_ipv4, network ? *network : 0, 1};
+	return !(bits & WAYS_TAKE_ENCRYPTED) || skb->tc_index == STAMP;
 }
 
 /* Returns true if an address belongs to a node, a task or a service on the network. */
@@ -104,6 +117,19 @@ __noinline int encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const st
 		.local_ipv4 = network->underlay,
 		.tunnel_ttl = 64,
 	};
+	__u32 bits = way_bits();
+	if (bits & WAYS_DIFFER) {
+		const struct way *way = bpf_map_lookup_elem(&ways, &key.remote_ipv4);
+		if (way) {
+			key.remote_ipv4 = way->remote;
+			key.local_ipv4 = way->local;
+		} else if (node == network->underlay) {
+			/* This node's own probe does not leave it. */
+			skb->tc_index = STAMP;
+		} else if (bits & WAYS_SEND_ENCRYPTED) {
+			return -1;
+		}
+	}
 	/* With the short key the kernel chooses the source address. proof.h finds out if the other node accepts that. */
 	if (bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) && bpf_skb_set_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, BPF_F_ZERO_CSUM_TX))
 		return -1;

@@ -44,6 +44,7 @@ mod plane;
 mod reset;
 mod sizes;
 mod sockets;
+mod stamps;
 mod syscall;
 #[cfg(test)]
 mod testing;
@@ -52,9 +53,10 @@ mod trace;
 pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
-pub use node_config::NodeConfig;
+pub use node_config::{NodeConfig, Ways};
 pub use plane::{EbpfPlane, Intake, Lease, OpenOptions, Predecessor, Proof, Swept};
 pub use sockets::cgroup2_root;
+pub use stamps::Stamps;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
 
 /// The object file with the programs; empty if it could not be compiled.
@@ -66,9 +68,12 @@ pub(crate) static SOCKETS: &[u8] =
 /// The object file with the programs for Docker's virtual addresses; empty if [`OBJECT`] is empty.
 pub(crate) static DOCKER_VIPS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/docker_vips.bpf.o"));
+/// The object file with the programs that refuse plain VXLAN packets; empty if [`OBJECT`] is empty.
+pub(crate) static STAMPS: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/stamp.bpf.o"));
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v12";
+pub(crate) const ABI: &str = "v13";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

@@ -16,7 +16,7 @@ use crate::{
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, ConnectTimesValue,
         Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace, Ranged,
-        SlotKey, Task, Tuple,
+        SlotKey, Task, Tuple, Way,
     },
     pins, syscall,
 };
@@ -64,6 +64,8 @@ maps! {
     pace: Array<MapData, Pace>,
     own: Hash<Address, u32>,
     peers: Hash<u32, u32>,
+    ways: Hash<u32, Way>,
+    labels: Hash<u32, u32>,
     tasks: Hash<Address, Task>,
     counters: PerCpuArray<MapData, u64>,
     connect_times: PerCpuArray<MapData, ConnectTimesValue>,

@@ -37,14 +37,29 @@ pub struct NodeConfig {
     /// The root cgroup, for the programs on sockets ([`crate::cgroup2_root`]). Without it, processes of the node are
     /// left to the relay.
     pub cgroup: Option<PathBuf>,
-    /// The other nodes that have the fast path, with their underlay addresses. The flows of backends on any
-    /// other node are left to the relay.
+    /// The other nodes that have the fast path, with their labels ([`portolan_model::Node::label`]). The flows of
+    /// backends on any other node are left to the relay.
     pub peers: BTreeMap<NodeId, Ipv4Addr>,
-    /// The underlay addresses of the peers that do not answer.
+    /// The labels of the peers that do not answer.
     pub away: BTreeSet<Ipv4Addr>,
+    /// The addresses of VXLAN packets, where they are not the nodes' labels.
+    pub ways: Ways,
     /// The tasks of this node on these networks, by IPv4 address. Their IPv6 addresses follow from these
     /// ([`portolan_model::ipv6_of`]).
     pub tasks: BTreeMap<Ipv4Addr, TaskLink>,
+}
+
+/// The translation between the labels by which flows know other nodes, and the addresses of VXLAN packets.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ways {
+    /// The source and the destination of packets to a node, by its label.
+    pub to: BTreeMap<Ipv4Addr, (Ipv4Addr, Ipv4Addr)>,
+    /// The label of a node, by the source of its packets.
+    pub from: BTreeMap<Ipv4Addr, Ipv4Addr>,
+    /// True if nodes that are missing in `to` get no packets.
+    pub sends_only_encrypted: bool,
+    /// True if packets are dropped unless [`crate::Stamps`] have seen them on the WireGuard link.
+    pub takes_only_encrypted: bool,
 }
 
 impl NodeConfig {

@@ -27,6 +27,8 @@ tests:
       - {series: 'portolan_fast_path_flow_table_max_entries{instance="n2", table="opening"}', values: '1000x60'}
       - {series: 'portolan_overlay_programming_errors_total{instance="n2"}', values: '4x60'}
       - {series: 'portolan_overlay_dropped_packets_total{instance="n2", reason="misdirected"}', values: '0+30x60'}
+      - {series: 'portolan_tunnel_peers{instance="n2", state="connected"}', values: '2x60'}
+      - {series: 'portolan_tunnel_peers{instance="n2", state="unreachable"}', values: '0x60'}
       - {series: 'portolan_gossip_lost_pings_total{instance="n2", member="n3"}', values: '0+1x60'}
       - {series: 'portolan_gossip_round_trip_seconds_count{instance="n2", member="n3"}', values: '0+100x60'}
       - {series: 'portolan_dns_queries_total{instance="n2", type="A", rcode="NOERROR"}', values: '0+100x60'}
@@ -51,6 +53,7 @@ tests:
       - {series: 'portolan_fast_path_flow_table_max_entries{instance="n1", table="flows"}', values: '1000x60'}
       - {series: 'portolan_overlay_programming_errors_total{instance="n1"}', values: '0+1x60'}
       - {series: 'portolan_overlay_dropped_packets_total{instance="n1", reason="non_member"}', values: '0+600x60'}
+      - {series: 'portolan_tunnel_peers{instance="n1", state="unreachable"}', values: '1x60'}
       - {series: 'portolan_gossip_lost_pings_total{instance="n1", member="n3"}', values: '0+25x60'}
       - {series: 'portolan_gossip_round_trip_seconds_count{instance="n1", member="n3"}', values: '0+75x60'}
       - {series: 'portolan_dns_queries_total{instance="n1", type="A", rcode="NOERROR"}', values: '0+50x60'}
@@ -86,5 +89,6 @@ tests:
           - {labels: '{alertname="PortolanFlowTableFull"}', value: 1}
           - {labels: '{alertname="PortolanOverlayErrors"}', value: 1}
           - {labels: '{alertname="PortolanOverlayDrops"}', value: 1}
+          - {labels: '{alertname="PortolanTunnelDown"}', value: 1}
           - {labels: '{alertname="PortolanPingsLost"}', value: 1}
           - {labels: '{alertname="PortolanDnsErrors"}', value: 1}

@@ -97,6 +97,8 @@ fn node(n: u8) -> [Record; 2] {
         peers: Vec::new(),
         max_records: None,
         unserved: Vec::new(),
+        local: None,
+        encryption: None,
     };
     let attach = NodeSlices {
         network: INGRESS_NETWORK.parse().unwrap(),

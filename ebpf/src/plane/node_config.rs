@@ -12,11 +12,12 @@ use portolan_plane::{Backend, Frontend, FrontendAddress, OpError};
 
 use super::{BackendLocation, EbpfPlane, served::port_bit};
 use crate::{
-    EbpfError, NodeConfig,
+    EbpfError, NodeConfig, Ways,
     error::Doing,
     layout::{
         Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_STRICT, FLOW_TASK, Host, MAX_NETWORKS,
-        Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, address, array, host_order,
+        Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER,
+        WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
     },
     maps::fill,
     netdev,
@@ -27,6 +28,7 @@ impl EbpfPlane {
     pub(super) fn write_node_config(&mut self) -> Result<bool, EbpfError> {
         let node_config = self.node_config.clone();
         let mut errors = Vec::new();
+        self.write_ways(&node_config.ways)?;
         let host = self.maps.host.get(&0, 0).doing("read the settings")?;
         let uplinks = node_config.uplinks.iter().filter_map(|link| netdev::index(link).ok());
         let gate = node_config.gate.as_ref();
@@ -86,6 +88,31 @@ impl EbpfPlane {
             moved = true;
         }
         errors.pop().map_or(Ok(moved), Err)
+    }
+
+    /// Writes the ways to other nodes. Between the steps, no packet leaves in clear text that must not, and none is
+    /// dropped that may leave.
+    fn write_ways(&mut self, ways: &Ways) -> Result<(), OpError> {
+        let bit = |is_set: bool, bit: u32| if is_set { bit } else { 0 };
+        let differ = ways.sends_only_encrypted || !ways.to.is_empty() || !ways.from.is_empty();
+        let bits = bit(differ, WAYS_DIFFER)
+            | bit(ways.sends_only_encrypted, WAYS_SEND_ENCRYPTED)
+            | bit(ways.takes_only_encrypted, WAYS_TAKE_ENCRYPTED);
+        let maps = &mut self.maps;
+        let host = maps.host.get(&0, 0).doing("read the settings")?;
+        if host.ways == 0 && bits == 0 {
+            return Ok(());
+        }
+        let mut set = |ways| maps.host.set(0, Host { ways, ..host }, 0).doing("write the settings");
+        set(host.ways & bits | WAYS_DIFFER)?;
+        let from =
+            ways.from.iter().map(|(source, label)| (host_order(*source), host_order(*label)));
+        fill(&mut maps.labels, &from.collect(), "the labels of nodes")?;
+        let to = ways.to.iter().map(|(label, (local, remote))| {
+            (host_order(*label), Way { local: host_order(*local), remote: host_order(*remote) })
+        });
+        fill(&mut maps.ways, &to.collect(), "the ways to nodes")?;
+        set(bits)
     }
 
     /// Writes the networks. A known network keeps its index, and a new one gets a free index. Returns true if anything

@@ -75,6 +75,8 @@ impl NodeThread {
             data_path_port: DEFAULT_PORT,
             node_address: None,
             resolver_port: None,
+            public_address: None,
+            gossip_port: None,
             vip_sockets: None,
         };
         let work = move || {
@@ -157,6 +159,8 @@ impl Cluster {
                 peers: Vec::new(),
                 max_records: None,
                 unserved: Vec::new(),
+                local: None,
+                encryption: None,
             };
             world.nodes.insert(id(at + 1), Arc::new(record));
             let prefix = format!("10.208.{}.0/24", at + 1).parse()?;

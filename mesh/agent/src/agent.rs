@@ -104,8 +104,11 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let relay = relay.context("cannot open the sockets for virtual addresses")?;
     let vip_sockets =
         VipSockets { port: relay.transparent_port(), reply_mark: portolan_relay::REPLY_MARK };
-    let (overlay, overlay_thread) =
-        overlay::start(overlay_config(&config, Some(vip_sockets)), Looks::with_filters()?)?;
+    let (overlay, overlay_thread) = overlay::start(
+        overlay_config(&config, Some(vip_sockets)),
+        config.bpf_dir.clone(),
+        Looks::with_filters()?,
+    )?;
     let left = overlay.status().borrow().clone();
     let known = start::state(&state_dir, inheritance.state, |task| left.adopted.contains(task))?;
     let unknown_links = if known.is_none() { left.left_links } else { Vec::new() };
@@ -120,7 +123,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         node: NodeId::of_name(&config.name),
         name: config.name.clone(),
         bind: gossip_addr,
-        advertise: gossip_addr,
+        advertise: SocketAddr::new(config.announced(), config.gossip_port),
         cluster: config.cluster.clone(),
         join: seeds.into_iter().collect(),
         keyring,
@@ -133,7 +136,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let identity = Identity {
         id: NodeId::of_name(&config.name),
         name: config.name.clone(),
-        underlay: config.advertise,
+        underlay: config.announced(),
         version: VERSION.to_owned(),
     };
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
@@ -142,6 +145,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())
         .with_peers(peers::ranges())
+        .with_own_end(config.public_address.map(|_| config.advertise), config.wireguard_port)
         .with_ingress_subnet(config.ingress_subnet);
     node.recover(unknown_links);
     let (plane, plane_thread) = planes::start(
@@ -222,6 +226,10 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         questions::follow(shared.clone(), questions, ends.clone()),
     );
     parts.add("gossip", gossip_thread.run());
+    parts.add(
+        "gossip's tunnel",
+        sources::gossip::follow_tunnel(gossip.clone(), snapshots.clone(), ends.clone()),
+    );
     parts.add("the joining of members", join::follow(gossip.clone(), unresolved, ends.clone()));
     parts.add(
         "Docker",

@@ -17,6 +17,7 @@
 //! | GET `/v1/flows?limit=N&service=S` | | a list of [`portolan_plane::FlowView`], each with its `service` |
 //! | GET `/v1/trace?client=C&frontend=F` | | one [`TraceLine`] on each line, and empty lines, until one side closes the connection; see [`TraceClient`], [`TraceFrontend`] |
 //! | GET `/v1/explain?what=W` | | [`Explanation`] of a port, a service or a client |
+//! | GET, POST `/v1/encryption` | [`SwitchEncryption`] | [`EncryptionReport`], when all nodes have switched |
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/netcheck` | | a list of [`PeerRow`] |
 //! | GET `/v1/join` | | [`Joining`] |
@@ -26,6 +27,7 @@
 //! An error has a status of 400 or above and an [`ErrorBody`].
 
 mod diagnosis;
+mod encryption;
 mod trace;
 
 use std::{
@@ -40,6 +42,7 @@ pub use portolan_provider::TaskLocator;
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };
+pub use encryption::{EncryptionReport, SwitchEncryption, TunnelRow};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,
     TraceVerdict, TracedFrontend,
@@ -62,6 +65,9 @@ pub struct Status {
     pub node: String,
     /// The address at which other nodes reach it.
     pub advertise: IpAddr,
+    /// The address that they dial instead, if a router translates it.
+    #[serde(default)]
+    pub public_address: Option<IpAddr>,
     /// The version of the agent.
     pub version: String,
     /// `up`, `draining` or `leaving`.
@@ -78,6 +84,12 @@ pub struct Status {
     pub members: Vec<(String, usize)>,
     /// The encryption of gossip, with the key in use.
     pub encryption: String,
+    /// The encryption of the overlay, as in [`EncryptionReport::state`].
+    #[serde(default)]
+    pub overlay_encryption: String,
+    /// The same as [`EncryptionReport::unencrypted`].
+    #[serde(default)]
+    pub unencrypted: Vec<String>,
     /// The hash of all records, in hexadecimal. Nodes with the same records have the same hash.
     pub table_hash: String,
     /// The planes of this node.

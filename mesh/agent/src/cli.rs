@@ -6,6 +6,7 @@ mod args;
 mod ask;
 mod check;
 mod diagnosis;
+mod encryption;
 mod failure;
 mod join;
 mod keys;

@@ -40,6 +40,8 @@ pub struct Config {
     /// The address at which other nodes reach this one, for gossip and the overlay. A unicast
     /// address of this machine.
     pub advertise: IpAddr,
+    /// The address at which other nodes reach this one instead, because a router translates it into `advertise`.
+    pub public_address: Option<IpAddr>,
     /// The UDP and TCP port of gossip. Other nodes expect the same port, unless their `join` names
     /// another one.
     pub gossip_port: u16,
@@ -63,6 +65,8 @@ pub struct Config {
     pub http: SocketAddr,
     /// The UDP port of the overlay (VXLAN). It must be the same on every node.
     pub data_path_port: u16,
+    /// The UDP port of WireGuard, which is in use while the overlay is encrypted. Nodes may have different ones.
+    pub wireguard_port: u16,
     /// The subnet of the ingress network, if this node is the first of a cluster. With `None` the
     /// agent chooses one that no node uses. An existing cluster keeps its subnet.
     pub ingress_subnet: Option<Ipv4Network>,
@@ -100,6 +104,13 @@ pub struct Config {
     /// The highest number of connections and UDP flows that the relay carries at once. It refuses
     /// and counts further ones.
     pub max_connections: usize,
+}
+
+impl Config {
+    /// Returns the address that other nodes dial.
+    pub fn announced(&self) -> IpAddr {
+        self.public_address.unwrap_or(self.advertise)
+    }
 }
 
 /// The Docker engine to follow. Portolan serves the containers that it and its Swarm run.

@@ -9,6 +9,7 @@ mod catalog;
 mod causes;
 mod cbor;
 pub mod claims;
+mod encryption;
 mod id;
 mod ipv6;
 mod link;
@@ -22,6 +23,7 @@ mod standing;
 
 pub use catalog::Catalog;
 pub use causes::with_causes;
+pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};
 pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};

@@ -11,7 +11,7 @@ use ipnetwork::Ipv4Network;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{NetworkName, Protocol, Service, ServiceId, TaskId, cbor};
+use crate::{Encryption, NetworkName, Protocol, Service, ServiceId, TaskId, cbor};
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
 /// datagram.
@@ -133,6 +133,14 @@ pub struct Node {
     #[cbor(default)]
     #[serde(default)]
     pub unserved: Vec<(Protocol, u16)>,
+    /// The node's address on its link, if [`Self::underlay`] is one that a router translates.
+    #[n(10)]
+    #[serde(default)]
+    pub local: Option<IpAddr>,
+    /// The node's part in the encryption of the overlay. Agents that cannot encrypt publish none.
+    #[n(11)]
+    #[serde(default)]
+    pub encryption: Option<Encryption>,
 }
 
 impl Node {

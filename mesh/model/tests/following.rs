@@ -71,6 +71,8 @@ fn node() -> impl Strategy<Value = Record> {
             peers: Vec::new(),
             max_records: None,
             unserved: Vec::new(),
+            local: None,
+            encryption: None,
         })
     })
 }

@@ -30,6 +30,8 @@ fn node(name: &str, state: NodeState) -> Record {
         peers: Vec::new(),
         max_records: None,
         unserved: Vec::new(),
+        local: None,
+        encryption: None,
     })
 }
 

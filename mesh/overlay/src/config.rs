@@ -8,8 +8,12 @@ pub const DEFAULT_PORT: u16 = 4789;
 /// The configuration of an [`Overlay`](crate::Overlay).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The address from which the node sends VXLAN packets. The node's record contains the same address.
+    /// The address from which the node sends VXLAN packets.
     pub underlay: IpAddr,
+    /// The address into which a router translates that one (1:1 NAT).
+    pub public_address: Option<IpAddr>,
+    /// A TCP port that other nodes may reach through the tunnel of encryption, besides VXLAN.
+    pub gossip_port: Option<u16>,
     /// The UDP port of VXLAN packets, the same on all nodes.
     pub data_path_port: u16,
     /// An address that the node gets on its loopback link. Containers on any bridge can reach the node there. If `nft`

@@ -11,7 +11,7 @@ use portolan_model::{
     Snapshot, claims,
 };
 
-use crate::{AttachEndpoint, names, nft};
+use crate::{AttachEndpoint, Tunnel, names, nft};
 
 /// The desired state of a node's overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(crate) struct Desired {
     pub(crate) networks: BTreeMap<u32, DesiredNetwork>,
     /// The underlay addresses of the other members, including those that are away.
     pub(crate) members: BTreeSet<IpAddr>,
+    /// The tunnel that encrypts the packets between nodes.
+    pub(crate) tunnel: Tunnel,
 }
 
 /// One network on this node.
@@ -55,6 +57,8 @@ pub(crate) enum SliceLocation {
         gateway: Ipv4Addr,
         /// The other node's underlay address.
         underlay: IpAddr,
+        /// The source and the destination of VXLAN packets, if these are encrypted.
+        tunnel: Option<(Option<Ipv4Addr>, Ipv4Addr)>,
     },
 }
 
@@ -69,12 +73,15 @@ pub(crate) struct Conflict {
 
 impl Desired {
     pub(crate) fn new(snapshot: &Snapshot) -> Self {
+        let tunnel = Tunnel::new(snapshot);
         let networks = snapshot
             .own_networks()
             // A network with problems has the same VNI or addresses as an older one. A node has room for only one of
             // them.
             .filter(|(view, _)| view.problems.is_empty())
-            .map(|(view, gateway)| (view.network.vni, DesiredNetwork::new(snapshot, view, gateway)))
+            .map(|(view, gateway)| {
+                (view.network.vni, DesiredNetwork::new(snapshot, &tunnel, view, gateway))
+            })
             .collect();
         let members = snapshot
             .nodes
@@ -83,7 +90,7 @@ impl Desired {
             .filter(|(id, _)| **id != snapshot.me)
             .map(|(_, node)| node.underlay)
             .collect();
-        Self { networks, members }
+        Self { networks, members, tunnel }
     }
 
     /// Returns minimal networks for a task that is attached before its networks are reconciled. They have a gateway,
@@ -103,7 +110,7 @@ impl Desired {
             };
             (endpoint.vni, network)
         });
-        Self { networks: networks.collect(), members: BTreeSet::new() }
+        Self { networks: networks.collect(), ..Self::default() }
     }
 
     /// Removes the places that contain an address of the node outside the overlay, or another node's underlay address.
@@ -133,7 +140,7 @@ impl Desired {
 }
 
 impl DesiredNetwork {
-    fn new(snapshot: &Snapshot, view: &NetworkView, gateway: Ipv4Addr) -> Self {
+    fn new(snapshot: &Snapshot, tunnel: &Tunnel, view: &NetworkView, gateway: Ipv4Addr) -> Self {
         let name = &view.network.name;
         let mut network = Self {
             name: name.clone(),
@@ -155,10 +162,10 @@ impl DesiredNetwork {
             .filter(|ip| network.addresses().any(|own| own == *ip))
             .collect();
         for (node, slices) in &view.slices {
-            let Some(place) = place(snapshot, view, node) else {
+            let Some(place) = place(snapshot, tunnel, view, node) else {
                 continue;
             };
-            if let SliceLocation::Remote { gateway, underlay } = place {
+            if let SliceLocation::Remote { gateway, underlay, .. } = place {
                 let mac = names::vxlan_mac(underlay);
                 network.neighbours.insert(gateway, mac);
             }
@@ -166,7 +173,8 @@ impl DesiredNetwork {
             network.places.extend(slices);
         }
         network.places.extend(
-            tasks_outside_slices(snapshot, view).map(|(ip, place)| (Ipv4Network::from(ip), place)),
+            tasks_outside_slices(snapshot, tunnel, view)
+                .map(|(ip, place)| (Ipv4Network::from(ip), place)),
         );
         network
     }
@@ -244,16 +252,26 @@ fn processes(snapshot: &Snapshot, network: &NetworkName) -> impl Iterator<Item =
 }
 
 /// Returns the location of a node's slices; `None` until the node and its gateway are known.
-fn place(snapshot: &Snapshot, view: &NetworkView, node: &NodeId) -> Option<SliceLocation> {
+fn place(
+    snapshot: &Snapshot,
+    tunnel: &Tunnel,
+    view: &NetworkView,
+    node: &NodeId,
+) -> Option<SliceLocation> {
     if *node == snapshot.me {
         return Some(SliceLocation::Local);
     }
-    Some(SliceLocation::Remote { gateway: view.gateway(node)?, underlay: snapshot.underlay(node)? })
+    Some(SliceLocation::Remote {
+        gateway: view.gateway(node)?,
+        underlay: snapshot.underlay(node)?,
+        tunnel: tunnel.way_to(node),
+    })
 }
 
 /// Returns the tasks whose addresses are not in their node's slices, for example because Docker's IPAM assigned them.
 fn tasks_outside_slices(
     snapshot: &Snapshot,
+    tunnel: &Tunnel,
     view: &NetworkView,
 ) -> impl Iterator<Item = (Ipv4Addr, SliceLocation)> {
     snapshot.tasks.values().filter_map(move |task| {
@@ -266,7 +284,7 @@ fn tasks_outside_slices(
         let mut slices = view.slices.get(&task.node).into_iter().flatten();
         let stray =
             view.network.subnet.contains(ip) && !slices.any(|slice| slice.prefix.contains(ip));
-        stray.then_some((ip, place(snapshot, view, &task.node)?))
+        stray.then_some((ip, place(snapshot, tunnel, view, &task.node)?))
     })
 }
 

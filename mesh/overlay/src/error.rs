@@ -94,6 +94,19 @@ pub enum OverlayError {
         #[source]
         source: NetlinkError,
     },
+    /// The kernel has no WireGuard links. The node sends nothing that has to be encrypted.
+    #[error(
+        "this kernel has no WireGuard; run `modprobe wireguard`, or install a kernel with CONFIG_WIREGUARD"
+    )]
+    NoWireGuard,
+    /// The WireGuard link could not be set up because its UDP port is in use.
+    #[error(
+        "UDP port {0} is in use by another program; give WireGuard another port with --wireguard-port"
+    )]
+    TunnelPortInUse(u16),
+    /// The kernel gave no random bytes for a key.
+    #[error("the kernel gave no random bytes")]
+    Random(#[source] io::Error),
     /// A slice contains an address that the node needs outside the overlay. The node routes the rest of the network,
     /// but not this slice.
     #[error(

@@ -9,6 +9,8 @@
 //! the node. Packet filters ([`Counters`]) keep the networks apart, protect the node's own addresses, and restrict which
 //! addresses a task can reach and send from.
 //!
+//! With encryption, the other end of the VXLAN tunnel is an address behind a WireGuard link ([`Tunnel`]).
+//!
 //! The desired state is a pure function of the snapshot. A pass compares it with the kernel and changes only what
 //! differs. After a restart an [`Overlay`] therefore adopts the existing objects, and no packet is lost.
 //!
@@ -48,34 +50,19 @@ mod ranges;
 mod repair;
 mod sandboxes;
 mod settings;
+mod tasks;
 mod tracked;
+mod tunnel;
 mod underlay;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
-    ops::Bound::{Excluded, Unbounded},
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{Card, INGRESS_VNI, Snapshot, TaskId};
+use portolan_model::{Card, NodeId, Snapshot, Stage, TUNNEL_RANGE, TaskId};
 
-use crate::{
-    alias::Alias,
-    desired::{Desired, DesiredNetwork},
-    error::Doing,
-    gate::Gate,
-    links::Settings,
-    names::Role,
-    netlink::{Address, Link, Netlink},
-    packet_filter::{
-        PacketFilter,
-        rules::{Open, Rules},
-        senders,
-    },
-    ranges::Ranges,
-    underlay::{FALLBACK_MTU, Underlay},
-};
 pub use crate::{
     attach::{AttachEndpoint, Attachment, PortRange},
     changes::{Changes, Looks},
@@ -83,6 +70,7 @@ pub use crate::{
     connections::abort_connections,
     error::{Failure, OverlayError},
     left::LeftLink,
+    names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::NetlinkError,
     netns::{NetnsRef, processes},
     nft::{
@@ -93,13 +81,33 @@ pub use crate::{
     node_network::NodeNetwork,
     packet_filter::Counters,
     plug::Plug,
-    probe::{PROBE_PORT, probe_socket},
+    probe::{PROBE_PORT, probe_socket, vxlan_datagram},
     sandboxes::{DOCKER_SANDBOXES, on_docker_overlays},
     tracked::forget_udp_flows,
+    tunnel::{Tunnel, TunnelPeer},
+};
+use crate::{
+    desired::{Desired, DesiredNetwork},
+    error::Doing,
+    gate::Gate,
+    links::Settings,
+    netlink::{Address, Link, Netlink},
+    packet_filter::{
+        PacketFilter,
+        rules::{Open, Rules},
+        senders,
+        tunnel::TunnelRules,
+    },
+    ranges::Ranges,
+    tunnel::TunnelLink,
+    underlay::{FALLBACK_MTU, FALLBACK_TUNNEL_MTU, OVERHEAD_V4, Underlay},
 };
 
 /// The minimum MTU of a link that has IPv6 (RFC 8200, section 5).
 const IPV6_MIN_MTU: u32 = 1280;
+
+/// The object of a [`Failure`] that concerns the tunnel of encryption.
+pub const ENCRYPTION: &str = "encryption";
 
 /// The overlay of this node.
 #[derive(Debug)]
@@ -107,7 +115,15 @@ pub struct Overlay {
     config: Config,
     netlink: Netlink,
     filter: PacketFilter,
+    /// The MTU of the overlay's links.
     mtu: u32,
+    /// The same without encryption.
+    plain_mtu: u32,
+    /// The MTU of the WireGuard link.
+    tunnel_mtu: u32,
+    /// The tunnel, as it was last requested.
+    tunnel: Tunnel,
+    tunnel_link: TunnelLink,
     problems: Vec<String>,
     /// Failures to follow a change of the underlay's MTU or of the node's addresses, worded for the user.
     follow_errors: Vec<String>,
@@ -146,6 +162,10 @@ impl Overlay {
             netlink: Netlink::open().map_err(OverlayError::Open)?,
             filter: PacketFilter::new(nft::PROGRAM, config.node_address),
             mtu: FALLBACK_MTU,
+            plain_mtu: FALLBACK_MTU,
+            tunnel_mtu: FALLBACK_TUNNEL_MTU,
+            tunnel: Tunnel::default(),
+            tunnel_link: TunnelLink::default(),
             problems: Vec::new(),
             follow_errors: Vec::new(),
             known: BTreeMap::new(),
@@ -163,7 +183,8 @@ impl Overlay {
             config,
         };
         overlay.refresh()?;
-        overlay.attached = count(&overlay.links()?);
+        let links = overlay.links()?;
+        (overlay.attached, overlay.tunnel_link) = (count(&links), TunnelLink::adopt(&links));
         Ok(overlay)
     }
 
@@ -176,6 +197,8 @@ impl Overlay {
             Ok(seen) => seen,
             Err(error) => return vec![failure("overlay", error)],
         };
+        let mut desired = Desired::new(snapshot);
+        self.tunnel.clone_from(&desired.tunnel);
         let underlay = self.observe(&links, &addresses);
         self.gate.doubt();
         // Links that an earlier version of Portolan created occupy the UDP port. They forward packets until the
@@ -183,7 +206,6 @@ impl Overlay {
         if underlay.outdated && !snapshot.synced {
             return Vec::new();
         }
-        let mut desired = Desired::new(snapshot);
         let mut failures: Vec<_> = desired
             .remove_conflicts(&underlay.addresses)
             .into_iter()
@@ -225,6 +247,14 @@ impl Overlay {
         if let Err(error) = settings::allow_route_lookups(true) {
             failures.push(failure("routes of the node", error));
         }
+        // The tunnel comes before the routes that lead into it, and goes after them.
+        let has_tunnel = self.tunnel.setting.stage.has_tunnel();
+        if has_tunnel {
+            let (kernel, wanted) = ((&*links, &*addresses), (&self.tunnel, self.tunnel_mtu));
+            let ensured =
+                self.tunnel_link.ensure(&mut self.netlink, kernel, wanted, snapshot.synced);
+            failures.extend(ensured.err().map(|error| failure(ENCRYPTION, error)));
+        }
         let settings = self.settings();
         failures.extend(self.upsert(&links, &desired));
         self.programmed = desired.networks.keys().copied().collect();
@@ -240,10 +270,15 @@ impl Overlay {
         }
         if snapshot.synced {
             let known = desired.networks.keys().filter_map(|vni| self.known.get(vni));
-            self.subnets = Some(known.flat_map(DesiredNetwork::subnets).collect());
+            let subnets = known.flat_map(DesiredNetwork::subnets);
+            self.subnets = Some(subnets.chain(has_tunnel.then_some(TUNNEL_RANGE)).collect());
             failures.extend(self.set_rules().err().map(|error| failure("routing rules", error)));
             failures.extend(program::remove(&mut self.netlink, &links, settings, &desired));
             failures.extend(self.update_task_routes());
+            if !has_tunnel {
+                let removed = self.tunnel_link.remove(&mut self.netlink, &links);
+                failures.extend(removed.err().map(|error| failure(ENCRYPTION, error)));
+            }
         }
         failures
     }
@@ -266,62 +301,27 @@ impl Overlay {
         let settings = self.settings();
         let mut differences = program::compare(&mut self.netlink, settings, &desired)?;
         differences.extend(self.filter.difference());
+        differences.extend(tunnel::compare(&self.links()?, &desired.tunnel)?);
         Ok(differences)
     }
 
-    /// Connects a network namespace to the given networks and disconnects it from all others. A repeated call repairs
-    /// what differs.
-    ///
-    /// On the ingress network, a task's answers to clients outside leave through the overlay, whatever other links the
-    /// task has. If the task gets another link later, call this again.
-    ///
-    /// # Errors
-    /// After an error, no veth pair remains that this call created.
-    pub fn attach(&mut self, request: &Attachment) -> Result<(), OverlayError> {
-        let failures = self.prepare(&request.endpoints)?;
-        // If the bridge could not be created, that error says more than the missing bridge.
-        let addresses =
-            attach::attach(&mut self.netlink, &mut self.filter, self.mtu, request, &self.known)
-                .map_err(|error| failures.into_iter().next().map_or(error, |f| f.error))?;
-        self.attached.insert(request.id.clone(), request.endpoints.len());
-        self.addresses.insert(request.id.clone(), addresses);
-        Ok(())
+    /// Returns the public key of the node's WireGuard link, while it has one.
+    pub const fn tunnel_key(&self) -> Option<[u8; 32]> {
+        self.tunnel_link.key
     }
 
-    /// Creates a veth pair for a namespace that another program creates. Returns the name of the link that the other
-    /// program must move into the namespace. The other program also sets the addresses and routes there. The task
-    /// counts as attached from now on. A repeated call changes nothing until the link is moved. After that it creates
-    /// another pair.
-    ///
-    /// # Errors
-    /// After an error, no veth pair remains that this call created.
-    pub fn plug(&mut self, plug: &Plug) -> Result<String, OverlayError> {
-        let failures = self.prepare(std::slice::from_ref(&plug.endpoint))?;
-        let movable = plug::plug(&mut self.netlink, &mut self.filter, self.mtu, plug)
-            .map_err(|error| failures.into_iter().next().map_or(error, |f| f.error))?;
-        self.attached.insert(plug.id.clone(), 1);
-        Ok(movable)
+    /// Returns the largest packet that the overlay's links carry with encryption, in bytes.
+    pub const fn encrypted_mtu(&self) -> u32 {
+        self.tunnel_mtu - OVERHEAD_V4
     }
 
-    /// Disconnects a task's namespace from all its networks. Does nothing if the task is not attached.
+    /// Tries other endpoints of nodes that do not answer in the tunnel, and returns the state of the way to each node.
+    /// Call this every few seconds while the node has a [`Self::tunnel_key`].
     ///
     /// # Errors
-    /// Returns the first link that could not be removed. The others are removed.
-    pub fn detach(&mut self, id: &TaskId) -> Result<(), OverlayError> {
-        attach::detach(&mut self.netlink, id)?;
-        self.attached.remove(id);
-        self.addresses.remove(id);
-        Ok(())
-    }
-
-    /// Returns the tasks that had lost a link at the last call of [`Self::node_network`], most likely together with
-    /// their namespace. A task is returned until it is detached or attached again.
-    pub fn vanished(&self) -> BTreeSet<TaskId> {
-        let lost = self
-            .attached
-            .iter()
-            .filter(|(id, expected)| self.present.get(*id).is_none_or(|links| links < *expected));
-        lost.map(|(id, _)| id.clone()).collect()
+    /// Fails if the link cannot be read or changed.
+    pub fn follow_tunnel(&mut self) -> Result<BTreeMap<NodeId, TunnelPeer>, OverlayError> {
+        self.tunnel_link.follow(&self.tunnel)
     }
 
     /// Returns true if another program had changed the overlay's links or addresses at the last call of
@@ -357,12 +357,14 @@ impl Overlay {
             self.ranges.read(&mut self.netlink, &links);
         }
         self.present = count(&links);
-        self.needs_repair = repair::is_needed(&links, &addresses, &self.known, &self.programmed);
+        self.needs_repair = repair::is_needed(&links, &addresses, &self.known, &self.programmed)
+            || self.tunnel_link.is_damaged(&links, &addresses);
         let mut node_network = NodeNetwork::new(&links, &addresses, &self.known, &self.config);
         // Only the kernel knows which packets have passed IPsec.
-        if ipsec::protects_incoming().unwrap_or(true) {
+        if self.tunnel.setting.stage == Stage::On || ipsec::protects_incoming().unwrap_or(true) {
             node_network.tunnel = None;
         }
+        node_network.encryption.clone_from(&self.tunnel);
         node_network.resolver = self.config.node_address;
         let subnets = node_address::container_subnets(&links, &addresses, self.config.underlay);
         node_network.containers.extend(subnets);
@@ -418,6 +420,7 @@ impl Overlay {
                 let nothing = Desired::default();
                 let failures = program::remove(&mut self.netlink, &links, settings, &nothing);
                 errors.extend(failures.into_iter().map(|failure| failure.error));
+                errors.extend(self.tunnel_link.remove(&mut self.netlink, &links).err());
             }
             Err(error) => errors.push(error),
         }
@@ -444,53 +447,19 @@ impl Overlay {
         problems.chain(self.filter.problems()).collect()
     }
 
-    /// Reads the addresses of the next task in turn, because the kernel does not report changes in other namespaces.
-    fn read_next(&mut self, links: &[Link]) {
-        let after = self.last_read.as_ref().map_or(Unbounded, Excluded);
-        let mut later = self.addresses.range::<TaskId, _>((after, Unbounded));
-        let next = later.next().or_else(|| self.addresses.iter().next());
-        self.last_read = next.map(|(task, _)| task.clone());
-        let Some(task) = &self.last_read else { return };
-        let mut aliases = links.iter().filter_map(Alias::of);
-        let alias = aliases.find(|alias| alias.task == *task);
-        // A namespace that cannot be entered now is disappearing, or is read next time.
-        if let Some(addresses) = alias.and_then(|alias| inside::addresses_of(&alias)) {
-            self.addresses.insert(task.clone(), addresses);
-        }
-    }
-
-    /// Updates the routes of the tasks on the ingress network after nodes came or left.
-    fn update_task_routes(&mut self) -> Vec<Failure> {
-        const TASKS: &str = "routes of tasks";
-        let Some(ingress) = self.known.get(&INGRESS_VNI) else {
-            return Vec::new();
-        };
-        let ranges = ingress.used_ranges();
-        if self.task_routes == ranges {
-            return Vec::new();
-        }
-        let links = match self.netlink.links().doing("list", || "links".into()) {
-            Ok(links) => links,
-            Err(error) => return vec![failure(TASKS, error)],
-        };
-        let tasks = links.iter().filter_map(Alias::of);
-        let tasks = tasks.filter(|alias| alias.network == ingress.name);
-        let errors = tasks.filter_map(|alias| inside::update_routes(&alias, ingress).err());
-        let failures: Vec<_> = errors.map(|error| failure(TASKS, error)).collect();
-        if failures.is_empty() {
-            self.task_routes = ranges;
-        }
-        failures
-    }
-
     /// Returns the packet filter for networks that are known. Other members and the node's own processes are missing.
     fn filter_rules(&self, vnis: BTreeSet<u32>) -> Rules {
         let known = || vnis.iter().filter_map(|vni| Some((*vni, self.known.get(vni)?)));
         let gateways = known().map(|(_, network)| network.gateway);
+        let stage = self.tunnel.setting.stage;
         Rules {
             port: if self.port_taken { 0 } else { self.config.data_path_port },
             node_address: self.config.node_address,
-            members: BTreeSet::from([self.config.underlay]),
+            members: self.tunnel.addresses().chain([self.config.underlay]).collect(),
+            tunnel: stage.has_tunnel().then_some(TunnelRules {
+                gossip_port: self.config.gossip_port,
+                is_required: stage == Stage::On,
+            }),
             networks: known().map(|(vni, network)| (vni, network.subnets().collect())).collect(),
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
@@ -513,36 +482,12 @@ impl Overlay {
     }
 
     fn settings(&self) -> Settings {
-        Settings { underlay: self.config.underlay, port: self.config.data_path_port, mtu: self.mtu }
+        let Config { underlay, public_address, data_path_port: port, .. } = self.config;
+        Settings { underlay, announced: public_address.unwrap_or(underlay), port, mtu: self.mtu }
     }
 
     fn links(&mut self) -> Result<Vec<Link>, OverlayError> {
         self.netlink.links().doing("list", || "links".into())
-    }
-
-    /// Sets up the networks of a task that is attached before the next pass.
-    fn prepare(&mut self, endpoints: &[AttachEndpoint]) -> Result<Vec<Failure>, OverlayError> {
-        let (links, addresses) = self.dump()?;
-        let underlay = self.observe(&links, &addresses);
-        // Keep the networks that are known from a snapshot: the task's description contains less.
-        for (vni, network) in Desired::minimal(endpoints.iter()).networks {
-            self.known.entry(vni).or_insert(network);
-        }
-        links::set_groups(&mut self.netlink, &links)?;
-        // The next pass completes the rules.
-        let bridges = links.iter().filter_map(|link| match names::role(&link.name)? {
-            Role::Bridge(vni) => Some(vni),
-            Role::Vxlan | Role::Outdated => None,
-        });
-        let vnis = bridges.chain(endpoints.iter().map(|endpoint| endpoint.vni)).collect();
-        let rules = self.filter_rules(vnis).sparing(&underlay.addresses);
-        self.filter.add_networks(rules)?;
-        let new = endpoints.iter().filter(|endpoint| {
-            let bridge = names::bridge(endpoint.vni);
-            links.iter().all(|link| link.name != bridge)
-        });
-        let desired = Desired::minimal(new);
-        Ok(self.upsert(&links, &desired))
     }
 
     fn upsert(&mut self, links: &[Link], desired: &Desired) -> Vec<Failure> {
@@ -569,7 +514,10 @@ impl Overlay {
     fn observe(&mut self, links: &[Link], addresses: &[Address]) -> Underlay {
         let seen = Underlay::new(links, addresses, &self.config);
         // If the underlay address disappears for a moment, the MTU stays.
-        self.mtu = seen.mtu.unwrap_or(self.mtu);
+        self.plain_mtu = seen.mtu.unwrap_or(self.plain_mtu);
+        self.tunnel_mtu = seen.tunnel_mtu.unwrap_or(self.tunnel_mtu);
+        let encrypts = self.tunnel.setting.stage.encrypts();
+        self.mtu = if encrypts { self.encrypted_mtu() } else { self.plain_mtu };
         self.problems.clone_from(&seen.problems);
         self.port_taken = seen.port_taken;
         self.filter.has_bridge |= links.iter().any(|link| link.kind == netlink::Kind::Bridge);

@@ -20,6 +20,8 @@ const ADD: &str = "add";
 pub(crate) struct Settings {
     /// The node's own address on the underlay.
     pub(crate) underlay: IpAddr,
+    /// The address by which other nodes know this one.
+    pub(crate) announced: IpAddr,
     /// The UDP port of VXLAN.
     pub(crate) port: u16,
     /// The MTU of all links, in bytes.
@@ -72,7 +74,7 @@ pub(crate) fn ensure_vxlan(
     }
     let mut others = present.iter().filter(|link| !is_stale(link));
     let old = others.find(|link| link.name == names::VXLAN);
-    let mac = names::vxlan_mac(settings.underlay);
+    let mac = names::vxlan_mac(settings.announced);
     ensure_link(netlink, old, names::VXLAN, kind, settings.mtu, mac)
         .map_err(|error| explain(error, settings.port))
 }
@@ -123,12 +125,7 @@ fn ensure_link(
         Some(_) => {
             return Err(OverlayError::NameTaken {
                 name: name.to_owned(),
-                expected: match kind {
-                    Kind::Bridge => "bridge",
-                    Kind::Vxlan { .. } | Kind::Veth | Kind::Tap | Kind::Vrf | Kind::Other => {
-                        "VXLAN link"
-                    }
-                },
+                expected: if kind == Kind::Bridge { "bridge" } else { "VXLAN link" },
             });
         }
         None => {

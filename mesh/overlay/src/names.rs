@@ -4,7 +4,8 @@
 //! |---|---|
 //! | bridge of a network | `ptbr<vni>` |
 //! | VXLAN link of all networks | `ptvx` |
-//! | group of these links | [`LINK_GROUP`] |
+//! | WireGuard link that carries its packets | `ptvxwg` |
+//! | group of the bridges and the VXLAN link | [`LINK_GROUP`] |
 //! | the gate's veth pair | `ptg0`, and its far end `ptg1` |
 //! | VXLAN link of one network, created by earlier builds | `ptvx<vni>` |
 //! | node's end of a task's veth pair | `ptv` and 12 hex digits, a hash of task and network |
@@ -42,12 +43,16 @@ const MAX_VNI: u32 = (1 << 24) - 1;
 /// The prefix of the names of bridges.
 pub(crate) const BRIDGE: &str = "ptbr";
 /// The VXLAN link of all networks.
-pub(crate) const VXLAN: &str = "ptvx";
+pub const VXLAN: &str = "ptvx";
 /// The ends of the gate: the one to which the kernel forwards packets, and the one with the fast path's program.
 pub(crate) const GATE: &str = "ptg0";
 pub(crate) const GATE_FAR_END: &str = "ptg1";
 /// The metric of the routes to the gate. The routes of networks have their VNI, which is smaller.
 pub(crate) const GATE_METRIC: u32 = MAX_VNI + 1;
+/// The WireGuard link. Its name begins with that of the VXLAN link, so that the exceptions in other programs' firewalls match it too.
+pub const TUNNEL: &str = "ptvxwg";
+/// The metric of the route into that link. The next one is that of the route which takes over if the link is down.
+pub(crate) const TUNNEL_METRIC: u32 = GATE_METRIC + 1;
 const HOST_END: &str = "ptv";
 const MOVABLE_END: &str = "ptp";
 const TASK_END: &str = "pt";

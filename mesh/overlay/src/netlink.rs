@@ -11,6 +11,7 @@ mod port;
 mod raw;
 mod route;
 mod rule;
+pub(crate) mod wireguard;
 
 use std::{fmt, io, net::IpAddr};
 
@@ -121,7 +122,11 @@ const RECEIVE_BYTES: usize = 64 * 1024;
 impl Netlink {
     /// Opens a socket in the namespace of the calling thread.
     pub(crate) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        Self::open_for(NETLINK_ROUTE)
+    }
+
+    fn open_for(protocol: isize) -> io::Result<Self> {
+        let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
         socket.set_ext_ack(true)?;

@@ -63,7 +63,9 @@ pub(crate) fn outside(links: &[Link], addresses: &[Address]) -> Vec<(String, IpA
     let leads_outside = |link: &&Link| {
         let mut ports = links.iter().filter(|port| port.master == Some(link.index));
         let is_uplink = |port: &Link| !matches!(port.kind, Kind::Veth | Kind::Tap);
-        link.framing != Framing::Loopback && (link.kind != Kind::Bridge || ports.any(is_uplink))
+        link.framing != Framing::Loopback
+            && link.name != names::TUNNEL
+            && (link.kind != Kind::Bridge || ports.any(is_uplink))
     };
     let link = |index| links.iter().find(|link| link.index == index).filter(leads_outside);
     let (single, others): (Vec<&Address>, Vec<_>) =

@@ -9,7 +9,7 @@ use ipnetwork::Ipv4Network;
 use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, SourceCheck, TaskId, TaskLink};
 
 use crate::{
-    Config,
+    Config, Tunnel,
     alias::Alias,
     desired::DesiredNetwork,
     names::{self, Role},
@@ -28,8 +28,12 @@ pub struct NodeNetwork {
     /// The links among them that have an address at which other machines may reach the node.
     pub uplinks: BTreeSet<String>,
     /// The one of these links on which other nodes' VXLAN packets arrive, and their UDP port. `None` if no link has the
-    /// node's underlay address, or if only the kernel may unpack them because the node uses IPsec.
+    /// node's underlay address, or if only the kernel may unpack them because the node uses IPsec, or if plain packets are refused.
     pub tunnel: Option<(String, u16)>,
+    /// The tunnel of encryption that the node's routes and filters use.
+    pub encryption: Tunnel,
+    /// True if a program marks the packets that come through that tunnel. The caller attaches it, and sets this.
+    pub has_stamps: bool,
     /// The links without Ethernet headers that have an address: tunnels such as `wg0` and `ppp0`.
     pub without_ethernet: BTreeSet<String>,
     /// The way in which the kernel treats packets from the links in `outside` and `without_ethernet`.
@@ -84,7 +88,10 @@ impl NodeNetwork {
             .map(|link| (link.name.clone(), config.data_path_port));
         let elsewhere = addresses.iter().filter(|address| {
             let link = by_index.get(&address.link);
-            is_own(address.ip) && link.is_none_or(|link| names::role(&link.name).is_none())
+            is_own(address.ip)
+                && link.is_none_or(|link| {
+                    names::role(&link.name).is_none() && link.name != names::TUNNEL
+                })
         });
         node_network.own.extend(elsewhere.map(|address| address.ip));
         let vxlan = links.iter().find(|link| link.name == names::VXLAN);
@@ -131,7 +138,8 @@ impl NodeNetwork {
 fn is_outside(link: &Link, by_index: &BTreeMap<u32, &Link>) -> bool {
     let ours = names::role(&link.name).is_some()
         || names::is_host_end(&link.name)
-        || names::is_gate(&link.name);
+        || names::is_gate(&link.name)
+        || link.name == names::TUNNEL;
     let master = link.master.and_then(|index| by_index.get(&index));
     let port = master.is_some_and(|master| master.kind != Kind::Vrf);
     link.up && !ours && !port && link.kind != Kind::Vrf

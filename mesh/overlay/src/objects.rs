@@ -65,15 +65,21 @@ impl Objects {
                 let link = links.bridge;
                 Some((to.into(), Hop::Link { link, source }))
             }
-            SliceLocation::Remote { gateway, underlay: remote } => {
+            SliceLocation::Remote { gateway, underlay: remote, tunnel } => {
+                let (local, remote) = match tunnel {
+                    Some((local, remote)) => (local.map(IpAddr::V4), remote.into()),
+                    // If a node has several addresses, the other nodes accept only this one.
+                    None => {
+                        (Some(underlay).filter(|own| own.is_ipv4() == remote.is_ipv4()), remote)
+                    }
+                };
                 let hop = Hop::Tunnel {
                     link: links.vxlan?,
                     gateway: gateway.into(),
                     source,
                     vni,
                     remote,
-                    // If a node has several addresses, the other nodes accept only this one.
-                    local: Some(underlay).filter(|own| own.is_ipv4() == remote.is_ipv4()),
+                    local,
                 };
                 Some((to.into(), hop))
             }
@@ -103,7 +109,7 @@ impl Objects {
         let mut gateways = BTreeMap::new();
         for route in netlink.routes(Family::V4).doing("list", || "routes".into())? {
             let vni = match route.table {
-                MAIN_TABLE => Some(route.metric).filter(|metric| *metric != names::GATE_METRIC),
+                MAIN_TABLE => Some(route.metric).filter(|metric| *metric < names::GATE_METRIC),
                 table => names::vni_of_table(table),
             };
             if let Some(vni) = vni {

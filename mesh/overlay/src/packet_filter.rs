@@ -7,6 +7,7 @@ mod exceptions;
 mod mask;
 pub(crate) mod rules;
 pub(crate) mod senders;
+pub(crate) mod tunnel;
 
 use std::{
     collections::BTreeSet,
@@ -312,7 +313,7 @@ impl PacketFilter {
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let blocking_chains = self.blocking_chains.iter().map(|(chain, error)| {
             format!(
-                "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx, with firewalld by `firewall-cmd --permanent --zone=trusted --add-interface=ptbr+ --add-interface=ptvx` and `firewall-cmd --reload`"
+                "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx, with firewalld by `firewall-cmd --permanent --zone=trusted --add-interface=ptbr+ --add-interface=ptvx+` and `firewall-cmd --reload`"
             )
         });
         let restore_error = self.restore_error.iter().map(|error| {

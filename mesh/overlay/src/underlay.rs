@@ -18,6 +18,8 @@ pub(crate) struct Underlay {
     /// The largest packet that fits into a VXLAN packet on the underlay, in bytes; `None` while no link has the node's
     /// underlay address.
     pub(crate) mtu: Option<u32>,
+    /// The largest packet that fits into a WireGuard packet there; `None` in the same case.
+    pub(crate) tunnel_mtu: Option<u32>,
     /// The node's IPv4 addresses outside the overlay.
     pub(crate) addresses: BTreeSet<Ipv4Addr>,
     /// Problems that disturb the overlay, worded for the user.
@@ -31,10 +33,12 @@ pub(crate) struct Underlay {
 }
 
 /// The size of the VXLAN, UDP, Ethernet and outer IP headers (RFC 7348, section 5).
-const OVERHEAD_V4: u32 = 50;
+pub(crate) const OVERHEAD_V4: u32 = 50;
 const OVERHEAD_V6: u32 = 70;
 /// The MTU while the underlay's is unknown. It fits an Ethernet link of 1500 bytes.
 pub(crate) const FALLBACK_MTU: u32 = 1500 - OVERHEAD_V6;
+/// The same for the WireGuard link.
+pub(crate) const FALLBACK_TUNNEL_MTU: u32 = 1408;
 /// The smallest packet size that every IPv4 host must accept (RFC 791, section 3.2).
 const MIN_MTU: u32 = 576;
 /// The greatest length of an IPv4 packet, a number of 16 bits.
@@ -67,6 +71,8 @@ impl Underlay {
         let roles = || links.iter().filter_map(|link| names::role(&link.name));
         Self {
             mtu,
+            tunnel_mtu: underlay_link(links, addresses, config.underlay)
+                .map(|link| tunnel_mtu(link, config.underlay)),
             port_taken,
             addresses: elsewhere
                 .filter_map(|address| match address.ip {
@@ -107,6 +113,12 @@ fn mtu(underlay: &Link, address: IpAddr) -> (u32, Option<String>) {
         )
     });
     (fits.clamp(MIN_MTU, MAX_MTU - overhead), problem)
+}
+
+/// WireGuard adds 32 bytes and the UDP and IP headers, and pads a packet to a multiple of 16 bytes.
+fn tunnel_mtu(underlay: &Link, address: IpAddr) -> u32 {
+    let overhead = if address.is_ipv4() { 60 } else { 80 };
+    (underlay.mtu.min(MAX_MTU).saturating_sub(overhead) / 16 * 16).max(MIN_MTU + OVERHEAD_V4)
 }
 
 /// Reports VXLAN links of other programs that hold the overlay's UDP port.
@@ -155,6 +167,8 @@ mod tests {
             data_path_port: 4789,
             node_address: None,
             resolver_port: None,
+            public_address: None,
+            gossip_port: None,
             vip_sockets: None,
         }
     }
@@ -179,6 +193,8 @@ mod tests {
         assert_eq!(mtu("fd77::11"), 1430);
         assert_eq!(mtu("10.78.0.11"), 8950);
         assert_eq!(mtu("127.0.0.1"), 65_485);
+        let tunnel = |ip| Underlay::new(&links, &addresses, &config(ip)).tunnel_mtu.unwrap();
+        assert_eq!([tunnel("10.77.0.11"), tunnel("fd77::11")], [1440, FALLBACK_TUNNEL_MTU]);
         let thin = Underlay::new(&links, &addresses, &config("10.79.0.11"));
         assert_eq!(thin.mtu, Some(576));
         assert!(thin.problems.iter().any(|p| p.contains("thin")));

@@ -298,8 +298,10 @@ impl Cluster {
         }
         // In a Swarm the agent gets these settings from the engine.
         if self.options.machines != Machines::Swarm {
-            let address = self.node(node).ipv4().to_string();
-            command.args(["--name", self.node(node).label(), "--advertise", &address]);
+            command.args(["--name", self.node(node).label()]);
+        }
+        if self.options.machines != Machines::Swarm && !given("--advertise") {
+            command.args(["--advertise", &self.node(node).ipv4().to_string()]);
             let others = (0..self.len()).filter(|i| *i != node).take(3);
             let join: Vec<_> = others.map(|i| self.node(i).ipv4().to_string()).collect();
             if !join.is_empty() {

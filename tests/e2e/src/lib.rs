@@ -13,6 +13,7 @@
 pub mod answers;
 mod cluster;
 pub mod installation;
+pub mod internet;
 mod kernel;
 mod plane;
 mod shared;

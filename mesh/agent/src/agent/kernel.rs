@@ -13,4 +13,5 @@ mod mailbox;
 mod nft;
 pub(super) mod overlay;
 pub(super) mod planes;
+mod stamps;
 mod swarm_mesh;

@@ -10,6 +10,7 @@ mod containers;
 mod declare;
 mod docker;
 mod driver;
+mod encryption;
 mod follow;
 pub(super) mod origin;
 mod recover;
@@ -76,6 +77,7 @@ pub(super) struct Node {
     max_records: u32,
     /// The first published ports at which clients cannot connect to this node.
     unserved: Vec<(Protocol, u16)>,
+    own_end: encryption::OwnEnd,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// True once the catalog is complete, so that a missing record means a removed one.
@@ -117,6 +119,7 @@ impl Node {
             port_limit: None,
             max_records: u32::MAX,
             unserved: Vec::new(),
+            own_end: encryption::OwnEnd::default(),
             synced_ms: None,
             settled: false,
             attach,
@@ -223,6 +226,7 @@ impl Node {
             self.rebuild(now_ms);
             self.settle(now_ms);
             let before = self.state.clone();
+            self.follow_encryption(now_ms);
             self.follow_docker(now_ms);
             self.follow_declarations(now_ms);
             self.trust_unchecked();
@@ -241,7 +245,10 @@ impl Node {
     /// milliseconds. Skips times up to the last refresh: their work is done, or waits for something
     /// other than time.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines().filter(|at| *at > self.refreshed_ms).min()
+        self.deadlines()
+            .chain(self.encryption_deadline_ms())
+            .filter(|at| *at > self.refreshed_ms)
+            .min()
     }
 
     /// Returns all records that this node publishes.
@@ -262,6 +269,8 @@ impl Node {
             peers: self.peers.clone(),
             max_records: Some(self.max_records),
             unserved: self.unserved.clone(),
+            local: self.own_end.local,
+            encryption: Some(self.encryption_record()),
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })

@@ -229,6 +229,7 @@ impl Runner {
         self.node.set_ipv6(!no_ipv6);
         self.node.set_ranges(ranges);
         self.report_unserved();
+        self.report_encryption();
         self.take_silence();
         self.node.settle_attachments();
         self.node.refresh(super::now_ms());
@@ -303,6 +304,19 @@ impl Runner {
                 && status.server != Server::Plane(PlaneKind::Ebpf)
         });
         self.node.set_unserved(unserved.map(|(frontend, _)| (frontend.protocol, frontend.port)));
+    }
+
+    /// Tells the node the key of its link, and the setting of encryption once all parts and the disk have it.
+    fn report_encryption(&mut self) {
+        let overlay = self.overlay.status().borrow().encryption.clone();
+        self.node.set_tunnel_key(overlay.key);
+        let planes = self.plane.status();
+        let fast_path = planes.borrow().as_ref().map(|planes| planes.fast.encryption);
+        if fast_path.is_some_and(|setting| setting.is_none_or(|setting| setting == overlay.applied))
+            && self.disk().unsaved().is_none()
+        {
+            self.node.set_encryption_applied(overlay.applied);
+        }
     }
 
     /// Returns true if other nodes may rely on this node's fast path, or `None` until that is

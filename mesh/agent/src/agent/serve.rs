@@ -9,4 +9,5 @@ pub(super) mod questions;
 mod readiness;
 mod records;
 mod trace;
+mod trial;
 pub(super) mod views;

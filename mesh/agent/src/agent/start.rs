@@ -100,6 +100,8 @@ pub(super) fn overlay_config(
 ) -> portolan_overlay::Config {
     portolan_overlay::Config {
         underlay: config.advertise,
+        public_address: config.public_address,
+        gossip_port: Some(config.gossip_port),
         data_path_port: config.data_path_port,
         node_address: config.dns_address,
         resolver_port: resolver_port(config),

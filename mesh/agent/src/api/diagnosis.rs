@@ -1,5 +1,7 @@
 //! The answers of the diagnostic commands: `explain`, `verify` and `netcheck`.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::{PortRow, ServiceRow, TaskRow};
@@ -24,6 +26,9 @@ pub struct ExplainedService {
     pub tasks: Vec<TaskRow>,
     /// The nodes, the one that was asked first.
     pub nodes: Vec<NodeService>,
+    /// True if its packets between nodes go through WireGuard.
+    #[serde(default)]
+    pub encrypted: bool,
 }
 
 /// A service on one node.
@@ -77,6 +82,9 @@ pub struct PeerRow {
     pub from: Arrived,
     /// The packets that arrive at the other node; `None` if it does not answer.
     pub to: Option<Arrived>,
+    /// The address to which WireGuard sends, while the overlay is encrypted.
+    #[serde(default)]
+    pub tunnel: Option<SocketAddr>,
     /// The problems with their remedies. Those that the other node sees begin with its name.
     pub problems: Vec<String>,
 }

@@ -5,7 +5,7 @@ use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
-use super::swarm::SwarmCommand;
+use super::{encryption::EncryptionArgs, swarm::SwarmCommand};
 use crate::{
     api::{TraceClient, TraceFrontend},
     config::Flags,
@@ -119,6 +119,9 @@ pub(crate) enum Command {
     /// Drain this node, or make it active again
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Show the encryption of the overlay, or switch it on all nodes
+    #[command(after_help = "Example: portolan encryption on")]
+    Encryption(EncryptionArgs),
     /// Leave the cluster and stop the agent
     #[command(after_help = "Example: portolan leave --clean")]
     Leave(LeaveArgs),

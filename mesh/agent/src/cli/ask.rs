@@ -13,7 +13,7 @@ use super::{
         ApplyArgs, Command, Format, KeysArgs, KeysCommand, Listing, LocatorArgs, NetnsArgs,
         NetworkCommand, NodeCommand, TaskCommand,
     },
-    diagnosis,
+    diagnosis, encryption,
     failure::Failure,
     join, keys, lists, print, status, support,
     table::Paint,
@@ -131,6 +131,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
             show(format, &row, |row| format!("{} is {}\n", row.name, row.state))
         }
+        Command::Encryption(args) => encryption::run(client, args).await,
         Command::Keys(args) => keys(client, args).await,
         Command::JoinToken(Listing { format }) => {
             let joining: Joining = client.get("/v1/join").await?;
@@ -238,7 +239,7 @@ async fn keys(client: &Client, args: KeysArgs) -> Result<(), Failure> {
 }
 
 /// Prints an answer as the agent gave it (JSON), or as a table.
-fn show<T: Serialize>(
+pub(super) fn show<T: Serialize>(
     format: Format,
     answer: &T,
     table: impl Fn(&T) -> String,

@@ -78,6 +78,8 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     if !row.ports.is_empty() || explained.nodes.iter().any(|node| !node.ports.is_empty()) {
         let _ = write!(text, "\n{}", nodes.render());
     }
+    let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
+    let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
     status::problems(text, &by_problem(explained), paint);
 }
 
@@ -143,6 +145,7 @@ pub(crate) fn peers(rows: &[PeerRow]) -> String {
         "GOSSIP UDP",
         "OVERLAY",
         "FULL SIZE",
+        "WIREGUARD",
     ]);
     for row in rows {
         let way = |arrives: fn(Arrived) -> bool| match (arrives(row.from), row.to.map(arrives)) {
@@ -160,6 +163,7 @@ pub(crate) fn peers(rows: &[PeerRow]) -> String {
             way(|arrived| arrived.gossip).to_owned(),
             way(|arrived| arrived.overlay).to_owned(),
             way(|arrived| arrived.full_size).to_owned(),
+            row.tunnel.map_or("off".to_owned(), |endpoint| endpoint.to_string()),
         ]);
     }
     let mut text = table.render();

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::table::{Paint, Table, duration, shorten};
+use super::{
+    encryption,
+    table::{Paint, Table, duration, shorten},
+};
 use crate::api::{DockerRow, PortRow, Status};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
@@ -23,9 +26,10 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     line(
         "Node",
         format!(
-            "{} at {}, {state} for {}, version {}",
+            "{} at {}{}, {state} for {}, version {}",
             status.node,
             status.advertise,
+            status.public_address.map(|public| format!(" behind {public}")).unwrap_or_default(),
             duration(status.uptime_s),
             status.version
         ),
@@ -52,7 +56,12 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         })
         .collect();
     line("Members", members.join(", "));
-    line("Encryption", status.encryption.clone());
+    // An agent of an earlier version does not say that it cannot encrypt the overlay.
+    let overlay = Some(status.overlay_encryption.as_str()).filter(|word| !word.is_empty());
+    line(
+        "Encryption",
+        format!("overlay {}; gossip {}", overlay.unwrap_or("off"), status.encryption),
+    );
     line("Table", status.table_hash.clone());
     let counts = status.counts;
     line(
@@ -84,6 +93,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         line("Pinned", format!("{pins}: {}", shorten(&status.pins, PINS)));
     }
     ports(&mut text, &status.ports, paint);
+    encryption::unencrypted(&mut text, &status.unencrypted, paint);
     problems(&mut text, &status.problems, paint);
     text
 }
@@ -214,6 +224,9 @@ mod tests {
             served_elsewhere: vec![],
             members: vec![("alive".into(), 2), ("suspect".into(), 1), ("down".into(), 0)],
             encryption: "key 0a1b2c3d".into(),
+            overlay_encryption: "on".into(),
+            unencrypted: vec![],
+            public_address: None,
             table_hash: "ff00".into(),
             planes: vec![PlaneRow {
                 plane: "relay".into(),

@@ -71,6 +71,8 @@ keys! {
         "The node's name, unique in the cluster [default: the host name]";
     Advertise: "advertise", Text, "IP",
         "The address at which other nodes reach this one [default: its only global address, IPv4 first]";
+    PublicAddress: "public_address", Text, "IP",
+        "The address that a router translates into this node's (1:1 NAT); other nodes dial it instead [default: none]";
     GossipPort: "gossip_port", Number, "PORT",
         "UDP and TCP port of gossip [default: 7946, or 7948 next to Docker]";
     Join: "join", List, "HOST[:PORT],...",
@@ -89,6 +91,8 @@ keys! {
         "Address of metrics, health checks and the status page [default: 127.0.0.1:7947]";
     DataPathPort: "data_path_port", Number, "PORT",
         "UDP port of the overlay, the same on all nodes [default: 4789, or 4799 next to Docker]";
+    WireguardPort: "wireguard_port", Number, "PORT",
+        "UDP port of WireGuard, for `portolan encryption on` [default: 7949]";
     IngressSubnet: "ingress_subnet", Text, "IP/BITS",
         "Subnet of the ingress network in a new cluster [default: 10.208.0.0/12, or another that no node uses]";
     Stack: "stack", List, "FILE",

@@ -88,6 +88,9 @@ impl Reader {
         Config {
             name,
             advertise,
+            public_address: self
+                .one(ConfigKey::PublicAddress, None, |text| value::unicast(text).map(Some))
+                .filter(|public| *public != advertise),
             gossip_port,
             join: self.join(gossip_port),
             key_file: self.one(ConfigKey::KeyFile, None, |text| {
@@ -101,6 +104,7 @@ impl Reader {
             socket: self.one(ConfigKey::Socket, DEFAULT_SOCKET.into(), value::socket),
             http: self.one(ConfigKey::Http, ([127, 0, 0, 1], 7947).into(), value::listen),
             data_path_port: self.one(ConfigKey::DataPathPort, ports.data_path, value::port),
+            wireguard_port: self.one(ConfigKey::WireguardPort, 7949, value::port),
             ingress_subnet: self
                 .one(ConfigKey::IngressSubnet, None, |text| value::subnet(text).map(Some)),
             stacks: self.stacks(machine),
@@ -140,6 +144,17 @@ impl Reader {
                 ),
                 "create a key with `portolan keygen FILE`, copy it to every node and name it with \
                  --key-file, or allow gossip without a key with --insecure",
+            );
+        }
+        if let Some(public) = config.public_address
+            && public.is_ipv4() != advertise.is_ipv4()
+        {
+            self.conflict(
+                &[ConfigKey::PublicAddress, Advertise],
+                format!(
+                    "{public} and the advertised address {advertise} are of different IP versions"
+                ),
+                "give the address that the router translates into the advertised one",
             );
         }
         if gossip_port == data_path_port {
@@ -229,7 +244,7 @@ impl Reader {
             return address;
         }
         // Further addresses of one interface serve other purposes, such as one that moves between machines. Some clouds
-        // also add a public address to a private one. The user has to choose then, because the overlay is not encrypted.
+        // also add a public address to a private one. The user has to choose then, because the overlay may not be encrypted.
         if let [(interface, first), others @ ..] = preferred.as_slice()
             && others
                 .iter()

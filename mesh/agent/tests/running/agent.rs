@@ -92,6 +92,8 @@ impl Agent {
             direct_server_return: false,
             bpf_dir: node.dir().join("bpf"),
             dns_upstream: Vec::new(),
+            public_address: None,
+            wireguard_port: 7949,
             dns_port: 53,
             dns_address: None,
             log_format: LogFormat::Text,

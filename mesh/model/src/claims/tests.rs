@@ -191,6 +191,8 @@ fn used(ranges: &[&str]) -> Snapshot {
             peers: Vec::new(),
             max_records: None,
             unserved: Vec::new(),
+            local: None,
+            encryption: None,
         });
         catalog.set_owner(NodeId::of_name(&format!("n{i}")), true, [node]);
     }

@@ -38,6 +38,8 @@ fn world() -> Snapshot {
             peers: Vec::new(),
             max_records: None,
             unserved: Vec::new(),
+            local: None,
+            encryption: None,
         };
         world.nodes.insert(id(n), Arc::new(node));
     }
@@ -90,7 +92,7 @@ fn task(world: &mut Snapshot, n: u8, address: &str, mac: bool) {
 }
 
 fn there(n: u8, gateway: &str) -> SliceLocation {
-    SliceLocation::Remote { gateway: ip(gateway), underlay: underlay(n) }
+    SliceLocation::Remote { gateway: ip(gateway), underlay: underlay(n), tunnel: None }
 }
 
 fn ingress(world: &Snapshot) -> DesiredNetwork {

@@ -32,6 +32,7 @@ pub(crate) enum Kind {
     Tap,
     /// A routing domain. Its members are routed links, not ports.
     Vrf,
+    WireGuard,
     Other,
 }
 
@@ -114,6 +115,7 @@ impl NewLink<'_> {
                     InfoVxlan::CollectMetadata(external),
                 ])),
             ],
+            Kind::WireGuard => vec![LinkInfo::Kind(InfoKind::Wireguard)],
             Kind::Veth | Kind::Tap | Kind::Vrf | Kind::Other => {
                 let mut info = vec![LinkInfo::Kind(InfoKind::Veth)];
                 if let Some(peer) = &self.peer {
@@ -178,6 +180,7 @@ fn kind_of(info: &[LinkInfo]) -> Kind {
             LinkInfo::Kind(InfoKind::Veth) => return Kind::Veth,
             LinkInfo::Kind(InfoKind::Tun) => return Kind::Tap,
             LinkInfo::Kind(InfoKind::Vrf) => return Kind::Vrf,
+            LinkInfo::Kind(InfoKind::Wireguard) => return Kind::WireGuard,
             LinkInfo::Data(InfoData::Vxlan(data)) => {
                 let port = data.iter().find_map(|d| match d {
                     InfoVxlan::Port(port) => Some(*port),

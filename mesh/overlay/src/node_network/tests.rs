@@ -59,6 +59,8 @@ fn node_network(links: &[Link], addresses: &[Address]) -> NodeNetwork {
         data_path_port: 4789,
         node_address: None,
         resolver_port: None,
+        public_address: None,
+        gossip_port: None,
         vip_sockets: None,
     };
     NodeNetwork::new(links, addresses, &known, &config)

@@ -26,6 +26,9 @@
 //! a container's VXLAN packet for a member's, so the filter drops such packets. Virtual machines that are members can
 //! send them, because the route back to such a machine leads through the same bridge.
 //!
+//! **The tunnel** of encryption carries only VXLAN and gossip, and its addresses can be reached only through it. While
+//! encryption is on, VXLAN packets from other links are dropped.
+//!
 //! **Connection tracking** ignores the VXLAN packets between members. Tracking lowers the rate of new connections
 //! between nodes by an eighth, and fills the table, because VXLAN uses another source port for each flow. IPv6 packets
 //! stay tracked, because firewalls let in a router's "packet too big" only if it relates to a tracked packet.
@@ -59,6 +62,7 @@ use ipnetwork::Ipv4Network;
 
 use super::{
     FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, mask::AddressMask, remove,
+    tunnel::TunnelRules,
 };
 use crate::{
     PROBE_PORT, VipSockets,
@@ -72,7 +76,7 @@ const FIRST: i32 = i32::MIN;
 /// The chains without a hook whose rules each transaction replaces.
 const CHAINS: &str = "others to_vip to_relay from_network to_other_network into_network to_own vxlan_packets \
     from_container outer marks from_task to_task to_self to_resolver to_node_address to_overlay from_overlay queries \
-    answers listened";
+    answers listened from_wireguard";
 
 /// The maximum number of UDP flows in each of the sets `asked` and `lasting`. The first has room for 4,000 new flows per second.
 const FLOWS: u32 = 1 << 18;
@@ -92,6 +96,8 @@ pub(crate) struct Rules {
     pub(crate) bridge_filters: bool,
     /// The underlay addresses from which VXLAN packets are accepted.
     pub(crate) members: BTreeSet<IpAddr>,
+    /// The tunnel of encryption, while the node has one.
+    pub(crate) tunnel: Option<TunnelRules>,
     /// The VNIs of the VXLAN packets that are accepted.
     pub(crate) vnis: BTreeSet<u32>,
     /// The addresses of the node that are open to tasks.
@@ -152,6 +158,8 @@ impl Rules {
         let Dns { untracked, queries, answers, to_server, from_server } =
             self.resolver_port.map(Dns::at).unwrap_or_default();
         let Vips { from_node, to_relay } = self.vip_sockets.map(Vips::at).unwrap_or_default();
+        let tunnel = self.tunnel.map(|tunnel| tunnel.texts(port, &non_member)).unwrap_or_default();
+        let [to_tunnel, from_wireguard, outside_tunnel] = tunnel;
         // Incomplete rules do not know all addresses that the kernel's sets contain.
         let mask = AddressMask::of(self.addresses()).filter(|_| complete);
         let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
@@ -222,9 +230,13 @@ table {TABLE} {{
             script,
             r#"table {TABLE} {{
   chain prerouting {{
+    {to_tunnel}
     @th,16,16 {port} meta l4proto udp jump vxlan_packets
     iifgroup {LINK_GROUP} goto from_network
     {to_overlay}goto others
+  }}
+  chain from_wireguard {{
+    {from_wireguard}
   }}
   chain others {{
     {untracked}
@@ -293,6 +305,7 @@ table {TABLE} {{
     {queries}
   }}
   chain outer {{
+    {outside_tunnel}
     # Members send to the node's underlay address, and to no other one.
     ip saddr @members4 ip daddr @members4 goto marks
     ip6 saddr @members6 ip6 daddr @members6 goto marks
@@ -508,6 +521,7 @@ pub(super) mod tests {
             vip_sockets: Some(VipSockets { port: 40_000, reply_mark: 7 }),
             bridge_filters: true,
             members: BTreeSet::from(["10.77.0.12".parse().unwrap(), "fd77::12".parse().unwrap()]),
+            tunnel: None,
             vnis: BTreeSet::from([4096]),
             open: Open::default(),
             networks: BTreeMap::from([(4096, vec!["10.208.0.0/12".parse().unwrap()])]),

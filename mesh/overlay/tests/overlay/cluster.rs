@@ -49,6 +49,8 @@ impl OverlayThread {
                     data_path_port: DEFAULT_PORT,
                     node_address: Some(NODE_ADDRESS),
                     resolver_port: None,
+                    public_address: None,
+                    gossip_port: None,
                     vip_sockets: Some(VIP_SOCKETS),
                 })?)
             };
@@ -140,6 +142,8 @@ impl Cluster {
                     peers: Vec::new(),
                     max_records: None,
                     unserved: Vec::new(),
+                    local: None,
+                    encryption: None,
                 }),
             );
         }

@@ -40,6 +40,8 @@ impl World {
             peers: Vec::new(),
             max_records: None,
             unserved: Vec::new(),
+            local: None,
+            encryption: None,
         });
         let slice = attach("ingress", &format!("10.208.{at}.0/24"));
         self.nodes.push((name.to_owned(), vec![node, slice]));

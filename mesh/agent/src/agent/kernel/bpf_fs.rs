@@ -5,6 +5,7 @@ use std::{
     ffi::CString,
     fs, io,
     path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
 };
 
 use anyhow::{Context, Result};
@@ -29,6 +30,9 @@ const OF_THE_KERNEL: [&str; 2] = ["maps.debug", "progs.debug"];
 /// # Errors
 /// Fails if there is no such file system and none can be mounted.
 pub(crate) fn prepare(dir: &Path) -> Result<()> {
+    // The second of two mounts would hide the pins of the first.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let existing = dir.ancestors().find(|path| path.exists());
     let present = existing.map(statfs).transpose().context("statfs")?;
     if present.is_some_and(|fs| fs.f_type.cast_unsigned() & 0xffff_ffff == MAGIC) {

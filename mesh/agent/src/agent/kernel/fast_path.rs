@@ -15,7 +15,7 @@ use std::{
 use portolan_ebpf::{
     EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, Proof, TraceFilter, Tracer,
 };
-use portolan_model::{NodeId, PlaneChoice, Snapshot};
+use portolan_model::{NodeId, PlaneChoice, Setting, Snapshot};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{DataPlane, PlaneStatus, Planes};
 
@@ -68,13 +68,19 @@ pub(crate) struct FastPathStatus {
     pub reliable: Option<bool>,
     /// True until the fast path serves for the first time, or cannot be loaded.
     pub loading: bool,
+    /// The setting of encryption that the programs follow, or `None` if the node has none.
+    pub encryption: Option<Setting>,
 }
 
 /// The fast path. It belongs to the thread that drives the planes.
 pub(crate) struct FastPath {
     choice: PlaneChoice,
     options: OpenOptions,
+    advertise: IpAddr,
+    /// The node's own address in the programs. A node with only IPv6 has one while the overlay is encrypted.
     underlay: IpAddr,
+    /// The setting of encryption in the last configuration that was written in full.
+    encryption: Setting,
     direct_return: bool,
     cgroup: Cgroup,
     state: State,
@@ -148,7 +154,9 @@ impl FastPath {
         Self {
             choice: config.plane,
             options: OpenOptions { pins: config.bpf_dir.clone(), flows: config.fast_path_flows },
+            advertise: config.advertise,
             underlay: config.advertise,
+            encryption: Setting::default(),
             direct_return: config.direct_server_return,
             cgroup: Cgroup::default(),
             state: State::New,
@@ -225,6 +233,9 @@ impl FastPath {
         if !snapshot.synced {
             return false;
         }
+        if self.follow_own_address(planes, snapshot) {
+            return true;
+        }
         let (State::Waiting { underlay, .. } | State::Serving { underlay }) = self.state else {
             return false;
         };
@@ -271,9 +282,35 @@ impl FastPath {
                 self.flaw.get_or_insert(error);
             }
         }
+        if self.alone && self.errors.is_empty() {
+            self.encryption = node_network.encryption.setting;
+        }
         self.pinned = pins::names(&self.options.pins);
         let proved = planes.fast_path_mut().is_some_and(|plane| self.prove(plane, snapshot));
         new || proved
+    }
+
+    /// Loads the programs anew if the node's own address has changed. Returns true then.
+    fn follow_own_address<S: DataPlane>(
+        &mut self,
+        planes: &mut Planes<S, EbpfPlane>,
+        snapshot: &Snapshot,
+    ) -> bool {
+        let own = node_config::own_address(self.advertise, snapshot);
+        if own == self.underlay || self.is_loading() {
+            return false;
+        }
+        self.underlay = own;
+        if matches!(self.state, State::New | State::Off(_)) {
+            return false;
+        }
+        if own.is_ipv6() {
+            self.flaw = self.take_down(planes).err();
+        }
+        drop(planes.take_fast_path());
+        self.alone = false;
+        self.load();
+        true
     }
 
     /// Sends probes through the programs. Returns true if the fast path reaches other backends now.
@@ -404,6 +441,7 @@ impl FastPath {
                 | State::Absent { .. }
                 | State::Waiting { .. } => Some(false),
             },
+            encryption: (!self.is_absent()).then_some(self.encryption),
             loading: matches!(
                 self.state,
                 State::New | State::Loading { reason: None, .. } | State::Waiting { .. }
@@ -531,7 +569,7 @@ pub(crate) fn trace(pins: &Path, filter: TraceFilter) -> Result<Tracer, EbpfErro
 /// Returns why the fast path cannot work here, worded for the user.
 fn open(options: &OpenOptions, underlay: IpAddr) -> Result<Opened, String> {
     let IpAddr::V4(underlay) = underlay else {
-        return Err("the underlay uses IPv6, which the fast path does not support".to_owned());
+        return Err("the underlay uses IPv6, which the fast path supports only with `portolan encryption on`".to_owned());
     };
     let (plane, flaw) = pins::open(options)?;
     match plane.predecessor() {

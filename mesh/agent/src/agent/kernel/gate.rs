@@ -135,7 +135,7 @@ impl Gate {
             self.apply(Rules {
                 links: links.clone(),
                 cards: node.cards.clone(),
-                underlay: snapshot.node(&snapshot.me).map(|me| me.underlay),
+                underlay: snapshot.node(&snapshot.me).map(|me| me.own_address()),
                 addresses: pairs.unwrap_or_default(),
                 shared,
                 entrances,

@@ -2,20 +2,25 @@
 //! to the namespace of their thread, and because programming blocks.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
     sync::{Arc, mpsc},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_NETWORK, Snapshot, TaskId};
+use portolan_model::{INGRESS_NETWORK, NodeId, Setting, Snapshot, TaskId};
 use portolan_overlay::{
-    Attachment, Counters, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
+    Attachment, Counters, ENCRYPTION, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError,
+    Plug, TunnelPeer,
 };
 use tokio::sync::{oneshot, watch};
 
-use super::mailbox::{Inbox, Mailbox, mailbox};
+use super::{
+    mailbox::{Inbox, Mailbox, mailbox},
+    stamps::StampPrograms,
+};
 
 /// The interval at which the thread asks whether the node's network has changed.
 const LOOK: Duration = Duration::from_millis(500);
@@ -24,6 +29,9 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// The interval between two passes if nothing changes. Other programs can remove the overlay's routes and links.
 const RESYNC: Duration = Duration::from_mins(1);
+
+/// The interval at which the thread looks at the peers of the WireGuard link.
+const TUNNEL_LOOK: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct Wishes {
@@ -67,23 +75,45 @@ pub(crate) struct OverlayStatus {
     /// The node's links, addresses, networks and tasks, or `None` until a snapshot has
     /// been programmed.
     pub node_network: Option<NodeNetwork>,
+    pub encryption: EncryptionStatus,
 }
+
+/// The status of the node's end of the tunnel of encryption.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct EncryptionStatus {
+    /// The last setting that was programmed in full.
+    pub applied: Setting,
+    /// The public key of the WireGuard link.
+    pub key: Option<[u8; 32]>,
+    /// The MTU that the overlay has with encryption.
+    pub mtu: u32,
+    /// The setting that cannot be programmed, with the reason.
+    pub flaw: Option<(Setting, String)>,
+    /// The reason why only the packet filter refuses plain packets.
+    pub no_stamps: Option<String>,
+}
+
+/// The state of the way through the tunnel to each node.
+pub(crate) type TunnelPeers = BTreeMap<NodeId, TunnelPeer>;
 
 /// A handle to the thread.
 #[derive(Debug, Clone)]
 pub(crate) struct OverlayHandle {
     mailbox: Arc<Mailbox<Wishes, Request>>,
     counted: watch::Receiver<Counters>,
+    tunnel_peers: watch::Receiver<TunnelPeers>,
     status: watch::Receiver<OverlayStatus>,
 }
 
 /// Starts the thread. It ends when the last handle is dropped.
 pub(crate) fn start(
     config: portolan_overlay::Config,
+    pins: PathBuf,
     looks: Looks,
 ) -> Result<(OverlayHandle, JoinHandle<()>), OverlayError> {
     let (mailbox, inbox) = mailbox();
     let (counters, counted) = watch::channel(Counters::default());
+    let (peers, tunnel_peers) = watch::channel(TunnelPeers::new());
     let (status, watcher) = watch::channel(OverlayStatus::default());
     let (ready, opened) = mpsc::sync_channel(1);
     let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config) {
@@ -93,20 +123,34 @@ pub(crate) fn start(
                 status.left_links = overlay.left_links().unwrap_or_default();
                 status.unplugged = overlay.unplugged().unwrap_or_default();
                 status.no_ipv6 = overlay.no_ipv6();
+                status.encryption.key = overlay.tunnel_key();
                 status.ranges = overlay.ranges().unwrap_or_default();
             });
             drop(ready.send(Ok(())));
             let (snapshot, unfinished, all_known) = (None, false, false);
             let last_pass = Instant::now();
-            Worker { overlay, looks, status, counters, snapshot, unfinished, last_pass, all_known }
-                .run(inbox);
+            let (stamps, last_peers) = (StampPrograms::new(pins), last_pass);
+            Worker {
+                overlay,
+                looks,
+                status,
+                counters,
+                peers,
+                last_peers,
+                stamps,
+                snapshot,
+                unfinished,
+                last_pass,
+                all_known,
+            }
+            .run(inbox);
         }
         Err(error) => drop(ready.send(Err(error))),
     });
     if let Ok(Err(error)) = opened.recv() {
         return Err(error);
     }
-    Ok((OverlayHandle { mailbox, counted, status: watcher }, thread))
+    Ok((OverlayHandle { mailbox, counted, tunnel_peers, status: watcher }, thread))
 }
 
 impl OverlayHandle {
@@ -152,6 +196,11 @@ impl OverlayHandle {
         *self.counted.borrow()
     }
 
+    /// Returns the state of the ways through the tunnel, as it was a few seconds ago at most.
+    pub(crate) fn tunnel_peers(&self) -> TunnelPeers {
+        self.tunnel_peers.borrow().clone()
+    }
+
     /// Cuts the overlay off from all other nodes, and waits until that is done. Nodes that do not hear that this one has
     /// left then find it silent.
     pub(crate) async fn part_from_others(&self, snapshot: &Snapshot) {
@@ -184,6 +233,9 @@ struct Worker {
     looks: Looks,
     status: watch::Sender<OverlayStatus>,
     counters: watch::Sender<Counters>,
+    peers: watch::Sender<TunnelPeers>,
+    last_peers: Instant,
+    stamps: StampPrograms,
     snapshot: Option<Arc<Snapshot>>,
     /// True if part of the snapshot could not be programmed.
     unfinished: bool,
@@ -213,6 +265,11 @@ impl Worker {
                     );
                     self.reconcile();
                 }
+            }
+            if dirty || self.last_peers.elapsed() >= TUNNEL_LOOK {
+                self.last_peers = Instant::now();
+                // If the link is gone, the next look repairs it.
+                self.peers.send_replace(self.overlay.follow_tunnel().unwrap_or_default());
             }
             for request in requests {
                 self.answer(request);
@@ -274,7 +331,9 @@ impl Worker {
         // Failures of a network carry its name. Failures that affect all networks carry the name
         // `overlay`.
         let vital = |object: &str| object == INGRESS_NETWORK || object == "overlay";
+        let encryption = self.follow_encryption(&snapshot, &failures);
         self.status.send_modify(|status| {
+            status.encryption = encryption;
             status.programmed = failures.iter().all(|failure| !vital(&failure.object));
             status.failed_total += failures.len() as u64;
             let problems: Vec<String> = failures
@@ -288,9 +347,28 @@ impl Worker {
         self.look();
     }
 
+    /// Attaches the programs that encryption needs after a pass, and returns the new status.
+    fn follow_encryption(&mut self, snapshot: &Snapshot, failures: &[Failure]) -> EncryptionStatus {
+        let (setting, key) = (snapshot.encryption(), self.overlay.tunnel_key());
+        let mut status = self.status.borrow().encryption.clone();
+        (status.key, status.mtu) = (key, self.overlay.encrypted_mtu());
+        let flaw = failures.iter().find(|failure| failure.object == ENCRYPTION);
+        status.flaw = flaw.map(|failure| (setting, crate::agent::with_causes(&failure.error)));
+        // The programs of an earlier agent stay until the setting is certain.
+        if snapshot.synced {
+            status.no_stamps = self.stamps.follow(setting.stage, key.is_some()).err();
+            if flaw.is_none() && failures.iter().all(|failure| failure.object != "overlay") {
+                status.applied = setting;
+            }
+        }
+        status
+    }
+
     fn look(&mut self) {
         // Values that cannot be read now stay as they were.
+        let has_stamps = self.stamps.is_stamping;
         let node_network = self.overlay.node_network().ok();
+        let node_network = node_network.map(|seen| NodeNetwork { has_stamps, ..seen });
         let vanished = self.overlay.vanished();
         let ranges = self.overlay.ranges().ok();
         let (mtu, problems, no_ipv6) =

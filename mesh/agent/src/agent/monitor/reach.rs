@@ -36,6 +36,10 @@ const SILENCE: Duration = Duration::from_secs(16);
 /// The size of the IPv4 and UDP headers, in bytes.
 const HEADERS: usize = 28;
 const LARGEST: usize = 65_535;
+/// The contents of the datagrams.
+static ZEROS: [u8; LARGEST] = [0; LARGEST];
+/// The first byte of a datagram that tests the tunnel of encryption. The number of the trial follows.
+const TRIAL: u8 = 1;
 /// The size of a small datagram, in bytes.
 const SMALL: usize = 1;
 /// The size of a datagram without a checksum, in bytes. The receiver recognises it by that.
@@ -114,7 +118,8 @@ pub(crate) async fn follow(
             (length, from) = receive(socket.as_ref(), &mut buffer) => {
                 let snapshot = Arc::clone(&sources.snapshots.borrow());
                 if let Some(node) = owner(&snapshot, from) {
-                    arrivals.send_modify(|arrivals| arrivals.note(node, length, Instant::now()));
+                    let datagram = buffer.get(..length).unwrap_or_default();
+                    arrivals.send_modify(|arrivals| arrivals.take(node, datagram, Instant::now()));
                 }
                 continue;
             }
@@ -136,7 +141,7 @@ pub(crate) async fn follow(
         let peers = peers(&snapshot, &sources.members.borrow());
         arrivals.send_modify(|arrivals| arrivals.expect(peers.keys().copied(), Instant::now()));
         let mtu = usize::try_from(sources.overlay.borrow().mtu).unwrap_or(LARGEST);
-        let large = buffer.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();
+        let large = ZEROS.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();
         for (_, peer) in peers.iter().filter(|(node, _)| greeted.is_none_or(|to| to == **node)) {
             // If there is no route yet, the peer rightly receives nothing.
             drop(socket.send_to(&[0; SMALL], peer).await);
@@ -148,6 +153,13 @@ pub(crate) async fn follow(
             drop(socket.send_to(large, peer).await);
         }
     }
+}
+
+/// Returns the payload of a datagram that tests the tunnel in a trial, and fills a packet of `mtu` bytes.
+pub(crate) fn trial_datagram(round: u32, mtu: u32) -> Vec<u8> {
+    let mut payload = [&[TRIAL][..], &round.to_be_bytes()].concat();
+    payload.resize((mtu as usize).saturating_sub(HEADERS).max(payload.len()), 0);
+    payload
 }
 
 /// Returns the next datagram's length and sender.
@@ -165,7 +177,7 @@ async fn receive(socket: Option<&(Ipv4Addr, UdpSocket)>, buffer: &mut [u8]) -> (
 }
 
 /// Returns a node's address on the ingress network.
-pub(super) fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
+pub(crate) fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
     snapshot.networks.get(&NetworkName::ingress())?.gateway(node)
 }
 
@@ -202,11 +214,13 @@ struct Last {
     small: Option<Instant>,
     large: Option<Instant>,
     unchecked: Option<Instant>,
+    /// The last trial in which a datagram came through the tunnel of encryption.
+    trial: Option<u32>,
 }
 
 impl Last {
     const fn new(expected: Instant) -> Self {
-        Self { expected, small: None, large: None, unchecked: None }
+        Self { expected, small: None, large: None, unchecked: None, trial: None }
     }
 
     /// Returns the kinds of datagrams that have arrived, as judged by their last times.
@@ -228,6 +242,20 @@ impl Arrivals {
         last.map_or_else(Arrived::default, |last| {
             last.arrived(|at| at.is_some_and(|at| at >= then))
         })
+    }
+
+    /// Returns true if the member's [`trial_datagram`] has come.
+    pub(crate) fn has_trial(&self, node: NodeId, round: u32) -> bool {
+        self.0.get(&node).is_some_and(|last| last.trial == Some(round))
+    }
+
+    fn take(&mut self, node: NodeId, datagram: &[u8], now: Instant) {
+        if let [TRIAL, a, b, c, d, ..] = *datagram {
+            self.0.entry(node).or_insert(Last::new(now)).trial =
+                Some(u32::from_be_bytes([a, b, c, d]));
+        } else {
+            self.note(node, datagram.len(), now);
+        }
     }
 
     /// Updates the set of members. A new member has some time before its datagrams count as lost.

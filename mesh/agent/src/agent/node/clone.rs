@@ -18,6 +18,7 @@ impl LocalState {
         let copied = here.is_another(&self.origin);
         if copied {
             self.slices.clear();
+            self.tunnel_address = None;
             self.driver.endpoints.clear();
             let tasks = std::mem::take(&mut self.tasks).into_values();
             self.tasks = tasks

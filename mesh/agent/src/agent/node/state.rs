@@ -10,8 +10,8 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_docker::KnownImages;
 use portolan_model::{
-    DockerAddress, Endpoint, MacAddress, Network, NetworkName, Service, ServiceId, Slice, TaskId,
-    TaskState,
+    DockerAddress, Endpoint, MacAddress, Network, NetworkName, Service, ServiceId, Setting, Slice,
+    TaskId, TaskState, TunnelAddress,
 };
 use serde::{Deserialize, Serialize};
 
@@ -224,11 +224,21 @@ pub(crate) struct LocalState {
     /// The images of the engine's containers. The engine may have dropped them when the next agent asks.
     #[serde(default, skip_serializing_if = "KnownImages::is_empty")]
     pub images: KnownImages,
+    /// The cluster's state of encryption. The next agent must not send in clear text until it has heard from a member.
+    #[serde(default, skip_serializing_if = "is_initial")]
+    pub encryption: Setting,
+    /// The node's address in the tunnel of encryption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel_address: Option<TunnelAddress>,
     /// The requests of Docker to its network driver.
     #[serde(default)]
     pub driver: DockerDriverState,
     /// The stack files applied at the start: the SHA-256 of the applied text by path.
     pub stack_files: BTreeMap<String, String>,
+}
+
+fn is_initial<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Default for LocalState {
@@ -248,6 +258,8 @@ impl Default for LocalState {
             missing: BTreeMap::new(),
             docker: DockerDeclared::default(),
             images: KnownImages::default(),
+            encryption: Setting::default(),
+            tunnel_address: None,
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
-use portolan_model::TaskId;
+use portolan_model::{Setting, TaskId};
 use tokio::sync::oneshot;
 
 use super::{PendingStack, Runner};
@@ -34,6 +34,8 @@ pub(in crate::agent) enum Command {
     RemoveTask(String, Reply<TaskId>),
     DrainTask(String, Reply<TaskId>),
     SetDraining(bool, Reply<()>),
+    /// Sets the cluster's state of encryption, unless it is further already.
+    Encryption(Setting, Reply<()>),
     /// Applies a request of Docker to its network driver.
     Driver(DriverChange, Reply<()>),
     /// Sets the place where an endpoint's container will be.
@@ -83,6 +85,10 @@ impl Runner {
             }
             Command::SetDraining(draining, reply) => {
                 self.node.set_draining(draining, agent::now_ms());
+                self.answer(reply, Ok(()));
+            }
+            Command::Encryption(setting, reply) => {
+                self.node.advance_encryption(setting);
                 self.answer(reply, Ok(()));
             }
             Command::Driver(change, reply) => {
@@ -220,6 +226,15 @@ impl Runner {
             .filter_map(|task| snapshot.tasks.get(&task.id))
             .map(|view| snapshot.task_name(&view.task))
             .collect();
+        if !snapshot.encryption().stage.encrypts() {
+            let asking = stack.networks.iter().filter(|network| network.encrypted);
+            applied.warnings.extend(asking.map(|network| {
+                format!(
+                    "network {} asks for encryption, which is off; run `portolan encryption on`",
+                    network.name
+                )
+            }));
+        }
         applied.problems = (stack.services.iter())
             .filter_map(|service| snapshot.services.get(&service.id))
             .flat_map(|view| {

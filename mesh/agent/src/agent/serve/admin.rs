@@ -6,6 +6,7 @@
 mod commands;
 mod diagnosis;
 mod driver;
+mod encryption;
 mod refusal;
 mod socket;
 mod trace;
@@ -71,6 +72,7 @@ fn router(shared: Shared) -> Router {
         .route_layer(middleware::from_fn_with_state(shared.clone(), warn_if_unsaved))
         .route("/v1/apply", post(commands::apply))
         .route("/v1/status", get(status))
+        .route("/v1/encryption", get(encryption::report).post(encryption::switch))
         .route("/v1/nodes", get(nodes))
         .route("/v1/networks", get(networks))
         .route("/v1/services", get(services))

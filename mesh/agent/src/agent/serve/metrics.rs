@@ -138,6 +138,11 @@ impl Counted {
         let overlay = &self.facts.overlay;
         to.add(&d::OVERLAY_ERRORS, &[], overlay.failed_total);
         to.add(&d::OVERLAY_MTU, &[], overlay.mtu);
+        to.add(&d::OVERLAY_ENCRYPTED, &[], self.facts.is_encrypted());
+        let peers = self.facts.encryption().nodes;
+        let connected = peers.iter().filter(|peer| peer.connected).count();
+        to.add(&d::TUNNEL_PEERS, &["connected"], connected);
+        to.add(&d::TUNNEL_PEERS, &["unreachable"], peers.len() - connected);
         let dropped = &self.dropped;
         to.add(&d::OVERLAY_DROPPED, &["non_member"], dropped.non_member_packets);
         to.add(&d::OVERLAY_DROPPED, &["misdirected"], dropped.misdirected_packets);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{packets, records, views::Facts};
+use super::{packets, records, trial, views::Facts};
 use crate::{
     agent::shared::Shared,
     api::{Arrived, TraceFrontend},
@@ -30,6 +30,8 @@ pub(crate) enum Question {
     Packets { from: String },
     /// Asks a manager for the state of its Swarm. The answer is a [`super::views::SwarmReport`].
     Swarm,
+    /// Asks the node to take part in a trial of encryption. The answer is a [`trial::Outcome`].
+    Trial { round: u32 },
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -84,6 +86,7 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             serde_json::to_vec(&facts.node_service(&id, port, &stats))
         }
         Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
+        Question::Trial { round } => serde_json::to_vec(&trial::take_part(shared, round).await),
         Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
         Question::Packets { from } => {
             let from = NodeId::of_name(&from);
@@ -120,7 +123,8 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 ) -> Result<Answer<T>, String> {
     let wrong = |error| no_answer(name, at, &error);
     let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
-    let answer = gossip.ask(at, &question).await.map_err(wrong)?;
+    let way = gossip.stream_address(NodeId::of_name(name), at).await;
+    let answer = gossip.ask(way, &question).await.map_err(wrong)?;
     let parsed = serde_json::from_slice(&answer.bytes);
     let parsed = parsed.map_err(|_| wrong(StreamError::Closed))?;
     Ok(Answer { answer: parsed, round_trip: answer.round_trip })

@@ -2,6 +2,7 @@
 //! [`Facts`].
 
 mod docker;
+mod encryption;
 mod explain;
 mod hidden;
 mod ipv6;
@@ -28,7 +29,11 @@ pub(in crate::agent) use swarm::SwarmReport;
 
 use crate::{
     agent::{
-        kernel::{docker_vips, overlay::OverlayStatus, planes::PlanesStatus},
+        kernel::{
+            docker_vips,
+            overlay::{OverlayStatus, TunnelPeers},
+            planes::PlanesStatus,
+        },
         monitor::{reach::LostPeers, silence::Silence},
         runner::Reasons,
         shared::Shared,
@@ -48,6 +53,7 @@ pub(crate) struct Facts {
     pub view: Arc<View>,
     pub reasons: Reasons,
     pub overlay: OverlayStatus,
+    pub tunnel_peers: TunnelPeers,
     /// The status of the planes, or `None` until they have a snapshot.
     pub planes: Option<PlanesStatus>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
@@ -81,6 +87,7 @@ impl Facts {
             view: shared.view(),
             reasons: shared.reasons(),
             overlay: shared.overlay_status(),
+            tunnel_peers: shared.overlay.tunnel_peers(),
             planes: shared.plane_status(),
             docker: shared.docker_seen(),
             swarm: SwarmReport::default(),
@@ -100,6 +107,7 @@ impl Facts {
         Status {
             node: self.config.name.clone(),
             advertise: self.config.advertise,
+            public_address: self.config.public_address,
             version: crate::agent::VERSION.to_owned(),
             state: self.own_state().to_owned(),
             uptime_s: self.uptime.as_secs(),
@@ -107,6 +115,8 @@ impl Facts {
             served_elsewhere: self.served_only_elsewhere(),
             members: self.members(),
             encryption: self.key.map_or_else(|| "off".to_owned(), |key| format!("on, key {key}")),
+            overlay_encryption: self.encryption_word().to_owned(),
+            unencrypted: self.unencrypted(),
             table_hash: format!("{:016x}", self.view.table_hash),
             planes: self.planes(),
             pins: self.planes.as_ref().map(|planes| planes.fast.pins.clone()).unwrap_or_default(),
@@ -127,7 +137,7 @@ impl Facts {
     pub(crate) fn joining(&self) -> Joining {
         let config = &self.config;
         Joining {
-            join: SocketAddr::new(config.advertise, config.gossip_port),
+            join: SocketAddr::new(config.announced(), config.gossip_port),
             key_file: config.key_file.clone(),
             key: self.key.map(|key| key.to_string()),
             cluster: config.cluster.clone(),
@@ -178,12 +188,7 @@ impl Facts {
             let all = declared.chain(self.clashes(view));
             all.map(|problem| format!("network {}: {problem}", view.network.name))
         }));
-        let encrypted = self.snapshot.networks.values();
-        let encrypted = encrypted.filter(|view| view.network.encrypted);
-        problems.extend(encrypted.map(|view| {
-            let name = &view.network.name;
-            format!("network {name}: it asks for encryption, which this version does not support; its packets are not encrypted")
-        }));
+        problems.extend(self.encryption_problems());
         problems.extend(self.snapshot.services.values().flat_map(|view| {
             let declared = view.problems.iter().map(ToString::to_string);
             let all = declared.chain(self.asked_wrongly(view)).chain(self.without_tasks(view));

@@ -1,11 +1,12 @@
 //! Gossip has a thread of its own, so that no other work of the agent delays its answers and makes
 //! the node seem to be down. One thread also needs less CPU for gossip than several that share it.
 
-use std::thread;
+use std::{sync::Arc, thread};
 
 use anyhow::Context;
-use portolan_gossip::{Config, DriverError, Gossip, Question, StartError};
-use tokio::sync::{mpsc, oneshot};
+use portolan_gossip::{Config, DriverError, Gossip, Question, StartError, Tunnel};
+use portolan_model::Snapshot;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The thread of gossip.
@@ -60,4 +61,28 @@ impl GossipThread {
         let _ = self.run.send(());
         Ok(self.ended.await.context("gossip has crashed")??)
     }
+}
+
+/// Tells gossip the nodes' addresses in the tunnel of encryption, through which it reaches nodes behind routers.
+pub(crate) async fn follow_tunnel(
+    gossip: Gossip,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut last = Tunnel::default();
+    while let Some(Ok(())) = ends.run_until_cancelled(snapshots.changed()).await {
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        let mut tunnel = Tunnel::default();
+        if snapshot.encryption().stage.has_tunnel() {
+            let all = snapshot.tunnel_ends().into_iter();
+            tunnel.peers = all.map(|(node, end)| (node, end.address.into())).collect();
+            tunnel.own = tunnel.peers.remove(&snapshot.me);
+        }
+        if tunnel != last {
+            last = tunnel.clone();
+            gossip.set_tunnel(tunnel).await;
+        }
+    }
+    ends.cancelled().await;
+    Ok(())
 }

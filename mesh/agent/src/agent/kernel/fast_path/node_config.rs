@@ -7,9 +7,9 @@ use std::{
     path::PathBuf,
 };
 
-use portolan_ebpf::NodeConfig;
+use portolan_ebpf::{NodeConfig, Ways};
 use portolan_firewall::Firewall;
-use portolan_model::{Protocol, Snapshot};
+use portolan_model::{NodeId, Protocol, Snapshot, Stage};
 use portolan_overlay::NodeNetwork;
 
 /// Returns the fast path's configuration on this node.
@@ -22,13 +22,15 @@ pub(super) fn node_config(
     firewall: &Firewall,
 ) -> NodeConfig {
     // If only the agent of a node is away, clients still reach services through that node.
-    let known = snapshot.nodes.iter().chain(&snapshot.away);
-    let others = known.filter(|(id, _)| **id != snapshot.me);
-    let peers = others.filter_map(|(id, node)| match node.underlay {
-        IpAddr::V4(ip) if node.fast_path => Some((*id, ip)),
-        _ => None,
+    let others = snapshot.all_nodes().filter(|(id, _)| **id != snapshot.me);
+    let others = others.filter(|(_, node)| node.fast_path);
+    let others: Vec<_> =
+        others.filter_map(|(id, node)| Some((*id, node.label()?, node.underlay))).collect();
+    let ways = ways(node_network, underlay, &others);
+    let peers = others.iter().filter(|(_, label, plain)| {
+        if ways.sends_only_encrypted { ways.to.contains_key(label) } else { plain.is_ipv4() }
     });
-    let peers: BTreeMap<_, _> = peers.collect();
+    let peers: BTreeMap<_, _> = peers.map(|(id, label, _)| (*id, *label)).collect();
     let away = snapshot.away.keys().chain(&snapshot.silent);
     let away = away.filter_map(|id| peers.get(id)).copied().collect();
     // Packets that the programs take out of the tunnel pass no firewall, so it has to let in all of them.
@@ -50,8 +52,42 @@ pub(super) fn node_config(
         cgroup,
         peers,
         away,
+        ways,
         tasks: node_network.tasks.clone(),
     }
+}
+
+/// Returns the node's own address in the programs. They need an IPv4 address, which the tunnel of encryption provides.
+pub(super) fn own_address(advertise: IpAddr, snapshot: &Snapshot) -> IpAddr {
+    let me = snapshot.node(&snapshot.me);
+    let me = me.filter(|_| advertise.is_ipv6() && snapshot.encryption().stage.encrypts());
+    me.and_then(|me| me.label()).map_or(advertise, IpAddr::V4)
+}
+
+/// Returns the addresses of VXLAN packets. `others` are the other nodes, each with its label and its underlay address.
+fn ways(node_network: &NodeNetwork, own: Ipv4Addr, others: &[(NodeId, Ipv4Addr, IpAddr)]) -> Ways {
+    let tunnel = &node_network.encryption;
+    let stage = tunnel.setting.stage;
+    let mut ways = Ways {
+        sends_only_encrypted: stage.encrypts(),
+        takes_only_encrypted: stage == Stage::On && node_network.has_stamps,
+        ..Ways::default()
+    };
+    for &(id, label, underlay) in others {
+        let inside = tunnel.peers.get(&id).map(|end| end.address);
+        let plain = match underlay {
+            IpAddr::V4(ip) if ip != label && stage != Stage::On => Some(ip),
+            _ => None,
+        };
+        ways.from.extend(inside.into_iter().chain(plain).map(|source| (source, label)));
+        let way = if stage.encrypts() {
+            tunnel.own.map(|end| end.address).zip(inside)
+        } else {
+            plain.map(|remote| (own, remote))
+        };
+        ways.to.extend(way.map(|way| (label, way)));
+    }
+    ways
 }
 
 #[cfg(test)]
@@ -59,7 +95,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use portolan_firewall::{Clients, Family, Link, Node as Host, Rules};
-    use portolan_model::{Catalog, Node, NodeId, NodeState, Record};
+    use portolan_model::{Catalog, Node, NodeState, Record};
 
     use super::*;
 
@@ -84,6 +120,8 @@ mod tests {
                 peers: Vec::new(),
                 max_records: None,
                 unserved: Vec::new(),
+                local: None,
+                encryption: None,
             };
             catalog.set_owner(NodeId::of_name(name), true, [Record::Node(node)]);
         }

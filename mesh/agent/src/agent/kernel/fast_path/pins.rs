@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use portolan_ebpf::{EbpfError, EbpfPlane, OpenOptions, pins};
+use portolan_ebpf::{EbpfError, EbpfPlane, OpenOptions, Stamps, pins};
 
 use crate::agent::{kernel::bpf_fs, with_causes};
 
@@ -12,6 +12,7 @@ use crate::agent::{kernel::bpf_fs, with_causes};
 /// Returns what could not be removed.
 pub(in crate::agent) fn clean(dir: &Path) -> Result<(), String> {
     remove_all(dir)?;
+    Stamps::clean(dir).map_err(|e| with_causes(&e))?;
     bpf_fs::release(dir).map_err(|e| format!("{e:#}"))
 }
 

@@ -161,6 +161,11 @@ async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> Pe
         delay_ms: None,
         from,
         to: None,
+        tunnel: facts
+            .tunnel_peers
+            .get(&id)
+            .and_then(|peer| peer.endpoint)
+            .filter(|_| facts.is_encrypted()),
         problems: Vec::new(),
     };
     match answer {
@@ -191,6 +196,7 @@ async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
         delay_ms: delay,
         from: Arrived::default(),
         to: None,
+        tunnel: None,
         problems: vec![problem],
     }
 }

@@ -108,6 +108,10 @@ definitions! {
         "Changes to links, routes, neighbours and rules that the kernel refused. The agent retries them.";
     OVERLAY_MTU = Gauge "portolan_overlay_mtu_bytes" []
         "The MTU of the overlay's links.";
+    OVERLAY_ENCRYPTED = Gauge "portolan_overlay_encrypted" []
+        "1 while this node sends overlay packets only through WireGuard.";
+    TUNNEL_PEERS = Gauge "portolan_tunnel_peers" ["state"]
+        "The other nodes, by the state of the way to them through WireGuard.";
     OVERLAY_DROPPED = Counter "portolan_overlay_dropped_packets_total" ["reason"]
         "Packets dropped by the overlay's packet filter, by reason.";
 

@@ -141,10 +141,10 @@ impl Names {
         }
     }
 
-    fn node_at(&self, underlay: Ipv4Addr) -> String {
+    fn node_at(&self, label: Ipv4Addr) -> String {
         let nodes = self.snapshot.nodes.values().chain(self.snapshot.away.values());
-        let mut found = nodes.filter(|node| node.underlay == underlay);
-        found.next().map_or_else(|| underlay.to_string(), |node| node.name.clone())
+        let mut found = nodes.filter(|node| node.label() == Some(label));
+        found.next().map_or_else(|| label.to_string(), |node| node.name.clone())
     }
 }
 

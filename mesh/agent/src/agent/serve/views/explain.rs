@@ -69,7 +69,7 @@ impl Facts {
         let service = services.find(|row| row.id == id.as_str())?;
         let tasks = self.snapshot.services.get(id).into_iter().flat_map(|view| &view.tasks);
         let tasks = tasks.filter_map(|id| self.task(id)).collect();
-        Some(ExplainedService { service, tasks, nodes: Vec::new() })
+        Some(ExplainedService { service, tasks, nodes: Vec::new(), encrypted: self.is_encrypted() })
     }
 
     /// Explains how this node serves a service, or one port of it.
@@ -86,7 +86,13 @@ impl Facts {
         let mut problems = Vec::new();
         if let Some(view) = self.snapshot.services.get(id) {
             let name = &view.service.name;
-            let own = [format!("service {name}: "), format!("task {name}.")];
+            let mut own = vec![format!("service {name}: "), format!("task {name}.")];
+            // These name the reason why a task's node gets no clients from this one.
+            let nodes = self.snapshot.tasks_of(id).map(|task| task.node);
+            for node in nodes.filter(|node| self.snapshot.silent.contains(node)) {
+                let node = self.snapshot.node_name(&node);
+                own.extend([format!("member {node} ("), format!("encryption: node {node} ")]);
+            }
             let all = self.problems().into_iter();
             problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
             if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {

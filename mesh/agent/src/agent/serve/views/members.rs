@@ -71,7 +71,7 @@ impl Facts {
             return None;
         }
         let join: Vec<String> = join.iter().map(ToString::to_string).collect();
-        let (own, port) = (self.config.advertise, self.config.gossip_port);
+        let (own, port) = (self.config.announced(), self.config.gossip_port);
         Some(format!(
             "none of the nodes to join ({}) answers: either no agent runs there, or a firewall drops gossip (port {port}, UDP and TCP); to let this node through their firewalls: {}",
             join.join(", "),
@@ -87,7 +87,7 @@ impl Facts {
             let port = member.addr.port();
             format!(
                 "{name}: it accepts no TCP connection from this node on port {port}; let this node through its firewall, and through the cloud's if there is one: {}",
-                self.openers(self.config.advertise, port)
+                self.openers(self.config.announced(), port)
             )
         });
         datagrams.into_iter().chain(streams)
@@ -102,6 +102,9 @@ impl Facts {
     /// Describes a member whose overlay packets do not arrive at this node.
     fn unheard_packets(&self, member: &Member, lost: Lost) -> String {
         let problem = match lost {
+            Lost::All if self.is_encrypted() => {
+                format!("no overlay packet arrives from it through WireGuard; {}", self.tunnel_remedy(member))
+            }
             Lost::All => {
                 let remedy = self.let_in(member.addr.ip(), self.config.data_path_port);
                 format!("no overlay packet arrives from it; {remedy}")
@@ -144,7 +147,7 @@ impl Facts {
     }
 
     /// Says how to let a member's packets to a UDP port of this node in.
-    fn let_in(&self, from: IpAddr, port: u16) -> String {
+    pub(super) fn let_in(&self, from: IpAddr, port: u16) -> String {
         let firewall = self.firewall();
         let verdict = firewall.verdict(Protocol::Udp, port);
         let closed = [&verdict.closed_beside_docker, &verdict.dropped_early];
@@ -178,7 +181,7 @@ impl Facts {
 }
 
 /// Returns the member's name and address.
-fn titled(member: &Member) -> String {
+pub(super) fn titled(member: &Member) -> String {
     format!("member {} ({})", member.name, member.addr.ip())
 }
 

@@ -37,6 +37,8 @@ pub(in crate::agent) fn config() -> Config {
         bpf_dir: "/sys/fs/bpf/portolan".into(),
         dns_upstream: Vec::new(),
         dns_port: 53,
+        public_address: None,
+        wireguard_port: 7949,
         dns_address: None,
         log_format: LogFormat::Text,
         log: "info".to_owned(),
@@ -57,6 +59,8 @@ pub(super) fn node(name: &str, state: NodeState) -> Record {
         peers: Vec::new(),
         max_records: None,
         unserved: Vec::new(),
+        local: None,
+        encryption: None,
     })
 }
 
@@ -162,6 +166,7 @@ pub(in crate::agent) fn facts() -> Facts {
         }),
         reasons: Reasons::default(),
         overlay: OverlayStatus { programmed: true, mtu: 1450, ..OverlayStatus::default() },
+        tunnel_peers: BTreeMap::new(),
         planes: Some(PlanesStatus { frontends, relay, ..PlanesStatus::default() }),
         docker: None,
         swarm: SwarmReport::default(),

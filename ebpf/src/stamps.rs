@@ -1,0 +1,55 @@
+//! The programs that refuse plain VXLAN packets while encryption is on (see `bpf/stamp.h`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+use aya::Ebpf;
+
+use crate::{EbpfError, STAMPS, links, maps, pins};
+
+/// The loaded programs. They are pinned, and keep working without an agent.
+pub struct Stamps {
+    object: Ebpf,
+    by_tcx: bool,
+    pins: PathBuf,
+}
+
+impl Stamps {
+    /// The name of the directory of the pins.
+    const DIR: &str = "stamps";
+
+    /// Loads the programs. Their pins will be below a directory.
+    ///
+    /// # Errors
+    /// The kernel refuses them, or this build has none.
+    pub fn open(pins: &Path) -> Result<Self, EbpfError> {
+        let pins = pins.join(Self::DIR);
+        Ok(Self { object: maps::load(STAMPS, &pins, &[])?, by_tcx: links::has_tcx(), pins })
+    }
+
+    /// Stamps the packets of the WireGuard link. If a VXLAN link is given, it drops packets without the stamp.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn attach(
+        &mut self,
+        wireguard: Option<&str>,
+        vxlan: Option<&str>,
+    ) -> Result<(), EbpfError> {
+        let on = |link: Option<&str>| BTreeSet::from_iter(link.map(str::to_owned));
+        let wanted = BTreeMap::from([("add_stamp", on(wireguard)), ("check_stamp", on(vxlan))]);
+        let errors =
+            links::settle(&mut self.object, self.by_tcx, &self.pins, &wanted, &mut Vec::new());
+        errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Detaches the programs and removes their pins below a directory.
+    ///
+    /// # Errors
+    /// The first pin that could not be removed. All others are removed.
+    pub fn clean(pins: &Path) -> Result<(), EbpfError> {
+        Ok(pins::remove_dir(&pins.join(Self::DIR))?)
+    }
+}

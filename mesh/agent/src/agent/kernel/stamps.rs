@@ -1,0 +1,60 @@
+//! Keeps the programs attached that refuse plain VXLAN packets while encryption is on. The overlay's packet filter
+//! refuses these packets too, but the reload of a firewall may remove it.
+
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use portolan_ebpf::Stamps;
+use portolan_model::Stage;
+use portolan_overlay::{TUNNEL_LINK, VXLAN_LINK};
+
+use super::bpf_fs;
+use crate::agent::with_causes;
+
+/// The wait before another attempt to load the programs.
+const RELOAD: Duration = Duration::from_mins(5);
+
+/// The programs of this node.
+pub(super) struct StampPrograms {
+    pins: PathBuf,
+    /// The programs, or the reason why they cannot be loaded with the time of the next attempt.
+    loaded: Option<Result<Stamps, (String, Instant)>>,
+    /// True while the packets of the WireGuard link get their stamp.
+    pub(super) is_stamping: bool,
+}
+
+impl StampPrograms {
+    pub(super) const fn new(pins: PathBuf) -> Self {
+        Self { pins, loaded: None, is_stamping: false }
+    }
+
+    /// Attaches or removes the programs as a stage needs them. `has_link` is true while the WireGuard link exists.
+    ///
+    /// # Errors
+    /// Returns the reason why only the packet filter refuses plain packets.
+    pub(super) fn follow(&mut self, stage: Stage, has_link: bool) -> Result<(), String> {
+        self.is_stamping = false;
+        if !stage.has_tunnel() {
+            self.loaded = None;
+            return Stamps::clean(&self.pins).map_err(|error| with_causes(&error));
+        }
+        if !has_link && stage != Stage::On {
+            return Ok(());
+        }
+        self.loaded.take_if(|loaded| loaded.as_ref().is_err_and(|(_, at)| *at <= Instant::now()));
+        let loaded = self.loaded.get_or_insert_with(|| {
+            let prepared = bpf_fs::prepare(&self.pins).map_err(|error| format!("{error:#}"));
+            let opened =
+                prepared.and_then(|()| Stamps::open(&self.pins).map_err(|e| with_causes(&e)));
+            opened.map_err(|reason| (reason, Instant::now() + RELOAD))
+        });
+        let stamps = loaded.as_mut().map_err(|(reason, _)| reason.clone())?;
+        let (wireguard, vxlan) =
+            (has_link.then_some(TUNNEL_LINK), (stage == Stage::On).then_some(VXLAN_LINK));
+        stamps.attach(wireguard, vxlan).map_err(|error| with_causes(&error))?;
+        self.is_stamping = has_link;
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! The requests that switch the encryption of the overlay.
+
+use std::time::Duration;
+
+use axum::{Json, extract::State, http::StatusCode};
+use futures_util::{StreamExt, stream};
+use portolan_model::{Node, NodeId, Setting, Snapshot, Stage};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{
+    commands::{Answer, ask},
+    refusal::{Body, Refusal},
+};
+use crate::{
+    agent::{
+        runner::Command,
+        serve::{
+            questions::{self, Question},
+            trial::{self, Outcome},
+            views::Facts,
+        },
+        shared::Shared,
+    },
+    api::{EncryptionReport, SwitchEncryption},
+};
+
+/// The longest trial. A first handshake may fail, the kernel repeats it after 5 s, and a node may try two endpoints.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The shortest time between two questions to one node.
+const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
+/// The number of nodes that are asked at once.
+const AT_ONCE: usize = 64;
+/// The longest wait for all nodes to confirm a switch. Each of two stages may wait 10 s for a node.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
+/// The same for the end of a failed trial.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of problems that a refusal lists.
+const LISTED: usize = 20;
+
+pub(super) async fn report(State(shared): State<Shared>) -> Json<EncryptionReport> {
+    Json(Facts::gather(&shared).await.encryption())
+}
+
+pub(super) async fn switch(
+    State(shared): State<Shared>,
+    Body(SwitchEncryption { on, force }): Body<SwitchEncryption>,
+) -> Answer<EncryptionReport> {
+    // A task of its own goes on if the user stops waiting, so that no trial stays open.
+    let switched = tokio::spawn(async move {
+        if !shared.snapshot().synced {
+            let error = "this node has not heard from its cluster yet; see `portolan status`";
+            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
+        }
+        if on {
+            turn_on(&shared).await?
+        } else {
+            turn_off(&shared, force).await?
+        }
+        Ok(report(State(shared)).await)
+    });
+    switched.await.map_err(|_| Refusal::ending())?
+}
+
+async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
+    let snapshot = shared.snapshot();
+    let Setting { mut round, stage } = snapshot.encryption();
+    if matches!(stage, Stage::Opening | Stage::Stopping) {
+        return Err(unchanged(vec![
+            "encryption is being turned off; try again in a moment".into(),
+        ]));
+    }
+    if !stage.encrypts() {
+        let mut obstacles = Facts::gather(shared).await.obstacles_to_encryption();
+        if obstacles.is_empty() {
+            round = round.saturating_add(1);
+            advance(shared, Setting { round, stage: Stage::Trial }).await?;
+            obstacles = run_trial(shared, round).await;
+            let stage = if obstacles.is_empty() { Stage::Starting } else { Stage::Failed };
+            advance(shared, Setting { round, stage }).await?;
+        }
+        if !obstacles.is_empty() {
+            // The obstacles say more than the names of nodes that do not confirm.
+            drop(confirmed(shared, shared.snapshot().encryption(), UNDO_TIMEOUT).await);
+            return Err(unchanged(obstacles));
+        }
+    }
+    confirmed(shared, Setting { round, stage: Stage::On }, CONFIRM_TIMEOUT).await
+}
+
+async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
+    let snapshot = shared.snapshot();
+    let Setting { round, stage } = snapshot.encryption();
+    let (next, last) = match stage {
+        Stage::Failed | Stage::Off => return Ok(()),
+        Stage::Trial => (Stage::Failed, Stage::Failed),
+        _ => (Stage::Opening, Stage::Off),
+    };
+    if !force && stage.encrypts() && !snapshot.away.is_empty() {
+        let away = snapshot.away.values().map(|node| {
+            format!(
+                "node {}: its agent is away, and its tasks would be cut off until it is back; start it, or add --force",
+                node.name
+            )
+        });
+        return Err(unchanged(away.collect()));
+    }
+    advance(shared, Setting { round, stage: next }).await?;
+    match confirmed(shared, Setting { round, stage: last }, CONFIRM_TIMEOUT).await {
+        Err(_) if force => Ok(()),
+        result => result,
+    }
+}
+
+/// Asks all nodes until they hear each other through the tunnel. Returns the problems that remain.
+async fn run_trial(shared: &Shared, round: u32) -> Vec<String> {
+    let end = Instant::now() + TRIAL_TIMEOUT;
+    loop {
+        let (snapshot, next) = (shared.snapshot(), Instant::now() + TRIAL_INTERVAL);
+        let nodes: Vec<_> =
+            snapshot.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
+        let asked = stream::iter(nodes).map(|(id, name)| async move {
+            let outcome = ask_node(shared, id, &name, round).await;
+            (name, outcome)
+        });
+        let mut outcomes: Vec<(String, Outcome)> = asked.buffered(AT_ONCE).collect().await;
+        // The other nodes only miss the one that cannot take part.
+        let is_final = outcomes.iter().any(|(_, outcome)| outcome.is_final);
+        outcomes.retain(|(_, outcome)| outcome.is_final || !is_final);
+        let problems = outcomes.iter().flat_map(|(name, outcome)| {
+            outcome.problems.iter().map(move |problem| format!("node {name}: {problem}"))
+        });
+        let problems: Vec<String> = problems.collect();
+        if problems.is_empty() {
+            // A node may have come or gone meanwhile.
+            return Facts::gather(shared).await.obstacles_to_encryption();
+        }
+        if is_final || Instant::now() >= end {
+            return problems;
+        }
+        sleep_until(next).await;
+    }
+}
+
+async fn ask_node(shared: &Shared, id: NodeId, name: &str, round: u32) -> Outcome {
+    let view = shared.view();
+    let answer = match view.members.get(&id) {
+        _ if id == view.me => Ok(trial::take_part(shared, round).await),
+        Some(member) => {
+            questions::ask(&shared.gossip, (name, member.addr), &Question::Trial { round })
+                .await
+                .map(|answer| answer.answer)
+        }
+        None => Err("it is no member any more; try again".to_owned()),
+    };
+    answer.unwrap_or_else(|problem| Outcome { problems: vec![problem], is_final: false })
+}
+
+async fn advance(shared: &Shared, setting: Setting) -> Result<(), Refusal> {
+    let done = ask(shared, |reply| Command::Encryption(setting, reply)).await?;
+    done.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })
+}
+
+/// Waits until the kernels and disks of all nodes have a setting.
+async fn confirmed(shared: &Shared, wanted: Setting, within: Duration) -> Result<(), Refusal> {
+    let is_done = |snapshot: &Snapshot| {
+        let now = snapshot.encryption();
+        now > wanted || (now == wanted && snapshot.behind_in_encryption().next().is_none())
+    };
+    drop(timeout(within, shared.snapshots.clone().wait_for(|snapshot| is_done(snapshot))).await);
+    let snapshot = shared.snapshot();
+    let errors = if snapshot.encryption() > wanted {
+        vec!["another command has switched encryption meanwhile; see `portolan encryption`".into()]
+    } else if is_done(&snapshot) {
+        return Ok(());
+    } else {
+        let state = if wanted.stage == Stage::On { "on" } else { "off" };
+        let late = |node: &Node| {
+            format!(
+                "node {}: it has not confirmed, and is cut off until it does; run `portolan status` there",
+                node.name
+            )
+        };
+        let first = format!("encryption is {state}, but not on all nodes");
+        [first].into_iter().chain(snapshot.behind_in_encryption().map(late).take(LISTED)).collect()
+    };
+    Err(Refusal { status: StatusCode::CONFLICT, errors })
+}
+
+fn unchanged(mut errors: Vec<String>) -> Refusal {
+    let more = errors.len().saturating_sub(LISTED);
+    errors.truncate(LISTED);
+    errors.extend((more > 0).then(|| format!("and {more} more")));
+    errors.push("nothing has changed".to_owned());
+    Refusal { status: StatusCode::CONFLICT, errors }
+}

@@ -1,0 +1,80 @@
+//! A node's part in the test that precedes the switch to encryption. It sends each other node a VXLAN packet of full size
+//! through the new tunnel, and reports whose packets do not arrive. The overlay's routes do not change meanwhile.
+
+use std::{
+    net::{Ipv4Addr, SocketAddrV4},
+    time::Duration,
+};
+
+use portolan_model::{NodeId, Setting, Snapshot, Stage};
+use portolan_overlay::vxlan_datagram;
+use serde::{Deserialize, Serialize};
+use tokio::{net::UdpSocket, time::timeout};
+
+use super::views::Facts;
+use crate::agent::{
+    monitor::reach::{Arrivals, gateway, trial_datagram},
+    shared::Shared,
+};
+
+/// The time for which one answer waits for the packets of the other nodes.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The state of a trial on one node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Outcome {
+    /// The obstacles so far, with remedies. Without any, the node is ready.
+    pub problems: Vec<String>,
+    /// True if waiting does not help.
+    pub is_final: bool,
+}
+
+/// Sends this node's packets once more, and returns the state of the trial.
+pub(crate) async fn take_part(shared: &Shared, round: u32) -> Outcome {
+    let (snapshot, status) = (shared.snapshot(), shared.overlay_status().encryption);
+    let trial = Setting { round, stage: Stage::Trial };
+    if let Some((_, flaw)) = status.flaw.filter(|(setting, _)| *setting == trial) {
+        return Outcome { problems: vec![flaw], is_final: true };
+    }
+    let own = snapshot.node(&snapshot.me).and_then(|me| me.encryption);
+    let (Some(address), true) =
+        (own.and_then(|own| own.address), own.is_some_and(|own| own.applied >= trial))
+    else {
+        let problem = "it has not set up its end of the tunnel; run `portolan status` there";
+        return Outcome { problems: vec![problem.to_owned()], is_final: false };
+    };
+    let others: Vec<NodeId> =
+        snapshot.nodes.keys().copied().filter(|id| *id != snapshot.me).collect();
+    send(shared, &snapshot, address.ip, &trial_datagram(round, status.mtu)).await;
+    let mut arrivals = shared.reach.arrivals.clone();
+    let missing = |arrivals: &Arrivals| -> Vec<NodeId> {
+        others.iter().copied().filter(|node| !arrivals.has_trial(*node, round)).collect()
+    };
+    for node in missing(&shared.reach.arrivals.borrow().clone()) {
+        // The packet filter accepts only datagrams of nodes to which this one has sent some.
+        let _busy = shared.reach.greetings.try_send(node);
+    }
+    drop(timeout(ARRIVAL_TIMEOUT, arrivals.wait_for(|now| missing(now).is_empty())).await);
+    let missing = missing(&arrivals.borrow());
+    if missing.is_empty() {
+        return Outcome::default();
+    }
+    let facts = Facts::gather(shared).await;
+    Outcome { problems: facts.trial_problems(&missing), is_final: false }
+}
+
+/// Sends a datagram through the tunnel to each other node. If that fails, the others report it.
+async fn send(shared: &Shared, snapshot: &Snapshot, from: Ipv4Addr, payload: &[u8]) {
+    let Ok(socket) = UdpSocket::bind((from, 0)).await else { return };
+    let view = shared.view();
+    let end = |node: &NodeId| {
+        let port = view.members.get(node)?.addr.port();
+        Some((snapshot.underlay(node)?, SocketAddrV4::new(gateway(snapshot, node)?, port)))
+    };
+    for (node, to) in snapshot.tunnel_ends().iter().filter(|(node, _)| **node != snapshot.me) {
+        let ends = end(&snapshot.me).zip(end(node));
+        if let Some(packet) = ends.and_then(|(own, other)| vxlan_datagram(own, other, payload)) {
+            drop(socket.send_to(&packet, (to.address, shared.config.data_path_port)).await);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The encryption of the overlay: its state, the traffic that it does not cover, and its problems.
+
+use std::{net::IpAddr, time::UNIX_EPOCH};
+
+use portolan_gossip::{Member, MemberState};
+use portolan_model::{Node, NodeId, Stage};
+use portolan_overlay::TUNNEL_LINK;
+
+use super::{Facts, members::titled};
+use crate::api::{EncryptionReport, TunnelRow};
+
+impl Facts {
+    /// Returns the state of encryption, and of the way to each other node.
+    pub(crate) fn encryption(&self) -> EncryptionReport {
+        let setting = self.snapshot.encryption();
+        let now_s = self.now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let ends = self.snapshot.tunnel_ends();
+        let others = self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
+        let rows = others.filter(|_| setting.stage.has_tunnel()).map(|(id, node)| {
+            let peer = self.tunnel_peers.get(id);
+            let handshake_s = peer.and_then(|peer| peer.handshake_s);
+            TunnelRow {
+                node: node.name.clone(),
+                connected: handshake_s.is_some() && !self.snapshot.silent.contains(id),
+                address: ends.get(id).map(|end| end.address),
+                endpoint: peer.and_then(|peer| peer.endpoint),
+                handshake_age_s: handshake_s.map(|then| now_s.saturating_sub(then)),
+                received_bytes: peer.map_or(0, |peer| peer.received),
+                sent_bytes: peer.map_or(0, |peer| peer.sent),
+            }
+        });
+        let mut nodes: Vec<TunnelRow> = rows.collect();
+        nodes.sort_by(|a, b| a.node.cmp(&b.node));
+        let state = self.encryption_word().to_owned();
+        EncryptionReport { state, nodes, unencrypted: self.unencrypted() }
+    }
+
+    pub(super) fn encryption_word(&self) -> &'static str {
+        match self.snapshot.encryption().stage {
+            Stage::Failed | Stage::Off => "off",
+            Stage::Trial => "trial",
+            Stage::Starting => "starting",
+            Stage::On => "on",
+            Stage::Opening | Stage::Stopping => "stopping",
+        }
+    }
+
+    /// Returns true if the overlay sends nothing in clear text.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.snapshot.encryption().stage.encrypts()
+    }
+
+    /// Lists the traffic between nodes that Docker carries in clear text, with remedies.
+    pub(super) fn unencrypted(&self) -> Vec<String> {
+        let networks = self.known().into_iter().flat_map(|known| &known.observed.networks);
+        let plain = networks.filter(|network| {
+            network.driver == "overlay"
+                && network.options.get("encrypted").is_none_or(|text| text == "false")
+        });
+        let lines = plain.map(|network| {
+            let name = &network.name;
+            if network.ingress {
+                format!("Docker's network {name}, for clients that Swarm's own mesh serves: keep the agent and its fast path at work on every node")
+            } else {
+                format!("Docker's network {name}: create it with Portolan's network driver, or with `--opt encrypted`")
+            }
+        });
+        lines.collect()
+    }
+
+    /// Names the nodes because of which no trial can begin.
+    pub(crate) fn obstacles_to_encryption(&self) -> Vec<String> {
+        let away = self.snapshot.away.values().map(|node| {
+            format!("node {}: its agent is away; start it, or wait until the cluster has forgotten the node", node.name)
+        });
+        let members =
+            self.view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
+        let starting = members.filter(|(id, _)| self.snapshot.node(id).is_none());
+        let starting = starting
+            .map(|(_, member)| format!("node {}: it is still starting; try again", member.name));
+        let older = self.snapshot.nodes.values().filter(|node| node.encryption.is_none());
+        let older =
+            older.map(|node| format!("node {}: its version cannot encrypt; upgrade it", node.name));
+        away.chain(starting).chain(older).collect()
+    }
+
+    /// Describes the nodes whose test packets do not arrive through the tunnel.
+    pub(crate) fn trial_problems(&self, missing: &[NodeId]) -> Vec<String> {
+        let members = missing.iter().filter_map(|id| Some((id, self.view.members.get(id)?)));
+        let problems = members.map(|(id, member)| {
+            let name = titled(member);
+            if self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some()) {
+                let port = self.config.data_path_port;
+                format!("{name} answers in the tunnel, but its packets of full size do not arrive; let UDP port {port} in on the link {TUNNEL_LINK}, and check the MTU with `portolan netcheck`")
+            } else {
+                format!("no WireGuard packet arrives from {name}; {}", self.tunnel_remedy(member))
+            }
+        });
+        problems.collect()
+    }
+
+    /// Says how to open a way for a member's WireGuard packets.
+    pub(super) fn tunnel_remedy(&self, member: &Member) -> String {
+        let firewall = self.let_in(member.addr.ip(), self.config.wireguard_port);
+        if is_public(member.addr.ip()) || is_public(self.config.announced()) {
+            return firewall;
+        }
+        format!(
+            "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and set --public-address; otherwise {firewall}"
+        )
+    }
+
+    pub(super) fn encryption_problems(&self) -> Vec<String> {
+        let others = || self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
+        if self.is_encrypted() {
+            let unable = others().filter_map(|(_, node)| unable(node));
+            let unguarded = self.overlay.encryption.no_stamps.iter().map(|reason| {
+                format!("encryption: only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}")
+            });
+            return unable.chain(unguarded).collect();
+        }
+        let asking = self.snapshot.networks.values().filter(|view| view.network.encrypted);
+        let asking = asking.map(|view| {
+            format!("network {}: it asks for encryption, but its packets are not encrypted; run `portolan encryption on`", view.network.name)
+        });
+        let is_exposed = is_public(self.config.announced());
+        let exposed = others().find(|(_, node)| is_exposed || is_public(node.underlay));
+        let exposed = exposed.map(|(_, node)| {
+            format!(
+                "encryption: the overlay is in clear text between public addresses, such as {} and {} of node {}; run `portolan encryption on`",
+                self.config.announced(), node.underlay, node.name
+            )
+        });
+        asking.chain(exposed).collect()
+    }
+}
+
+/// Describes a node that cannot take part in an encrypted overlay.
+fn unable(node: &Node) -> Option<String> {
+    let reason = match node.encryption {
+        None => "its version cannot encrypt; upgrade it",
+        Some(own) if own.key.is_none() => "it has no WireGuard link; run `portolan status` there",
+        Some(_) => return None,
+    };
+    Some(format!("encryption: node {} is cut off from the overlay, because {reason}", node.name))
+}
+
+/// Returns true for an address that the internet routes. 100.64.0.0/10 belongs to carriers and VPNs (RFC 6598).
+fn is_public(ip: IpAddr) -> bool {
+    let is_inside = match ip {
+        IpAddr::V4(ip) => {
+            ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..])
+        }
+        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
+    };
+    !is_inside && !ip.is_loopback()
+}

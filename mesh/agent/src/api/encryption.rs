@@ -1,0 +1,46 @@
+//! The request and the answer of `portolan encryption`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+/// A request to switch the encryption of the overlay in the whole cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SwitchEncryption {
+    /// True to turn it on.
+    pub on: bool,
+    /// True to turn it off although nodes are away.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// The encryption of the overlay, as one node sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncryptionReport {
+    /// `on` or `off`. During a switch it is `trial`, `starting` or `stopping`.
+    pub state: String,
+    /// The other nodes. Empty while there is no tunnel.
+    pub nodes: Vec<TunnelRow>,
+    /// The traffic between nodes that Docker carries in clear text, each with its remedy.
+    pub unencrypted: Vec<String>,
+}
+
+/// The way through WireGuard to another node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelRow {
+    /// The node's name.
+    pub node: String,
+    /// True if the node answers through the tunnel.
+    pub connected: bool,
+    /// The node's address in the tunnel.
+    pub address: Option<Ipv4Addr>,
+    /// The address to which encrypted packets go.
+    pub endpoint: Option<SocketAddr>,
+    /// The seconds since the last handshake.
+    pub handshake_age_s: Option<u64>,
+    /// The bytes from the node, since its last boot.
+    pub received_bytes: u64,
+    /// The bytes to the node.
+    pub sent_bytes: u64,
+}

@@ -1,0 +1,95 @@
+//! The command that shows and switches the encryption of the overlay.
+
+use std::{fmt::Write as _, time::Duration};
+
+use clap::{Args, Subcommand};
+
+use super::{
+    args::Listing,
+    ask::show,
+    failure::Failure,
+    table::{Paint, Table, duration},
+};
+use crate::{
+    api::{EncryptionReport, SwitchEncryption},
+    client::Client,
+};
+
+/// The longest wait for a switch: a trial, and the confirmations of all nodes.
+const SWITCH_TIMEOUT: Duration = Duration::from_mins(3);
+const PATH: &str = "/v1/encryption";
+
+#[derive(Debug, Args)]
+pub(crate) struct EncryptionArgs {
+    #[command(subcommand)]
+    command: Option<EncryptionCommand>,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+#[derive(Debug, Subcommand)]
+enum EncryptionCommand {
+    /// Encrypt the overlay of all nodes with WireGuard. If a node cannot, nothing changes
+    #[command(after_help = "Example: portolan encryption on")]
+    On(Listing),
+    /// Go back to clear text on all nodes
+    #[command(after_help = "Example: portolan encryption off")]
+    Off {
+        /// Switch although nodes are away; their tasks are cut off until their agents are back
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        listing: Listing,
+    },
+}
+
+pub(crate) async fn run(client: &Client, args: EncryptionArgs) -> Result<(), Failure> {
+    let (switch, listing) = match args.command {
+        None => (None, args.listing),
+        Some(EncryptionCommand::On(listing)) => {
+            (Some(SwitchEncryption { on: true, force: false }), listing)
+        }
+        Some(EncryptionCommand::Off { force, listing }) => {
+            (Some(SwitchEncryption { on: false, force }), listing)
+        }
+    };
+    let report: EncryptionReport = match switch {
+        None => client.get(PATH).await?,
+        Some(switch) => client.clone().with_timeout(SWITCH_TIMEOUT).post(PATH, &switch).await?,
+    };
+    show(listing.format, &report, screen)
+}
+
+fn screen(report: &EncryptionReport) -> String {
+    let mut text = format!("Encryption of the overlay: {}\n", report.state);
+    let mut table = Table::new(["NODE", "STATE", "ENDPOINT", "HANDSHAKE"]);
+    for row in &report.nodes {
+        table.row([
+            row.node.clone(),
+            if row.connected { "connected" } else { "unreachable" }.to_owned(),
+            row.endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),
+            row.handshake_age_s.map_or("never".to_owned(), |age| format!("{} ago", duration(age))),
+        ]);
+    }
+    if !report.nodes.is_empty() {
+        let _ = write!(text, "\n{}", table.render());
+    }
+    unencrypted(&mut text, &report.unencrypted, Paint::for_stdout());
+    text
+}
+
+/// Lists the traffic that Docker carries in clear text.
+pub(crate) fn unencrypted(text: &mut String, lines: &[String], paint: Paint) {
+    /// The highest number of lines to show.
+    const SHOWN: usize = 8;
+    if !lines.is_empty() {
+        let _ = writeln!(text, "\n{}", paint.title("Not encrypted between nodes"));
+    }
+    for line in lines.iter().take(SHOWN) {
+        let _ = writeln!(text, "  {line}");
+    }
+    if lines.len() > SHOWN {
+        let _ =
+            writeln!(text, "  and {} more: portolan encryption --format json", lines.len() - SHOWN);
+    }
+}

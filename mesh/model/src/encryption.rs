@@ -1,0 +1,247 @@
+//! Encryption of the overlay: the cluster's setting, the steps of a switch, and the nodes' ends of the tunnel.
+//!
+//! Every node saves and repeats the greatest [`Setting`] that it has seen, so the setting needs no leader and outlives
+//! any node. A switch passes several stages. Nodes in neighbouring stages understand each other, and the cluster goes on
+//! to the next stage when all nodes have applied the present one.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
+
+use ipnetwork::Ipv4Network;
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::{Node, NodeId, Snapshot};
+
+/// The range of the nodes' addresses in the tunnel. It is a part of the reserved 240.0.0.0/4 (RFC 1112), so it competes
+/// with no private network.
+pub const TUNNEL_RANGE: Ipv4Network =
+    Ipv4Network::new_checked(Ipv4Addr::new(247, 0, 0, 0), 8).expect("8 is a prefix length");
+
+/// A step of switching encryption on and off again.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+)]
+#[serde(rename_all = "snake_case")]
+#[cbor(index_only)]
+pub enum Stage {
+    /// The nodes build the tunnel and test it. The overlay does not use it yet.
+    #[n(0)]
+    Trial,
+    /// The test has failed. If two nodes run it at once, a success wins, because it comes later in this order.
+    #[n(1)]
+    Failed,
+    /// The nodes send through the tunnel, and still accept plain packets.
+    #[n(2)]
+    Starting,
+    /// The nodes send and accept only through the tunnel.
+    #[n(3)]
+    On,
+    /// The nodes accept plain packets again, and still send through the tunnel.
+    #[n(4)]
+    Opening,
+    /// The nodes send plain packets, and still accept those from the tunnel.
+    #[n(5)]
+    Stopping,
+    /// There is no tunnel.
+    #[default]
+    #[n(6)]
+    Off,
+}
+
+impl Stage {
+    /// Returns true if nodes have the tunnel, and accept packets from it.
+    pub const fn has_tunnel(self) -> bool {
+        !matches!(self, Self::Failed | Self::Off)
+    }
+
+    /// Returns true if nodes send nothing in clear text.
+    pub const fn encrypts(self) -> bool {
+        matches!(self, Self::Starting | Self::On | Self::Opening)
+    }
+
+    /// Returns the stage that follows by itself. Only a command leaves the other stages.
+    pub const fn next(self) -> Option<Self> {
+        match self {
+            Self::Starting => Some(Self::On),
+            Self::Opening => Some(Self::Stopping),
+            Self::Stopping => Some(Self::Off),
+            Self::Trial | Self::Failed | Self::On | Self::Off => None,
+        }
+    }
+}
+
+/// The cluster's state of encryption. Of two settings, the greater one counts.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+)]
+pub struct Setting {
+    /// The number of attempts to turn encryption on.
+    #[n(0)]
+    pub round: u32,
+    /// The progress of the last attempt.
+    #[n(1)]
+    pub stage: Stage,
+}
+
+/// A node's claim of an address in the tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+pub struct TunnelAddress {
+    /// The address, in [`TUNNEL_RANGE`].
+    #[n(0)]
+    pub ip: Ipv4Addr,
+    /// The time of the claim, in Unix milliseconds. Of two claims of one address, the older one wins.
+    #[n(1)]
+    pub claimed_ms: u64,
+    /// True if flows of the fast path know the node by this address ([`Node::label`]).
+    #[n(2)]
+    pub is_label: bool,
+}
+
+/// A node's part in the encryption of the overlay.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize,
+)]
+pub struct Encryption {
+    /// The greatest setting that the node has seen.
+    #[n(0)]
+    pub setting: Setting,
+    /// The setting that the node's kernel follows.
+    #[n(1)]
+    pub applied: Setting,
+    /// The node's address in the tunnel, from its first trial on.
+    #[n(2)]
+    pub address: Option<TunnelAddress>,
+    /// The public key of the node's WireGuard link, while it has one.
+    #[n(3)]
+    #[cbor(default, with = "minicbor::bytes")]
+    pub key: Option<[u8; 32]>,
+    /// The UDP port of that link.
+    #[n(4)]
+    pub port: u16,
+}
+
+/// A node's end of the tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TunnelEnd {
+    /// The node's address in the tunnel.
+    pub address: Ipv4Addr,
+    /// The public key, or `None` while the node has no WireGuard link.
+    pub key: Option<[u8; 32]>,
+    /// The endpoint that the node announces.
+    pub endpoint: SocketAddr,
+    /// The endpoint on the node's own network, if it is behind 1:1 NAT.
+    pub local: Option<SocketAddr>,
+}
+
+impl Node {
+    /// Returns the address that the node has on a link. Behind 1:1 NAT it differs from [`Self::underlay`].
+    pub fn own_address(&self) -> IpAddr {
+        self.local.unwrap_or(self.underlay)
+    }
+
+    /// Returns the address by which flows of the fast path know the node. It must not change when encryption is
+    /// switched, so it is the underlay address of a node that was a member before. Other nodes may have no unique IPv4
+    /// address, and use the one in the tunnel.
+    pub fn label(&self) -> Option<Ipv4Addr> {
+        match (self.encryption.and_then(|own| own.address), self.underlay) {
+            (Some(address), _) if address.is_label => Some(address.ip),
+            (_, IpAddr::V4(ip)) => Some(ip),
+            (_, IpAddr::V6(_)) => None,
+        }
+    }
+}
+
+impl Snapshot {
+    /// Returns all nodes, including this one and those that are away.
+    pub fn all_nodes(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+        self.nodes.iter().chain(&self.away).map(|(id, node)| (id, &**node))
+    }
+
+    /// Returns the cluster's state of encryption.
+    pub fn encryption(&self) -> Setting {
+        let settings = self.all_nodes().filter_map(|(_, node)| Some(node.encryption?.setting));
+        settings.max().unwrap_or_default()
+    }
+
+    /// Returns the nodes whose kernels do not follow the cluster's setting yet.
+    pub fn behind_in_encryption(&self) -> impl Iterator<Item = &Node> {
+        let setting = self.encryption();
+        let nodes = self.all_nodes().map(|(_, node)| node);
+        nodes.filter(move |node| node.encryption.unwrap_or_default().applied != setting)
+    }
+
+    /// Returns the ends of the tunnel. A contested address is listed only for the node that keeps it.
+    pub fn tunnel_ends(&self) -> BTreeMap<NodeId, TunnelEnd> {
+        let claims = self.all_nodes().filter_map(|(id, node)| {
+            let own = node.encryption?;
+            let claim = own.address.filter(|claim| TUNNEL_RANGE.contains(claim.ip))?;
+            let end = TunnelEnd {
+                address: claim.ip,
+                key: own.key,
+                endpoint: SocketAddr::new(node.underlay, own.port),
+                local: node.local.map(|ip| SocketAddr::new(ip, own.port)),
+            };
+            Some((claim.claimed_ms, *id, end))
+        });
+        let mut claims: Vec<_> = claims.collect();
+        claims.sort_by_key(|(claimed_ms, id, end)| (end.address, *claimed_ms, *id));
+        claims.dedup_by_key(|(.., end)| end.address);
+        claims.into_iter().map(|(_, id, end)| (id, end)).collect()
+    }
+
+    /// Chooses an address in the tunnel for this node. The first choice follows from the node's id, so nodes that
+    /// choose at the same time rarely collide.
+    pub fn free_tunnel_address(&self) -> Option<Ipv4Addr> {
+        let [a, b, c, ..] = *self.me.as_bytes();
+        let (first, hosts) = (u32::from_be_bytes([0, a, b, c]), TUNNEL_RANGE.size() - 2);
+        let ends = self.tunnel_ends();
+        let mut all = (0..hosts).filter_map(|step| TUNNEL_RANGE.nth(1 + (first + step) % hosts));
+        all.find(|ip| ends.iter().all(|(id, end)| *id == self.me || end.address != *ip))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that is one stage ahead must neither refuse what the others send, nor send what they refuse.
+    #[test]
+    fn neighbouring_stages_understand_each_other() {
+        use Stage::{Failed, Off, On, Opening, Starting, Stopping, Trial};
+        let accepts =
+            |to: Stage, from: Stage| if from.encrypts() { to.has_tunnel() } else { to != On };
+        let by_command = [(Off, Trial), (Trial, Failed), (Trial, Starting), (On, Opening)];
+        let by_itself = [Starting, Opening, Stopping].map(|stage| (stage, stage.next().unwrap()));
+        for (before, after) in by_command.into_iter().chain(by_itself) {
+            assert!(accepts(before, after) && accepts(after, before), "{before:?} and {after:?}");
+            assert!(before == Off || before < after);
+        }
+    }
+}

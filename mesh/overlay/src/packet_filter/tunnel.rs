@@ -1,0 +1,39 @@
+//! The rules for the tunnel of encryption. A node without one has none of them.
+
+use portolan_model::TUNNEL_RANGE;
+
+use crate::names::TUNNEL;
+
+/// The input from which these rules are made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TunnelRules {
+    /// The TCP port that other nodes may reach through the tunnel.
+    pub(crate) gossip_port: Option<u16>,
+    /// True if VXLAN packets have to come through the tunnel.
+    pub(crate) is_required: bool,
+}
+
+impl TunnelRules {
+    /// Returns the first rules of the chains `prerouting`, `from_wireguard` and `outer`. `refuse` counts and drops a
+    /// packet.
+    pub(super) fn texts(self, vxlan_port: u16, refuse: &str) -> [String; 3] {
+        let prerouting = format!(
+            "iifname {TUNNEL} goto from_wireguard
+    ip daddr {TUNNEL_RANGE} iif != lo fib daddr type local {refuse}"
+        );
+        let gossip = self.gossip_port.map(|port| format!("tcp dport {port} accept"));
+        // The exceptions in other programs' chains accept all packets of this link, so these rules have to be strict.
+        let from_wireguard = format!(
+            "ip daddr != {TUNNEL_RANGE} drop
+    udp dport {vxlan_port} ip daddr @members4 notrack accept
+    fib daddr type != local drop
+    tcp flags & (syn | ack) != syn accept
+    {}
+    meta l4proto icmp accept
+    drop",
+            gossip.unwrap_or_default()
+        );
+        let outer = self.is_required.then(|| format!("iifname != {TUNNEL} iif != lo {refuse}"));
+        [prerouting, from_wireguard, outer.unwrap_or_default()]
+    }
+}
