@@ -364,6 +364,36 @@ __noinline int unpack(struct __sk_buff *skb)
 	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) && !bpf_skb_store_bytes(skb, 0, &copy, sizeof(copy), 0);
 }
 
+/* Does the same for a packet of the WireGuard link, which has no Ethernet header. The packet gets its label as one. */
+__noinline int unpack_decrypted(struct __sk_buff *skb)
+{
+	__u32 key = 0;
+	struct host *node = bpf_map_lookup_elem(&host, &key);
+	struct scratch *scratch = get_scratch();
+	if (!node || !scratch || skb->protocol != htons(ETH_P_IP) || skb->gso_size || !reach(skb, INSIDE_TUNNEL))
+		return 0;
+	const void *data = (void *)(long)skb->data;
+	if (data + INSIDE_TUNNEL > (void *)(long)skb->data_end)
+		return 0;
+	const struct iphdr *ip = data;
+	const struct udphdr *udp = (const void *)(ip + 1);
+	const __be32 *vxlan = (const void *)udp + 8;
+	const struct label *label = (const void *)(vxlan + 2);
+	if (ip->protocol != IPPROTO_UDP || ip->ihl != 5 || ip->frag_off & (MORE_FRAGMENTS | FRAGMENT_OFFSET) || (ip->tos & ECN) == ECN || udp->dport != node->tunnel_port)
+		return 0;
+	if (vxlan[0] != htonl(VXLAN_HAS_VNI) || label->local != 2 || !is_labelled(label) || *(const __be16 *)(label + 1) != skb->protocol)
+		return 0;
+	__u32 source = ntohl(ip->saddr), vni = ntohl(vxlan[1]) >> 8;
+	__u32 *id = bpf_map_lookup_elem(&vnis, &vni), *from = bpf_map_lookup_elem(&labels, &source);
+	if (!id || !from)
+		return 0;
+	if (node->handover != HANDOVER_DONE)
+		return FOR_THE_LINK;
+	scratch->origin = (struct origin){*from, *id, 0};
+	struct label copy = *label;
+	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) && !bpf_skb_change_head(skb, ETH_HLEN, 0) && !bpf_skb_store_bytes(skb, 0, &copy, sizeof(copy), 0) && !bpf_skb_store_bytes(skb, sizeof(copy), &(__be16){htons(ETH_P_IP)}, 2, 0);
+}
+
 /* Tells the task if its packet does not fit the link to the client, also if the packet may be fragmented: the task then
  * does that. Returns the new verdict. */
 static __always_inline int check_size(struct __sk_buff *skb, const struct scratch *scratch, int verdict)
@@ -446,16 +476,24 @@ int from_outside(struct __sk_buff *skb)
 SEC("classifier")
 int from_mesh(struct __sk_buff *skb)
 {
+	__u32 key = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &key);
 	struct scratch *scratch = get_scratch();
-	if (!scratch || handover_step() == HANDOVER_PREPARED)
+	if (!node || !scratch || node->handover == HANDOVER_PREPARED)
 		return TCX_NEXT;
-	if (!read_origin(skb, &scratch->origin)) {
+	if (skb->ifindex == node->wireguard_link) {
+		skb->tc_index = STAMP;
+		int unpacked = unpack_decrypted(skb);
+		if (unpacked != UNPACKED)
+			return unpacked == FOR_THE_LINK ? TCX_PASS : TCX_NEXT;
+	} else if (read_origin(skb, &scratch->origin)) {
+		__u32 link = onward_link(skb, &scratch->origin);
+		if (link)
+			return bpf_redirect_neigh(link, 0, 0, 0);
+	} else {
 		count(DROP_NOT_MEMBER);
 		return TCX_DROP;
 	}
-	__u32 link = onward_link(skb, &scratch->origin);
-	if (link)
-		return bpf_redirect_neigh(link, 0, 0, 0);
 	parse(skb, &scratch->packet);
 	return handle(skb, scratch, FROM_MESH);
 }

@@ -179,6 +179,7 @@ HELPER(28, __s64, bpf_csum_diff, __be32 *, __u32, __be32 *, __u32, __u32);
 HELPER(32, long, bpf_skb_change_type, struct __sk_buff *, __u32);
 HELPER(38, long, bpf_skb_change_tail, struct __sk_buff *, __u32, __u64);
 HELPER(39, long, bpf_skb_pull_data, struct __sk_buff *, __u32);
+HELPER(43, long, bpf_skb_change_head, struct __sk_buff *, __u32, __u64);
 HELPER(50, long, bpf_skb_adjust_room, struct __sk_buff *, __s32, __u32, __u64);
 HELPER(69, long, bpf_fib_lookup, void *, struct bpf_fib_lookup *, int, __u32);
 HELPER(85, struct bpf_sock *, bpf_sk_lookup_udp, void *, struct bpf_sock_tuple *, __u32, __u64, __u64);

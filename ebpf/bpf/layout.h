@@ -223,6 +223,8 @@ struct host {
 	__u32 forwards;	 /* nonzero if the kernel forwards packets from outside, and so has connections without sockets */
 	__u32 narrowest; /* the least MTU of the links to other machines; 0 is unknown */
 	__u32 ways;	 /* WAYS_ bits */
+	__u32 wireguard_link; /* the link through which encrypted VXLAN packets come; 0 is none */
+	__u32 pad;
 };
 
 /* Flows know another node by its label, which stays the same when encryption is switched. Unless a map says otherwise,

@@ -19,6 +19,8 @@ pub struct NodeConfig {
     /// The link that has this address, and the UDP port of VXLAN. The programs unpack what arrives there from the tunnel.
     /// Without it, the kernel does.
     pub tunnel: Option<(String, u16)>,
+    /// The same for the WireGuard link, while the node has one.
+    pub wireguard: Option<(String, u16)>,
     /// True if tasks' replies leave directly to clients outside (direct server return). False if they pass the node that
     /// the client reached.
     pub direct_return: bool,

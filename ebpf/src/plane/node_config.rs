@@ -36,6 +36,7 @@ impl EbpfPlane {
         let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
+            wireguard_link: 0,
             uplinks: uplinks.fold(0, |bits, index| bits | 1 << (index % 64)),
             gate_link: gate.and_then(|gate| netdev::index(&gate.far_end).ok()).unwrap_or(0),
             forwards: node_config.cards.values().any(Card::forwards).into(),
@@ -46,6 +47,10 @@ impl EbpfPlane {
             settings.underlay_link = netdev::index(link).unwrap_or_default();
             settings.tunnel_port = port.to_be_bytes();
             self.set_port_bit(port_bit(Protocol::Udp, *port), true)?;
+        }
+        if let Some((link, port)) = &node_config.wireguard {
+            settings.wireguard_link = netdev::index(link).unwrap_or_default();
+            settings.tunnel_port = port.to_be_bytes();
         }
         if settings != host {
             self.maps.host.set(0, settings, 0).doing("write the settings")?;

@@ -30,6 +30,8 @@ pub struct NodeNetwork {
     /// The one of these links on which other nodes' VXLAN packets arrive, and their UDP port. `None` if no link has the
     /// node's underlay address, or if only the kernel may unpack them because the node uses IPsec, or if plain packets are refused.
     pub tunnel: Option<(String, u16)>,
+    /// The same for the WireGuard link, while it is up.
+    pub wireguard: Option<(String, u16)>,
     /// The tunnel of encryption that the node's routes and filters use.
     pub encryption: Tunnel,
     /// True if a program marks the packets that come through that tunnel. The caller attaches it, and sets this.
@@ -86,6 +88,8 @@ impl NodeNetwork {
         node_network.tunnel = underlay_link(links, addresses, config.underlay)
             .filter(|link| node_network.outside.contains(&link.name))
             .map(|link| (link.name.clone(), config.data_path_port));
+        let wireguard = links.iter().find(|link| link.name == names::TUNNEL && link.up);
+        node_network.wireguard = wireguard.map(|link| (link.name.clone(), config.data_path_port));
         let elsewhere = addresses.iter().filter(|address| {
             let link = by_index.get(&address.link);
             is_own(address.ip)

@@ -42,6 +42,7 @@ pub(super) fn node_config(
         networks: node_network.networks.clone(),
         underlay: Some(underlay),
         tunnel,
+        wireguard: node_network.wireguard.clone(),
         direct_return,
         outside: node_network.outside.clone(),
         uplinks: node_network.uplinks.clone(),
