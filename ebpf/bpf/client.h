@@ -27,7 +27,7 @@ __noinline int forward(struct __sk_buff *skb)
 		return drop(DROP_FAILED);
 	struct label label = {.local = 2, .kind = to->asked ? ASK_TASK : TO_TASK, .task = to->key.saddr.word[3], .source = 2, .asked = to->asked ? to->asked : to->flags, .port = to->key.sport, .idle = to->asked ? htons(to->asked >> 8) : seconds(to->idle_ms)};
 	clamp_mss(skb, p, network);
-	return encapsulate(skb, id, to->node, &label) ? drop(DROP_FAILED) : set_exit(scratch, network->ifindex, BY_LINK);
+	return into_tunnel(skb, scratch, id, to->node, &label);
 }
 
 static __always_inline void set_delivery(struct scratch *scratch, const struct packet *p, const struct flow *f)

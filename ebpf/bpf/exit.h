@@ -20,6 +20,13 @@ static __always_inline int set_exit(struct scratch *scratch, __u32 link, enum ex
 	return READY;
 }
 
+/* Prepares a packet for a node. Returns READY or a verdict. */
+static __always_inline int into_tunnel(struct __sk_buff *skb, struct scratch *scratch, __u32 network, __u32 node, const struct label *label)
+{
+	__u32 link = encapsulate(skb, network, node, label);
+	return link ? set_exit(scratch, link, BY_LINK) : drop(DROP_FAILED);
+}
+
 /* Sends a reply that came by the VXLAN link to its client. If `bpf_redirect_neigh` has to find the next hop, kernels from
  * before October 2025 overwrite the tunnel's metadata and never free it. So the next hop is looked up here. Where the
  * kernel does not tell it, the packet passes the VXLAN link once more, which frees the metadata. */

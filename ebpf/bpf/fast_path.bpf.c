@@ -113,7 +113,7 @@ __noinline int reply(struct __sk_buff *skb)
 	}
 	struct label label = {.local = 2, .kind = TO_CLIENT, .task = p->tuple.saddr.word[3], .source = 2, .port = p->tuple.sport};
 	clamp_mss(skb, p, network);
-	return encapsulate(skb, id, node, &label) ? drop(DROP_FAILED) : set_exit(scratch, network->ifindex, BY_LINK);
+	return into_tunnel(skb, scratch, id, node, &label);
 }
 
 /* Returns false if a packet is certainly neither for a published port nor from the tunnel. Other traffic costs no more
@@ -237,7 +237,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb)
 	if (from.node != network->underlay && !bpf_map_lookup_elem(&peers, &from.node))
 		return drop(DROP_NOT_MEMBER);
 	label.kind = NOT_HERE;
-	return encapsulate(skb, id, from.node, &label) ? drop(DROP_FAILED) : set_exit(scratch, network->ifindex, BY_LINK);
+	return into_tunnel(skb, scratch, id, from.node, &label);
 }
 
 /* Drops a task's packet to an outside client if it has IP options, or if it is a fragment whose first one was not seen.

@@ -11,9 +11,9 @@ static __always_inline int send_probe(struct __sk_buff *skb, const struct scratc
 {
 	const struct tuple *t = &scratch->packet.tuple;
 	__u32 id = ntohs(t->dport);
-	struct network *network = bpf_map_lookup_elem(&networks, &id);
 	struct label label = {.local = 2, .kind = ASK_TASK, .source = 2, .asked = 1};
-	return !network || encapsulate(skb, id, ntohl(t->daddr.word[3]), &label) || bpf_clone_redirect(skb, network->ifindex, 0);
+	__u32 link = encapsulate(skb, id, ntohl(t->daddr.word[3]), &label);
+	return !link || bpf_clone_redirect(skb, link, 0);
 }
 
 /* Notes that a node has returned a probe. */

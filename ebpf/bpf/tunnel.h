@@ -105,33 +105,68 @@ static __always_inline int is_labelled(const struct label *label)
 	return label->kind >= TO_TASK && label->kind <= ASK_TASK;
 }
 
-/* Prepares a packet for the tunnel to a node. It then has to leave by the network's link. Returns 0 on success. */
-__noinline int encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const struct label *label)
+/* The headers before a packet's own IP header in the tunnel. */
+struct outer {
+	struct iphdr ip;
+	struct udphdr udp;
+	__be32 flags, vni;
+	struct label label;
+	__be16 type;
+} __attribute__((packed, aligned(2)));
+
+/* Writes the VXLAN headers of an IPv4 packet for the WireGuard link. The VXLAN link would do the same, with a route lookup
+ * and the node's packet filters. Returns 0 on success. */
+static __always_inline int write_outer(struct __sk_buff *skb, const struct bpf_tunnel_key *key, __be16 port, const struct label *label)
+{
+	if (bpf_skb_adjust_room(skb, sizeof(struct outer), BPF_ADJ_ROOM_MAC, 0))
+		return -1;
+	__u32 length = skb->len - ETH_HLEN, from = key->local_ipv4, to = key->remote_ipv4;
+	struct outer *o = (void *)(long)skb->data + ETH_HLEN;
+	if ((void *)(o + 1) > (void *)(long)skb->data_end)
+		return -1;
+	__u32 sum = 0x4500 + length + (64 << 8 | IPPROTO_UDP) + (from >> 16) + (from & 0xffff) + (to >> 16) + (to & 0xffff);
+	o->ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = htons(length), .ttl = 64, .protocol = IPPROTO_UDP, .check = htons(checksum(0xffff, sum)), .saddr = htonl(from), .daddr = htonl(to)};
+	o->udp = (struct udphdr){port, port, htons(length - sizeof(o->ip)), 0};
+	o->flags = htonl(VXLAN_HAS_VNI);
+	o->vni = htonl(key->tunnel_id << 8);
+	o->label = *label;
+	o->type = htons(ETH_P_IP);
+	return 0;
+}
+
+/* Prepares a packet for the tunnel to a node. Returns the link by which it has to leave, or 0 on failure. */
+__noinline __u32 encapsulate(struct __sk_buff *skb, __u32 id, __u32 node, const struct label *label)
 {
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
-	if (!label || !network)
-		return -1;
+	__u32 first = 0;
+	const struct host *self = bpf_map_lookup_elem(&host, &first);
+	if (!label || !network || !self)
+		return 0;
 	struct bpf_tunnel_key key = {
 		.tunnel_id = network->vni,
 		.remote_ipv4 = node,
 		.local_ipv4 = network->underlay,
 		.tunnel_ttl = 64,
 	};
-	__u32 bits = way_bits();
+	__u32 bits = self->ways;
 	if (bits & WAYS_DIFFER) {
 		const struct way *way = bpf_map_lookup_elem(&ways, &key.remote_ipv4);
 		if (way) {
 			key.remote_ipv4 = way->remote;
 			key.local_ipv4 = way->local;
+			/* Only the VXLAN link can cut a packet into segments or fragments. */
+			int is_simple = skb->protocol == htons(ETH_P_IP) && !skb->gso_size && skb->len <= network->mtu + ETH_HLEN;
+			if (is_simple && bits & WAYS_SEND_ENCRYPTED && self->wireguard_link)
+				return write_outer(skb, &key, self->tunnel_port, label) ? 0 : self->wireguard_link;
 		} else if (node == network->underlay) {
 			/* This node's own probe does not leave it. */
 			skb->tc_index = STAMP;
 		} else if (bits & WAYS_SEND_ENCRYPTED) {
-			return -1;
+			return 0;
 		}
 	}
 	/* With the short key the kernel chooses the source address. proof.h finds out if the other node accepts that. */
 	if (bpf_skb_set_tunnel_key(skb, &key, sizeof(key), BPF_F_ZERO_CSUM_TX) && bpf_skb_set_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, BPF_F_ZERO_CSUM_TX))
-		return -1;
-	return put(skb, 0, *label);
+		return 0;
+	return put(skb, 0, *label) ? 0 : network->ifindex;
 }

@@ -144,7 +144,10 @@ impl EbpfPlane {
         let wanted = BTreeMap::from([
             (FROM_OUTSIDE, node_config.outside.iter().cloned().chain(gate).collect()),
             (TO_OUTSIDE, exits.cloned().collect()),
-            (FROM_MESH, overlay.chain(node_config.wireguard.clone().map(|(link, _)| link)).collect()),
+            (
+                FROM_MESH,
+                overlay.chain(node_config.wireguard.clone().map(|(link, _)| link)).collect(),
+            ),
             (FROM_TASK, tasks.collect()),
         ]);
         links::settle(&mut self.object, links::has_tcx(), &self.pins, &wanted, &mut self.detached)

@@ -42,7 +42,7 @@ pub enum Stage {
     /// The nodes build the tunnel and test it. The overlay does not use it yet.
     #[n(0)]
     Trial,
-    /// The test has failed. If two nodes run it at once, a success wins, because it comes later in this order.
+    /// The test has failed.
     #[n(1)]
     Failed,
     /// The nodes send through the tunnel, and still accept plain packets.
@@ -102,12 +102,35 @@ impl Stage {
     Deserialize,
 )]
 pub struct Setting {
-    /// The number of attempts to turn encryption on.
+    /// A number that rises with the first trial after [`Stage::Off`].
     #[n(0)]
     pub round: u32,
-    /// The progress of the last attempt.
+    /// The number of trials in this round, and the greatest number once one has passed. So a node whose trials failed
+    /// before it joined does not turn encryption off.
     #[n(1)]
+    pub trial: u32,
+    /// The progress.
+    #[n(2)]
     pub stage: Stage,
+}
+
+impl Setting {
+    /// Returns the setting that begins the next trial.
+    #[must_use]
+    pub const fn next_trial(self) -> Self {
+        let (round, trial) = match self.stage {
+            Stage::Off => (self.round.saturating_add(1), 1),
+            _ => (self.round, self.trial.saturating_add(1)),
+        };
+        Self { round, trial, stage: Stage::Trial }
+    }
+
+    /// Returns the setting of a later stage.
+    #[must_use]
+    pub fn at(self, stage: Stage) -> Self {
+        let trial = if stage >= Stage::Starting { u32::MAX } else { self.trial };
+        Self { trial, stage, ..self }
+    }
 }
 
 /// A node's claim of an address in the tunnel.

@@ -53,6 +53,8 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
                 .err()
                 .context("too many were applied")?;
             ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
+            let refusal = cluster.try_cli(0, &["encryption", "on"])?.stderr;
+            ensure!(refusal.contains("node n2: its version cannot encrypt"), "{refusal}");
         }
     }
     streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;

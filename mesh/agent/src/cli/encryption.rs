@@ -16,8 +16,8 @@ use crate::{
 };
 
 /// The longest wait for a switch: a trial, and the confirmations of all nodes.
-const SWITCH_TIMEOUT: Duration = Duration::from_mins(3);
-const PATH: &str = "/v1/encryption";
+pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_mins(3);
+pub(super) const PATH: &str = "/v1/encryption";
 
 #[derive(Debug, Args)]
 pub(crate) struct EncryptionArgs {

@@ -5,6 +5,7 @@
 
 mod args;
 mod credentials;
+mod encryption;
 mod image;
 mod install;
 mod job;

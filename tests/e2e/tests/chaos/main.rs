@@ -1,7 +1,8 @@
 //! Five agents under steady traffic, with several faults at once. Every connection is recorded, and the record is held
 //! against the promises in `docs/operate.md`.
 //!
-//! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length.
+//! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length. With `CHAOS_ENCRYPTED=1`, the cluster turns
+//! encryption on under the traffic, which needs a kernel with WireGuard.
 
 #![expect(
     clippy::indexing_slicing,
@@ -50,6 +51,9 @@ fn run(seed: u64, length: Duration) -> Result<()> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut world = World::start()?;
     let traffic = Traffic::start(&world.cluster)?;
+    if setting("CHAOS_ENCRYPTED")?.is_some() {
+        println!("{}", world.cluster.cli(0, &["encryption", "on"])?);
+    }
     let (mut events, mut shown) = (Vec::new(), 0);
     for round in 0.. {
         let planned = schedule::round(round, &mut random);

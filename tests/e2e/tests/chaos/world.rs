@@ -200,7 +200,7 @@ impl World {
         };
         let which = match fault {
             Fault::NoGossip => "meta l4proto { tcp, udp } th dport 7946",
-            Fault::NoTunnel => "udp dport 4789",
+            Fault::NoTunnel => "udp dport { 4789, 7949 }",
             _ => "",
         };
         let rule = |from, to| format!("iifname {{ {from} }} oifname {{ {to} }} {which} drop;");

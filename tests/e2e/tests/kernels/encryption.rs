@@ -23,6 +23,10 @@ services:
   web: {ports: ['8080:80'], x-portolan: {drain: 200ms}}
   echo: {ports: ['9000:90', '9000:90/udp'], x-portolan: {drain: 200ms}}
 ";
+/// A firewall like that of ufw, which lets in everything from the lab except WireGuard.
+const FIREWALL: &str = "add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }; \
+    add rule inet own in iif lo accept; add rule inet own in ip saddr 10.77.0.0/24 udp dport != 7949 accept; \
+    add rule inet own in ip saddr 10.77.0.0/24 meta l4proto { tcp, icmp } accept";
 const MARKER: &[u8] = b"a secret of the client";
 
 /// Starts the tasks of both services on a node.
@@ -66,6 +70,8 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
     let mut cluster = Cluster::prepare("wg", Options::nodes(3).plane(Plane::Ebpf))?;
     let untouched = kernel(cluster.node(2))?;
     cluster.set_plane(2, Plane::Relay);
+    cluster.node(0).set_sysctl("net.ipv4.conf.all.rp_filter", "1")?;
+    cluster.node(2).run(["nft", FIREWALL])?;
     (0..3).try_for_each(|node| cluster.start_agent(node))?;
     cluster.wait_ready()?;
     let (_server, tasks) = start_tasks(&mut cluster, 1)?;
@@ -118,6 +124,7 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
     nothing_leaks_without_the_link(&mut cluster)?;
     cluster.cli(2, &["leave", "--clean"])?;
     cluster.agent(2)?.wait(Duration::from_secs(20))?;
+    cluster.node(2).run(["nft", "delete table inet own"])?;
     let left = kernel(cluster.node(2))?;
     ensure!(left == untouched, "left on n3:\n{left:#?}");
     println!("\nplane: ebpf with WireGuard");
@@ -125,15 +132,12 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
 }
 
 fn a_closed_port_changes_nothing(cluster: &Cluster) -> Result<()> {
-    let closed = "add table inet own; add chain inet own in { type filter hook input priority 0; }; \
-        add rule inet own in udp dport 7949 drop";
-    cluster.node(2).run(["nft", closed])?;
     let output = cluster.try_cli(0, &["encryption", "on"])?;
     println!("{}", output.stderr);
     ensure!(output.status.code() == Some(1));
     ensure!(output.stderr.contains("node n3: no WireGuard packet arrives from member n1"));
     ensure!(!cluster.node(0).run(["ip", "link"])?.stdout.contains("ptvxwg"));
-    cluster.node(2).run(["nft", "delete table inet own"]).map(drop)
+    cluster.node(2).run(["nft", "add rule inet own in udp dport 7949 accept"]).map(drop)
 }
 
 /// The link of a node with a default route disappears, and later all else, as at a boot. The node comes back with a new key.

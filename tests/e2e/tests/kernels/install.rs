@@ -66,6 +66,9 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     let loads: Vec<Load> = loads.collect::<Result<_>>()?;
     let there = command(&cluster, "install")?;
     sees_client(&cluster, true)?;
+    let status = sh(cluster.engine(0)?, "/usr/local/bin/portolan status")?;
+    println!("{status}");
+    ensure!(status.contains("overlay on") && status.contains("Docker's network ingress"));
     let back = command(&cluster, "uninstall")?;
     sees_client(&cluster, false)?;
     for (node, load) in loads.into_iter().enumerate() {
@@ -93,6 +96,7 @@ fn the_service_has_the_fast_path_under_apparmor() -> Result<()> {
     let status = sh(manager, "/usr/local/bin/portolan status")?;
     println!("{status}{}", sh(manager, "dmesg | grep 'apparmor=\"DENIED\"' || true")?);
     ensure!(status.contains("ebpf serves") && status.contains("No problems"), "{status}");
+    ensure!(status.contains("overlay on"), "{status}");
     sees_client(&cluster, true)?;
     let beside = http_get(&cluster.client, &format!("{}/page", cluster.node(0).at(8070)))?.body;
     ensure!(beside.starts_with("page: green"), "{beside}");

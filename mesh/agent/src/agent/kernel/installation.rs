@@ -29,8 +29,13 @@ pub(crate) fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
         (Protocol::Tcp, config.gossip_port),
         (Protocol::Udp, config.gossip_port),
         (Protocol::Udp, config.data_path_port),
+        (Protocol::Udp, config.wireguard_port),
     ];
     for (protocol, port) in ports {
+        // The agents work without WireGuard's port, so it only joins a list that the operator gets anyway.
+        if port == config.wireguard_port && closed == ClosedPorts::default() {
+            continue;
+        }
         let (verdict, of_swarm) =
             (firewall.verdict(protocol, port), firewall.verdict(protocol, SWARM_GOSSIP));
         let stubborn = verdict.closing.iter().find(|rule| !firewall.opener_overrides(rule));

@@ -18,7 +18,7 @@ use nix::{
     sys::socket::{setsockopt, sockopt::SetBool},
 };
 use portolan_gossip::{MemberState, View};
-use portolan_model::{NetworkName, NodeId, NodeState, Snapshot};
+use portolan_model::{NetworkName, NodeId, NodeState, Setting, Snapshot};
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, watch},
@@ -156,10 +156,14 @@ pub(crate) async fn follow(
 }
 
 /// Returns the payload of a datagram that tests the tunnel in a trial, and fills a packet of `mtu` bytes.
-pub(crate) fn trial_datagram(round: u32, mtu: u32) -> Vec<u8> {
-    let mut payload = [&[TRIAL][..], &round.to_be_bytes()].concat();
+pub(crate) fn trial_datagram(trial: Setting, mtu: u32) -> Vec<u8> {
+    let mut payload = [&[TRIAL][..], &trial_number(trial)].concat();
     payload.resize((mtu as usize).saturating_sub(HEADERS).max(payload.len()), 0);
     payload
+}
+
+const fn trial_number(setting: Setting) -> [u8; 4] {
+    (setting.round.rotate_left(16) ^ setting.trial).to_be_bytes()
 }
 
 /// Returns the next datagram's length and sender.
@@ -215,7 +219,7 @@ struct Last {
     large: Option<Instant>,
     unchecked: Option<Instant>,
     /// The last trial in which a datagram came through the tunnel of encryption.
-    trial: Option<u32>,
+    trial: Option<[u8; 4]>,
 }
 
 impl Last {
@@ -245,14 +249,13 @@ impl Arrivals {
     }
 
     /// Returns true if the member's [`trial_datagram`] has come.
-    pub(crate) fn has_trial(&self, node: NodeId, round: u32) -> bool {
-        self.0.get(&node).is_some_and(|last| last.trial == Some(round))
+    pub(crate) fn has_trial(&self, node: NodeId, trial: Setting) -> bool {
+        self.0.get(&node).is_some_and(|last| last.trial == Some(trial_number(trial)))
     }
 
     fn take(&mut self, node: NodeId, datagram: &[u8], now: Instant) {
         if let [TRIAL, a, b, c, d, ..] = *datagram {
-            self.0.entry(node).or_insert(Last::new(now)).trial =
-                Some(u32::from_be_bytes([a, b, c, d]));
+            self.0.entry(node).or_insert(Last::new(now)).trial = Some([a, b, c, d]);
         } else {
             self.note(node, datagram.len(), now);
         }

@@ -64,7 +64,7 @@ impl Node {
             && (self.snapshot.behind_in_encryption().next().is_none()
                 || now_ms - since_ms >= STAGE_TIMEOUT_MS)
         {
-            self.advance_encryption(Setting { stage, ..setting });
+            self.advance_encryption(setting.at(stage));
         }
     }
 

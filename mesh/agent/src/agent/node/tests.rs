@@ -9,6 +9,7 @@ use crate::api::TaskLocator;
 mod change;
 mod docker;
 mod driver;
+mod encryption;
 mod labels;
 mod repeat;
 mod room;

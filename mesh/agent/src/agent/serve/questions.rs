@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use portolan_gossip::{Gossip, StreamError};
-use portolan_model::{NodeId, ServiceId};
+use portolan_model::{NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ pub(crate) enum Question {
     /// Asks a manager for the state of its Swarm. The answer is a [`super::views::SwarmReport`].
     Swarm,
     /// Asks the node to take part in a trial of encryption. The answer is a [`trial::Outcome`].
-    Trial { round: u32 },
+    Trial { setting: Setting },
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -86,7 +86,7 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             serde_json::to_vec(&facts.node_service(&id, port, &stats))
         }
         Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
-        Question::Trial { round } => serde_json::to_vec(&trial::take_part(shared, round).await),
+        Question::Trial { setting } => serde_json::to_vec(&trial::take_part(shared, setting).await),
         Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
         Question::Packets { from } => {
             let from = NodeId::of_name(&from);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use portolan_model::{NodeId, Setting, Snapshot, Stage};
+use portolan_model::{NodeId, Setting, Snapshot};
 use portolan_overlay::vxlan_datagram;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UdpSocket, time::timeout};
@@ -30,9 +30,8 @@ pub(crate) struct Outcome {
 }
 
 /// Sends this node's packets once more, and returns the state of the trial.
-pub(crate) async fn take_part(shared: &Shared, round: u32) -> Outcome {
+pub(crate) async fn take_part(shared: &Shared, trial: Setting) -> Outcome {
     let (snapshot, status) = (shared.snapshot(), shared.overlay_status().encryption);
-    let trial = Setting { round, stage: Stage::Trial };
     if let Some((_, flaw)) = status.flaw.filter(|(setting, _)| *setting == trial) {
         return Outcome { problems: vec![flaw], is_final: true };
     }
@@ -45,10 +44,10 @@ pub(crate) async fn take_part(shared: &Shared, round: u32) -> Outcome {
     };
     let others: Vec<NodeId> =
         snapshot.nodes.keys().copied().filter(|id| *id != snapshot.me).collect();
-    send(shared, &snapshot, address.ip, &trial_datagram(round, status.mtu)).await;
+    send(shared, &snapshot, address.ip, &trial_datagram(trial, status.mtu)).await;
     let mut arrivals = shared.reach.arrivals.clone();
     let missing = |arrivals: &Arrivals| -> Vec<NodeId> {
-        others.iter().copied().filter(|node| !arrivals.has_trial(*node, round)).collect()
+        others.iter().copied().filter(|node| !arrivals.has_trial(*node, trial)).collect()
     };
     for node in missing(&shared.reach.arrivals.borrow().clone()) {
         // The packet filter accepts only datagrams of nodes to which this one has sent some.

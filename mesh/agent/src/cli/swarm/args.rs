@@ -37,6 +37,9 @@ pub(crate) struct InstallArgs {
     /// Install even if a node's firewall seems to close Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
+    /// Leave the overlay of a new installation in clear text
+    #[arg(long)]
+    pub(super) no_encryption: bool,
 }
 
 #[derive(Debug, Args)]
@@ -87,6 +90,8 @@ pub(crate) enum Step {
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
     },
+    /// Turn on the encryption of the overlay
+    Encrypt,
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
     Release,
     /// Remove everything that the agent and the installation left on the node

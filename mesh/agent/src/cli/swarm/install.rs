@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     args::InstallArgs,
+    encryption,
     image::Image,
     manager::{Manager, Node, Service, names, text},
     ports,
@@ -33,7 +34,18 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
 
     let service = deploy(&manager, args, &image, &plan).await?;
     let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();
-    let reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
+    let mut reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
+    let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
+    if installed.is_none()
+        && is_whole
+        && !args.no_encryption
+        && let Some(node) = fit.iter().find(|node| node.is_manager)
+        && encryption::turn_on(&manager, &spec, node, args.target.timeout).await?
+    {
+        for report in reports.values_mut() {
+            report.problems.retain(|problem| !problem.ends_with("run `portolan encryption on`"));
+        }
+    }
 
     ports::show(&manager, &nodes, &reports).await?;
     show_problems(&fit, &reports);

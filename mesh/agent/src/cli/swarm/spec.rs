@@ -108,6 +108,11 @@ impl Spec {
         Ok(())
     }
 
+    /// Makes jobs run on one node only.
+    pub(super) fn place_on(&mut self, node: &str) {
+        self.set(CONSTRAINTS, Some(json!([format!("node.id == {node}")])));
+    }
+
     /// Returns a job that runs `portolan swarm node STEP` once on each node, in a container like the agent's.
     pub(super) fn job(&self, step: &str, options: &[String]) -> Value {
         let mut job = Self(json!({

@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     POLL,
     args::{DEFAULT_ENGINE, Step},
-    image,
+    encryption, image,
     job::ANSWER,
     manager::{is_manager, text},
     program,
@@ -89,6 +89,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let report = runtime.block_on(async { tokio::time::timeout(LIFETIME, report).await });
             serde_json::to_string(&report.context("no agent has started")??)?
         }
+        Step::Encrypt => serde_json::to_string(
+            &runtime.block_on(encryption::step(Client::new(&config.socket)))?,
+        )?,
         Step::Release => {
             runtime.block_on(end_of_agent(&engine, &config))?;
             agent::release_ports(&config).map_err(|error| anyhow!(error))?;

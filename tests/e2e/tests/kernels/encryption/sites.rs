@@ -15,10 +15,10 @@ use super::{has_no_problems, is_readable, start_tasks, switch};
 #[test]
 #[ignore = "needs a kernel with WireGuard: `make test-kernels KERNELS=sites` runs it on one"]
 fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
-    let mut cluster = Cluster::prepare("sites", Options::nodes(4).plane(Plane::Ebpf))?;
+    let mut cluster = Cluster::prepare("sites", Options::nodes(4))?;
     let internet = Internet::new(&cluster, &[Site::Cloud, Site::Cloud, Site::Home, Site::Home])?;
-    cluster.set_plane(1, Plane::Relay);
-    cluster.set_plane(3, Plane::Relay);
+    cluster.set_plane(0, Plane::Ebpf);
+    cluster.set_plane(2, Plane::Ebpf);
     internet.start_agent(&mut cluster, 0)?;
     cluster.wait_ready()?;
     switch(&cluster, 0, "on")?;

@@ -62,21 +62,20 @@ pub(super) async fn switch(
 }
 
 async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
-    let snapshot = shared.snapshot();
-    let Setting { mut round, stage } = snapshot.encryption();
-    if matches!(stage, Stage::Opening | Stage::Stopping) {
+    let mut setting = shared.snapshot().encryption();
+    if matches!(setting.stage, Stage::Opening | Stage::Stopping) {
         return Err(unchanged(vec![
             "encryption is being turned off; try again in a moment".into(),
         ]));
     }
-    if !stage.encrypts() {
+    if !setting.stage.encrypts() {
         let mut obstacles = Facts::gather(shared).await.obstacles_to_encryption();
         if obstacles.is_empty() {
-            round = round.saturating_add(1);
-            advance(shared, Setting { round, stage: Stage::Trial }).await?;
-            obstacles = run_trial(shared, round).await;
+            setting = setting.next_trial();
+            advance(shared, setting).await?;
+            obstacles = run_trial(shared, setting).await;
             let stage = if obstacles.is_empty() { Stage::Starting } else { Stage::Failed };
-            advance(shared, Setting { round, stage }).await?;
+            advance(shared, setting.at(stage)).await?;
         }
         if !obstacles.is_empty() {
             // The obstacles say more than the names of nodes that do not confirm.
@@ -84,18 +83,18 @@ async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
             return Err(unchanged(obstacles));
         }
     }
-    confirmed(shared, Setting { round, stage: Stage::On }, CONFIRM_TIMEOUT).await
+    confirmed(shared, setting.at(Stage::On), CONFIRM_TIMEOUT).await
 }
 
 async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
     let snapshot = shared.snapshot();
-    let Setting { round, stage } = snapshot.encryption();
-    let (next, last) = match stage {
+    let setting = snapshot.encryption();
+    let (next, last) = match setting.stage {
         Stage::Failed | Stage::Off => return Ok(()),
         Stage::Trial => (Stage::Failed, Stage::Failed),
         _ => (Stage::Opening, Stage::Off),
     };
-    if !force && stage.encrypts() && !snapshot.away.is_empty() {
+    if !force && setting.stage.encrypts() && !snapshot.away.is_empty() {
         let away = snapshot.away.values().map(|node| {
             format!(
                 "node {}: its agent is away, and its tasks would be cut off until it is back; start it, or add --force",
@@ -104,22 +103,22 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
         });
         return Err(unchanged(away.collect()));
     }
-    advance(shared, Setting { round, stage: next }).await?;
-    match confirmed(shared, Setting { round, stage: last }, CONFIRM_TIMEOUT).await {
+    advance(shared, setting.at(next)).await?;
+    match confirmed(shared, setting.at(last), CONFIRM_TIMEOUT).await {
         Err(_) if force => Ok(()),
         result => result,
     }
 }
 
 /// Asks all nodes until they hear each other through the tunnel. Returns the problems that remain.
-async fn run_trial(shared: &Shared, round: u32) -> Vec<String> {
+async fn run_trial(shared: &Shared, setting: Setting) -> Vec<String> {
     let end = Instant::now() + TRIAL_TIMEOUT;
     loop {
         let (snapshot, next) = (shared.snapshot(), Instant::now() + TRIAL_INTERVAL);
         let nodes: Vec<_> =
             snapshot.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
         let asked = stream::iter(nodes).map(|(id, name)| async move {
-            let outcome = ask_node(shared, id, &name, round).await;
+            let outcome = ask_node(shared, id, &name, setting).await;
             (name, outcome)
         });
         let mut outcomes: Vec<(String, Outcome)> = asked.buffered(AT_ONCE).collect().await;
@@ -141,12 +140,12 @@ async fn run_trial(shared: &Shared, round: u32) -> Vec<String> {
     }
 }
 
-async fn ask_node(shared: &Shared, id: NodeId, name: &str, round: u32) -> Outcome {
+async fn ask_node(shared: &Shared, id: NodeId, name: &str, setting: Setting) -> Outcome {
     let view = shared.view();
     let answer = match view.members.get(&id) {
-        _ if id == view.me => Ok(trial::take_part(shared, round).await),
+        _ if id == view.me => Ok(trial::take_part(shared, setting).await),
         Some(member) => {
-            questions::ask(&shared.gossip, (name, member.addr), &Question::Trial { round })
+            questions::ask(&shared.gossip, (name, member.addr), &Question::Trial { setting })
                 .await
                 .map(|answer| answer.answer)
         }

@@ -102,7 +102,8 @@ impl Facts {
     /// Says how to open a way for a member's WireGuard packets.
     pub(super) fn tunnel_remedy(&self, member: &Member) -> String {
         let firewall = self.let_in(member.addr.ip(), self.config.wireguard_port);
-        if is_public(member.addr.ip()) || is_public(self.config.announced()) {
+        let is_outside = is_public(member.addr.ip()) || is_public(self.config.announced());
+        if is_outside || !member.blocked.datagrams {
             return firewall;
         }
         format!(
