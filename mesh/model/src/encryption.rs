@@ -51,7 +51,7 @@ pub enum Stage {
     /// The nodes send and accept only through the tunnel.
     #[n(3)]
     On,
-    /// The nodes accept plain packets again, and still send through the tunnel.
+    /// The nodes accept plain packets again and test them. The overlay still uses the tunnel.
     #[n(4)]
     Opening,
     /// The nodes send plain packets, and still accept those from the tunnel.
@@ -78,9 +78,8 @@ impl Stage {
     pub const fn next(self) -> Option<Self> {
         match self {
             Self::Starting => Some(Self::On),
-            Self::Opening => Some(Self::Stopping),
             Self::Stopping => Some(Self::Off),
-            Self::Trial | Self::Failed | Self::On | Self::Off => None,
+            Self::Trial | Self::Failed | Self::On | Self::Opening | Self::Off => None,
         }
     }
 }
@@ -123,6 +122,12 @@ impl Setting {
             _ => (self.round, self.trial.saturating_add(1)),
         };
         Self { round, trial, stage: Stage::Trial }
+    }
+
+    /// Returns the setting that goes back from [`Stage::Opening`].
+    #[must_use]
+    pub fn closed_again(self) -> Self {
+        self.at(Stage::Off).next_trial().at(Stage::Starting)
     }
 
     /// Returns the setting of a later stage.
@@ -260,8 +265,9 @@ mod tests {
         use Stage::{Failed, Off, On, Opening, Starting, Stopping, Trial};
         let accepts =
             |to: Stage, from: Stage| if from.encrypts() { to.has_tunnel() } else { to != On };
-        let by_command = [(Off, Trial), (Trial, Failed), (Trial, Starting), (On, Opening)];
-        let by_itself = [Starting, Opening, Stopping].map(|stage| (stage, stage.next().unwrap()));
+        let by_command =
+            [(Off, Trial), (Trial, Failed), (Trial, Starting), (On, Opening), (Opening, Stopping)];
+        let by_itself = [Starting, Stopping].map(|stage| (stage, stage.next().unwrap()));
         for (before, after) in by_command.into_iter().chain(by_itself) {
             assert!(accepts(before, after) && accepts(after, before), "{before:?} and {after:?}");
             assert!(before == Off || before < after);

@@ -32,10 +32,10 @@ enum EncryptionCommand {
     /// Encrypt the overlay of all nodes with WireGuard. If a node cannot, nothing changes
     #[command(after_help = "Example: portolan encryption on")]
     On(Listing),
-    /// Go back to clear text on all nodes
+    /// Go back to clear text on all nodes. If their packets would not arrive, nothing changes
     #[command(after_help = "Example: portolan encryption off")]
     Off {
-        /// Switch although nodes are away; their tasks are cut off until their agents are back
+        /// Switch although nodes are away or would not reach each other
         #[arg(long)]
         force: bool,
         #[command(flatten)]

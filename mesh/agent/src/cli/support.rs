@@ -19,7 +19,7 @@ use crate::{api::Joining, client::Client};
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.
-const VIEWS: [(&str, &str); 11] = [
+const VIEWS: [(&str, &str); 12] = [
     ("version", "/v1/version"),
     ("config", "/v1/config"),
     ("status", "/v1/status"),
@@ -31,6 +31,7 @@ const VIEWS: [(&str, &str); 11] = [
     ("keys", "/v1/keys"),
     ("verify", "/v1/verify"),
     ("netcheck", "/v1/netcheck"),
+    ("encryption", "/v1/encryption"),
 ];
 /// Files that describe the machine.
 const FILES: [(&str, &str); 2] =

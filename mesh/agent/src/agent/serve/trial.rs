@@ -1,12 +1,13 @@
-//! A node's part in the test that precedes the switch to encryption. It sends each other node a VXLAN packet of full size
-//! through the new tunnel, and reports whose packets do not arrive. The overlay's routes do not change meanwhile.
+//! A node's part in the test that precedes a switch of encryption. It sends each other node a VXLAN packet on the new
+//! way, through the tunnel or in clear text, and reports whose packets do not arrive. The overlay's routes do not change
+//! meanwhile.
 
 use std::{
-    net::{Ipv4Addr, SocketAddrV4},
+    net::{IpAddr, SocketAddrV4},
     time::Duration,
 };
 
-use portolan_model::{NodeId, Setting, Snapshot};
+use portolan_model::{NodeId, Setting, Snapshot, Stage};
 use portolan_overlay::vxlan_datagram;
 use serde::{Deserialize, Serialize};
 use tokio::{net::UdpSocket, time::timeout};
@@ -39,12 +40,19 @@ pub(crate) async fn take_part(shared: &Shared, trial: Setting) -> Outcome {
     let (Some(address), true) =
         (own.and_then(|own| own.address), own.is_some_and(|own| own.applied >= trial))
     else {
-        let problem = "it has not set up its end of the tunnel; run `portolan status` there";
+        let problem = "its kernel is not ready for the test; run `portolan status` there";
         return Outcome { problems: vec![problem.to_owned()], is_final: false };
     };
     let others: Vec<NodeId> =
         snapshot.nodes.keys().copied().filter(|id| *id != snapshot.me).collect();
-    send(shared, &snapshot, address.ip, &trial_datagram(trial, status.mtu)).await;
+    let is_plain = trial.stage == Stage::Opening;
+    let ends = snapshot.tunnel_ends();
+    let ways = others.iter().filter_map(|node| {
+        let to = if is_plain { snapshot.underlay(node)? } else { ends.get(node)?.address.into() };
+        Some((*node, to))
+    });
+    let from = if is_plain { shared.config.advertise } else { address.ip.into() };
+    send(shared, &snapshot, from, ways.collect(), &trial_datagram(trial, status.mtu)).await;
     let mut arrivals = shared.reach.arrivals.clone();
     let missing = |arrivals: &Arrivals| -> Vec<NodeId> {
         others.iter().copied().filter(|node| !arrivals.has_trial(*node, trial)).collect()
@@ -59,21 +67,27 @@ pub(crate) async fn take_part(shared: &Shared, trial: Setting) -> Outcome {
         return Outcome::default();
     }
     let facts = Facts::gather(shared).await;
-    Outcome { problems: facts.trial_problems(&missing), is_final: false }
+    Outcome { problems: facts.trial_problems(&missing, is_plain), is_final: false }
 }
 
-/// Sends a datagram through the tunnel to each other node. If that fails, the others report it.
-async fn send(shared: &Shared, snapshot: &Snapshot, from: Ipv4Addr, payload: &[u8]) {
+/// Sends a datagram in VXLAN to each node, at the given address. If that fails, the others report it.
+async fn send(
+    shared: &Shared,
+    snapshot: &Snapshot,
+    from: IpAddr,
+    ways: Vec<(NodeId, IpAddr)>,
+    payload: &[u8],
+) {
     let Ok(socket) = UdpSocket::bind((from, 0)).await else { return };
     let view = shared.view();
     let end = |node: &NodeId| {
         let port = view.members.get(node)?.addr.port();
         Some((snapshot.underlay(node)?, SocketAddrV4::new(gateway(snapshot, node)?, port)))
     };
-    for (node, to) in snapshot.tunnel_ends().iter().filter(|(node, _)| **node != snapshot.me) {
-        let ends = end(&snapshot.me).zip(end(node));
+    for (node, to) in ways {
+        let ends = end(&snapshot.me).zip(end(&node));
         if let Some(packet) = ends.and_then(|(own, other)| vxlan_datagram(own, other, payload)) {
-            drop(socket.send_to(&packet, (to.address, shared.config.data_path_port)).await);
+            drop(socket.send_to(&packet, (to, shared.config.data_path_port)).await);
         }
     }
 }

@@ -24,7 +24,8 @@ pub(super) struct Forger {
 impl Forger {
     pub(super) fn new(cluster: &Cluster, task: &Task) -> Result<Self> {
         let (from, to) = (cluster.node(0), cluster.node(task.node));
-        let [a, b, c, d] = task.address("ingress")?.parse::<Ipv4Addr>()?.octets();
+        let inside = task.address("ingress")?.parse::<Ipv4Addr>()?.octets();
+        let mac = |kind: u8, [a, b, c, d]: [u8; 4]| [2, kind, a, b, c, d];
         let shown = from.run("ip -4 -o address show dev ptbr4096".split(' '))?.stdout;
         let gateway = shown.split([' ', '/']).find_map(|word| word.parse::<Ipv4Addr>().ok());
         let packet = |source: [u8; 6], destination, (from, to, port)| -> Result<Vec<u8>> {
@@ -33,8 +34,7 @@ impl Forger {
             frame.udp(4000, port).write(&mut packet, b"forged")?;
             Ok(packet)
         };
-        let [e, f, g, h] = to.ipv4().octets();
-        let routed = (gateway.context("no gateway")?.octets(), [a, b, c, d], 90);
+        let routed = (gateway.context("no gateway")?.octets(), inside, 90);
         let published = (cluster.client.ipv4().octets(), from.ipv4().octets(), 9000);
         let receiver = task.netns.enter(|| Ok(UdpSocket::bind("0.0.0.0:90")?))?;
         receiver.set_read_timeout(Some(TIMEOUT))?;
@@ -43,8 +43,8 @@ impl Forger {
             to: to.at(4789),
             receiver,
             packets: [
-                packet([2, 0, 0, 0, 0, 1], [2, 0x70, e, f, g, h], routed)?,
-                packet([2, 0, 0, 90, 0, 0], [2, 0x71, a, b, c, d], published)?,
+                packet([2, 0, 0, 0, 0, 1], mac(0x70, to.ipv4().octets()), routed)?,
+                packet([2, 0, 0, 90, 0, 0], mac(0x71, inside), published)?,
             ],
         })
     }

@@ -38,6 +38,14 @@ fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
     // A cloud node can ask the one at home only through the tunnel.
     println!("{}", cluster.cli(0, &["netcheck"])?);
 
+    let refusal = cluster.try_cli(1, &["encryption", "off"])?.stderr;
+    ensure!(
+        refusal.contains("node n3: no plain overlay packet")
+            && refusal.contains("nothing has changed"),
+        "{refusal}"
+    );
+    ensure!(cluster.json(2, &["encryption"])?["state"] == "on");
+
     let new = Ipv4Addr::new(203, 0, 113, 77);
     internet.change_address(2, new)?;
     for node in 0..2 {

@@ -15,7 +15,9 @@ fn a_switch_ends_without_the_node_that_began_it() {
     nodes[0].advance_encryption(starting);
     exchange(&mut nodes, NOW);
     let [_, others @ ..] = &mut nodes;
-    others.iter_mut().for_each(|node| node.set_encryption_applied(starting));
+    for node in &mut *others {
+        node.set_encryption_applied(starting);
+    }
     exchange(others, NOW + 9_999);
     assert_eq!(stages(others), [Stage::Starting; 2]);
     assert_eq!(others[0].next_deadline_ms(), Some(NOW + 10_000));

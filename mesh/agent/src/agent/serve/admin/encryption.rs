@@ -30,7 +30,7 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of nodes that are asked at once.
 const AT_ONCE: usize = 64;
-/// The longest wait for all nodes to confirm a switch. Each of two stages may wait 10 s for a node.
+/// The longest wait for all nodes to confirm a switch. A stage may wait 10 s for a node.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
 /// The same for the end of a failed trial.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,17 +45,17 @@ pub(super) async fn switch(
     State(shared): State<Shared>,
     Body(SwitchEncryption { on, force }): Body<SwitchEncryption>,
 ) -> Answer<EncryptionReport> {
-    // A task of its own goes on if the user stops waiting, so that no trial stays open.
+    if !shared.snapshot().synced {
+        let error = "this node has not heard from its cluster yet; see `portolan status`";
+        return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
+    }
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a trial has to end, also if the user stops waiting"
+    )]
     let switched = tokio::spawn(async move {
-        if !shared.snapshot().synced {
-            let error = "this node has not heard from its cluster yet; see `portolan status`";
-            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
-        }
-        if on {
-            turn_on(&shared).await?
-        } else {
-            turn_off(&shared, force).await?
-        }
+        let done = if on { turn_on(&shared).await } else { turn_off(&shared, force).await };
+        done?;
         Ok(report(State(shared)).await)
     });
     switched.await.map_err(|_| Refusal::ending())?
@@ -63,12 +63,15 @@ pub(super) async fn switch(
 
 async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
     let mut setting = shared.snapshot().encryption();
-    if matches!(setting.stage, Stage::Opening | Stage::Stopping) {
+    if setting.stage == Stage::Stopping {
         return Err(unchanged(vec![
             "encryption is being turned off; try again in a moment".into(),
         ]));
     }
-    if !setting.stage.encrypts() {
+    if setting.stage == Stage::Opening {
+        setting = setting.closed_again();
+        advance(shared, setting).await?;
+    } else if !setting.stage.encrypts() {
         let mut obstacles = Facts::gather(shared).await.obstacles_to_encryption();
         if obstacles.is_empty() {
             setting = setting.next_trial();
@@ -92,7 +95,7 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
     let (next, last) = match setting.stage {
         Stage::Failed | Stage::Off => return Ok(()),
         Stage::Trial => (Stage::Failed, Stage::Failed),
-        _ => (Stage::Opening, Stage::Off),
+        _ => (Stage::Stopping, Stage::Off),
     };
     if !force && setting.stage.encrypts() && !snapshot.away.is_empty() {
         let away = snapshot.away.values().map(|node| {
@@ -103,6 +106,18 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
         });
         return Err(unchanged(away.collect()));
     }
+    if setting.stage.encrypts() {
+        let opening = setting.at(Stage::Opening);
+        advance(shared, opening).await?;
+        let mut obstacles = run_trial(shared, opening).await;
+        if !force && !obstacles.is_empty() {
+            let back = opening.closed_again();
+            advance(shared, back).await?;
+            confirmed(shared, back.at(Stage::On), CONFIRM_TIMEOUT).await?;
+            obstacles.push("--force turns encryption off nevertheless".to_owned());
+            return Err(unchanged(obstacles));
+        }
+    }
     advance(shared, setting.at(next)).await?;
     match confirmed(shared, setting.at(last), CONFIRM_TIMEOUT).await {
         Err(_) if force => Ok(()),
@@ -110,7 +125,7 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
     }
 }
 
-/// Asks all nodes until they hear each other through the tunnel. Returns the problems that remain.
+/// Asks all nodes until they hear each other on the new way. Returns the problems that remain.
 async fn run_trial(shared: &Shared, setting: Setting) -> Vec<String> {
     let end = Instant::now() + TRIAL_TIMEOUT;
     loop {

@@ -84,12 +84,15 @@ impl Facts {
         away.chain(starting).chain(older).collect()
     }
 
-    /// Describes the nodes whose test packets do not arrive through the tunnel.
-    pub(crate) fn trial_problems(&self, missing: &[NodeId]) -> Vec<String> {
+    /// Describes the nodes whose test packets do not arrive: through the tunnel, or in clear text.
+    pub(crate) fn trial_problems(&self, missing: &[NodeId], is_plain: bool) -> Vec<String> {
         let members = missing.iter().filter_map(|id| Some((id, self.view.members.get(id)?)));
         let problems = members.map(|(id, member)| {
             let name = titled(member);
-            if self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some()) {
+            if is_plain {
+                let remedy = self.let_in(member.addr.ip(), self.config.data_path_port);
+                format!("no plain overlay packet arrives from {name}, as between nodes of which one is behind a home router; otherwise {remedy}")
+            } else if self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some()) {
                 let port = self.config.data_path_port;
                 format!("{name} answers in the tunnel, but its packets of full size do not arrive; let UDP port {port} in on the link {TUNNEL_LINK}, and check the MTU with `portolan netcheck`")
             } else {
