@@ -408,7 +408,7 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 		/* An IPv6 client has sent its packets through an unknown link. Most nodes have only one card. */
 		__u32 key = 0;
 		struct host *this_node = bpf_map_lookup_elem(&host, &key);
-		add_client(skb, scratch, this_node ? this_node->underlay_link : 0);
+		add_client(skb, scratch, this_node ? this_node->main_link : 0);
 		/* `move` stores this entry if the packet proves that the flow exists. */
 		f = &scratch->flow;
 	}

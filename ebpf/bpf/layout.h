@@ -214,7 +214,7 @@ struct host {
 	__u64 netns; /* its cookie; 0 is none */
 	__u32 direct_return; /* replies leave directly to the client if possible */
 	__u32 handover; /* enum handover */
-	__u32 underlay_link; /* the link with the node's underlay address; 0 is none */
+	__u32 underlay_link; /* the link on which the programs may unpack plain VXLAN packets; 0 is none */
 	__be16 tunnel_port;  /* the UDP port of VXLAN */
 	__be16 relay_port;   /* a port at 127.0.0.1 on which only the agent's relay listens */
 	__u64 uplinks; /* the links to other machines: bit N is set if there is one whose index modulo 64 is N */
@@ -224,7 +224,7 @@ struct host {
 	__u32 narrowest; /* the least MTU of the links to other machines; 0 is unknown */
 	__u32 ways;	 /* WAYS_ bits */
 	__u32 wireguard_link; /* the link through which encrypted VXLAN packets come; 0 is none */
-	__u32 pad;
+	__u32 main_link; /* the link with the node's underlay address; 0 is none */
 };
 
 /* Flows know another node by its label, which stays the same when encryption is switched. Unless a map says otherwise,

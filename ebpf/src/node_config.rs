@@ -16,7 +16,9 @@ pub struct NodeConfig {
     pub networks: BTreeMap<NetworkName, NetworkLink>,
     /// This node's underlay address. If it is `None`, the kernel chooses the source address of packets in the tunnel.
     pub underlay: Option<Ipv4Addr>,
-    /// The link that has this address, and the UDP port of VXLAN. The programs unpack what arrives there from the tunnel.
+    /// The link that has this address. Replies to an IPv6 client leave by it if the client's own link is unknown.
+    pub main_link: Option<String>,
+    /// That link, and the UDP port of VXLAN. The programs unpack what arrives there from the tunnel.
     /// Without it, the kernel does.
     pub tunnel: Option<(String, u16)>,
     /// The same for the WireGuard link, while the node has one.

@@ -33,10 +33,12 @@ impl EbpfPlane {
         let uplinks = node_config.uplinks.iter().filter_map(|link| netdev::index(link).ok());
         let gate = node_config.gate.as_ref();
         let cards = node_config.uplinks.iter().filter_map(|link| node_config.cards.get(link));
+        let main_link = node_config.main_link.as_ref();
         let mut settings = Host {
             direct_return: node_config.direct_return.into(),
             underlay_link: 0,
             wireguard_link: 0,
+            main_link: main_link.and_then(|link| netdev::index(link).ok()).unwrap_or(0),
             uplinks: uplinks.fold(0, |bits, index| bits | 1 << (index % 64)),
             gate_link: gate.and_then(|gate| netdev::index(&gate.far_end).ok()).unwrap_or(0),
             forwards: node_config.cards.values().any(Card::forwards).into(),

@@ -27,8 +27,10 @@ pub struct NodeNetwork {
     pub outside: BTreeSet<String>,
     /// The links among them that have an address at which other machines may reach the node.
     pub uplinks: BTreeSet<String>,
-    /// The one of these links on which other nodes' VXLAN packets arrive, and their UDP port. `None` if no link has the
-    /// node's underlay address, or if only the kernel may unpack them because the node uses IPsec, or if plain packets are refused.
+    /// The one of these links that has the node's underlay address.
+    pub main_link: Option<String>,
+    /// That link, and the UDP port of VXLAN. `None` if only the kernel may unpack packets because the node uses IPsec, or
+    /// if plain packets are refused.
     pub tunnel: Option<(String, u16)>,
     /// The same for the WireGuard link, while it is up.
     pub wireguard: Option<(String, u16)>,
@@ -85,9 +87,11 @@ impl NodeNetwork {
         }
         let reached = node_address::outside(links, addresses).into_iter().map(|(link, _)| link);
         node_network.uplinks = reached.filter(|link| node_network.outside.contains(link)).collect();
-        node_network.tunnel = underlay_link(links, addresses, config.underlay)
-            .filter(|link| node_network.outside.contains(&link.name))
-            .map(|link| (link.name.clone(), config.data_path_port));
+        node_network.main_link = underlay_link(links, addresses, config.underlay)
+            .map(|link| link.name.clone())
+            .filter(|link| node_network.outside.contains(link));
+        node_network.tunnel =
+            node_network.main_link.clone().map(|link| (link, config.data_path_port));
         let wireguard = links.iter().find(|link| link.name == names::TUNNEL && link.up);
         node_network.wireguard = wireguard.map(|link| (link.name.clone(), config.data_path_port));
         let elsewhere = addresses.iter().filter(|address| {

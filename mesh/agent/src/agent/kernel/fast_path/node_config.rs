@@ -41,6 +41,7 @@ pub(super) fn node_config(
     NodeConfig {
         networks: node_network.networks.clone(),
         underlay: Some(underlay),
+        main_link: node_network.main_link.clone(),
         tunnel,
         wireguard: node_network.wireguard.clone(),
         direct_return,
