@@ -117,7 +117,7 @@ fn answers_leave_by_the_link_that_the_client_came_by_as_long_as_it_is_there() {
 fn connections_can_be_made_in_a_flood() {
     only(V6, |rig| {
         link("card");
-        rig.configure(|config| config.tunnel = Some(("card".into(), 4789)));
+        rig.configure(|config| config.main_link = Some("card".into()));
         rig.serve(Protocol::Tcp, &[REMOTE]);
         // Every new flow is a flood.
         rig.plane.maps.pace.set(0, Pace::default(), 0).unwrap();
