@@ -15,7 +15,8 @@ use anyhow::{Context, Result, ensure};
 /// independent of one another.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("portolan-model", &[]),
-    ("portolan-gossip", &["portolan-model"]),
+    ("portolan-identity", &["portolan-model"]),
+    ("portolan-gossip", &["portolan-model", "portolan-identity"]),
     ("portolan-overlay", &["portolan-model", "portolan-firewall"]),
     ("portolan-provider", &["portolan-model"]),
     ("portolan-docker", &["portolan-model", "portolan-provider"]),
@@ -30,6 +31,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "portolan-agent",
         &[
             "portolan-model",
+            "portolan-identity",
             "portolan-gossip",
             "portolan-overlay",
             "portolan-provider",
@@ -65,12 +67,13 @@ const DAEMON: &[(&str, &[&str])] = &[
     ("process", &[]),
     ("node", &[]),
     ("kernel", &[]),
+    ("identity", &[]),
     ("sources", &["node"]),
     ("monitor", &["kernel"]),
     ("runner", &["kernel", "monitor", "node"]),
-    ("shared", &["kernel", "monitor", "runner"]),
-    ("serve", &["kernel", "monitor", "node", "runner", "shared", "sources"]),
-    ("start", &["node", "runner", "serve"]),
+    ("shared", &["identity", "kernel", "monitor", "runner"]),
+    ("serve", &["identity", "kernel", "monitor", "node", "runner", "shared", "sources"]),
+    ("start", &["identity", "node", "runner", "serve"]),
     ("systemd", &["shared"]),
     ("address", &["kernel", "systemd"]),
     ("supervise", &["address", "kernel", "runner", "shared", "systemd"]),
@@ -91,7 +94,8 @@ const DOES_IO: &[&str] = &[
 ];
 
 /// Crates that do no I/O, and the dependencies that they must not have.
-const PURE: &[&str] = &["portolan-model", "portolan-firewall", "portolan-plane"];
+const PURE: &[&str] =
+    &["portolan-model", "portolan-identity", "portolan-firewall", "portolan-plane"];
 const IMPURE: &[&str] = &["tokio", "socket2", "rustix", "rtnetlink", "hickory-server", "axum"];
 
 /// Names that say nothing about a file's contents.

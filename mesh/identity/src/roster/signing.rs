@@ -1,0 +1,180 @@
+//! The statements that a signer makes.
+
+use std::collections::BTreeSet;
+
+use super::{MAX_ADMISSIONS, MAX_DEPTH, Member, Roster};
+use crate::{
+    key::{Digest, NodeKey, PublicKey},
+    statement::{Admission, Content, Role, Statement},
+    wire::Malformed,
+};
+
+/// A reason why a roster cannot be built or changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RosterError {
+    /// The log is empty, or one of its statements does not follow from those before it.
+    #[error("the list of admissions is damaged")]
+    Broken,
+    /// The key may not sign. Contains the names of the signers.
+    #[error("this node is no signer; {}", remedy(.0))]
+    NoSigner(Vec<String>),
+    /// No admission has this name.
+    #[error("there is no node '{0}'; `portolan identity` lists the nodes")]
+    Unknown(String),
+    /// Another key has this name.
+    #[error(
+        "the name '{0}' belongs to another key; choose another --name, or if this machine replaces that node, run `portolan node remove {0}` on a signer first"
+    )]
+    NameTaken(String),
+    /// The key has another name.
+    #[error("the key belongs to node '{0}'; start the agent with that name")]
+    KeyTaken(String),
+    /// The key was removed.
+    #[error("the key was removed from the cluster; join with a new token")]
+    Removed,
+    /// A signer names itself.
+    #[error(
+        "a node cannot remove or demote itself; run the command on another signer (`portolan node promote NAME` makes one)"
+    )]
+    Own,
+    /// A name is not valid.
+    #[error("a name is not valid; use letters, digits and hyphens")]
+    Name(#[from] Malformed),
+    /// A limit is reached.
+    #[error(
+        "the cluster has {MAX_ADMISSIONS} admissions and removals, or a chain of {MAX_DEPTH} signers; found a new cluster"
+    )]
+    Full,
+}
+
+fn remedy(signers: &[String]) -> String {
+    let recover = "`portolan identity recover` replaces lost signers";
+    match signers {
+        [] => recover.to_owned(),
+        _ => format!("run the command on {}; {recover}", signers.join(" or ")),
+    }
+}
+
+impl Roster {
+    /// Founds a cluster whose only member and signer is this node.
+    pub fn found(key: &NodeKey, name: &str, now_ms: u64) -> Result<Self, RosterError> {
+        Self::restore(&[root(key, name, now_ms)?])
+    }
+
+    /// Makes this member a signer by its own word. Other nodes accept that only after [`Self::await_root`].
+    pub fn add_root(&mut self, key: &NodeKey, now_ms: u64) -> Result<(), RosterError> {
+        let member = self.member_with(&key.public()).ok_or(RosterError::Removed)?;
+        let root = root(key, &member.name, later(member, now_ms))?;
+        self.await_root(Some(key.public()));
+        self.add(root)
+    }
+
+    /// Fails unless the key may sign.
+    pub fn check_signer(&self, signer: &PublicKey) -> Result<(), RosterError> {
+        self.grant_of(signer).map(drop)
+    }
+
+    /// Admits a node, makes a member a signer, or gives it a place in a Swarm. Signs nothing if nothing would change.
+    pub fn admit(&mut self, signer: &NodeKey, mut new: Admission) -> Result<(), RosterError> {
+        let grant = self.grant_of(&signer.public())?;
+        if self.is_removed(&new.key) {
+            return Err(RosterError::Removed);
+        }
+        if let Some(other) = self.member_with(&new.key).filter(|member| member.name != new.name) {
+            return Err(RosterError::KeyTaken(other.name.clone()));
+        }
+        if let Some(member) = self.member(&new.name) {
+            if member.key != new.key {
+                return Err(RosterError::NameTaken(new.name));
+            }
+            let has_role = new.role == Role::Member || member.role() == Role::Signer;
+            if has_role && (new.swarm.is_none() || new.swarm == member.swarm) {
+                return Ok(());
+            }
+            new.at_ms = later(member, new.at_ms);
+        }
+        self.add(Statement::sign(signer, Some(grant), &Content::Admission(new))?)
+    }
+
+    /// Removes every key that was admitted under a name. Signs nothing if that has happened before.
+    ///
+    /// If the node was a signer, its removals stay valid, and its admissions of the nodes for which `keeps` is true. So
+    /// do the admissions on which this signer's own rights rest.
+    pub fn remove(
+        &mut self,
+        signer: &NodeKey,
+        name: &str,
+        may_return: bool,
+        keeps: impl Fn(&str) -> bool,
+    ) -> Result<(), RosterError> {
+        let grant = self.grant_of(&signer.public())?;
+        let named = self.admissions().filter(|admission| admission.name == name);
+        let mut keys: BTreeSet<PublicKey> = named.map(|admission| admission.key).collect();
+        if keys.is_empty() {
+            return Err(RosterError::Unknown(name.to_owned()));
+        }
+        if keys.contains(&signer.public()) {
+            return Err(RosterError::Own);
+        }
+        for statement in self.valid() {
+            if let Content::Removal { key, may_return: allowed, .. } = statement.content()
+                && (*allowed || !may_return)
+            {
+                keys.remove(key);
+            }
+        }
+        let needed: BTreeSet<Digest> =
+            self.with_grants(self.by_id.get(&grant)).iter().map(Statement::id).collect();
+        for key in keys {
+            let signed = self.valid().filter(|it| self.author(it).is_some_and(|by| by.key == key));
+            let kept = signed.filter(|statement| {
+                needed.contains(&statement.id())
+                    || statement.admission().is_none_or(|admission| keeps(&admission.name))
+            });
+            let keep = kept.map(Statement::id).collect();
+            let removal = Content::Removal { key, may_return, keep };
+            self.add(Statement::sign(signer, Some(grant), &removal)?)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a signer a plain member. All that this roster has from it stays valid.
+    pub fn demote(&mut self, signer: &NodeKey, name: &str) -> Result<(), RosterError> {
+        let own = self.grant_of(&signer.public())?;
+        let member = self.member(name).ok_or_else(|| RosterError::Unknown(name.to_owned()))?;
+        if member.key == signer.public() {
+            return Err(RosterError::Own);
+        }
+        for grant in member.grants.clone() {
+            let signed = self.valid().filter(|statement| statement.grant() == Some(grant));
+            let keep = signed.map(Statement::id).collect();
+            self.add(Statement::sign(signer, Some(own), &Content::Demotion { grant, keep })?)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the key's grant that is closest to a root.
+    fn grant_of(&self, signer: &PublicKey) -> Result<Digest, RosterError> {
+        let grants = self.member_with(signer).into_iter().flat_map(|member| &member.grants);
+        let grants = grants.filter_map(|id| self.by_id.get(id));
+        let closest = grants.min_by_key(|grant| self.chain(grant).count());
+        closest.map(Statement::id).ok_or_else(|| {
+            RosterError::NoSigner(self.signers().into_iter().map(str::to_owned).collect())
+        })
+    }
+
+    fn add(&mut self, statement: Statement) -> Result<(), RosterError> {
+        (self.merge(&[statement]).refused == 0).then_some(()).ok_or(RosterError::Full)
+    }
+}
+
+fn root(key: &NodeKey, name: &str, at_ms: u64) -> Result<Statement, Malformed> {
+    let (name, role) = (name.to_owned(), Role::Signer);
+    let admission = Admission { name, key: key.public(), role, swarm: None, at_ms };
+    Statement::sign(key, None, &Content::Admission(admission))
+}
+
+/// Returns a time after a member's latest admission, even if another signer's clock was ahead.
+fn later(member: &Member, now_ms: u64) -> u64 {
+    now_ms.max(member.at_ms.saturating_add(1))
+}
