@@ -5,6 +5,7 @@
 //! pages follow its snapshots. If a part ends, the agent ends and reports the reason.
 
 mod address;
+mod identity;
 mod kernel;
 mod monitor;
 mod node;
@@ -97,6 +98,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     address::appears(config.advertise).await;
     let state_dir = StateDir::new(&config.state_dir);
     let _exclusive = state_dir.lock()?;
+    let (identities, calls) = identity::start(Arc::clone(&config), tell_waiting).await?;
     let admin = start::admin_listener(&config, inheritance.admin)?;
     let pages = start::http_listener(&config, inheritance.http).await?;
     let listeners = (admin.as_fd().try_clone_to_owned()?, pages.as_fd().try_clone_to_owned()?);
@@ -124,6 +126,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         cluster: config.cluster.clone(),
         join: seeds.into_iter().collect(),
         keyring,
+        trust: identities.trust(),
         state_dir: config.state_dir.join("gossip"),
         limits: Limits::default(),
         timing: Timing::default(),
@@ -185,6 +188,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let shared = Shared {
         config: Arc::clone(&config),
         gossip: gossip.clone(),
+        identities: Arc::clone(&identities),
         snapshots: snapshots.clone(),
         reasons,
         overlay: overlay.clone(),
@@ -239,6 +243,10 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
             ),
         );
     }
+    parts.add(
+        "the identities",
+        identities.follow(gossip.clone(), calls, shared.docker.clone(), ends.clone()),
+    );
     parts.add("the runner", runner.run());
     parts.add("the admin API", admin::serve(shared.clone(), admin, ends.clone()));
     parts.add("the HTTP server", http::serve(shared.clone(), pages, ends.clone()));

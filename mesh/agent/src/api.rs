@@ -20,12 +20,18 @@
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/netcheck` | | a list of [`PeerRow`] |
 //! | GET `/v1/join` | | [`Joining`] |
+//! | GET `/v1/identity` | | [`IdentityList`] |
+//! | POST `/v1/identity/on` | [`SwitchToIdentities`] | [`Signed`] |
+//! | POST `/v1/identity/tokens`, DELETE `/v1/identity/tokens` | [`NewToken`] | [`IssuedToken`], [`Revoked`] |
+//! | POST `/v1/node/remove` | [`RemoveNode`] | [`Signed`] |
+//! | POST `/v1/node/promote`, `/v1/node/demote`, `/v1/identity/recover` | [`NamedNode`] | [`Signed`] |
 //! | GET `/v1/config` | | the configuration as text lines |
 //! | GET `/v1/version` | | `{"version": "..."}` |
 //!
 //! An error has a status of 400 or above and an [`ErrorBody`].
 
 mod diagnosis;
+mod identity;
 mod trace;
 
 use std::{
@@ -39,6 +45,10 @@ pub use portolan_provider::TaskLocator;
 
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
+};
+pub use identity::{
+    IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
+    SwitchToIdentities,
 };
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,
@@ -394,6 +404,9 @@ pub struct Joining {
     pub data_path_port: u16,
     /// True if this node belongs to a Swarm. The agents of a Swarm's nodes find each other.
     pub swarm: bool,
+    /// True if the node has an identity. Then the next node needs a token instead of the key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub identities: bool,
 }
 
 /// A request to install, use or remove a gossip key.

@@ -7,6 +7,7 @@ mod ask;
 mod check;
 mod diagnosis;
 mod failure;
+mod identity;
 mod join;
 mod keys;
 mod lists;

@@ -5,6 +5,7 @@
 //! wherever it comes from. [`resolve`] turns the layers into a [`Config`] or a list of all errors.
 
 mod flags;
+mod identity;
 mod key;
 mod layer;
 mod machine;
@@ -20,9 +21,11 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_docker::LabelPolicy;
+use portolan_identity::Token;
 use portolan_model::PlaneChoice;
 
 pub use flags::Flags;
+pub(crate) use identity::{ClusterSettings, IDENTITY_FILE};
 pub use key::{ConfigKey, DEFAULT_DOCKER, DEFAULT_SOCKET};
 pub use layer::{Layer, parse_env};
 pub use machine::{Machine, ThisMachine};
@@ -46,9 +49,13 @@ pub struct Config {
     /// Members to join. The agent retries members that do not answer and names that do not resolve.
     /// Empty for the first node.
     pub join: Vec<Seed>,
+    /// The token with which the node asks for its admission, unless it has done so before.
+    pub join_token: Option<Token>,
+    /// True if the node founds a cluster with identities, unless it has an identity.
+    pub new_cluster: bool,
     /// The file with the gossip keys, one per line. The node sends with the first one. Other users
-    /// must not be able to read the file. `None` is only allowed on a loopback address or with
-    /// `insecure`.
+    /// must not be able to read the file. `None` is only allowed with an identity, on a loopback
+    /// address or with `insecure`.
     pub key_file: Option<PathBuf>,
     /// True if gossip may run without a key on an address that other machines can reach.
     pub insecure: bool,

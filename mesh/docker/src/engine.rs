@@ -4,6 +4,7 @@ mod container;
 mod control;
 mod event;
 mod http;
+mod nodes;
 
 use std::{
     io,
@@ -17,6 +18,7 @@ use serde_json::Value;
 use crate::observed::{Engine, read};
 pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
+pub use nodes::{ListedNode, NodeLookup};
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.
 const API: (u32, u32) = (1, 41);

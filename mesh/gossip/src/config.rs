@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use portolan_model::NodeId;
 
-use crate::keyring::Keyring;
+use crate::{keyring::Keyring, trust::Trust};
 
 /// The settings with which a node joins a cluster.
 #[derive(Debug)]
@@ -22,9 +22,11 @@ pub struct Config {
     pub cluster: String,
     /// Addresses of other members ("seeds"). The node retries them until they answer.
     pub join: Vec<SocketAddr>,
-    /// The cluster's keys. Without them anyone can join, and packets are only protected against
-    /// accidental damage.
+    /// The cluster's keys. Without them and without an identity anyone can join, and packets are only
+    /// protected against accidental damage.
     pub keyring: Option<Keyring>,
+    /// The node's identity, and the admissions of the others.
+    pub trust: Trust,
     /// The directory that holds the boot number. The node does not wait for the disk, because
     /// peers report a number that is too low.
     pub state_dir: PathBuf,

@@ -3,6 +3,7 @@
 //! The core has no socket, clock or thread. All random choices come from one seeded generator, and
 //! none depends on the order of a hash map. So the same inputs always give the same outputs.
 
+mod admitted;
 mod blocked;
 mod name_conflict;
 mod pull;
@@ -31,6 +32,7 @@ use crate::{
         Table,
         log::{AWAY, LEFT},
     },
+    view::Admitted,
 };
 use blocked::Attempts;
 use name_conflict::NameConflict;
@@ -75,6 +77,8 @@ pub(crate) enum Input {
     },
     Records(BTreeMap<Bytes, Bytes>),
     Join(Vec<SocketAddr>),
+    /// Only these nodes may be members from now on.
+    Admitted(Admitted),
     Leave,
     /// Stop this node. The other nodes keep its records for this time.
     Pause(Duration),
@@ -87,6 +91,8 @@ pub(crate) enum Input {
 #[derive(Debug)]
 pub(crate) enum Output {
     Datagram {
+        /// The node that must be able to decrypt the datagram, or `None` for anybody with the shared key.
+        node: Option<NodeId>,
         to: SocketAddr,
         bytes: Bytes,
     },
@@ -117,7 +123,7 @@ pub(crate) enum Output {
 enum Timer {
     Membership(MembershipTimer),
     Repeat {
-        to: SocketAddr,
+        to: Identity,
         message: Bytes,
     },
     Gossip,
@@ -145,6 +151,7 @@ pub(crate) struct Core {
     attempts: Attempts,
     name_conflict: NameConflict,
     seeds: BTreeSet<SocketAddr>,
+    admitted: Admitted,
     synced: bool,
     /// Set as soon as this node begins to leave or pause.
     leaving: bool,
@@ -181,6 +188,7 @@ impl Core {
             name_conflict: NameConflict::default(),
             synced: seeds.is_empty(),
             seeds,
+            admitted: Admitted::default(),
             leaving: false,
             hashes: (0, 0),
             hashes_since: Duration::ZERO,
@@ -214,9 +222,10 @@ impl Core {
                 self.seeds.extend(seeds.into_iter().filter(|seed| *seed != me));
                 self.join_at(now);
             }
+            Input::Admitted(admitted) => self.set_admitted(&admitted, now),
             Input::Leave => self.end(&LEFT, Table::leave, now),
             Input::Pause(time) => self.end(&AWAY, |table| table.pause(time), now),
-            Input::Greet(to) => self.send(to, datagram::deltas(self.header(now), [])),
+            Input::Greet(to) => self.greet(to, now),
             Input::Tick => self.fire(now),
         }
         self.run_effects(now);
@@ -289,7 +298,7 @@ impl Core {
         let changes = [change];
         for peer in self.choose(END_PEERS) {
             let groups = [(me.node, boot, &changes[..])];
-            self.send(peer.addr, datagram::deltas(self.header(now), groups));
+            self.send(peer, datagram::deltas(self.header(now), groups));
         }
     }
 
@@ -369,7 +378,7 @@ impl Core {
             let groups =
                 groups.iter().map(|((owner, boot), changes)| (*owner, *boot, changes.as_slice()));
             let bytes = datagram::deltas(self.header(now), groups);
-            self.send(peer.addr, bytes);
+            self.send(peer, bytes);
         }
     }
 
@@ -393,11 +402,11 @@ impl Core {
                 let bytes = datagram::membership(self.header(now), &message);
                 match &mut self.stream_replies {
                     Some((node, messages)) if *node == to.node => messages.push(bytes),
-                    _ => self.send(to.addr, bytes),
+                    _ => self.send(to, bytes),
                 }
             }
             Effect::Repeat { to, message, after } => {
-                let timer = Timer::Repeat { to: to.addr, message };
+                let timer = Timer::Repeat { to, message };
                 self.timers.set(now + after, 9, timer);
             }
             Effect::Stream { to, message } => {
@@ -465,8 +474,23 @@ impl Core {
         }
     }
 
-    fn send(&mut self, to: SocketAddr, bytes: Bytes) {
-        self.outputs.push(Output::Datagram { to, bytes });
+    fn send(&mut self, to: Identity, bytes: Bytes) {
+        self.outputs.push(Output::Datagram { node: Some(to.node), to: to.addr, bytes });
+    }
+
+    /// Sends a datagram without content to each member at an address, or to whoever is there.
+    fn greet(&mut self, to: SocketAddr, now: Duration) {
+        let known = self.membership.known().values().filter(|known| known.identity.addr == to);
+        let mut nodes: Vec<_> = known.map(|known| Some(known.identity.node)).collect();
+        if nodes.is_empty() {
+            nodes.push(None);
+        }
+        let bytes = datagram::deltas(self.header(now), []);
+        self.outputs.extend(nodes.into_iter().map(|node| Output::Datagram {
+            node,
+            to,
+            bytes: bytes.clone(),
+        }));
     }
 
     /// Returns up to `count` different random members.

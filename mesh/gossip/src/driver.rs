@@ -2,6 +2,7 @@
 
 mod alarm;
 mod command;
+mod identities;
 mod limiter;
 mod paths;
 mod sockets;
@@ -34,6 +35,7 @@ use crate::{
     identity::Identity,
     question::Question,
     stats::Stats,
+    trust::Credentials,
     view::View,
 };
 use alarm::Alarm;
@@ -42,8 +44,8 @@ use limiter::Limiter;
 use paths::Paths;
 pub use paths::Tunnel;
 pub use streams::StreamError;
-pub(crate) use streams::ask;
 use streams::{Event, Streams};
+pub(crate) use streams::{Visit, ask, visit};
 
 /// An error that keeps gossip from starting. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
@@ -103,6 +105,8 @@ pub struct Driver {
     limiter: Limiter,
     commands: mpsc::Receiver<Command>,
     records: watch::Receiver<Option<BTreeMap<Bytes, Bytes>>>,
+    note: watch::Receiver<Option<Bytes>>,
+    credentials: watch::Receiver<Option<Credentials>>,
     view: watch::Sender<Arc<View>>,
     published: Duration,
     traffic: Stats,
@@ -141,7 +145,7 @@ impl Driver {
         let session = getrandom::u64().map_err(random)?;
         let seed = getrandom::u64().map_err(random)?;
         let me = Identity { node: config.node, addr: advertise, boot, bump: 0 };
-        let secrets = Secrets::new(config.keyring, config.cluster);
+        let secrets = Secrets::new(config.keyring, config.cluster).with_trust(config.trust.clone());
         let core_settings = Settings {
             me,
             name: config.name.clone(),
@@ -170,7 +174,7 @@ impl Driver {
             cipher: DatagramCipher::new(secrets, me.node, session, config.limits.members),
             name: config.name,
             state_dir: config.state_dir,
-            streams: Streams::new(config.timing.stream),
+            streams: Streams::new(config.timing.stream, config.trust.calls.clone()),
             start: Instant::now(),
             udp,
             tcp,
@@ -179,6 +183,8 @@ impl Driver {
             limiter: Limiter::new(config.limits.datagrams_per_second),
             commands,
             records,
+            note: config.trust.note.subscribe(),
+            credentials: config.trust.changes(),
             view,
             published: Duration::ZERO,
             traffic: Stats::default(),
@@ -199,19 +205,17 @@ impl Driver {
     /// Runs until `shutdown` is cancelled, the node has left, or the node must stop.
     pub async fn run(mut self, shutdown: CancellationToken) -> Result<(), DriverError> {
         let alarm = Alarm::new().map_err(DriverError::Timer)?;
+        self.credentials.mark_changed();
         loop {
             let wake = self.wake().map(|wake| self.start + wake);
             let mut left = false;
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return Ok(()),
+                Ok(()) = self.credentials.changed() => left = self.take_credentials()?,
                 Some(command) = self.commands.recv() => left = self.command(command)?,
-                Ok(()) = self.records.changed() => {
-                    let records = self.records.borrow_and_update().clone();
-                    if let Some(records) = records {
-                        left = self.step(Input::Records(records))?;
-                    }
-                }
+                Ok(()) = self.records.changed() => left = self.take_records()?,
+                Ok(()) = self.note.changed() => left = self.take_records()?,
                 event = self.streams.next() => left = self.stream_event(event)?,
                 accepted = self.tcp.accept() => self.accept(accepted),
                 accepted = sockets::accept(self.tunnel_tcp.as_ref()) => self.accept(accepted),
@@ -247,7 +251,7 @@ impl Driver {
         let mut left = false;
         for output in outputs {
             match output {
-                Output::Datagram { to, bytes } => self.send(to, &bytes),
+                Output::Datagram { node, to, bytes } => self.send(node, to, &bytes),
                 Output::Open { stream, to, bytes } => {
                     self.traffic.tcp_streams_out += 1;
                     let secrets = self.cipher.secrets().clone();
@@ -269,8 +273,8 @@ impl Driver {
         Ok(left)
     }
 
-    fn send(&mut self, to: SocketAddr, body: &[u8]) {
-        let packet = self.cipher.seal(body);
+    fn send(&mut self, node: Option<NodeId>, to: SocketAddr, body: &[u8]) {
+        let Some(packet) = self.cipher.seal_for(node, body) else { return };
         for to in self.paths.of_datagram(to) {
             match self.udp.try_send_to(&packet, to) {
                 Ok(_) => {
@@ -367,6 +371,8 @@ impl Driver {
                 drops.unknown_key += 1;
                 self.warn_once(from, "key", || format!("its key {id} is not in this node's ring"));
             }
+            // A new member's datagram can arrive before its admission. Streams tell the two cases apart.
+            DatagramError::NotAdmitted => drops.not_admitted += 1,
             DatagramError::Decrypt => {
                 drops.decrypt += 1;
                 let cluster = self.cipher.secrets().cluster().to_owned();
@@ -423,6 +429,16 @@ impl Driver {
                 "key"
             }
             StreamError::OurKey(_) => "our key",
+            StreamError::NotAdmitted => {
+                drops.not_admitted += 1;
+                "admission"
+            }
+            StreamError::Refused | StreamError::NeedsIdentity => "our admission",
+            StreamError::NoIdentity | StreamError::NotIssuer => "identity",
+            StreamError::Busy => {
+                drops.rate_limited += 1;
+                "handshakes"
+            }
             StreamError::Decrypt => {
                 drops.decrypt += 1;
                 "decrypt"

@@ -4,7 +4,11 @@
 //! Each process chooses a random session number when it starts, and derives its encryption key from
 //! it. So a simple counter never repeats a nonce. The header and the cluster's name are
 //! authenticated, too.
+//!
+//! Version 1 uses the shared key. Version 2 uses the key of the pair of nodes, which follows from their identities, and
+//! its key id is that of the sender's public key.
 
+mod pairs;
 mod window;
 
 use std::collections::BTreeMap;
@@ -15,17 +19,22 @@ use chacha20poly1305::{
     aead::{Aead, Payload},
 };
 use hkdf::Hkdf;
+use portolan_identity::message::Stage;
 use portolan_model::NodeId;
 use sha2::Sha256;
 
 use crate::{
     codec::{get_array, get_node, get_u8, get_u64},
     keyring::{Key, KeyError, KeyId, Keyring},
+    trust::{Credentials, Trust},
 };
+use pairs::Pairs;
 use window::Window;
 
 /// The version of the encrypted format and its content.
 pub(crate) const VERSION: u8 = 1;
+/// The same between nodes with identities.
+pub(crate) const PAIRED: u8 = 2;
 const HEAD: usize = 1 + 4 + 16 + 8 + 8;
 const TAG: usize = 16;
 /// The number of sessions per sender for which counters are remembered. A sender has several after
@@ -41,6 +50,8 @@ pub(crate) enum DatagramError {
     Version(u8),
     /// The node does not have the key.
     UnknownKey(KeyId),
+    /// The sender is no member, or uses the shared key although that no longer counts.
+    NotAdmitted,
     /// The datagram is forged, damaged, or from another cluster.
     Decrypt,
     /// The datagram arrived before, or is too old to check for that.
@@ -51,12 +62,21 @@ pub(crate) enum DatagramError {
 #[derive(Debug, Clone)]
 pub(crate) struct Secrets {
     ring: Option<Keyring>,
+    trust: Trust,
     cluster: String,
 }
 
 impl Secrets {
     pub(crate) fn new(ring: Option<Keyring>, cluster: String) -> Self {
-        Self { ring, cluster }
+        Self { ring, trust: Trust::default(), cluster }
+    }
+
+    pub(crate) fn with_trust(self, trust: Trust) -> Self {
+        Self { trust, ..self }
+    }
+
+    pub(crate) fn trust(&self) -> &Trust {
+        &self.trust
     }
 
     pub(crate) fn cluster(&self) -> &str {
@@ -64,7 +84,9 @@ impl Secrets {
     }
 
     pub(crate) fn ring(&self) -> Result<&Keyring, KeyError> {
-        self.ring.as_ref().ok_or(KeyError::Insecure)
+        let has_identity = || self.trust.stage().is_some();
+        let lack = || if has_identity() { KeyError::Identities } else { KeyError::Insecure };
+        self.ring.as_ref().ok_or_else(lack)
     }
 
     /// Returns the id and the bytes of the key for sending. Without a ring this is a well-known
@@ -101,6 +123,7 @@ pub(crate) struct DatagramCipher {
     session: u64,
     counter: u64,
     sending: (KeyId, ChaCha20Poly1305),
+    pairs: Option<Pairs>,
     sessions: BTreeMap<(NodeId, u64), Session>,
     uses: u64,
     max_senders: usize,
@@ -108,7 +131,8 @@ pub(crate) struct DatagramCipher {
 
 struct Session {
     window: Window,
-    ciphers: Vec<(KeyId, ChaCha20Poly1305)>,
+    /// The ciphers, each with the key from which it is derived.
+    ciphers: Vec<([u8; 32], ChaCha20Poly1305)>,
     used: u64,
 }
 
@@ -124,6 +148,7 @@ impl DatagramCipher {
             session,
             counter: 0,
             sending: (id, cipher),
+            pairs: None,
             sessions: BTreeMap::new(),
             uses: 0,
             max_senders,
@@ -140,17 +165,36 @@ impl DatagramCipher {
         let (id, key) = self.secrets.primary();
         let cipher = session_cipher(&key, &self.secrets.cluster, self.me, self.session);
         self.sending = (id, cipher);
-        let secrets = &self.secrets;
-        for session in self.sessions.values_mut() {
-            session.ciphers.retain(|(id, _)| secrets.get(*id).is_some());
-        }
+        self.sessions.values_mut().for_each(|session| session.ciphers.clear());
     }
 
-    pub(crate) fn seal(&mut self, body: &[u8]) -> Bytes {
+    /// Takes over a change of the node's identity or of the members.
+    pub(crate) fn set_credentials(&mut self, credentials: &Credentials) {
+        self.pairs = Some(Pairs::new(credentials, self.pairs.take()));
+    }
+
+    /// Encrypts a datagram for a node. Returns `None` if identities are required and the node is no member.
+    pub(crate) fn seal_for(&mut self, node: Option<NodeId>, body: &[u8]) -> Option<Bytes> {
+        let Some(pairs) = self.pairs.as_ref().filter(|pairs| pairs.stage >= Stage::Sending) else {
+            return Some(self.seal(body));
+        };
+        let Some((_, key)) = node.and_then(|node| pairs.get(node)) else {
+            return (pairs.stage < Stage::Required).then(|| self.seal(body));
+        };
         self.counter += 1;
-        let (id, cipher) = &self.sending;
+        let cipher = session_cipher(&key, &self.secrets.cluster, self.me, self.session);
+        Some(self.encrypt(PAIRED, pairs.id, &cipher, body))
+    }
+
+    /// Encrypts a datagram with the shared key.
+    fn seal(&mut self, body: &[u8]) -> Bytes {
+        self.counter += 1;
+        self.encrypt(VERSION, self.sending.0, &self.sending.1, body)
+    }
+
+    fn encrypt(&self, version: u8, id: KeyId, cipher: &ChaCha20Poly1305, body: &[u8]) -> Bytes {
         let mut packet = Vec::with_capacity(HEAD + body.len() + TAG);
-        packet.put_u8(VERSION);
+        packet.put_u8(version);
         packet.put_slice(id.as_bytes());
         packet.put_slice(self.me.as_bytes());
         packet.put_u64(self.session);
@@ -171,7 +215,7 @@ impl DatagramCipher {
         let (head, encrypted) = packet.split_at(HEAD);
         let mut buf = head;
         let version = get_u8(&mut buf).map_err(|_| DatagramError::Malformed)?;
-        if version != VERSION {
+        if version != VERSION && (version != PAIRED || self.pairs.is_none()) {
             return Err(DatagramError::Version(version));
         }
         let id = KeyId::from_bytes(get_array(&mut buf).map_err(|_| DatagramError::Malformed)?);
@@ -179,10 +223,19 @@ impl DatagramCipher {
         let session = get_u64(&mut buf).map_err(|_| DatagramError::Malformed)?;
         let counter = get_u64(&mut buf).map_err(|_| DatagramError::Malformed)?;
         debug_assert!(!buf.has_remaining(), "the head is read whole");
-        let key = self.secrets.get(id).ok_or(DatagramError::UnknownKey(id))?;
+        let key = match &self.pairs {
+            Some(pairs) if version == PAIRED => {
+                let pair = pairs.get(sender).filter(|(known, _)| *known == id);
+                pair.ok_or(DatagramError::NotAdmitted)?.1
+            }
+            Some(pairs) if pairs.stage == Stage::Required => {
+                return Err(DatagramError::NotAdmitted);
+            }
+            _ => self.secrets.get(id).ok_or(DatagramError::UnknownKey(id))?,
+        };
 
         let known = self.sessions.get(&(sender, session));
-        let cached = known.and_then(|s| s.ciphers.iter().find(|(known, _)| *known == id));
+        let cached = known.and_then(|s| s.ciphers.iter().find(|(known, _)| *known == key));
         let fresh;
         let cipher = if let Some((_, cipher)) = cached {
             cipher
@@ -207,7 +260,7 @@ impl DatagramCipher {
             used: 0,
         });
         entry.used = uses;
-        entry.ciphers.extend(unknown.map(|cipher| (id, cipher)));
+        entry.ciphers.extend(unknown.map(|cipher| (key, cipher)));
         if entry.window.admit(counter) {
             Ok((sender, body.into()))
         } else {

@@ -8,16 +8,17 @@ use std::{
 };
 
 use bytes::Bytes;
+use portolan_identity::{Digest, NodeKey};
 use portolan_model::NodeId;
 use tokio::sync::{oneshot, watch};
 
 use crate::{
     codec::records::{MAX_KEY, MAX_VALUE},
     config::Config,
-    driver::{Command, Driver, Shared, StartError, StreamError, Tunnel, ask},
+    driver::{Command, Driver, Shared, StartError, StreamError, Tunnel, Visit, ask, visit},
     encryption::Secrets,
     keyring::{Key, KeyEntry, KeyError, KeyId, Keyring},
-    question::Answer,
+    question::{Answer, encode_call, encode_question},
     stats::Stats,
     table::log::RESERVED,
     view::View,
@@ -63,6 +64,17 @@ pub enum Rejection {
     /// There are too many records.
     #[error("there are more than {0} records")]
     Count(usize),
+}
+
+/// Sends a request to the issuer of a token, and returns the answer. Sends it only if the node at `to` proves that it has
+/// the key with the fingerprint `issuer`. Gossip need not run.
+pub async fn call_issuer(
+    (to, issuer): (SocketAddr, Digest),
+    cluster: &str,
+    key: &NodeKey,
+    request: &[u8],
+) -> Result<Bytes, StreamError> {
+    visit(to, request, &Secrets::new(None, cluster.to_owned()), (key, Visit::Issuer(issuer))).await
 }
 
 /// A handle to a node's gossip. Clones refer to the same node.
@@ -194,7 +206,24 @@ impl Gossip {
     /// of that node's gossip.
     pub async fn ask(&self, to: SocketAddr, question: &[u8]) -> Result<Answer, StreamError> {
         let secrets = self.secrets().await.ok_or(StreamError::Closed)?;
-        ask(to, question, &secrets).await
+        ask(to, &encode_question(question), &secrets).await
+    }
+
+    /// Sends a request about identities to another member, which gets it as a [`crate::Call`]. Returns the answer.
+    pub async fn call(&self, to: SocketAddr, request: &[u8]) -> Result<Bytes, StreamError> {
+        let secrets = self.secrets().await.ok_or(StreamError::Closed)?;
+        Ok(ask(to, &encode_call(request), &secrets).await?.bytes)
+    }
+
+    /// Does the same for a key that has no admission yet. Both sides prove that they have the shared key.
+    pub async fn call_with_shared_key(
+        &self,
+        to: SocketAddr,
+        key: &NodeKey,
+        request: &[u8],
+    ) -> Result<Bytes, StreamError> {
+        let secrets = self.secrets().await.filter(|secrets| secrets.ring().is_ok());
+        visit(to, request, &secrets.ok_or(StreamError::Refused)?, (key, Visit::SharedKey)).await
     }
 
     /// Sets the tunnel through which streams reach members behind NAT.

@@ -157,6 +157,11 @@ pub enum KeyError {
     /// The node runs without keys.
     #[error("this node runs without keys; give it a key file and start it again")]
     Insecure,
+    /// The node has an identity instead of keys.
+    #[error(
+        "this cluster has no shared key: each node has its own, and `portolan identity` lists them"
+    )]
+    Identities,
     /// The file cannot be replaced.
     #[error(
         "nothing was changed, because the key file {} cannot be replaced. Under the systemd unit it must be in /etc/portolan. A Docker secret never changes: create a new one, and update the service (docs/operate.md has the steps)", path.display()

@@ -12,8 +12,10 @@
 //! Push/pull anti-entropy, here called a "pull", repairs losses: two nodes compare hashes and
 //! exchange the differences over TCP.
 //!
+//! Nodes are members by a shared key ([`Keyring`]), or by their own keys and admissions ([`Trust`]).
+//!
 //! This crate does *not* interpret records, elect leaders or reach consensus. It does not protect
-//! against anyone who has the key.
+//! against a member.
 
 mod boot;
 mod codec;
@@ -31,16 +33,18 @@ mod queue;
 pub mod sim;
 mod stats;
 mod table;
+mod trust;
 mod view;
 
 pub use codec::records::{MAX_KEY, MAX_VALUE};
 pub use config::{Config, Limits, Timing};
 pub use driver::{Driver, DriverError, StartError, StreamError, Tunnel};
-pub use handle::{Gossip, RecordError, Rejection};
+pub use handle::{Gossip, RecordError, Rejection, call_issuer};
 pub use keyring::{Key, KeyEntry, KeyError, KeyId, Keyring, MAX_KEYS};
 pub use question::{Answer, Question};
 pub use stats::{Drops, Pings, Pulls, Stats};
-pub use view::{Blocked, Member, MemberState, Owner, View};
+pub use trust::{Call, Caller, Credentials, Trust};
+pub use view::{Admitted, Blocked, Member, MemberState, Owner, View};
 
 /// Decodes an unencrypted message, for a fuzz target. No input may cause a panic.
 #[cfg(feature = "fuzzing")]

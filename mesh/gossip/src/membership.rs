@@ -24,7 +24,7 @@ use crate::{
     identity::Identity,
     stats::Pings,
     table::log::hash_member,
-    view::MemberState,
+    view::{Admitted, MemberState},
 };
 use probing::Probe;
 pub(crate) use runtime::transmissions;
@@ -101,6 +101,7 @@ pub(crate) struct Membership {
     foca: Foca<Identity, FocaCodec, SmallRng, NoCustomBroadcast>,
     timing: Timing,
     limits: Limits,
+    admitted: Admitted,
     known: BTreeMap<NodeId, Known>,
     /// Members that others report down and that this node is checking.
     reported_down: BTreeSet<NodeId>,
@@ -130,6 +131,7 @@ impl Membership {
             foca: Foca::new(me, config, rng, FocaCodec),
             timing,
             limits,
+            admitted: Admitted::default(),
             known: BTreeMap::new(),
             reported_down: BTreeSet::new(),
             left: BTreeMap::new(),
@@ -200,7 +202,7 @@ impl Membership {
     ) -> Result<(), MembershipError> {
         let me = self.me();
         let src = packet.header.src;
-        if src.node != sender || src.node == me.node {
+        if src.node != sender || src.node == me.node || !self.admitted.contains(sender) {
             return Err(MembershipError::Misdirected);
         }
         if packet.header.dst.node != me.node {
@@ -299,6 +301,22 @@ impl Membership {
         if let Some(member) = member.filter(|m| m.state() != State::Down) {
             self.set_state(*member.id(), member.incarnation(), State::Down, now);
         }
+    }
+
+    /// Forgets all other members, and refuses them from now on. Returns the forgotten ones.
+    pub(crate) fn set_admitted(&mut self, admitted: Admitted, now: Duration) -> Vec<Identity> {
+        let members = self.foca.iter_membership_state();
+        let gone: Vec<Update> =
+            members.filter(|it| !admitted.contains(it.id().node)).cloned().collect();
+        self.admitted = admitted;
+        for member in &gone {
+            self.set_state(*member.id(), member.incarnation(), State::Down, now);
+            // foca forgets a member only by this timer.
+            let timer = Timer::RemoveDown(*member.id());
+            let _ = self.drive(now, |foca, runtime| foca.handle_timer(timer, runtime));
+        }
+        self.refresh(now);
+        gone.iter().map(|member| *member.id()).collect()
     }
 
     /// Contacts a member that is down. If it receives the message, both nodes count each other as

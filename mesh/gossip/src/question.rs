@@ -9,6 +9,8 @@ use tokio::sync::oneshot;
 /// The message types of a question and an answer. `codec::stream` defines the other types.
 const QUESTION: u8 = 7;
 const ANSWER: u8 = 8;
+/// The message type of a question about identities.
+const CALL: u8 = 9;
 
 /// A question from another node. If the program drops it, the other node learns that there is no
 /// answer.
@@ -40,6 +42,10 @@ pub(crate) fn encode_question(bytes: &[u8]) -> Bytes {
     encode(QUESTION, bytes)
 }
 
+pub(crate) fn encode_call(bytes: &[u8]) -> Bytes {
+    encode(CALL, bytes)
+}
+
 pub(crate) fn encode_answer(bytes: &[u8]) -> Bytes {
     encode(ANSWER, bytes)
 }
@@ -47,6 +53,11 @@ pub(crate) fn encode_answer(bytes: &[u8]) -> Bytes {
 /// Returns the question in a message, or `None` if the message is not a question.
 pub(crate) fn question_in(message: &Bytes) -> Option<Bytes> {
     (message.first() == Some(&QUESTION)).then(|| message.slice(1..))
+}
+
+/// Returns the question about identities in a message, or `None` if the message is something else.
+pub(crate) fn call_in(message: &Bytes) -> Option<Bytes> {
+    (message.first() == Some(&CALL)).then(|| message.slice(1..))
 }
 
 /// Returns the answer in a message, or `None` if the message is not an answer.

@@ -13,6 +13,8 @@ pub struct Drops {
     pub version: u64,
     /// The message is encrypted with a key that this node does not have.
     pub unknown_key: u64,
+    /// The sender has no admission or was removed, or it uses a shared key that no longer counts.
+    pub not_admitted: u64,
     /// The message cannot be decrypted: it is forged, damaged, or from another cluster.
     pub decrypt: u64,
     /// The message is a replay, or too old to rule that out.
@@ -124,6 +126,7 @@ impl Stats {
             malformed: drops.malformed + theirs.malformed,
             version: drops.version + theirs.version,
             unknown_key: theirs.unknown_key,
+            not_admitted: theirs.not_admitted,
             decrypt: theirs.decrypt,
             replay: theirs.replay,
             rate_limited: theirs.rate_limited,

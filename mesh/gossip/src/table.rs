@@ -18,7 +18,7 @@ use crate::{
         stream::{BUCKETS, Buckets},
     },
     config::Limits,
-    view::Owner,
+    view::{Admitted, Owner},
 };
 use log::{AWAY, Applied, LEFT, Log, NAME, READY, RESERVED};
 
@@ -63,6 +63,7 @@ pub(crate) struct Table {
     keep: Duration,
     slots: BTreeMap<NodeId, Slot>,
     living: BTreeSet<NodeId>,
+    admitted: Admitted,
     buckets: Buckets,
     hash: u64,
     changed: bool,
@@ -76,6 +77,7 @@ impl Table {
             keep,
             slots: BTreeMap::new(),
             living: BTreeSet::from([me]),
+            admitted: Admitted::default(),
             buckets: [0; BUCKETS],
             hash: 0,
             changed: true,
@@ -221,7 +223,7 @@ impl Table {
     pub(crate) fn apply(&mut self, delta: Delta, now: Duration) -> Applied {
         let Delta { owner, boot, change } = delta;
         if !self.admit(owner, boot, now) {
-            return if self.slots.contains_key(&owner) { Applied::Stale } else { Applied::Full };
+            return if self.lacks_room_for(owner) { Applied::Full } else { Applied::Stale };
         }
         let (limit, gone) = (self.limits.records_per_owner, now + self.keep);
         let applied = self.update(owner, |slot| {
@@ -238,7 +240,7 @@ impl Table {
     pub(crate) fn merge(&mut self, part: Part, owned: bool, now: Duration) -> (Vec<Bytes>, bool) {
         let owner = part.owner;
         if !self.admit(owner, part.boot, now) {
-            return (Vec::new(), !self.slots.contains_key(&owner));
+            return (Vec::new(), self.lacks_room_for(owner));
         }
         let (limit, gone) = (self.limits.records_per_owner, now + self.keep);
         let hash = self.hash();
@@ -251,10 +253,27 @@ impl Table {
         merged
     }
 
+    /// Returns true if a limit is the reason why [`Self::admit`] has refused an owner.
+    fn lacks_room_for(&self, owner: NodeId) -> bool {
+        self.admitted.contains(owner) && !self.slots.contains_key(&owner)
+    }
+
+    /// Drops the logs of all other owners, and refuses them from now on.
+    pub(crate) fn set_admitted(&mut self, admitted: Admitted) {
+        let others = self.slots.keys().filter(|id| **id != self.me && !admitted.contains(**id));
+        for owner in others.copied().collect::<Vec<_>>() {
+            // This takes the log out of the hashes.
+            self.update(owner, |slot| slot.hidden = Some(Duration::ZERO));
+            self.slots.remove(&owner);
+            self.changed = true;
+        }
+        self.admitted = admitted;
+    }
+
     /// Returns true if changes with this boot number can be applied. Creates the log of a new
     /// owner, and a new log after a restart.
     fn admit(&mut self, owner: NodeId, boot: u64, now: Duration) -> bool {
-        if owner == self.me {
+        if owner == self.me || !self.admitted.contains(owner) {
             return false;
         }
         match self.slots.get(&owner).map(|slot| slot.log.boot) {

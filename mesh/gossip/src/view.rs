@@ -1,10 +1,17 @@
 //! The state of the cluster, as gossip reports it.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::SystemTime};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::SystemTime,
+};
 
 use bytes::Bytes;
 use imbl::OrdMap;
 use portolan_model::NodeId;
+
+use crate::trust::NOTE;
 
 /// A snapshot of everything that a node knows by gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +27,8 @@ pub struct View {
     pub owners: BTreeMap<NodeId, Arc<Owner>>,
     /// The owners that have left not long ago, with their last boot numbers.
     pub departed: BTreeMap<NodeId, u64>,
+    /// The nodes that may be members. All that a program remembers of other nodes is void.
+    pub admitted: Admitted,
     /// True if the view is complete: the node has pulled from a member, has no seeds, or got no
     /// answer from any seed in time. Until then, missing entries do not mean that something was
     /// removed.
@@ -31,6 +40,11 @@ pub struct View {
 }
 
 impl View {
+    /// Returns what a node has set with [`crate::Trust::set_note`].
+    pub fn note(&self, node: NodeId) -> Option<&Bytes> {
+        self.owners.get(&node)?.records.get(&NOTE)
+    }
+
     pub(crate) fn empty(me: NodeId) -> Self {
         Self {
             me,
@@ -38,10 +52,27 @@ impl View {
             namesakes: BTreeMap::new(),
             owners: BTreeMap::new(),
             departed: BTreeMap::new(),
+            admitted: Admitted::default(),
             synced: false,
             table_hash: 0,
             membership_hash: 0,
         }
+    }
+}
+
+/// The nodes that may be members. By default these are all, as in a cluster with a shared key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Admitted(Option<Arc<BTreeSet<NodeId>>>);
+
+impl Admitted {
+    /// Admits only these nodes.
+    pub fn only(nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self(Some(Arc::new(nodes.into_iter().collect())))
+    }
+
+    /// Returns true if the node may be a member.
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.0.as_ref().is_none_or(|nodes| nodes.contains(&node))
     }
 }
 

@@ -157,6 +157,9 @@ impl Roster {
     pub fn proof_against(&self, key: &PublicKey) -> Vec<Statement> {
         let own = self.log.iter().filter(|it| it.admission().is_some_and(|it| it.key == *key));
         let above: Vec<&Statement> = own.flat_map(|admission| self.chain(admission)).collect();
+        if above.is_empty() {
+            return Vec::new();
+        }
         let cuts = self.valid().filter(|statement| match statement.content() {
             Content::Removal { key, .. } => {
                 above.iter().any(|it| it.admission().is_some_and(|it| it.key == *key))

@@ -83,6 +83,12 @@ impl Token {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
+    /// Parses the bytes of a token that lack only the checksum, for a fuzz target.
+    #[cfg(feature = "fuzzing")]
+    pub fn fuzz(bytes: &[u8]) -> Option<Self> {
+        Self::parse(&[bytes, &checksum(bytes)].concat()).ok()
+    }
+
     fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
         let checked = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum);
         let mut reader = Reader(checked.ok_or(Malformed)?.0);
@@ -148,6 +154,11 @@ impl Invitations {
     /// Returns the terms of a token, and forgets the token.
     pub fn redeem(&mut self, secret: &Secret, now_ms: u64) -> Result<Invitation, TokenError> {
         self.0.remove(&secret.digest()).filter(|it| now_ms < it.expires_ms).ok_or(TokenError::Spent)
+    }
+
+    /// Returns true if a token may still be open.
+    pub fn contains(&self, secret: &Secret) -> bool {
+        self.0.contains_key(&secret.digest())
     }
 
     /// Returns the number of tokens that have not expired.

@@ -13,6 +13,7 @@ mod driver;
 mod follow;
 pub(super) mod origin;
 mod recover;
+mod removal;
 mod repeat;
 mod room;
 pub(super) mod state;

@@ -283,6 +283,7 @@ impl Runner {
         if view.synced {
             self.node.set_synced(super::now_ms());
         }
+        self.node.remember_only(|node| view.admitted.contains(node));
         self.gossip_records.apply_to(view, self.node.catalog());
     }
 

@@ -13,6 +13,7 @@ use portolan_model::{PlaneChoice, Snapshot};
 use tokio::sync::{mpsc, watch};
 
 use super::{
+    identity::Identities,
     kernel::{
         docker_vips,
         overlay::{OverlayHandle, OverlayStatus},
@@ -31,6 +32,7 @@ const TAKEOVER: Duration = Duration::from_secs(30);
 pub(super) struct Shared {
     pub config: Arc<Config>,
     pub gossip: Gossip,
+    pub identities: Arc<Identities>,
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
     pub reasons: watch::Receiver<Reasons>,
     pub overlay: OverlayHandle,

@@ -14,7 +14,7 @@ use portolan_overlay::VipSockets;
 use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
-use super::{node::state::LocalState, runner::state_dir::StateDir, serve::admin};
+use super::{identity, node::state::LocalState, runner::state_dir::StateDir, serve::admin};
 use crate::config::Config;
 
 /// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
@@ -24,6 +24,7 @@ use crate::config::Config;
 /// Returns the first obstacle.
 pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
     StateDir::new(&config.state_dir).load()?;
+    identity::check(config)?;
     config.key_file.as_deref().map(Keyring::load).transpose()?;
     DnsServer::new(dns_config(config))?;
     let gossip = SocketAddr::new(config.advertise, config.gossip_port);

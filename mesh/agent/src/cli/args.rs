@@ -5,7 +5,11 @@ use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
-use super::swarm::SwarmCommand;
+use super::{
+    identity::{IdentityArgs, SignerCommand},
+    join::JoinTokenArgs,
+    swarm::SwarmCommand,
+};
 use crate::{
     api::{TraceClient, TraceFrontend},
     config::Flags,
@@ -19,7 +23,7 @@ use crate::{
     name = "portolan",
     version,
     after_help = "Exit codes: 0 done, 1 failed or refused, 2 wrong input, 3 no agent at the socket.\n\
-                  Start with `portolan demo`, `portolan swarm install`, or `portolan keygen FILE` and `portolan agent --key-file FILE`."
+                  Start with `portolan demo`, `portolan swarm install`, or `portolan agent --new-cluster`."
 )]
 pub(crate) struct Cli {
     #[arg(
@@ -116,7 +120,7 @@ pub(crate) enum Command {
     /// Remove a stack or a service
     #[command(after_help = "Example: portolan rm shop")]
     Rm(RmArgs),
-    /// Drain this node, or make it active again
+    /// Drain or activate this node; remove, promote or demote another one
     #[command(subcommand)]
     Node(NodeCommand),
     /// Leave the cluster and stop the agent
@@ -128,9 +132,12 @@ pub(crate) enum Command {
                       the old one.\n\nExample: portolan keys install new.key"
     )]
     Keys(KeysArgs),
-    /// Print the commands that join another node. They contain the key, so keep them secret
+    /// List the admitted nodes and their keys, or move the cluster from a shared key to identities
+    #[command(after_help = "Example: portolan identity")]
+    Identity(IdentityArgs),
+    /// Print the commands that join another node. They contain a token or the key, so keep them secret
     #[command(after_help = "Example: portolan join-token")]
-    JoinToken(Listing),
+    JoinToken(JoinTokenArgs),
     /// Create a gossip key
     #[command(after_help = "Example: portolan keygen /etc/portolan/key")]
     Keygen(KeygenArgs),
@@ -332,6 +339,8 @@ pub(crate) enum NodeCommand {
     /// Allow new flows to the tasks of this node again
     #[command(after_help = "Example: portolan node activate")]
     Activate(Listing),
+    #[command(flatten)]
+    Signer(SignerCommand),
 }
 
 #[derive(Debug, Args)]

@@ -15,13 +15,13 @@ use super::{
     },
     diagnosis,
     failure::Failure,
-    join, keys, lists, print, status, support,
+    identity, join, keys, lists, print, status, support,
     table::Paint,
 };
 use crate::{
     api::{
-        AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Joining, Keys, Move,
-        NetworkRow, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
+        AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
+        NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
     },
     client::Client,
     config::{ConfigKey, DEFAULT_SOCKET},
@@ -127,18 +127,14 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let (verb, Listing { format }) = match command {
                 NodeCommand::Drain(listing) => ("drain", listing),
                 NodeCommand::Activate(listing) => ("activate", listing),
+                NodeCommand::Signer(command) => return identity::sign(client, command).await,
             };
             let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
             show(format, &row, |row| format!("{} is {}\n", row.name, row.state))
         }
         Command::Keys(args) => keys(client, args).await,
-        Command::JoinToken(Listing { format }) => {
-            let joining: Joining = client.get("/v1/join").await?;
-            match format {
-                Format::Table => print(&join::commands(&joining)?),
-                Format::Json => show(format, &joining, |_| String::new()),
-            }
-        }
+        Command::Identity(args) => identity::identity(client, args).await,
+        Command::JoinToken(args) => join::run(client, args).await,
         Command::Agent(_)
         | Command::Trace(_)
         | Command::Demo(_)
@@ -238,7 +234,7 @@ async fn keys(client: &Client, args: KeysArgs) -> Result<(), Failure> {
 }
 
 /// Prints an answer as the agent gave it (JSON), or as a table.
-fn show<T: Serialize>(
+pub(super) fn show<T: Serialize>(
     format: Format,
     answer: &T,
     table: impl Fn(&T) -> String,

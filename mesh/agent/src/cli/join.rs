@@ -1,23 +1,97 @@
 //! The commands that join another node to the cluster.
 
-use std::{fmt::Write as _, path::Path};
+use std::{fmt::Write as _, path::Path, time::Duration};
 
+use clap::Args;
 use portolan_gossip::Keyring;
 use portolan_model::with_causes;
 
-use super::failure::Failure;
-use crate::api::Joining;
+use super::{
+    args::{Format, Listing, duration},
+    ask::show,
+    failure::Failure,
+    print, table,
+};
+use crate::{
+    api::{IssuedToken, Joining, NewToken, Revoked},
+    client::Client,
+};
 
 /// The path of the key file on the new node.
 const KEY_FILE: &str = "/etc/portolan/key";
 
 const DEFAULT_CLUSTER: &str = "portolan";
 
+/// The time for which a token can be used, unless the operator gives another.
+const LIFETIME: Duration = Duration::from_hours(1);
+const ADVERTISE: &str =
+    "If the node has several addresses, use --advertise to name the one that other nodes reach.\n";
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinTokenArgs {
+    /// The time for which the token can be used, such as 10m or 24h [default: 1h]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    expires: Option<Duration>,
+    /// Make the new node a signer, which admits and removes nodes
+    #[arg(long)]
+    signer: bool,
+    /// Print only the token
+    #[arg(short, long, conflicts_with = "format")]
+    quiet: bool,
+    /// Revoke all tokens of this node that were not used yet
+    #[arg(long, conflicts_with_all = ["expires", "signer", "quiet"])]
+    revoke: bool,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+/// Prints the commands with a new token, or in a cluster with a shared key those with the key.
+pub(super) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), Failure> {
+    let JoinTokenArgs { expires, signer, quiet, revoke, listing: Listing { format } } = args;
+    if revoke {
+        let answer: Revoked = client.delete("/v1/identity/tokens").await?;
+        return show(format, &answer, |answer| format!("revoked tokens: {}\n", answer.revoked));
+    }
+    let joining: Joining = client.get("/v1/join").await?;
+    // With a shared key, the agent refuses a token and says why.
+    if !(joining.identities || expires.is_some() || signer || quiet) {
+        return match format {
+            Format::Table => print(&commands(&joining)?),
+            Format::Json => show(format, &joining, |_| String::new()),
+        };
+    }
+    let terms = NewToken { expires_in_ms: expires.unwrap_or(LIFETIME).as_millis() as u64, signer };
+    let issued: IssuedToken = client.post("/v1/identity/tokens", &terms).await?;
+    let answer = WithToken { joining, issued };
+    show(format, &answer, |WithToken { issued, .. }| {
+        if quiet { format!("{}\n", issued.token) } else { token_commands(issued) }
+    })
+}
+
+/// The output for scripts, in a cluster with identities.
+#[derive(serde::Serialize)]
+struct WithToken {
+    #[serde(flatten)]
+    joining: Joining,
+    #[serde(flatten)]
+    issued: IssuedToken,
+}
+
+fn token_commands(IssuedToken { token, expires_in_ms }: &IssuedToken) -> String {
+    format!(
+        "To install the packages, run this on the new node as root:\n\n  \
+         sh install.sh --join-token {token}\n\nOr this, if it already has the portolan program:\n\n  \
+         portolan agent --join-token {token}\n\n\
+         The token admits one node, within {}, while this agent runs.\n{ADVERTISE}",
+        table::duration(expires_in_ms / 1000)
+    )
+}
+
 /// Returns the commands. They contain the key, so they are as secret as the key.
 ///
 /// # Errors
 /// The agent's key file cannot be read, or its first key is not the one in use.
-pub(crate) fn commands(joining: &Joining) -> Result<String, Failure> {
+fn commands(joining: &Joining) -> Result<String, Failure> {
     let key = match (&joining.key_file, &joining.key) {
         (Some(file), Some(id)) => Some(read(file, id)?),
         _ => None,
@@ -68,9 +142,7 @@ fn text(joining: &Joining, key: Option<&str>) -> String {
     if joining.cluster != DEFAULT_CLUSTER {
         let _ = write!(text, " --cluster {}", joining.cluster);
     }
-    text.push_str(
-        "\n\nIf the node has several addresses, use --advertise to name the one that other nodes reach.\n",
-    );
+    let _ = write!(text, "\n\n{ADVERTISE}");
     if joining.swarm {
         text.push_str(
             "On a node of this Swarm you can omit --join, --data-path-port and --advertise: the Docker engine knows them.\n",
@@ -91,6 +163,7 @@ mod tests {
             cluster: "portolan".into(),
             data_path_port: 4799,
             swarm: false,
+            identities: false,
         }
     }
 

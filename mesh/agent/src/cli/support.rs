@@ -19,7 +19,7 @@ use crate::{api::Joining, client::Client};
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.
-const VIEWS: [(&str, &str); 11] = [
+const VIEWS: [(&str, &str); 12] = [
     ("version", "/v1/version"),
     ("config", "/v1/config"),
     ("status", "/v1/status"),
@@ -29,6 +29,7 @@ const VIEWS: [(&str, &str); 11] = [
     ("tasks", "/v1/tasks"),
     ("flows", "/v1/flows?limit=1000"),
     ("keys", "/v1/keys"),
+    ("identity", "/v1/identity"),
     ("verify", "/v1/verify"),
     ("netcheck", "/v1/netcheck"),
 ];

@@ -75,6 +75,10 @@ keys! {
         "UDP and TCP port of gossip [default: 7946, or 7948 next to Docker]";
     Join: "join", List, "HOST[:PORT],...",
         "Members to join, by address or name; none for the first node";
+    JoinToken: "join_token", Text, "TOKEN",
+        "Join with a token from `portolan join-token`, which also gives the cluster's name, ports and first member";
+    NewCluster: "new_cluster", Switch, "BOOL",
+        "Found a cluster in which each node has its own key, unless this node has one already";
     KeyFile: "key_file", Text, "FILE",
         "File with the gossip keys, one per line; other users must not be able to access it (see `portolan keygen`)";
     Insecure: "insecure", Switch, "BOOL",

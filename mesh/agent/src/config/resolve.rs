@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::{Path, PathBuf},
 };
 
@@ -12,6 +12,7 @@ use portolan_model::PlaneChoice;
 
 use super::{
     Config, ConfigProblem, DockerChoice, LogFormat,
+    identity::{ClusterSettings, IDENTITY_FILE},
     key::{ConfigKey, DEFAULT_DNS_ADDRESS, DEFAULT_DOCKER, DEFAULT_SOCKET},
     layer::{Entry, Fault, Layer, Origin, Value},
     machine::{Machine, check_key_file, reason},
@@ -33,7 +34,7 @@ pub fn resolve(
         reader.problems.extend(layer.problems);
     }
     let config = reader.config(machine);
-    reader.check(&config);
+    reader.check(&config, machine.exists(&config.state_dir.join(IDENTITY_FILE)));
     if reader.problems.is_empty() { Ok(config) } else { Err(reader.problems) }
 }
 
@@ -83,21 +84,34 @@ impl Reader {
             self.one(ConfigKey::DnsAddress, Some(DEFAULT_DNS_ADDRESS), value::node_address);
         let docker = self.one(ConfigKey::Docker, DockerChoice::Auto, value::docker);
         let advertise = self.advertise(machine, dns_address, docker.socket());
-        let ports = Ports::beside(&docker, machine);
+        let state_dir = self.one(ConfigKey::StateDir, "/var/lib/portolan".into(), value::path);
+        let join_token = self.one(ConfigKey::JoinToken, None, |text| value::token(text).map(Some));
+        let given = join_token.as_ref().map(ClusterSettings::of_token);
+        let (ports, cluster, seeds) =
+            match given.or_else(|| ClusterSettings::stored(machine, &state_dir)) {
+                Some(it) => (
+                    Ports { gossip: it.gossip_port, data_path: it.data_path_port },
+                    it.cluster,
+                    it.join,
+                ),
+                None => (Ports::beside(&docker, machine), "portolan".to_owned(), Vec::new()),
+            };
         let gossip_port = self.one(ConfigKey::GossipPort, ports.gossip, value::port);
         Config {
             name,
             advertise,
             gossip_port,
-            join: self.join(gossip_port),
+            join: self.join(gossip_port, seeds),
+            join_token,
+            new_cluster: self.one(ConfigKey::NewCluster, false, value::switch),
             key_file: self.one(ConfigKey::KeyFile, None, |text| {
                 let file = value::path(text)?;
                 check_key_file(machine, &file)?;
                 Ok(Some(file))
             }),
             insecure: self.one(ConfigKey::Insecure, false, value::switch),
-            cluster: self.one(ConfigKey::Cluster, "portolan".into(), value::name),
-            state_dir: self.one(ConfigKey::StateDir, "/var/lib/portolan".into(), value::path),
+            cluster: self.one(ConfigKey::Cluster, cluster, value::name),
+            state_dir,
             socket: self.one(ConfigKey::Socket, DEFAULT_SOCKET.into(), value::socket),
             http: self.one(ConfigKey::Http, ([127, 0, 0, 1], 7947).into(), value::listen),
             data_path_port: self.one(ConfigKey::DataPathPort, ports.data_path, value::port),
@@ -127,19 +141,31 @@ impl Reader {
     }
 
     /// Reports values that do not fit together.
-    fn check(&mut self, config: &Config) {
+    fn check(&mut self, config: &Config, has_identity: bool) {
         use ConfigKey::{Advertise, DataPathPort, DnsAddress, GossipPort, Http, Insecure, KeyFile};
         let &Config { advertise, gossip_port, data_path_port, http, .. } = config;
         let other_port = "choose another port for one of them";
-        if config.key_file.is_none() && !config.insecure && !advertise.is_loopback() {
+        if config.new_cluster && (config.join_token.is_some() || config.key_file.is_some()) {
             self.conflict(
-                &[KeyFile, Advertise, Insecure],
+                &[ConfigKey::NewCluster],
+                "a node with a join token or a key file has a cluster already".to_owned(),
+                "give only one of them, and use `portolan identity on` for a cluster with a shared key",
+            );
+        }
+        let has_identity = has_identity || config.new_cluster || config.join_token.is_some();
+        if config.key_file.is_none()
+            && !has_identity
+            && !config.insecure
+            && !advertise.is_loopback()
+        {
+            self.conflict(
+                &[KeyFile, Advertise, Insecure, ConfigKey::JoinToken, ConfigKey::NewCluster],
                 format!(
                     "not given, but other machines can reach {advertise}, and without a key any of them \
                      could join"
                 ),
-                "create a key with `portolan keygen FILE`, copy it to every node and name it with \
-                 --key-file, or allow gossip without a key with --insecure",
+                "give --new-cluster on the first node and --join-token on the others, or create a key with \
+                 `portolan keygen FILE`, copy it to every node and name it with --key-file, or allow gossip without a key with --insecure",
             );
         }
         if gossip_port == data_path_port {
@@ -249,8 +275,9 @@ impl Reader {
         placeholder
     }
 
-    fn join(&mut self, default_port: u16) -> Vec<Seed> {
+    fn join(&mut self, default_port: u16, more: Vec<SocketAddr>) -> Vec<Seed> {
         let mut seeds = self.many(ConfigKey::Join, |text| value::seed(text, default_port));
+        seeds.extend(more.into_iter().map(Seed::Address));
         let mut seen = Vec::new();
         seeds.retain(|seed| {
             let new = !seen.contains(seed);

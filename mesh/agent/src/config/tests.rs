@@ -174,7 +174,8 @@ fn all_problems_come_at_once_each_with_its_place_and_remedy() {
             "--log: 'inof' is not a log level; did you mean info?",
             "--max-connections: '-1' is not a valid limit; give a whole number, at least 1",
             "key_file: not given, but other machines can reach 10.0.0.5, and without a key any of them could \
-             join; create a key with `portolan keygen FILE`, copy it to every node and name it with \
+             join; give --new-cluster on the first node and --join-token on the others, or create a key with \
+             `portolan keygen FILE`, copy it to every node and name it with \
              --key-file, or allow gossip without a key with --insecure",
         ]
     );

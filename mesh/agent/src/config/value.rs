@@ -9,6 +9,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_docker::LabelSource;
+use portolan_identity::Token;
 use portolan_model::{PlaneChoice, TaskId};
 use portolan_provider::LABEL_PREFIX;
 
@@ -24,6 +25,11 @@ type Parsed<T> = Result<T, Fault>;
 pub(crate) fn name(text: &str) -> Parsed<String> {
     // All names of the model follow the same rule, so any of its name types can check this one.
     TaskId::from_str(text).map(|name| name.as_str().to_owned()).map_err(|error| Fault::of(&error))
+}
+
+/// Parses a join token. An error does not quote it.
+pub(crate) fn token(text: &str) -> Parsed<Token> {
+    text.parse().map_err(|error| Fault::of(&error))
 }
 
 /// Parses a port other than 0.

@@ -1,5 +1,5 @@
 //! The messages on a TCP stream: either a ping, or the four messages of a pull. `crate::question`
-//! defines two more, which the core does not handle.
+//! defines three more, which the core does not handle.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

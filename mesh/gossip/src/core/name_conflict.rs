@@ -119,7 +119,7 @@ impl Core {
         if !self.name_conflict.queried.is_some_and(recent) {
             self.name_conflict.queried = Some(now);
             let me = self.membership.me();
-            self.send(addr, datagram::notice(self.header(now), &me));
+            self.send(Identity { addr, ..me }, datagram::notice(self.header(now), &me));
         }
     }
 

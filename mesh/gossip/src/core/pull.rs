@@ -74,6 +74,12 @@ pub(super) struct Pulls {
     random: u64,
 }
 
+impl Pulls {
+    pub(super) fn end_pauses(&mut self) {
+        self.backoff.clear();
+    }
+}
+
 impl Core {
     /// Pulls from seeds that are not members yet. A node without peers also tries members that are
     /// down.

@@ -74,7 +74,7 @@ impl Core {
             Err(MembershipError::Limit) => self.stats.drops.limit += 1,
             Err(MembershipError::Superseded(known)) => {
                 self.stats.drops.stale += 1;
-                self.send(src.addr, datagram::notice(self.header(now), &known));
+                self.send(src, datagram::notice(self.header(now), &known));
             }
         }
     }

@@ -35,6 +35,7 @@ impl Core {
             namesakes: self.namesakes(),
             owners: self.table.owners(),
             departed: self.table.departed(),
+            admitted: self.admitted.clone(),
             synced: self.synced,
             table_hash: self.hashes.0,
             membership_hash: self.hashes.1,

@@ -2,16 +2,18 @@
 //! driver's loop.
 
 mod cipher;
+mod error;
+mod noise;
 
 use std::{
     collections::BTreeMap,
-    io,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
+use portolan_identity::{NodeKey, message::Stage};
 use portolan_model::shares::{Share, Shares, source};
 use tokio::{
     net::TcpStream,
@@ -20,19 +22,24 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
+use super::limiter::Limiter;
 use crate::{
     core::StreamId,
-    encryption::Secrets,
-    keyring::KeyId,
-    question::{Answer, Question, answer_in, encode_answer, encode_question, question_in},
+    encryption::{PAIRED, Secrets},
+    question::{Answer, Question, answer_in, call_in, encode_answer, encode_call, question_in},
+    trust::{Call, Caller},
 };
-use cipher::EncryptedStream;
+use cipher::{EncryptedStream, HELLO, read_exact};
+pub use error::StreamError;
+pub(crate) use noise::Visit;
 
 /// The maximum number of accepted streams. One address can hold at most as many streams as remain
 /// free, so that there is always room for others.
 const MAX_ACCEPTED: usize = 64;
 /// The timeout of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The handshakes with identities that one address may start in a second, with bursts of twice as many.
+const HANDSHAKES_PER_SECOND: u32 = 50;
 /// The capacity of the channel to the driver's loop.
 const EVENTS: usize = 256;
 
@@ -40,35 +47,8 @@ const EVENTS: usize = 256;
 const QUESTIONS: usize = 16;
 /// The timeout of a question, from the connection to the answer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The reason why a stream ended.
-#[derive(Debug, thiserror::Error)]
-pub enum StreamError {
-    /// This node does not have the peer's key.
-    #[error("its key {0} is not in this node's ring")]
-    UnknownKey(KeyId),
-    /// The peer does not have this node's key.
-    #[error("this node's key {0} is not in its ring")]
-    OurKey(KeyId),
-    /// A message cannot be decrypted.
-    #[error("its messages are damaged, forged, or from another cluster")]
-    Decrypt,
-    /// The peer has another version of the protocol.
-    #[error("it uses version {0} of the protocol")]
-    Version(u8),
-    /// A message is longer than allowed.
-    #[error("its message is too long")]
-    TooLong,
-    /// The peer did not answer in time.
-    #[error("it took too long")]
-    Timeout,
-    /// The peer closed the stream early.
-    #[error("it closed the connection before it answered")]
-    Closed,
-    /// The connection failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
+/// The timeout of a request for an admission, which the signer writes to its disk.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event on a stream.
 #[derive(Debug)]
@@ -101,13 +81,22 @@ pub(super) struct Streams {
     orders: BTreeMap<StreamId, mpsc::UnboundedSender<Order>>,
     accepted: u64,
     places: Arc<Shares<IpAddr>>,
-    sender: mpsc::Sender<Event>,
+    handshakes: Arc<Mutex<Limiter>>,
+    start: Instant,
+    inboxes: Inboxes,
     events: mpsc::Receiver<Event>,
+}
+
+/// The channels to which the task of a stream passes messages.
+#[derive(Clone)]
+struct Inboxes {
+    events: mpsc::Sender<Event>,
     questions: Option<mpsc::Sender<Question>>,
+    calls: mpsc::Sender<Call>,
 }
 
 impl Streams {
-    pub(super) fn new(stream_timeout: Duration) -> Self {
+    pub(super) fn new(stream_timeout: Duration, calls: mpsc::Sender<Call>) -> Self {
         let (sender, events) = mpsc::channel(EVENTS);
         Self {
             stream_timeout,
@@ -115,15 +104,16 @@ impl Streams {
             orders: BTreeMap::new(),
             accepted: 0,
             places: Shares::new(MAX_ACCEPTED, 1),
-            sender,
+            handshakes: Arc::new(Mutex::new(Limiter::new(HANDSHAKES_PER_SECOND))),
+            start: Instant::now(),
+            inboxes: Inboxes { events: sender, questions: None, calls },
             events,
-            questions: None,
         }
     }
 
     pub(super) fn questions(&mut self) -> mpsc::Receiver<Question> {
         let (sender, questions) = mpsc::channel(QUESTIONS);
-        self.questions = Some(sender);
+        self.inboxes.questions = Some(sender);
         questions
     }
 
@@ -147,7 +137,7 @@ impl Streams {
         let stream = StreamId::Out(id);
         self.spawn(stream, to, None, async move {
             let socket = TcpStream::connect(to).await?;
-            let mut encrypted = EncryptedStream::connect(socket, &secrets).await?;
+            let mut encrypted = connect(socket, &secrets).await?;
             encrypted.write(&first).await?;
             Ok(encrypted)
         });
@@ -161,8 +151,13 @@ impl Streams {
         };
         self.accepted += 1;
         let stream = StreamId::In(self.accepted);
+        let (handshakes, start) = (Arc::clone(&self.handshakes), self.start);
+        let may_start = move || {
+            let mut handshakes = handshakes.lock().unwrap_or_else(PoisonError::into_inner);
+            handshakes.admit(source(from.ip()), start.elapsed())
+        };
         self.spawn(stream, from, Some(place), async move {
-            let handshake = timeout(HANDSHAKE_TIMEOUT, EncryptedStream::accept(socket, &secrets));
+            let handshake = timeout(HANDSHAKE_TIMEOUT, accept(socket, &secrets, may_start));
             handshake.await.unwrap_or(Err(StreamError::Timeout))
         });
         true
@@ -192,13 +187,13 @@ impl Streams {
     ) {
         let (orders, mut ordered) = mpsc::unbounded_channel();
         self.orders.insert(stream, orders);
-        let (events, questions) = (self.sender.clone(), self.questions.clone());
+        let inboxes = self.inboxes.clone();
         let deadline = Instant::now() + self.stream_timeout;
         self.tasks.spawn(async move {
+            let events = &inboxes.events;
             let talk = async {
                 let mut encrypted = setup.await?;
-                let result =
-                    converse(stream, &mut encrypted, &mut ordered, &events, questions).await;
+                let result = converse((stream, peer), &mut encrypted, &mut ordered, &inboxes).await;
                 let (received, sent) = encrypted.moved();
                 let _ = events.send(Event::Moved { received, sent }).await;
                 result
@@ -214,13 +209,36 @@ impl Streams {
     }
 }
 
+/// Runs the client's side of the handshake that the node's stage requires.
+async fn connect(socket: TcpStream, secrets: &Secrets) -> Result<EncryptedStream, StreamError> {
+    if secrets.trust().stage() >= Some(Stage::Sending) {
+        noise::connect(socket, secrets).await
+    } else {
+        EncryptedStream::connect(socket, secrets).await
+    }
+}
+
+/// Runs the server's side of the handshake that the client has chosen.
+async fn accept(
+    mut socket: TcpStream,
+    secrets: &Secrets,
+    may_start: impl FnOnce() -> bool,
+) -> Result<EncryptedStream, StreamError> {
+    socket.set_nodelay(true)?;
+    let mut hello = [0; HELLO];
+    read_exact(&mut socket, &mut hello).await?;
+    match hello {
+        [PAIRED, ..] => noise::accept(socket, hello, secrets, may_start).await,
+        _ => EncryptedStream::accept(socket, hello, secrets).await,
+    }
+}
+
 /// Passes messages in both directions until the loop closes the stream.
 async fn converse(
-    stream: StreamId,
+    (stream, addr): (StreamId, SocketAddr),
     encrypted: &mut EncryptedStream,
     orders: &mut mpsc::UnboundedReceiver<Order>,
-    events: &mpsc::Sender<Event>,
-    questions: Option<mpsc::Sender<Question>>,
+    inboxes: &Inboxes,
 ) -> Result<(), StreamError> {
     loop {
         // The two sides take turns, so reads and writes never block each other.
@@ -235,11 +253,19 @@ async fn converse(
             },
             bytes = encrypted.read() => bytes?,
         };
+        let caller = encrypted.caller();
+        if let Some(call) = call_in(&bytes) {
+            let wrap = |question| Call { caller, addr, question };
+            return answer(encrypted, call, Some(&inboxes.calls), wrap).await;
+        }
+        if !matches!(caller, Caller::Shared | Caller::Member(_)) {
+            return Err(StreamError::NotAdmitted);
+        }
         if let Some(question) = question_in(&bytes) {
-            return answer(encrypted, question, questions).await;
+            return answer(encrypted, question, inboxes.questions.as_ref(), |it| it).await;
         }
         let event = Event::Message { stream, bytes };
-        if events.send(event).await.is_err() {
+        if inboxes.events.send(event).await.is_err() {
             return Ok(());
         }
         match orders.recv().await {
@@ -250,24 +276,25 @@ async fn converse(
 }
 
 /// Passes a question to the program, and sends the answer.
-async fn answer(
+async fn answer<T>(
     encrypted: &mut EncryptedStream,
     bytes: Bytes,
-    questions: Option<mpsc::Sender<Question>>,
+    questions: Option<&mpsc::Sender<T>>,
+    wrap: impl FnOnce(Question) -> T,
 ) -> Result<(), StreamError> {
     let Some(questions) = questions else {
         return encrypted.finish().await;
     };
     let (reply, answer) = oneshot::channel();
     // If the program has ended, `answer` returns an error.
-    let _ = questions.send(Question { bytes, reply }).await;
+    drop(questions.send(wrap(Question { bytes, reply })).await);
     if let Ok(answer) = answer.await {
         encrypted.write(&encode_answer(&answer)).await?;
     }
     encrypted.finish().await
 }
 
-/// Sends a question to the program on the node at this address, and returns its answer.
+/// Sends an encoded question to the program on the node at this address, and returns its answer.
 pub(crate) async fn ask(
     to: SocketAddr,
     question: &[u8],
@@ -277,11 +304,27 @@ pub(crate) async fn ask(
         let start = Instant::now();
         let socket = TcpStream::connect(to).await?;
         let round_trip = start.elapsed();
-        let mut encrypted = EncryptedStream::connect(socket, secrets).await?;
-        encrypted.write(&encode_question(question)).await?;
+        let mut encrypted = connect(socket, secrets).await?;
+        encrypted.write(question).await?;
         let message = encrypted.read().await?;
         let bytes = answer_in(&message).ok_or(StreamError::Closed)?;
         Ok(Answer { bytes, round_trip })
     };
     timeout(ASK_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Timeout))
+}
+
+/// Sends a call to a node of which this one is not known to be a member, and returns the answer.
+pub(crate) async fn visit(
+    to: SocketAddr,
+    call: &[u8],
+    secrets: &Secrets,
+    (key, visit): (&NodeKey, Visit),
+) -> Result<Bytes, StreamError> {
+    let talk = async {
+        let socket = TcpStream::connect(to).await?;
+        let mut encrypted = noise::visit(socket, secrets, key, visit).await?;
+        encrypted.write(&encode_call(call)).await?;
+        answer_in(&encrypted.read().await?).ok_or(StreamError::Closed)
+    };
+    timeout(VISIT_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Timeout))
 }

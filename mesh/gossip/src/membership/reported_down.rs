@@ -32,6 +32,9 @@ impl Membership {
             // declare each other down forever.
             return None;
         }
+        if !self.admitted.contains(id.node) {
+            return None;
+        }
         if !self.known.contains_key(&id.node) {
             let room = self.foca.iter_membership_state().len() < self.limits.members;
             return room.then_some(update);

@@ -226,7 +226,7 @@ impl Network {
 impl World {
     pub(super) fn output(&mut self, node: usize, output: Output) {
         match output {
-            Output::Datagram { to, bytes } => {
+            Output::Datagram { to, bytes, .. } => {
                 if let Some(to) = host::index(to).filter(|to| *to < self.hosts.len()) {
                     let sender = self.hosts[node].id;
                     self.network.datagram(self.now, node, sender, to, &bytes);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, net::SocketAddr, path::PathBuf, sync::Arc, 
 
 use bytes::Bytes;
 use portolan_gossip::{
-    Config, Driver, DriverError, Gossip, Key, Keyring, Limits, Stats, Timing, View,
+    Config, Driver, DriverError, Gossip, Key, Keyring, Limits, Stats, Timing, Trust, View,
 };
 use portolan_model::NodeId;
 use tokio::task::JoinSet;
@@ -41,6 +41,7 @@ impl Setup {
                 cluster: "test".to_owned(),
                 join: Vec::new(),
                 keyring: Some(Keyring::new(self.key.clone())),
+                trust: Trust::default(),
                 state_dir: self.dir.path().join(name),
                 limits: Limits::default(),
                 timing: Timing::default(),
@@ -72,6 +73,11 @@ impl Plan {
 
     pub(crate) fn keys(mut self, keyring: Option<Keyring>) -> Self {
         self.config.keyring = keyring;
+        self
+    }
+
+    pub(crate) fn trust(mut self, trust: Trust) -> Self {
+        self.config.trust = trust;
         self
     }
 

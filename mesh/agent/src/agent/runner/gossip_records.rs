@@ -1,8 +1,8 @@
 //! Updates the catalog with the records of other nodes from gossip. Only changed records are passed
 //! on, because a node may have thousands of tasks and change one.
 //!
-//! Silence removes nothing here. A node's records stay until it replaces them by a complete set, until it leaves, or
-//! until it has been silent for a long time.
+//! Silence removes nothing here. A node's records stay until it replaces them by a complete set, until it leaves or is
+//! removed, or until it has been silent for a long time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,6 +40,11 @@ impl GossipRecords {
 
     /// Passes all changes to the catalog. Nothing else may write the records of other nodes.
     pub(crate) fn apply_to(&mut self, view: &View, catalog: &mut Catalog) {
+        let known = self.held.keys().chain(self.remembered.keys());
+        for id in known.filter(|id| !view.admitted.contains(**id)).copied().collect::<Vec<_>>() {
+            self.remembered.remove(&id);
+            self.forget(id, catalog);
+        }
         if view.synced {
             for (id, owner) in std::mem::take(&mut self.remembered) {
                 if view.owners.get(&id).is_none_or(|now| !replaces(now, &owner)) {
@@ -153,6 +158,7 @@ fn parsed<T>(owner: NodeId, result: Result<T, portolan_model::DecodeError>) -> O
 
 #[cfg(test)]
 mod tests {
+    use portolan_gossip::Admitted;
     use portolan_model::{Task, TaskState};
 
     use super::*;
@@ -182,6 +188,7 @@ mod tests {
             namesakes: BTreeMap::new(),
             owners: owners.collect(),
             departed: BTreeMap::new(),
+            admitted: Admitted::default(),
             synced: true,
             table_hash: 0,
             membership_hash: 0,
@@ -244,6 +251,18 @@ mod tests {
             assert_eq!(tasks(&mut catalog).len(), left, "{counted_ms:?}");
         }
         assert_eq!(records.take_changes(), [(n1, None)].into());
+    }
+
+    #[test]
+    fn a_removed_node_loses_its_records_also_those_from_the_disk() {
+        let [me, n1, n2] = ["me", "n1", "n2"].map(NodeId::of_name);
+        let of = |name, id| view([(name, OrdMap::from_iter([task(id, TaskState::Healthy)]))]);
+        let (mut records, mut catalog) =
+            (GossipRecords::new(of("n1", "t1").owners), Catalog::new(me));
+        records.apply_to(&View { synced: false, ..of("n2", "t2") }, &mut catalog);
+        records.apply_to(&View { admitted: Admitted::only([me]), ..view([]) }, &mut catalog);
+        assert_eq!(tasks(&mut catalog), []);
+        assert_eq!(records.take_changes(), [(n1, None), (n2, None)].into());
     }
 
     #[test]

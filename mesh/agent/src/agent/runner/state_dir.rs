@@ -17,7 +17,10 @@ use rustix::fs::FlockOperation;
 use serde::Deserialize;
 
 use super::members::MemberFiles;
-use crate::agent::node::state::{FORMAT, LocalState};
+use crate::{
+    agent::node::state::{FORMAT, LocalState},
+    config::IDENTITY_FILE,
+};
 
 const FILE: &str = "node.json";
 const COPY: &str = "node.json.copy";
@@ -99,6 +102,7 @@ impl StateDir {
             (path.join(FILE), fs::remove_file(path.join(FILE))),
             (path.join(COPY), fs::remove_file(path.join(COPY))),
             (path.join(DAMAGED), fs::remove_file(path.join(DAMAGED))),
+            (path.join(IDENTITY_FILE), fs::remove_file(path.join(IDENTITY_FILE))),
             (path.join(MEMBERS), fs::remove_dir_all(path.join(MEMBERS))),
             // Earlier versions created this file.
             (path.join("lock"), fs::remove_file(path.join("lock"))),

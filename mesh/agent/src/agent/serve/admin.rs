@@ -6,6 +6,7 @@
 mod commands;
 mod diagnosis;
 mod driver;
+mod identity;
 mod refusal;
 mod socket;
 mod trace;
@@ -88,6 +89,7 @@ fn router(shared: Shared) -> Router {
         .route("/v1/join", get(join))
         .route("/v1/config", get(config))
         .route("/v1/version", get(version))
+        .merge(identity::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown)
         .layer(DefaultBodyLimit::max(MAX_BODY))
@@ -157,7 +159,7 @@ async fn join(State(shared): State<Shared>) -> Json<Joining> {
 }
 
 async fn config(State(shared): State<Shared>) -> Json<serde_json::Value> {
-    // The configuration names the key file, and contains no keys.
+    // The configuration names the key file, and shows neither a key nor the secret of a token.
     let lines = format!("{:#?}", shared.config);
     Json(lines.lines().collect())
 }

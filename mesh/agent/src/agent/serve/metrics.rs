@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context;
 use portolan_dns::DnsStats;
+use portolan_identity::message::Stage;
 use portolan_model::{Snapshot, TaskState};
 use portolan_overlay::Counters;
 use portolan_plane::{
@@ -186,6 +187,7 @@ impl Counted {
             ("malformed", drops.malformed),
             ("version", drops.version),
             ("unknown_key", drops.unknown_key),
+            ("not_admitted", drops.not_admitted),
             ("decrypt", drops.decrypt),
             ("replay", drops.replay),
             ("rate_limited", drops.rate_limited),
@@ -217,6 +219,11 @@ impl Counted {
         to.add(&d::GOSSIP_JOINS, &[], gossip.joins);
         to.add(&d::GOSSIP_DOWNS, &[], gossip.downs);
         to.add(&d::GOSSIP_PROTOCOL_ERRORS, &[], gossip.protocol_errors);
+        let identity = &self.facts.identity;
+        to.add(&d::IDENTITY_REQUIRED, &[], identity.stage == Some(Stage::Required));
+        to.add(&d::IDENTITY_NODES, &["signer"], identity.signers);
+        to.add(&d::IDENTITY_NODES, &["member"], identity.members - identity.signers);
+        to.add(&d::IDENTITY_UNCONFIRMED, &[], identity.unconfirmed);
     }
 }
 

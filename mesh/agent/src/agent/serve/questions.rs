@@ -146,9 +146,7 @@ fn no_answer(name: &str, at: SocketAddr, error: &StreamError) -> String {
             "its agent does not understand the request; install the same version on both nodes"
                 .to_owned()
         }
-        StreamError::UnknownKey(_) | StreamError::Version(_) | StreamError::TooLong => {
-            error.to_string()
-        }
+        _ => error.to_string(),
     };
     format!("member {name} ({ip}): {reason}")
 }

@@ -81,6 +81,7 @@ mod tests {
             members: BTreeMap::new(),
             namesakes: BTreeMap::new(),
             owners: [(NodeId::of_name("n2"), Arc::new(owner))].into(),
+            admitted: portolan_gossip::Admitted::default(),
             synced: true,
             table_hash: hash,
             membership_hash: 0,

@@ -20,6 +20,7 @@ use std::{
 
 use portolan_docker::EngineView;
 use portolan_gossip::{KeyId, MemberState, View};
+use portolan_identity::message::Stage;
 use portolan_model::{NodeState, Snapshot};
 
 pub(in crate::agent) use explain::Subject;
@@ -28,6 +29,7 @@ pub(in crate::agent) use swarm::SwarmReport;
 
 use crate::{
     agent::{
+        identity,
         kernel::{docker_vips, overlay::OverlayStatus, planes::PlanesStatus},
         monitor::{reach::LostPeers, silence::Silence},
         runner::Reasons,
@@ -62,6 +64,7 @@ pub(crate) struct Facts {
     pub silence: Silence,
     /// The key that encrypts outgoing gossip, or `None` without keys.
     pub key: Option<KeyId>,
+    pub identity: identity::Summary,
     /// The reasons why the node is not ready.
     pub waiting_for: Vec<String>,
     /// The same as [`Shared::is_taking_over`].
@@ -90,6 +93,7 @@ impl Facts {
             silence: shared.silence(),
             is_taking_over: shared.is_taking_over(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
+            identity: shared.identities.summary(&shared.view()),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
         };
         Self { swarm: facts.swarm_report(), ..facts }
@@ -106,7 +110,7 @@ impl Facts {
             waiting_for: self.waiting_for.clone(),
             served_elsewhere: self.served_only_elsewhere(),
             members: self.members(),
-            encryption: self.key.map_or_else(|| "off".to_owned(), |key| format!("on, key {key}")),
+            encryption: self.gossip_encryption(),
             table_hash: format!("{:016x}", self.view.table_hash),
             planes: self.planes(),
             pins: self.planes.as_ref().map(|planes| planes.fast.pins.clone()).unwrap_or_default(),
@@ -133,12 +137,23 @@ impl Facts {
             cluster: config.cluster.clone(),
             data_path_port: config.data_path_port,
             swarm: self.is_in_swarm(),
+            identities: self.identity.stage.is_some(),
         }
     }
 
     /// Returns the services whose clients another node would serve, but not this one.
     pub(crate) fn served_only_elsewhere(&self) -> Vec<String> {
         super::readiness::served_only_elsewhere(&self.snapshot, &self.silence)
+    }
+
+    fn gossip_encryption(&self) -> String {
+        match self.key {
+            _ if self.identity.stage == Some(Stage::Required) => {
+                "on, a key for each node".to_owned()
+            }
+            Some(key) => format!("on, key {key}"),
+            None => "off".to_owned(),
+        }
     }
 
     fn own_state(&self) -> &'static str {
@@ -159,6 +174,7 @@ impl Facts {
     /// networks and services.
     pub(crate) fn problems(&self) -> Vec<String> {
         let mut problems = self.reasons.problems.clone();
+        problems.extend(self.identity.problems.iter().cloned());
         problems.extend(self.docker_problems());
         problems.extend(self.overlay.problems.iter().cloned());
         problems.extend(self.plane_problems());

@@ -105,7 +105,7 @@ impl Core {
     pub(super) fn tell_superseded(&mut self, from: Identity, now: Duration) {
         let known = self.membership.known().get(&from.node);
         if let Some(known) = known.map(|known| known.identity) {
-            self.send(from.addr, datagram::notice(self.header(now), &known));
+            self.send(from, datagram::notice(self.header(now), &known));
         }
     }
 
@@ -123,8 +123,8 @@ impl Core {
             }
             // Send further messages for the peer as datagrams.
             if let Some(known) = self.membership.known().get(&sender) {
-                let addr = known.identity.addr;
-                answers.for_each(|bytes| self.send(addr, bytes));
+                let peer = known.identity;
+                answers.for_each(|bytes| self.send(peer, bytes));
             }
         } else {
             self.stats.drops.malformed += 1;

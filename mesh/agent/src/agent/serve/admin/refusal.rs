@@ -53,6 +53,7 @@ impl From<KeyError> for Refusal {
             KeyError::TooMany
             | KeyError::Duplicate(_)
             | KeyError::Primary(_)
+            | KeyError::Identities
             | KeyError::Insecure => StatusCode::CONFLICT,
             KeyError::Ended => return Self::ending(),
             KeyError::Line { .. }

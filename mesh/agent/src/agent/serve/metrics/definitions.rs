@@ -165,6 +165,13 @@ definitions! {
     GOSSIP_PROTOCOL_ERRORS = Counter "portolan_gossip_protocol_errors_total" []
         "Harmless errors of the membership protocol.";
 
+    IDENTITY_REQUIRED = Gauge "portolan_identity_required" []
+        "1 if this node accepts only admitted nodes, 0 if a shared key counts.";
+    IDENTITY_NODES = Gauge "portolan_identity_nodes" ["role"]
+        "Admitted nodes, by role: signer or member.";
+    IDENTITY_UNCONFIRMED = Gauge "portolan_identity_unconfirmed_nodes" []
+        "Admitted nodes that are not known to have the same admissions and removals as this one.";
+
     PROCESS_CPU = Counter "process_cpu_seconds_total" []
         "CPU time of the agent, user and system.";
     PROCESS_RESIDENT = Gauge "process_resident_memory_bytes" []

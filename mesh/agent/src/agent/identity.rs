@@ -1,0 +1,206 @@
+//! The node's identity, and the admissions of the other nodes.
+//!
+//! Gossip obeys the roster in [`Trust`] at once. This part saves that roster, keeps it equal to those of the other
+//! members, and signs what the operator, a token or the Swarm asks for.
+
+mod admit;
+mod commands;
+mod error;
+mod report;
+mod spread;
+mod start;
+mod store;
+mod swarm;
+mod switch;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use portolan_docker::EngineView;
+use portolan_gossip::{Call, Credentials, Gossip, Trust};
+use portolan_identity::{
+    Digest, NodeKey, Roster, RosterError, Secret,
+    message::{Reply, Stage},
+};
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::{ClusterSettings, Config};
+pub(crate) use error::IdentityError;
+pub(crate) use report::Summary;
+pub(crate) use start::{check, start};
+use store::{Membership, NextKey, Stored};
+
+/// The wait before another attempt to write to a disk that has refused.
+const SAVE_RETRY: Duration = Duration::from_secs(5);
+
+/// The identities of the cluster, as this node knows them.
+pub(crate) struct Identities {
+    config: Arc<Config>,
+    trust: Trust,
+    /// The content of the file. The lock lets one change happen at a time.
+    stored: Mutex<Stored>,
+    /// The digest of the roster on the disk, and the stage there.
+    saved: watch::Sender<Option<(Digest, Stage)>>,
+    /// The number of this node's call to move to identities, while it lasts.
+    attempt: watch::Sender<Option<u64>>,
+    /// The lasting problems, by subject.
+    troubles: watch::Sender<BTreeMap<&'static str, String>>,
+}
+
+impl Identities {
+    /// Returns the handle for gossip.
+    pub(crate) fn trust(&self) -> Trust {
+        self.trust.clone()
+    }
+
+    /// Runs until `ends` is cancelled.
+    pub(crate) async fn follow(
+        self: Arc<Self>,
+        gossip: Gossip,
+        calls: mpsc::Receiver<Call>,
+        docker: Option<watch::Receiver<EngineView>>,
+        ends: CancellationToken,
+    ) -> anyhow::Result<()> {
+        tokio::select! {
+            () = ends.cancelled() => {}
+            () = self.keep_saved() => {}
+            () = spread::follow(&self, &gossip) => {}
+            () = admit::answer_calls(&self, calls, docker.clone()) => {}
+            () = swarm::follow(&self, &gossip, docker) => {}
+        }
+        // Gossip ends before the agent does. A removal that has just arrived must outlast this agent.
+        self.save_changes().await;
+        ends.cancelled().await;
+        Ok(())
+    }
+
+    /// Saves each change of the credentials.
+    async fn keep_saved(&self) {
+        let mut changes = self.trust.changes();
+        loop {
+            if !self.save_changes().await {
+                tokio::time::sleep(SAVE_RETRY).await;
+            } else if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Saves the credentials if they have changed. Returns false if the disk refuses.
+    async fn save_changes(&self) -> bool {
+        let mut stored = self.stored.lock().await;
+        let Some(current) = self.trust.read(Credentials::clone) else { return true };
+        let next = Stored { membership: Some(Membership::of(&current)), ..stored.clone() };
+        let saved = if next == *stored { Ok(()) } else { self.save(&mut stored, next).await };
+        if saved.is_ok() {
+            self.saved.send_replace(Some((current.roster.digest(), current.stage)));
+        }
+        let problem = |error: &IdentityError| {
+            format!(
+                "{}; a restart would forget the latest admissions and removals",
+                error.describe()
+            )
+        };
+        self.set_trouble("disk", saved.as_ref().err().map(problem));
+        saved.is_ok()
+    }
+
+    /// Replaces the file, and then its copy in memory.
+    async fn save(&self, stored: &mut Stored, next: Stored) -> Result<(), IdentityError> {
+        next.save(&self.config.state_dir).await?;
+        *stored = next;
+        Ok(())
+    }
+
+    /// Returns the key for which this node asks for an admission. The key is on the disk before anybody sees it.
+    async fn next_key(&self) -> Result<NodeKey, IdentityError> {
+        let mut stored = self.stored.lock().await;
+        if let Some(next) = &stored.next_key {
+            return Ok(NodeKey::new(next.key.clone()));
+        }
+        let seed = random_secret()?;
+        let next_key = Some(NextKey { name: self.config.name.clone(), key: seed.clone() });
+        let next = Stored { next_key, ..stored.clone() };
+        self.save(&mut stored, next).await?;
+        Ok(NodeKey::new(seed))
+    }
+
+    /// Makes this node a member with a roster that admits `key`. Nothing changes if the disk refuses.
+    async fn enter(&self, key: NodeKey, roster: Roster, stage: Stage) -> Result<(), IdentityError> {
+        if roster.member(&self.config.name).is_none_or(|member| member.key != key.public()) {
+            return Err(RosterError::Unknown(self.config.name.clone()).into());
+        }
+        let mut stored = self.stored.lock().await;
+        // Several members can send the first roster at once. The stage must not go back.
+        let is_same = |own: &Credentials| own.key.public() == key.public() && own.stage >= stage;
+        if stage < Stage::Required && self.trust.read(is_same) == Some(true) {
+            return Ok(());
+        }
+        let credentials = Credentials { key, roster, stage };
+        let token = self.config.join_token.as_ref();
+        let next = Stored {
+            membership: Some(Membership::of(&credentials)),
+            settings: Some(ClusterSettings {
+                cluster: self.config.cluster.clone(),
+                gossip_port: self.config.gossip_port,
+                data_path_port: self.config.data_path_port,
+                join: token.map(|token| token.addresses.clone()).unwrap_or_default(),
+            }),
+            used_token: token.map(|token| token.secret.digest()),
+            ..Stored::default()
+        };
+        self.save(&mut stored, next).await?;
+        tracing::info!(key = %credentials.key.public().fingerprint(), "this node has its admission");
+        self.trust.replace(credentials);
+        Ok(())
+    }
+
+    /// Takes a signer's answer to the request that it admit `key`.
+    async fn take_admission(&self, key: NodeKey, answer: &[u8]) -> Result<(), IdentityError> {
+        match serde_json::from_slice(answer) {
+            Ok(Reply::Admitted(log)) => {
+                let is_member =
+                    |own: &Credentials| own.is_member() && own.key.public() == key.public();
+                if self.trust.read(is_member) == Some(true) {
+                    self.trust.merge(&log);
+                    return Ok(());
+                }
+                self.enter(key, Roster::restore(&log)?, Stage::Required).await
+            }
+            Ok(Reply::Removed) => {
+                // The key may have been admitted and removed while its first answer was lost.
+                self.stored.lock().await.next_key.take_if(|next| next.key == *key.seed());
+                Err(RosterError::Removed.into())
+            }
+            Ok(Reply::Refused(reason)) => Err(IdentityError::Refused(reason)),
+            Ok(Reply::Later(reason)) => Err(IdentityError::Later(reason)),
+            Ok(Reply::Exchange(_)) | Err(_) => Err(IdentityError::Later(
+                "its answer cannot be read; install the same version on both nodes".to_owned(),
+            )),
+        }
+    }
+
+    /// Sets or clears a problem for `portolan status`, and logs a new one.
+    fn set_trouble(&self, subject: &'static str, trouble: Option<String>) {
+        self.troubles.send_modify(|troubles| match trouble {
+            Some(trouble) if troubles.get(subject) != Some(&trouble) => {
+                tracing::warn!("{trouble}");
+                troubles.insert(subject, trouble);
+            }
+            Some(_) => {}
+            None => drop(troubles.remove(subject)),
+        });
+    }
+}
+
+fn random_secret() -> Result<Secret, IdentityError> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).map_err(IdentityError::Random)?;
+    Ok(Secret::new(bytes))
+}
+
+/// Encodes a message for another agent.
+fn encode(message: &impl serde::Serialize) -> Vec<u8> {
+    // No message has a part that JSON cannot express.
+    serde_json::to_vec(message).unwrap_or_default()
+}

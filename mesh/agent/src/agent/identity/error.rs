@@ -1,0 +1,68 @@
+//! The errors of identities.
+
+use std::{io, path::PathBuf};
+
+use portolan_identity::{RosterError, TokenError};
+
+/// A reason why a node cannot join, or why a command about identities fails. No message contains a secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum IdentityError {
+    #[error(transparent)]
+    Roster(#[from] RosterError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error("cannot {operation} {path}")]
+    Disk { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error(
+        "{0} is damaged; restore it, or move it away and join as a reinstalled machine (docs/identity.md)"
+    )]
+    Damaged(PathBuf),
+    #[error(
+        "{path} was written by a later version of portolan (format {found}); install that version"
+    )]
+    Newer { path: PathBuf, found: u32 },
+    #[error("the kernel gave no random bytes")]
+    Random(#[source] getrandom::Error),
+    #[error(
+        "the identity in the state directory belongs to node '{0}'; start the agent with that --name, or if this machine is a clone, give it a new --join-token"
+    )]
+    OtherName(String),
+    #[error(
+        "this node belongs to another cluster than its join token; remove the token, or leave that cluster with `portolan leave --clean`"
+    )]
+    OtherCluster,
+    #[error("this node has no admission; give it a --join-token")]
+    NoAdmission,
+    /// A signer has refused this node. Contains the signer's words.
+    #[error("{0}")]
+    Refused(String),
+    /// No signer has decided. Contains the reason.
+    #[error("{0}")]
+    Later(String),
+    #[error("this cluster uses a shared key; `portolan identity on` gives each node its own")]
+    SharedKey,
+    #[error("the cluster is still moving to identities; `portolan identity` shows who is missing")]
+    Moving,
+    #[error(
+        "gossip has no key, so anybody could pose as a member; give all nodes a --key-file first"
+    )]
+    Insecure,
+    #[error("this node is a worker of a Swarm; run the command on a manager")]
+    Worker,
+    #[error(
+        "the Swarm decides the role of node {0}; use `docker node promote` or `docker node demote`"
+    )]
+    RoleOfSwarm(String),
+    #[error("the same command is running already; wait for its end")]
+    Running,
+    /// Some nodes keep the cluster from moving to identities. Contains a line for each.
+    #[error("{}", .0.join("\n"))]
+    Obstacles(Vec<String>),
+}
+
+impl IdentityError {
+    /// Returns the message with its causes.
+    pub(crate) fn describe(&self) -> String {
+        portolan_model::with_causes(self)
+    }
+}

@@ -1,0 +1,233 @@
+//! Keeps the rosters of all members equal.
+//!
+//! Each node publishes the digest of its roster in its note. A node that sees another digest than its own connects to
+//! that member, and both send what the other lacks. Either side may begin, so it is enough if one can dial the other.
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+
+use portolan_gossip::{Credentials, Gossip, View};
+use portolan_identity::{
+    Digest, NodeKey, Roster,
+    message::{Exchange, Note, Reply, Request, Stage, Standing},
+};
+use portolan_model::NodeId;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, sleep_until},
+};
+
+use super::{Identities, encode};
+
+/// The maximum number of exchanges that this node runs at a time.
+const MAX_EXCHANGES: usize = 16;
+/// The minimum interval between two looks at the notes, which change with every view.
+const REST: Duration = Duration::from_millis(20);
+/// The first and the longest pause before an exchange is repeated although neither roster has changed.
+const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+
+/// The last exchange with a member.
+struct Attempt {
+    /// The digests of this node and of the member at that time.
+    digests: (Option<Digest>, Option<Digest>),
+    next: Instant,
+    pause: Duration,
+}
+
+/// Follows the notes of the members until gossip ends.
+pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
+    let (mut views, mut changes) = (gossip.view(), identities.trust.changes());
+    let (mut saved, mut call) = (identities.saved.subscribe(), identities.attempt.subscribe());
+    let mut attempts: BTreeMap<NodeId, Attempt> = BTreeMap::new();
+    // Exchanges are tasks, because they may hold a lock for which this loop waits.
+    let mut exchanges = JoinSet::new();
+    loop {
+        let view = views.borrow_and_update().clone();
+        let notes = notes(&view);
+        identities.advance(&notes);
+        let note = identities.note(&view, &notes).await;
+        identities.trust.set_note(note.as_ref().map(|note| encode(note).into()));
+        let differing = identities.differing(&view, &notes).await;
+        attempts.retain(|node, last| differing.get(node).is_some_and(|it| it.1 == last.digests));
+        let now = Instant::now();
+        for (node, (addr, digests)) in differing {
+            let last = attempts.get(&node);
+            if exchanges.len() < MAX_EXCHANGES && last.is_none_or(|last| last.next <= now) {
+                let pause = last.map_or(RETRY.0, |last| RETRY.1.min(last.pause * 2));
+                attempts.insert(node, Attempt { digests, next: now + pause, pause });
+                let (identities, gossip) = (Arc::clone(identities), gossip.clone());
+                exchanges.spawn(async move { identities.exchange(&gossip, node, addr).await });
+            }
+        }
+        let due = attempts.values().map(|last| last.next).filter(|next| *next > now).min();
+        let news = async {
+            sleep(REST).await;
+            tokio::select! {
+                changed = views.changed() => changed.is_ok(),
+                _ = changes.changed() => true,
+                _ = saved.changed() => true,
+                _ = call.changed() => true,
+                () = sleep_until(due.unwrap_or(now)), if due.is_some() => true,
+            }
+        };
+        tokio::select! {
+            Some(_) = exchanges.join_next() => {}
+            goes_on = news => if !goes_on { return },
+        }
+    }
+}
+
+/// Returns the notes of the other nodes.
+pub(super) fn notes(view: &View) -> BTreeMap<NodeId, Note> {
+    let others = view.owners.keys().filter(|node| **node != view.me);
+    others
+        .filter_map(|node| Some((*node, serde_json::from_slice(view.note(*node)?).ok()?)))
+        .collect()
+}
+
+/// Returns a member's standing, if its note is about this roster's cluster.
+pub(super) fn standing_in(roster: &Roster, note: Option<&Note>) -> Option<Standing> {
+    match note? {
+        Note::Roster(standing) if standing.cluster == roster.cluster() => Some(*standing),
+        Note::Roster(_) | Note::Call { .. } | Note::Offer { .. } => None,
+    }
+}
+
+impl Identities {
+    /// Returns the state of this node's roster.
+    pub(super) fn standing(&self, own: &Credentials) -> Standing {
+        let (saved, digest) = (*self.saved.borrow(), own.roster.digest());
+        Standing {
+            cluster: own.roster.cluster(),
+            digest,
+            is_saved: saved.is_some_and(|(saved, _)| saved == digest),
+            stage: saved.map(|(_, stage)| stage),
+        }
+    }
+
+    /// Takes the other side's part of an exchange, and returns this side's.
+    pub(super) async fn absorb(&self, theirs: &Exchange) -> Exchange {
+        if self.trust.read(|_| ()).is_some() {
+            self.trust.merge(&theirs.statements);
+        } else if let Some(key) = self.offered_key().await
+            && let Ok(roster) = Roster::restore(&theirs.statements)
+            && roster.member_with(&key.public()).is_some()
+        {
+            let entered = self.enter(key, roster, Stage::Accepting).await;
+            self.set_trouble("disk", entered.err().map(|error| error.describe()));
+        }
+        let part = |own: &Credentials| Exchange {
+            ids: own.roster.ids(),
+            statements: own.roster.missing_in(&theirs.ids),
+        };
+        self.trust.read(part).unwrap_or_default()
+    }
+
+    async fn offered_key(&self) -> Option<NodeKey> {
+        self.stored.lock().await.next_key.clone().map(|next| NodeKey::new(next.key))
+    }
+
+    /// Enters the next stage if the members are ready for it.
+    fn advance(&self, notes: &BTreeMap<NodeId, Note>) {
+        if self.trust.read(|own| own.stage).is_none_or(|stage| stage == Stage::Required) {
+            return;
+        }
+        self.trust.change(|own| {
+            let stages = own.roster.members().iter().map(|(node, member)| {
+                if member.key == own.key.public() {
+                    return self.standing(own).stage;
+                }
+                standing_in(&own.roster, notes.get(node))?.stage
+            });
+            own.stage = own.stage.next(&stages.collect::<Vec<_>>());
+            if own.stage == Stage::Required {
+                tracing::info!(
+                    "all members have identities; the shared key does not count any more"
+                );
+            }
+        });
+    }
+
+    /// Returns this node's note. A node with only a shared key has none, unless it calls or is called.
+    async fn note(&self, view: &View, notes: &BTreeMap<NodeId, Note>) -> Option<Note> {
+        if let Some(standing) = self.trust.read(|own| self.standing(own)) {
+            return Some(Note::Roster(standing));
+        }
+        // A node that calls makes no offer. So of two calls at a time, at most one gets all offers.
+        let own_call = *self.attempt.borrow();
+        if let Some(attempt) = own_call {
+            return Some(Note::Call { attempt });
+        }
+        let attempt = notes.iter().find_map(|(node, note)| match note {
+            Note::Call { attempt } if address_of(view, *node).is_some() => Some(*attempt),
+            _ => None,
+        })?;
+        self.config.key_file.as_ref()?;
+        Some(Note::Offer { attempt, key: self.next_key().await.ok().map(|key| key.public()) })
+    }
+
+    /// Returns the living members whose rosters differ from this node's, with their addresses and both digests.
+    async fn differing(
+        &self,
+        view: &View,
+        notes: &BTreeMap<NodeId, Note>,
+    ) -> BTreeMap<NodeId, (SocketAddr, (Option<Digest>, Option<Digest>))> {
+        let of_members = self.trust.read(|own| {
+            let others = own.roster.members().keys().filter(|node| **node != view.me);
+            let digests = others.filter_map(|node| {
+                let theirs = standing_in(&own.roster, notes.get(node)).map(|it| it.digest);
+                // A member without a note has just started, or still needs its first roster.
+                let is_due =
+                    theirs.map_or(own.stage == Stage::Accepting, |it| it != own.roster.digest());
+                is_due.then_some((*node, (Some(own.roster.digest()), theirs)))
+            });
+            digests.collect::<Vec<_>>()
+        });
+        let differing = match of_members {
+            Some(differing) => differing,
+            None if !notes.is_empty() && self.offered_key().await.is_some() => {
+                let digests = notes.iter().filter_map(|(node, note)| match note {
+                    Note::Roster(standing) => Some((*node, (None, Some(standing.digest)))),
+                    Note::Call { .. } | Note::Offer { .. } => None,
+                });
+                digests.collect()
+            }
+            None => Vec::new(),
+        };
+        let with_address = |(node, digests)| Some((node, (address_of(view, node)?, digests)));
+        differing.into_iter().filter_map(with_address).collect()
+    }
+
+    /// Exchanges statements with a member now, if it is another one and alive.
+    pub(super) async fn exchange_with(&self, gossip: &Gossip, name: &str) {
+        let (node, view) = (NodeId::of_name(name), gossip.view().borrow().clone());
+        if let Some(addr) = address_of(&view, node).filter(|_| node != view.me) {
+            self.exchange(gossip, node, addr).await;
+        }
+    }
+
+    /// Fetches what this node lacks, and then sends what the member lacks. After a failure the digests still differ, so
+    /// another exchange follows.
+    async fn exchange(&self, gossip: &Gossip, node: NodeId, addr: SocketAddr) -> Option<()> {
+        let addr = gossip.stream_address(node, addr).await;
+        let call = async |part| {
+            let answer = gossip.call(addr, &encode(&Request::Exchange(part))).await;
+            let answer = answer
+                .inspect_err(|error| tracing::debug!(%addr, %error, "no exchange of admissions"));
+            match serde_json::from_slice(&answer.ok()?) {
+                Ok(Reply::Exchange(theirs)) => Some(theirs),
+                _ => None,
+            }
+        };
+        let ids = self.trust.read(|own| own.roster.ids()).unwrap_or_default();
+        let ours = self.absorb(&call(Exchange { ids, statements: Vec::new() }).await?).await;
+        if !ours.statements.is_empty() {
+            call(ours).await?;
+        }
+        Some(())
+    }
+}
+
+/// Returns the address of a living member.
+pub(super) fn address_of(view: &View, node: NodeId) -> Option<SocketAddr> {
+    view.members.get(&node).filter(|member| member.state.is_active()).map(|member| member.addr)
+}

@@ -1,0 +1,96 @@
+//! The requests about identities.
+
+use std::net::SocketAddr;
+
+use axum::{
+    Json, Router,
+    extract::State,
+    http::StatusCode,
+    routing::{get, post},
+};
+use portolan_identity::{Role, RosterError};
+
+use super::{
+    commands::Answer,
+    refusal::{Body, Refusal},
+};
+use crate::{
+    agent::{identity::IdentityError, serve::views::Facts, shared::Shared},
+    api::{
+        IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
+        SwitchToIdentities,
+    },
+};
+
+pub(super) fn routes() -> Router<Shared> {
+    Router::new()
+        .route("/v1/identity", get(list))
+        .route("/v1/identity/on", post(switch))
+        .route("/v1/identity/recover", post(recover))
+        .route("/v1/identity/tokens", post(issue).delete(revoke))
+        .route("/v1/node/remove", post(remove))
+        .route("/v1/node/promote", post(promote))
+        .route("/v1/node/demote", post(demote))
+}
+
+async fn list(State(shared): State<Shared>) -> Json<IdentityList> {
+    Json(shared.identities.list(&shared.view()).await)
+}
+
+async fn switch(
+    State(shared): State<Shared>,
+    Body(SwitchToIdentities { without }): Body<SwitchToIdentities>,
+) -> Answer<Signed> {
+    // The founder is the first signer, and only a manager can admit the Swarm's nodes.
+    let engine = shared.docker_seen().and_then(|docker| docker.known);
+    let is_worker =
+        engine.is_some_and(|it| it.observed.engine.swarm.as_ref().is_some_and(|it| !it.manager));
+    if is_worker && shared.identities.summary(&shared.view()).stage.is_none() {
+        return Err(IdentityError::Worker.into());
+    }
+    let snapshot = shared.snapshot();
+    let nodes = snapshot.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
+    Ok(Json(shared.identities.switch(&shared.gossip, nodes, &without).await?))
+}
+
+async fn recover(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {
+    Ok(Json(shared.identities.recover(&shared.gossip, &node.name).await?))
+}
+
+async fn issue(State(shared): State<Shared>, Body(terms): Body<NewToken>) -> Answer<IssuedToken> {
+    // Behind NAT, a node on the same network may reach only the second address.
+    let own = SocketAddr::new(shared.config.advertise, shared.config.gossip_port);
+    let mut addresses = vec![Facts::gather(&shared).await.joining().join, own];
+    addresses.dedup();
+    let token = shared.identities.issue(terms, addresses).await?.reveal();
+    Ok(Json(IssuedToken { token, expires_in_ms: terms.expires_in_ms }))
+}
+
+async fn revoke(State(shared): State<Shared>) -> Answer<Revoked> {
+    Ok(Json(Revoked { revoked: shared.identities.revoke().await? }))
+}
+
+async fn remove(State(shared): State<Shared>, Body(node): Body<RemoveNode>) -> Answer<Signed> {
+    Ok(Json(shared.identities.remove(&shared.gossip, node).await?))
+}
+
+async fn promote(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {
+    Ok(Json(shared.identities.set_role(&shared.gossip, &node.name, Role::Signer).await?))
+}
+
+async fn demote(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {
+    Ok(Json(shared.identities.set_role(&shared.gossip, &node.name, Role::Member).await?))
+}
+
+impl From<IdentityError> for Refusal {
+    fn from(error: IdentityError) -> Self {
+        let status = match &error {
+            IdentityError::Roster(RosterError::Unknown(_)) => StatusCode::NOT_FOUND,
+            IdentityError::Disk { .. } | IdentityError::Random(_) => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            _ => StatusCode::CONFLICT,
+        };
+        Self { status, errors: error.describe().lines().map(str::to_owned).collect() }
+    }
+}

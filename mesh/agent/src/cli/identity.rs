@@ -1,0 +1,175 @@
+//! The commands about identities: the list, the move from a shared key, removals and signers.
+
+use std::fmt::Write as _;
+
+use clap::{Args, Subcommand};
+
+use super::{
+    args::Listing,
+    ask::show,
+    failure::Failure,
+    table::{Table, shorten},
+};
+use crate::{
+    api::{IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities},
+    client::Client,
+};
+
+/// The highest number of nodes to name in a line.
+const SHOWN: usize = 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct IdentityArgs {
+    #[command(subcommand)]
+    command: Option<IdentityCommand>,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+#[derive(Debug, Subcommand)]
+enum IdentityCommand {
+    /// Move a running cluster from its shared key to a key for each node. This node becomes the signer
+    #[command(
+        after_help = "Changes nothing if a node is away or has a version without identities. There is no way back.\n\n\
+                      Example: portolan identity on"
+    )]
+    On {
+        /// Leave out these nodes. They need a join token afterwards
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
+        without: Vec<String>,
+        #[command(flatten)]
+        listing: Listing,
+    },
+    /// Make a member a signer after all signers are lost. Run this on that member, and then on every other node
+    #[command(after_help = "Example: portolan identity recover n2")]
+    Recover(NodeArgs),
+}
+
+/// The subcommands of `portolan node` that a signer runs.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SignerCommand {
+    /// Remove a node from the cluster for ever. Run this on a signer
+    #[command(
+        after_help = "Names the members that have not confirmed.\n\nExample: portolan node remove n3"
+    )]
+    Remove {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Of the nodes that a removed signer admitted, keep only these [default: all that this node knows]
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',', num_args = 0..=1, require_equals = true)]
+        keep: Option<Vec<String>>,
+        /// The node has lost its state, and the Swarm may admit it again with a new key
+        #[arg(long)]
+        reinstalled: bool,
+    },
+    /// Make a member a signer, which admits and removes nodes
+    #[command(after_help = "Example: portolan node promote n2")]
+    Promote(NodeArgs),
+    /// Make a signer a plain member
+    #[command(after_help = "Example: portolan node demote n2")]
+    Demote(NodeArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NodeArgs {
+    /// The node's name
+    name: String,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+pub(super) async fn identity(client: &Client, args: IdentityArgs) -> Result<(), Failure> {
+    match args.command {
+        None => show(args.listing.format, &client.get("/v1/identity").await?, list),
+        Some(IdentityCommand::On { without, listing }) => {
+            let signed: Signed =
+                client.post("/v1/identity/on", &SwitchToIdentities { without }).await?;
+            let list: IdentityList = client.get("/v1/identity").await?;
+            if list.accepts_shared_key {
+                return Err(Failure::failed(format!(
+                    "the move has begun, and ends by itself once all agents run; until then the shared key still counts; not confirmed: {}",
+                    shorten(&signed.unconfirmed, SHOWN)
+                )));
+            }
+            let done = "each node has its own key, and the shared key admits nobody";
+            show(listing.format, &signed, |signed| outcome(done, signed))
+        }
+        Some(IdentityCommand::Recover(NodeArgs { name, listing })) => {
+            let node = NamedNode { name: name.clone() };
+            let signed: Signed = client.post("/v1/identity/recover", &node).await?;
+            show(listing.format, &signed, |signed| {
+                let mut text = format!("this node trusts {name} as a signer\n");
+                if !signed.unconfirmed.is_empty() {
+                    let _ = writeln!(
+                        text,
+                        "run the same command on {name} and on every other node that has not run it yet"
+                    );
+                }
+                text
+            })
+        }
+    }
+}
+
+pub(super) async fn sign(client: &Client, command: SignerCommand) -> Result<(), Failure> {
+    let named = |node: &NodeArgs| NamedNode { name: node.name.clone() };
+    let (signed, node, done) = match command {
+        SignerCommand::Remove { node, keep, reinstalled } => {
+            let keep = keep.map(|names| names.into_iter().filter(|it| !it.is_empty()).collect());
+            let request = RemoveNode { name: node.name.clone(), keep, reinstalled };
+            (client.post("/v1/node/remove", &request).await?, node, "is removed")
+        }
+        SignerCommand::Promote(node) => {
+            (client.post("/v1/node/promote", &named(&node)).await?, node, "is a signer")
+        }
+        SignerCommand::Demote(node) => {
+            (client.post("/v1/node/demote", &named(&node)).await?, node, "is no signer")
+        }
+    };
+    show(node.listing.format, &signed, |signed| outcome(&format!("{} {done}", node.name), signed))
+}
+
+fn outcome(done: &str, signed: &Signed) -> String {
+    let mut text = format!("{done}\n");
+    for (names, what) in [
+        (&signed.kept, "it admitted these nodes, which stay members"),
+        (&signed.dropped, "these nodes lose their admissions with it, and need new tokens"),
+        (
+            &signed.unconfirmed,
+            "not confirmed by these members, which follow when they next reach another one",
+        ),
+    ] {
+        if !names.is_empty() {
+            let _ = writeln!(text, "{what}: {}", shorten(names, SHOWN));
+        }
+    }
+    if signed.unconfirmed.is_empty() {
+        text.push_str("all members have confirmed\n");
+    }
+    text
+}
+
+fn list(list: &IdentityList) -> String {
+    if list.cluster.is_none() {
+        return "This node has no identity. `portolan identity on` moves a cluster with a shared key to identities.\n".to_owned();
+    }
+    let mut table = Table::new(["NAME", "ROLE", "KEY", "ADMITTED BY", "CONFIRMED", "SWARM NODE"]);
+    for row in &list.nodes {
+        table.row([
+            format!("{}{}", row.name, if row.me { " *" } else { "" }),
+            if row.signer { "signer" } else { "member" }.to_owned(),
+            row.key.clone(),
+            row.admitted_by.clone(),
+            if row.confirmed { "yes" } else { "no" }.to_owned(),
+            row.swarm_node.clone().unwrap_or_default(),
+        ]);
+    }
+    let mut text = table.render();
+    if list.accepts_shared_key {
+        text.push_str("\nThe shared key still counts, until all nodes have their admissions.\n");
+    }
+    if list.open_tokens > 0 {
+        let _ = writeln!(text, "\nOpen join tokens of this node: {}", list.open_tokens);
+    }
+    text
+}

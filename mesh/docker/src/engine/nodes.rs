@@ -1,0 +1,126 @@
+//! Questions to a manager about single nodes of its Swarm.
+//!
+//! A manager passes such a question to the Swarm's leader, and fails if there is none. So the answer is a statement of
+//! the Swarm, unlike the absence of a node from a list.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
+
+use serde_json::Value;
+
+use super::{Client, EngineError};
+
+/// A connection to the engine of a manager.
+#[derive(Debug)]
+pub struct NodeLookup {
+    client: Client,
+    swarm: String,
+}
+
+/// A node that the Swarm lists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedNode {
+    /// True if the node is a manager, or is about to become one.
+    pub is_manager: bool,
+    /// True if the node's engine is connected to the Swarm.
+    pub is_ready: bool,
+    /// The address from which the node's engine connects, and the one that it advertises as a manager.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl NodeLookup {
+    /// Connects to an engine, and asks for the id of its Swarm. Only a manager of a Swarm with a leader knows that.
+    pub async fn connect(socket: &Path) -> Result<Self, EngineError> {
+        let client = Client::connect(socket).await?;
+        let swarm = text(&client.get("/swarm").await?, "/ID").to_owned();
+        if swarm.is_empty() {
+            return Err(broken("/swarm", "it has no id"));
+        }
+        Ok(Self { client, swarm })
+    }
+
+    /// Returns the id of the Swarm.
+    pub fn swarm(&self) -> &str {
+        &self.swarm
+    }
+
+    /// Returns the node with an id, or `None` if the Swarm says that it has no such node.
+    pub async fn node(&self, id: &str) -> Result<Option<ListedNode>, EngineError> {
+        if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+            return Ok(None);
+        }
+        let path = format!("/nodes/{id}");
+        interpret(id, &path, self.client.get(&path).await)
+    }
+}
+
+fn interpret(
+    id: &str,
+    path: &str,
+    answer: Result<Value, EngineError>,
+) -> Result<Option<ListedNode>, EngineError> {
+    let node = match answer {
+        // A proxy in front of the socket answers 404 to paths that it does not know, in other words.
+        Err(EngineError::Refused { status: 404, message, .. })
+            if message.contains(&format!("node {id} not found")) =>
+        {
+            return Ok(None);
+        }
+        answer => answer?,
+    };
+    match text(&node, "/ID") {
+        "" => return Err(broken(path, "it has no id")),
+        // The engine has no node with this id, and has found one by its host name or the beginning of its id.
+        other if other != id => return Ok(None),
+        _ => {}
+    }
+    let is_manager = match text(&node, "/Spec/Role") {
+        "manager" => true,
+        "worker" => false,
+        _ => return Err(broken(path, "it has no role")),
+    };
+    let of_manager = text(&node, "/ManagerStatus/Addr").parse().map(|at: SocketAddr| at.ip());
+    let addresses = of_manager.into_iter().chain(text(&node, "/Status/Addr").parse());
+    Ok(Some(ListedNode {
+        is_manager,
+        is_ready: text(&node, "/Status/State") == "ready",
+        addresses: addresses.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).collect(),
+    }))
+}
+
+fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+}
+
+fn broken(path: &str, reason: &str) -> EngineError {
+    EngineError::Broken { path: path.to_owned(), source: reason.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_swarms_own_word_says_that_a_node_is_gone() {
+        let refused = |status, message: &str| {
+            let (path, message) = (String::new(), message.to_owned());
+            interpret("abc", "", Err(EngineError::Refused { path, status, message }))
+        };
+        assert_eq!(refused(404, "node abc not found").unwrap(), None);
+        assert!(refused(404, "page not found").is_err());
+        assert!(refused(503, "The swarm does not have a leader.").is_err());
+        assert!(interpret("abc", "", Ok(json!({}))).is_err());
+        assert!(interpret("abc", "", Ok(json!({"ID": "abc"}))).is_err());
+
+        let node = json!({"ID": "abc", "Spec": {"Role": "manager"},
+            "Status": {"State": "ready", "Addr": "0.0.0.0"}, "ManagerStatus": {"Addr": "10.0.0.1:2377"}});
+        let addresses = vec![IpAddr::from([10, 0, 0, 1])];
+        let expected = ListedNode { is_manager: true, is_ready: true, addresses };
+        assert_eq!(interpret("abc", "", Ok(node.clone())).unwrap(), Some(expected));
+        assert_eq!(interpret("ab", "", Ok(node)).unwrap(), None);
+    }
+}

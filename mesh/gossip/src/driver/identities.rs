@@ -1,0 +1,33 @@
+//! Passes changes of the node's credentials and of its note to the cipher and the core.
+
+use portolan_identity::message::Stage;
+
+use super::{Driver, DriverError};
+use crate::{core::Input, trust::NOTE, view::Admitted};
+
+impl Driver {
+    /// Applies the latest credentials. A node that is no member itself admits no other node.
+    pub(super) fn take_credentials(&mut self) -> Result<bool, DriverError> {
+        let admitted = {
+            let credentials = self.credentials.borrow_and_update();
+            let Some(credentials) = credentials.as_ref() else { return Ok(false) };
+            self.cipher.set_credentials(credentials);
+            if credentials.stage < Stage::Required {
+                return Ok(false);
+            }
+            let members = credentials.roster.members().iter();
+            let members = members.filter(|(_, member)| credentials.admits(&member.key));
+            Admitted::only(members.map(|(node, _)| *node).chain([self.core.me().node]))
+        };
+        self.step(Input::Admitted(admitted))
+    }
+
+    /// Publishes the program's records and the note. The note waits for the first records, because others would take it
+    /// for a complete set.
+    pub(super) fn take_records(&mut self) -> Result<bool, DriverError> {
+        let note = self.note.borrow_and_update().clone();
+        let Some(mut records) = self.records.borrow_and_update().clone() else { return Ok(false) };
+        records.extend(note.map(|note| (NOTE, note)));
+        self.step(Input::Records(records))
+    }
+}

@@ -1,0 +1,63 @@
+//! The reasons why a stream ends.
+
+use std::io;
+
+use crate::keyring::KeyId;
+
+/// The reason why a stream ended.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    /// This node does not have the peer's key.
+    #[error("its key {0} is not in this node's ring")]
+    UnknownKey(KeyId),
+    /// The peer does not have this node's key.
+    #[error("this node's key {0} is not in its ring")]
+    OurKey(KeyId),
+    /// The peer is no member by this node's roster.
+    #[error("it has no admission to this cluster, or was removed")]
+    NotAdmitted,
+    /// This node is no member by the peer's roster.
+    #[error("it does not accept this node's admission; compare `portolan identity` on both nodes")]
+    Refused,
+    /// The peer refuses the shared key.
+    #[error(
+        "its cluster has replaced the shared key by identities, so this node needs an admission"
+    )]
+    NeedsIdentity,
+    /// The peer has only a shared key.
+    #[error("its agent has no identity")]
+    NoIdentity,
+    /// The peer is not the node that a token names.
+    #[error("it is not the node that issued the token")]
+    NotIssuer,
+    /// One address starts too many handshakes.
+    #[error("there are too many handshakes from one address")]
+    Busy,
+    /// A message cannot be decrypted.
+    #[error("its messages are damaged, forged, or from another cluster")]
+    Decrypt,
+    /// The peer has another version of the protocol.
+    #[error("it uses version {0} of the protocol")]
+    Version(u8),
+    /// A message is longer than allowed.
+    #[error("its message is too long")]
+    TooLong,
+    /// The peer did not answer in time.
+    #[error("it took too long")]
+    Timeout,
+    /// The peer closed the stream early.
+    #[error("it closed the connection before it answered")]
+    Closed,
+    /// The connection failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<snow::Error> for StreamError {
+    fn from(error: snow::Error) -> Self {
+        match error {
+            snow::Error::Rng => Self::Io(io::Error::other("the kernel gave no random bytes")),
+            _ => Self::Decrypt,
+        }
+    }
+}
