@@ -13,8 +13,9 @@ usage: sh install.sh [OPTION VALUE]...
 On the first node, give no options. It prints the command for the next one.
 
   --from DIR|URL         where the packages are [default: the directory of this script]
+  --join-token TOKEN     join a cluster with the token that "portolan join-token" has printed there
   --join HOST[:PORT]     a node of the cluster
-  --key KEY              the key of the cluster [default: a new one, or the one in /etc/portolan/key]
+  --key KEY              the key of a cluster that has a shared one [default: the one in /etc/portolan/key, if any]
   --advertise IP         the address at which the other nodes reach this one
   --data-path-port PORT  the UDP port of the overlay, the same on all nodes
 END
@@ -25,7 +26,7 @@ fail() {
     exit 1
 }
 
-from=$(dirname "$0") join='' key='' settings=''
+from=$(dirname "$0") join='' key='' token='' settings=''
 while [ $# -gt 0 ]; do
     case $1 in
     -h | --help)
@@ -37,6 +38,7 @@ while [ $# -gt 0 ]; do
     case $1 in
     --from) from=${2%/} ;;
     --join) join=$2 ;;
+    --join-token) token=$2 ;;
     --key) key=$2 ;;
     --advertise) settings="${settings}advertise = \"$2\"
 " ;;
@@ -83,19 +85,34 @@ else
     command -v nft >/dev/null || echo "Install nft, too: it closes the overlay to strangers." >&2
 fi
 
+config=/etc/portolan.toml
 if [ -n "$key" ]; then
     mkdir -p /etc/portolan
     (umask 077 && echo "$key" >/etc/portolan/key)
-elif [ ! -e /etc/portolan/key ]; then
-    [ -z "$join" ] || fail "--join needs the cluster's --key: \`portolan join-token\` prints both on node $join"
-    portolan keygen /etc/portolan/key >/dev/null
+elif [ -z "$token" ] && [ ! -e /etc/portolan/key ]; then
+    [ -z "$join" ] || fail "--join needs a --join-token or the cluster's --key: \`portolan join-token\` prints it on node $join"
+    if grep -qs '^key_file *= *"/etc/portolan/key"' $config; then
+        portolan keygen /etc/portolan/key >/dev/null
+    fi
 fi
-if [ -e /etc/portolan.toml ]; then
-    echo "/etc/portolan.toml exists and stays as it is." >&2
+if [ -e $config ]; then
+    echo "$config exists and stays as it is${token:+, except for the token}." >&2
 else
     [ -z "$join" ] || settings="${settings}join = [\"$join\"]
 "
-    printf 'key_file = "/etc/portolan/key"\n%s' "$settings" >/etc/portolan.toml
+    if [ -n "$token" ]; then
+        printf '%s' "$settings" >$config
+    elif [ -e /etc/portolan/key ]; then
+        printf 'key_file = "/etc/portolan/key"\n%s' "$settings" >$config
+    else
+        printf 'new_cluster = true\n%s' "$settings" >$config
+    fi
+fi
+if [ -n "$token" ]; then
+    # The token replaces an earlier one, which may have expired.
+    rest=$(grep -Ev '^(join_token|new_cluster) *=' $config || true)
+    chmod 600 $config
+    printf 'join_token = "%s"\n%s\n' "$token" "$rest" >$config
 fi
 portolan check --config /etc/portolan.toml || fail "correct /etc/portolan.toml, and run this again"
 
@@ -104,6 +121,8 @@ if [ ! -d /run/systemd/system ]; then
     exit
 fi
 systemctl daemon-reload
+# A running agent reads a token only when it starts.
+[ -z "$token" ] || ! systemctl is-active --quiet portolan || systemctl restart portolan || true
 if ! systemctl enable --now portolan; then
     journalctl --no-pager -n 20 -u portolan >&2 || true
     fail "the agent does not start: its last messages are above"
@@ -115,6 +134,10 @@ case $from in
 http://* | https://*) next="curl -fsSL $from/install.sh | sh -s -- --from $from" ;;
 *) next='sh install.sh' ;;
 esac
-portolan join-token | sed "s#  sh install.sh #  $next #"
+if commands=$(portolan join-token 2>/dev/null); then
+    echo "$commands" | sed "s#  sh install.sh #  $next #"
+else
+    echo "To add another node, run \`portolan join-token\` on a signer. \`portolan identity\` lists the signers."
+fi
 exit
 }

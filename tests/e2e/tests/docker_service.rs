@@ -107,7 +107,9 @@ fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<
     // The imitation of Swarm's mesh serves this port before and after Portolan.
     let meshed = cluster.node(0).at(8090);
     let steady = Load::start(&cluster.client, &format!("{meshed}/"), LoadOptions::per_second(30))?;
-    is_reported(&sh(manager, "$PORTOLAN swarm install --ssh")?)?;
+    let installed = sh(manager, "$PORTOLAN swarm install --ssh")?;
+    is_reported(&installed)?;
+    ensure!(installed.contains("its own key, and `docker node rm` removes it"), "{installed}");
     for node in 0..cluster.len() {
         wait_until(DOCKER, "the agent is well", || is_well(&cluster, node))?;
         let at = cluster.node(node).at(8080);

@@ -5,6 +5,7 @@
 
 mod args;
 mod credentials;
+mod identities;
 mod image;
 mod install;
 mod job;

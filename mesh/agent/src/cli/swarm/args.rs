@@ -37,6 +37,9 @@ pub(crate) struct InstallArgs {
     /// Install even if a node's firewall seems to close Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
+    /// In a new installation, let all nodes share one key instead of giving each its own
+    #[arg(long)]
+    pub(super) shared_key: bool,
 }
 
 #[derive(Debug, Args)]
@@ -86,6 +89,12 @@ pub(crate) enum Step {
         /// The addresses of the nodes that run agents
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
+    },
+    /// Move the agents from the shared key to identities
+    Identities {
+        /// The id of the manager that does it
+        #[arg(long)]
+        on: String,
     },
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
     Release,

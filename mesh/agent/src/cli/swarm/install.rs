@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     args::InstallArgs,
+    identities,
     image::Image,
     manager::{Manager, Node, Service, names, text},
     ports,
@@ -55,6 +56,8 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         names(cut_off)
     );
     say("");
+    let deployed = Spec(service.spec.clone());
+    identities::switch(&manager, &deployed, (&fit, &reports), args.target.timeout).await?;
     say(&format!(
         "Portolan runs on {} of {}. On a manager, `portolan status` shows more.",
         reports.len(),
@@ -79,6 +82,7 @@ async fn deploy(
     }
     match installed {
         None => {
+            spec.set_wants_identities(!args.shared_key);
             spec.set_secret(&key(manager).await?);
             say(&format!("Starting the service {SERVICE}"));
             manager.engine.post::<Value>("/services/create", &spec.0).await?;

@@ -30,6 +30,8 @@ pub(super) const JOB_LABEL: &str = "org.portolan.job";
 const VERSION_LABEL: &str = "org.portolan.version";
 /// The label with the ids of the nodes that failed their check. It tells their constraints from the operator's.
 const EXCLUDED_LABEL: &str = "org.portolan.excluded";
+/// The label of an installation whose agents get identities. It lets a later run finish an installation that failed.
+const IDENTITIES_LABEL: &str = "org.portolan.identities";
 /// The label that makes Swarm replace the agents if an image changes and keeps its name.
 const BUILD_LABEL: &str = "org.portolan.build";
 
@@ -83,6 +85,14 @@ impl Spec {
 
     pub(super) fn set_version(&mut self, version: &str) {
         self.set(&format!("/Labels/{VERSION_LABEL}"), Some(json!(version)));
+    }
+
+    pub(super) fn wants_identities(&self) -> bool {
+        self.label(IDENTITIES_LABEL) == "true"
+    }
+
+    pub(super) fn set_wants_identities(&mut self, wants: bool) {
+        self.set(&format!("/Labels/{IDENTITIES_LABEL}"), wants.then(|| json!("true")));
     }
 
     /// Keeps the agents off some nodes. Swarm would try for ever to start them there, and an update would stop there.

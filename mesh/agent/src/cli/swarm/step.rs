@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     POLL,
     args::{DEFAULT_ENGINE, Step},
-    image,
+    identities, image,
     job::ANSWER,
     manager::{is_manager, text},
     program,
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     agent::{self, ClosedPorts},
-    api::{PeerRow, PortRow, Status},
+    api::{IdentityList, PeerRow, PortRow, Status},
     cli::{args::Sources, check::configuration, print},
     client::Client,
     config::{Config, ConfigKey, DEFAULT_SOCKET, DockerChoice, Flags, ThisMachine},
@@ -62,6 +62,8 @@ pub(super) struct Report {
     /// The number of agents that this one knows to be alive, with itself.
     pub(super) members: usize,
     pub(super) gossip_port: u16,
+    /// True if the agent has a key of its own.
+    pub(super) has_identity: bool,
     /// The ports that are published on all addresses of the node.
     pub(super) ports: Vec<PortRow>,
     /// The packets of other agents that do not arrive, with remedies.
@@ -88,6 +90,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let report = report(&engine, &config, &outdated, &peers);
             let report = runtime.block_on(async { tokio::time::timeout(LIFETIME, report).await });
             serde_json::to_string(&report.context("no agent has started")??)?
+        }
+        Step::Identities { on } => {
+            serde_json::to_string(&runtime.block_on(identities::step(&engine, &config, &on))?)?
         }
         Step::Release => {
             runtime.block_on(end_of_agent(&engine, &config))?;
@@ -151,6 +156,10 @@ async fn report(
         no_fast_path: no_fast_path(&status),
         members: alive(&status),
         gossip_port: config.gossip_port,
+        has_identity: client
+            .get::<IdentityList>("/v1/identity")
+            .await
+            .is_ok_and(|it| it.cluster.is_some()),
         losses,
         ports: status.ports.into_iter().filter(is_published).collect(),
         version: status.version,

@@ -1,0 +1,85 @@
+//! Gives the agents of a new installation their identities.
+//!
+//! The agents start with the key in the secret, so that none of several managers has to found the cluster alone. One
+//! manager then moves them to identities. From then on the secret admits only nodes that the Swarm lists.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Result, anyhow, bail, ensure};
+use portolan_docker::Control;
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    POLL,
+    job::{self, NoAnswer},
+    manager::{Manager, Node, text},
+    say,
+    spec::Spec,
+    step::Report,
+};
+use crate::{
+    api::{IdentityList, Signed, SwitchToIdentities},
+    client::Client,
+    config::Config,
+};
+
+/// The time that the agents have to tell a manager their ids in the Swarm.
+const PLACING: Duration = Duration::from_secs(20);
+
+/// Moves the agents to identities, unless they have them or the installation keeps its shared key.
+pub(super) async fn switch(
+    manager: &Manager,
+    spec: &Spec,
+    (nodes, reports): (&[&Node], &BTreeMap<String, Report>),
+    timeout: Duration,
+) -> Result<()> {
+    if !spec.wants_identities() || reports.values().any(|report| report.has_identity) {
+        return Ok(());
+    }
+    let Some(founder) = nodes.iter().find(|node| node.is_manager) else {
+        say("The agents keep the shared key, because no manager runs one");
+        return Ok(());
+    };
+    let step = ("identities", &["--on".to_owned(), founder.id.clone()][..]);
+    for (_, outcome) in job::run::<Vec<String>>(manager, spec, step, &[founder], timeout).await? {
+        match outcome {
+            Ok(unplaced) if unplaced.is_empty() => {
+                say("Each node has its own key, and `docker node rm` removes it");
+            }
+            Ok(unplaced) => say(&format!(
+                "Each node has its own key, but `docker node rm` does not remove {} yet; `portolan status` shows there why",
+                unplaced.join(", ")
+            )),
+            Err(NoAnswer::OldImage) => {
+                say("The agents keep the shared key, because their version has no identities")
+            }
+            Err(reason) => bail!(
+                "the agents run, but still with the shared key: {reason}; run the command again, or `portolan identity on` on a manager"
+            ),
+        }
+    }
+    Ok(())
+}
+
+/// Does the job's work, if this is the node `on`. Returns the members whose ids in the Swarm are not known.
+pub(super) async fn step(engine: &Control, config: &Config, on: &str) -> Result<Vec<String>> {
+    if text(&engine.get::<Value>("/info").await?, "/Swarm/NodeID") != on {
+        return Ok(Vec::new());
+    }
+    let client = Client::new(&config.socket);
+    let switched = client.post::<Signed>("/v1/identity/on", &SwitchToIdentities::default()).await;
+    // Only the last line of a job reaches the operator.
+    switched.map_err(|error| anyhow!(error.to_string().replace('\n', "; ")))?;
+    let begin = Instant::now();
+    loop {
+        let list: IdentityList = client.get("/v1/identity").await?;
+        ensure!(!list.accepts_shared_key, "an agent has stopped during the move to identities");
+        let unplaced = list.nodes.into_iter().filter(|row| row.swarm_node.is_none());
+        let unplaced: Vec<String> = unplaced.map(|row| row.name).collect();
+        if unplaced.is_empty() || begin.elapsed() > PLACING {
+            return Ok(unplaced);
+        }
+        sleep(POLL).await;
+    }
+}
