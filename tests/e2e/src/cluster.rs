@@ -45,6 +45,8 @@ pub struct Options {
     pub args: Vec<String>,
     /// A program and its arguments, which start every agent. If empty, agents are started directly.
     pub under: Vec<String>,
+    /// True if agents get the shared key, and the addresses of other nodes to join.
+    pub shared_key: bool,
 }
 
 impl Options {
@@ -57,6 +59,7 @@ impl Options {
             mtu: 1500,
             args: Vec::new(),
             under: Vec::new(),
+            shared_key: true,
         }
     }
 
@@ -276,13 +279,14 @@ impl Cluster {
         };
         command
             .arg("agent")
-            .arg("--key-file")
-            .arg(self.file(node, "key"))
             .arg("--state-dir")
             .arg(self.file(node, "state"))
             .arg("--socket")
             .arg(self.file(node, "agent.sock"))
             .args(["--http", &format!("0.0.0.0:{HTTP_PORT}")]);
+        if self.options.shared_key {
+            command.arg("--key-file").arg(self.file(node, "key"));
+        }
         // Add these flags only if the caller did not, because a flag may appear only once.
         let given =
             |flag: &str| args.contains(&flag) || self.options.args.iter().any(|a| a == flag);
@@ -299,10 +303,13 @@ impl Cluster {
         // In a Swarm the agent gets these settings from the engine.
         if self.options.machines != Machines::Swarm {
             let address = self.node(node).ipv4().to_string();
-            command.args(["--name", self.node(node).label(), "--advertise", &address]);
+            command.args(["--advertise", &address]);
+            if !given("--name") {
+                command.args(["--name", self.node(node).label()]);
+            }
             let others = (0..self.len()).filter(|i| *i != node).take(3);
             let join: Vec<_> = others.map(|i| self.node(i).ipv4().to_string()).collect();
-            if !join.is_empty() {
+            if !join.is_empty() && self.options.shared_key {
                 command.args(["--join", &join.join(",")]);
             }
         }

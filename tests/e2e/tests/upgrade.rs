@@ -53,6 +53,11 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
                 .err()
                 .context("too many were applied")?;
             ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
+            let refusal = cluster.try_cli(0, &["identity", "on"])?.stderr;
+            ensure!(
+                ["node n2 ", "node n3 ", "upgrade it"].iter().all(|it| refusal.contains(it)),
+                "{refusal}"
+            );
         }
     }
     streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;

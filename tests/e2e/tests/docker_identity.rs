@@ -1,0 +1,100 @@
+//! A Swarm decides which nodes are admitted: nobody handles a token.
+
+#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{Cluster, Machines, Options};
+use serde_json::Value;
+
+/// Waits until a node has these admissions, all with ids of the Swarm. A star marks a signer.
+fn wait_admitted(cluster: &Cluster, node: usize, expected: &str) -> Result<()> {
+    let word = |row: &Value| {
+        let mark = if row["swarm_node"].is_null() {
+            "?"
+        } else if row["signer"] == true {
+            "*"
+        } else {
+            ""
+        };
+        format!("{}{mark}", row["name"].as_str().unwrap_or_default())
+    };
+    let right = |list: &Value| {
+        list["nodes"].as_array().into_iter().flatten().map(word).collect::<Vec<_>>().join(" ")
+            == expected
+    };
+    cluster.wait_for(node, expected, &["identity"], right).map(drop)
+}
+
+fn wait_problem(cluster: &Cluster, node: usize, words: &str) -> Result<()> {
+    let has_it = |status: &Value| status["problems"].to_string().contains(words);
+    cluster.wait_for(node, words, &["status"], has_it).map(drop)
+}
+
+/// Starts a node's agent again with nothing but the shared key.
+fn reinstall(cluster: &mut Cluster, node: usize) -> Result<()> {
+    cluster.kill_agent(node)?;
+    fs::remove_dir_all(cluster.file(node, "state"))?;
+    cluster.start_agent(node)
+}
+
+/// Moves the first two nodes of a Swarm to identities, and then starts the agent of the third.
+fn swarm(prefix: &str) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare(prefix, Options::nodes(3).on(Machines::Swarm))?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    let on_worker = cluster.try_cli(1, &["identity", "on"])?;
+    ensure!(on_worker.stderr.contains("run the command on a manager"), "{}", on_worker.stderr);
+    cluster.cli(0, &["identity", "on"])?;
+    cluster.start_agent(2)?;
+    cluster.wait_ready()?;
+    wait_admitted(&cluster, 1, "n1* n2 n3")?;
+    Ok(cluster)
+}
+
+#[test]
+fn a_swarm_admits_and_removes_its_nodes() -> Result<()> {
+    let mut cluster = swarm("pl-id")?;
+    reinstall(&mut cluster, 2)?;
+    wait_problem(&cluster, 2, "`portolan node remove n3 --reinstalled`")?;
+    cluster.cli(0, &["node", "remove", "n3", "--reinstalled"])?;
+    cluster.wait_ready()?;
+
+    cluster.docker(0, "node rm --force n3")?;
+    wait_admitted(&cluster, 1, "n1* n2")?;
+    wait_problem(&cluster, 2, "this node was removed")?;
+
+    // The machine joins the Swarm again, and so has another id.
+    cluster.docker(2, "swarm leave --force")?;
+    let token = cluster.docker(0, "swarm join-token -q worker")?;
+    cluster.engine(2)?.join_swarm(&token, cluster.node(0).ipv4())?;
+    wait_admitted(&cluster, 1, "n1* n2 n3")?;
+    cluster.wait_ready()
+}
+
+#[test]
+#[ignore = "slow: `make test-docker` runs it"]
+fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
+    let mut cluster = swarm("pl-quorum")?;
+    cluster.docker(0, "node promote n2")?;
+    wait_admitted(&cluster, 2, "n1* n2* n3")?;
+
+    // One of two managers has no quorum, and so cannot list the nodes.
+    cluster.engine_mut(1)?.stop()?;
+    cluster.kill_agent(0)?;
+    cluster.start_agent(0)?;
+    wait_problem(&cluster, 0, "leader")?;
+    wait_admitted(&cluster, 0, "n1* n2* n3")?;
+    cluster.engine_mut(1)?.start_again()?;
+    portolan_testbed::wait_until(portolan_e2e::PATIENCE, "the demotion", || {
+        cluster.docker(1, "node demote n1").map(Some)
+    })?;
+    wait_admitted(&cluster, 2, "n1 n2* n3")?;
+
+    // The Swarm still lists a node that the operator has removed, but that does not bring it back.
+    cluster.cli(1, &["node", "remove", "n3"])?;
+    reinstall(&mut cluster, 2)?;
+    wait_problem(&cluster, 2, "this node of the Swarm was removed")?;
+    wait_admitted(&cluster, 0, "n1 n2*")
+}
