@@ -215,7 +215,7 @@ impl DatagramCipher {
         let (head, encrypted) = packet.split_at(HEAD);
         let mut buf = head;
         let version = get_u8(&mut buf).map_err(|_| DatagramError::Malformed)?;
-        if version != VERSION && (version != PAIRED || self.pairs.is_none()) {
+        if version != VERSION && version != PAIRED {
             return Err(DatagramError::Version(version));
         }
         let id = KeyId::from_bytes(get_array(&mut buf).map_err(|_| DatagramError::Malformed)?);
@@ -231,6 +231,7 @@ impl DatagramCipher {
             Some(pairs) if pairs.stage == Stage::Required => {
                 return Err(DatagramError::NotAdmitted);
             }
+            None if version == PAIRED => return Err(DatagramError::NotAdmitted),
             _ => self.secrets.get(id).ok_or(DatagramError::UnknownKey(id))?,
         };
 

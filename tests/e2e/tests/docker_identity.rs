@@ -4,8 +4,9 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options};
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE};
+use portolan_testbed::wait_until;
 use serde_json::Value;
 
 /// Waits until a node has these admissions, all with ids of the Swarm. A star marks a signer.
@@ -30,6 +31,12 @@ fn wait_admitted(cluster: &Cluster, node: usize, expected: &str) -> Result<()> {
 fn wait_problem(cluster: &Cluster, node: usize, words: &str) -> Result<()> {
     let has_it = |status: &Value| status["problems"].to_string().contains(words);
     cluster.wait_for(node, words, &["status"], has_it).map(drop)
+}
+
+/// Waits until all nodes are members. An error shows the log of n3.
+fn wait_joined(cluster: &mut Cluster) -> Result<()> {
+    let joined = cluster.wait_ready();
+    joined.context(cluster.agent(2)?.log_tail())
 }
 
 /// Starts a node's agent again with nothing but the shared key.
@@ -59,7 +66,7 @@ fn a_swarm_admits_and_removes_its_nodes() -> Result<()> {
     reinstall(&mut cluster, 2)?;
     wait_problem(&cluster, 2, "`portolan node remove n3 --reinstalled`")?;
     cluster.cli(0, &["node", "remove", "n3", "--reinstalled"])?;
-    cluster.wait_ready()?;
+    wait_joined(&mut cluster)?;
 
     cluster.docker(0, "node rm --force n3")?;
     wait_admitted(&cluster, 1, "n1* n2")?;
@@ -70,7 +77,7 @@ fn a_swarm_admits_and_removes_its_nodes() -> Result<()> {
     let token = cluster.docker(0, "swarm join-token -q worker")?;
     cluster.engine(2)?.join_swarm(&token, cluster.node(0).ipv4())?;
     wait_admitted(&cluster, 1, "n1* n2 n3")?;
-    cluster.wait_ready()
+    wait_joined(&mut cluster)
 }
 
 #[test]
@@ -80,6 +87,10 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     cluster.docker(0, "node promote n2")?;
     wait_admitted(&cluster, 2, "n1* n2* n3")?;
 
+    wait_until(PATIENCE, "n2 takes part in the quorum", || {
+        Ok(cluster.docker(0, "node ls")?.contains("Reachable").then_some(()))
+    })?;
+
     // One of two managers has no quorum, and so cannot list the nodes.
     cluster.engine_mut(1)?.stop()?;
     cluster.kill_agent(0)?;
@@ -87,9 +98,7 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     wait_problem(&cluster, 0, "leader")?;
     wait_admitted(&cluster, 0, "n1* n2* n3")?;
     cluster.engine_mut(1)?.start_again()?;
-    portolan_testbed::wait_until(portolan_e2e::PATIENCE, "the demotion", || {
-        cluster.docker(1, "node demote n1").map(Some)
-    })?;
+    wait_until(PATIENCE, "the demotion", || cluster.docker(1, "node demote n1").map(Some))?;
     wait_admitted(&cluster, 2, "n1 n2* n3")?;
 
     // The Swarm still lists a node that the operator has removed, but that does not bring it back.

@@ -97,3 +97,25 @@ async fn strangers_reach_only_the_program_that_admits() {
     };
     tokio::time::timeout(Duration::from_secs(20), flood).await.expect("a limit on handshakes");
 }
+
+#[tokio::test]
+async fn a_removed_node_returns_with_a_new_key_while_it_runs() {
+    let setup = Setup::new();
+    let (of_one, of_two) = (trust(1, roster(2)), trust(2, roster(2)));
+    let one = setup.node("n1", 207).trust(of_one.clone()).start().await;
+    let two = setup.node("n2", 208).trust(of_two.clone()).joining(&[&one]).start().await;
+    two.gossip.set_records(records(&[("k", "1")])).unwrap();
+    one.sees(&two, &[("k", "1")]).await;
+    let mut next = roster(2);
+    next.remove(&key(1), "n2", false, |_| true).unwrap();
+    of_one.merge(next.log());
+    two.until("its own removal", |view| view.members.len() == 1).await;
+
+    let (name, role) = ("n2".to_owned(), Role::Member);
+    let admission = Admission { name, key: key(7).public(), role, swarm: None, at_ms: 1 };
+    next.admit(&key(1), admission).unwrap();
+    of_one.merge(next.log());
+    of_two.replace(credentials(7, next));
+    two.gossip.join(vec![one.addr]);
+    one.sees(&two, &[("k", "1")]).await;
+}

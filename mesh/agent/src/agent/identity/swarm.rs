@@ -21,11 +21,11 @@ use super::{Identities, IdentityError, commands::set_role, encode, start::no_ans
 use crate::agent::now_ms;
 
 /// The first and the longest pause after a round that has failed.
-const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The minimum interval between two rounds. The engine's state changes with every container.
 const REST: Duration = Duration::from_millis(100);
 /// The number of failed rounds in a row after which `portolan status` shows the reason.
-const PATIENT_ROUNDS: u32 = 5;
+const PATIENT_ROUNDS: u32 = 3;
 
 /// Follows the Swarm for as long as the agent runs.
 pub(super) async fn follow(

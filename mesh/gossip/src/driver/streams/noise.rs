@@ -93,7 +93,8 @@ pub(super) async fn accept(
     let shared = secrets.ring().ok().and_then(|ring| ring.get(id)).map(|key| *key.bytes());
     let first = receive(&mut socket).await?;
     let key = match (trust.read(|own| own.key.clone()), purpose) {
-        (None, _) | (_, 3..) => Err((OTHER_VERSION, StreamError::Version(version))),
+        (None, _) => Err((OTHER_VERSION, StreamError::NeedsIdentity)),
+        (_, 3..) => Err((OTHER_VERSION, StreamError::Version(version))),
         (_, KEY_HOLDER) if shared.is_none() => Err((UNKNOWN_KEY, StreamError::UnknownKey(id))),
         _ if !may_start() => Err((BUSY, StreamError::Busy)),
         (Some(key), _) => Ok(key),
