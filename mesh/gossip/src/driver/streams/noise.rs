@@ -49,6 +49,12 @@ pub(crate) enum Visit {
     SharedKey,
 }
 
+#[derive(Clone, Copy)]
+enum Side {
+    Client,
+    Server,
+}
+
 /// Opens a stream from one member to another.
 pub(super) async fn connect(
     socket: TcpStream,
@@ -107,7 +113,7 @@ pub(super) async fn accept(
         }
     };
     let shared = shared.filter(|_| purpose == KEY_HOLDER);
-    let mut noise = start(&hello, secrets, &key, shared, |builder| builder.build_responder())?;
+    let mut noise = start(&hello, secrets, &key, shared, Side::Server)?;
     noise.read_message(&first, &mut [])?;
     send(&mut socket, &[OK], &mut noise, &key.public().signing).await?;
     let client = identify(&mut noise, &receive(&mut socket).await?)?;
@@ -146,7 +152,7 @@ async fn initiate(
     };
     let mut hello = [[PAIRED, purpose].as_slice(), &id_bytes].concat();
     hello.resize(HELLO, 0);
-    let mut noise = start(&hello, secrets, key, shared, |builder| builder.build_initiator())?;
+    let mut noise = start(&hello, secrets, key, shared, Side::Client)?;
     send(&mut socket, &hello, &mut noise, &[]).await?;
     let mut status = [0];
     read_exact(&mut socket, &mut status).await?;
@@ -171,15 +177,19 @@ fn start(
     secrets: &Secrets,
     key: &NodeKey,
     shared: Option<[u8; 32]>,
-    build: impl FnOnce(Builder<'_>) -> Result<HandshakeState, snow::Error>,
+    side: Side,
 ) -> Result<HandshakeState, snow::Error> {
     let prologue = [b"portolan gossip stream 2", hello, secrets.cluster().as_bytes()].concat();
     let pattern = if shared.is_some() { PATTERN_WITH_KEY } else { PATTERN };
-    let builder = Builder::new(pattern.parse()?).prologue(&prologue)?;
+    let psk = shared.map(|shared| derive(&shared, b"portolan gossip psk 1", &[]));
+    let mut builder = Builder::new(pattern.parse()?).prologue(&prologue)?;
+    if let Some(psk) = &psk {
+        builder = builder.psk(3, psk)?;
+    }
     let builder = builder.local_private_key(key.exchange_secret())?;
-    match shared {
-        Some(shared) => build(builder.psk(3, &derive(&shared, b"portolan gossip psk 1", &[]))?),
-        None => build(builder),
+    match side {
+        Side::Client => builder.build_initiator(),
+        Side::Server => builder.build_responder(),
     }
 }
 
