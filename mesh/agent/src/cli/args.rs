@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use super::{
+    encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
     swarm::SwarmCommand,
@@ -123,6 +124,9 @@ pub(crate) enum Command {
     /// Drain or activate this node; remove, promote or demote another one
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Show the encryption of the overlay, or switch it on all nodes
+    #[command(after_help = "Example: portolan encryption on")]
+    Encryption(EncryptionArgs),
     /// Leave the cluster and stop the agent
     #[command(after_help = "Example: portolan leave --clean")]
     Leave(LeaveArgs),

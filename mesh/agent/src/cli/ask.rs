@@ -13,7 +13,7 @@ use super::{
         ApplyArgs, Command, Format, KeysArgs, KeysCommand, Listing, LocatorArgs, NetnsArgs,
         NetworkCommand, NodeCommand, TaskCommand,
     },
-    diagnosis,
+    diagnosis, encryption,
     failure::Failure,
     identity, join, keys, lists, print, status, support,
     table::Paint,
@@ -132,6 +132,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
             show(format, &row, |row| format!("{} is {}\n", row.name, row.state))
         }
+        Command::Encryption(args) => encryption::run(client, args).await,
         Command::Keys(args) => keys(client, args).await,
         Command::Identity(args) => identity::identity(client, args).await,
         Command::JoinToken(args) => join::run(client, args).await,

@@ -37,6 +37,9 @@ pub(crate) struct InstallArgs {
     /// Install even if a node's firewall seems to close Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
+    /// Leave the overlay of a new installation in clear text
+    #[arg(long)]
+    pub(super) no_encryption: bool,
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
@@ -90,6 +93,8 @@ pub(crate) enum Step {
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
     },
+    /// Turn on the encryption of the overlay
+    Encrypt,
     /// Move the agents from the shared key to identities
     Identities {
         /// The id of the manager that does it

@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     POLL,
     args::{DEFAULT_ENGINE, Step},
-    identities, image,
+    encryption, identities, image,
     job::ANSWER,
     manager::{is_manager, text},
     program,
@@ -91,6 +91,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let report = runtime.block_on(async { tokio::time::timeout(LIFETIME, report).await });
             serde_json::to_string(&report.context("no agent has started")??)?
         }
+        Step::Encrypt => serde_json::to_string(
+            &runtime.block_on(encryption::step(Client::new(&config.socket)))?,
+        )?,
         Step::Identities { on } => {
             serde_json::to_string(&runtime.block_on(identities::step(&engine, &config, &on))?)?
         }
