@@ -22,7 +22,7 @@ use std::{
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
-use crate::{config::Timing, core::Input, stats::Stats};
+use crate::{config::Timing, core::Input, stats::Stats, view::Admitted};
 use checks::History;
 use host::Host;
 pub use network::Faults;
@@ -144,6 +144,13 @@ impl World {
     /// Makes a node leave the cluster.
     pub fn leave(&mut self, node: usize) {
         self.step(node, Input::Leave);
+    }
+
+    /// Tells a node that another one was removed from the cluster.
+    pub fn remove(&mut self, viewer: usize, removed: usize) {
+        let others = self.hosts.iter().filter(|host| host.index != removed);
+        let admitted = Admitted::only(others.map(|host| host.id));
+        self.step(viewer, Input::Admitted(admitted));
     }
 
     /// Publishes a new value under a key of the node, and returns the value.

@@ -59,6 +59,28 @@ fn faults_leave_no_trace() {
     }
 }
 
+/// The members hear of a removal one after the other, while packets get lost and the removed node goes on publishing.
+#[test]
+fn a_removed_node_does_not_return_through_members_that_still_accept_it() {
+    for seed in seeds(0..10) {
+        let mut world = cluster(12, seed);
+        world.set_faults(Faults { loss: 0.05, ..Faults::default() });
+        let mut value = world.publish(0, 1);
+        for viewer in 1..12 {
+            world.remove(viewer, 0);
+            world.run(SECOND / 2);
+            for told in 1..=viewer {
+                let knows = world.place_of(told, 0).is_some() || world.shows(told, 0, 1, &value);
+                assert!(!knows, "{}: n{told}", world.rerun());
+            }
+            value = world.publish(0, 1);
+        }
+        world.publish(5, 2);
+        world.kill(0);
+        settle(&mut world, 20 * SECOND);
+    }
+}
+
 #[test]
 fn one_seed_is_one_run() {
     let run = |seed| {

@@ -1,7 +1,5 @@
 //! A Swarm decides which nodes are admitted: nobody handles a token.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::fs;
 
 use anyhow::{Context, Result, ensure};

@@ -1,7 +1,5 @@
 //! Clusters in which each node has its own key, as docs/identity.md describes them.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 mod removal;
 mod signers;
 mod switch;

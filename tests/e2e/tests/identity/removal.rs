@@ -38,6 +38,9 @@ fn a_removed_node_is_refused_by_all_and_stays_out() -> Result<()> {
     cluster.apply(0, WEB)?;
     let task = cluster.whoami("web3", 2, "web")?;
     cluster.wait_healthy_everywhere("web", 1)?;
+    // The overlay accepts packets from the addresses in its filter.
+    let filter = cluster.node(1).run(["nft", "list ruleset"])?.stdout;
+    ensure!(filter.contains(&cluster.node(2).ipv4().to_string()), "{filter}");
     let before = identity_file(&cluster, 2)?;
     refuses(&cluster, 1, &["node", "remove", "n3"], "this node is no signer")?;
     refuses(&cluster, 0, &["node", "remove", "n9"], "there is no node 'n9'")?;
