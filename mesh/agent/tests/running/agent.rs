@@ -76,6 +76,8 @@ impl Agent {
             advertise: node.ipv4().into(),
             gossip_port: 7946,
             join: Vec::new(),
+            join_token: None,
+            new_cluster: false,
             key_file: None,
             insecure: true,
             cluster: "portolan".to_owned(),

@@ -40,7 +40,7 @@ pub(super) async fn follow(
             repeat(identities, docker, Duty::Sign),
         );
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// The two things that an agent does in a Swarm.

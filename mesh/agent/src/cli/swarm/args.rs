@@ -96,11 +96,7 @@ pub(crate) enum Step {
     /// Turn on the encryption of the overlay
     Encrypt,
     /// Move the agents from the shared key to identities
-    Identities {
-        /// The id of the manager that does it
-        #[arg(long)]
-        on: String,
-    },
+    Identities,
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
     Release,
     /// Remove everything that the agent and the installation left on the node

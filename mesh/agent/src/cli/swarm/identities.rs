@@ -6,14 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Result, anyhow, bail, ensure};
-use portolan_docker::Control;
-use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{
     POLL,
     job::{self, NoAnswer},
-    manager::{Manager, Node, text},
+    manager::{Manager, Node},
     say,
     spec::Spec,
     step::Report,
@@ -21,7 +19,6 @@ use super::{
 use crate::{
     api::{IdentityList, Signed, SwitchToIdentities},
     client::Client,
-    config::Config,
 };
 
 /// The time that the agents have to tell a manager their ids in the Swarm.
@@ -41,8 +38,11 @@ pub(super) async fn switch(
         say("The agents keep the shared key, because no manager runs one");
         return Ok(());
     };
-    let step = ("identities", &["--on".to_owned(), founder.id.clone()][..]);
-    for (_, outcome) in job::run::<Vec<String>>(manager, spec, step, &[founder], timeout).await? {
+    let mut spec = spec.clone();
+    spec.place_on(&founder.id);
+    for (_, outcome) in
+        job::run::<Vec<String>>(manager, &spec, ("identities", &[]), &[founder], timeout).await?
+    {
         match outcome {
             Ok(unplaced) if unplaced.is_empty() => {
                 say("Each node has its own key, and `docker node rm` removes it");
@@ -52,7 +52,7 @@ pub(super) async fn switch(
                 unplaced.join(", ")
             )),
             Err(NoAnswer::OldImage) => {
-                say("The agents keep the shared key, because their version has no identities")
+                say("The agents keep the shared key, because their version has no identities");
             }
             Err(reason) => bail!(
                 "the agents run, but still with the shared key: {reason}; run the command again, or `portolan identity on` on a manager"
@@ -62,12 +62,8 @@ pub(super) async fn switch(
     Ok(())
 }
 
-/// Does the job's work, if this is the node `on`. Returns the members whose ids in the Swarm are not known.
-pub(super) async fn step(engine: &Control, config: &Config, on: &str) -> Result<Vec<String>> {
-    if text(&engine.get::<Value>("/info").await?, "/Swarm/NodeID") != on {
-        return Ok(Vec::new());
-    }
-    let client = Client::new(&config.socket);
+/// Does the job on its node. Returns the members whose ids in the Swarm are not known.
+pub(super) async fn step(client: Client) -> Result<Vec<String>> {
     let switched = client.post::<Signed>("/v1/identity/on", &SwitchToIdentities::default()).await;
     // Only the last line of a job reaches the operator.
     switched.map_err(|error| anyhow!(error.to_string().replace('\n', "; ")))?;

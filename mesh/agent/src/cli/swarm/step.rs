@@ -94,9 +94,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         Step::Encrypt => serde_json::to_string(
             &runtime.block_on(encryption::step(Client::new(&config.socket)))?,
         )?,
-        Step::Identities { on } => {
-            serde_json::to_string(&runtime.block_on(identities::step(&engine, &config, &on))?)?
-        }
+        Step::Identities => serde_json::to_string(
+            &runtime.block_on(identities::step(Client::new(&config.socket)))?,
+        )?,
         Step::Release => {
             runtime.block_on(end_of_agent(&engine, &config))?;
             agent::release_ports(&config).map_err(|error| anyhow!(error))?;
