@@ -8,6 +8,7 @@ mod check;
 mod diagnosis;
 mod encryption;
 mod failure;
+mod identity;
 mod join;
 mod keys;
 mod lists;

@@ -55,6 +55,11 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
             ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
             let refusal = cluster.try_cli(0, &["encryption", "on"])?.stderr;
             ensure!(refusal.contains("node n2: its version cannot encrypt"), "{refusal}");
+            let refusal = cluster.try_cli(0, &["identity", "on"])?.stderr;
+            ensure!(
+                ["node n2 ", "node n3 ", "upgrade it"].iter().all(|it| refusal.contains(it)),
+                "{refusal}"
+            );
         }
     }
     streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;

@@ -14,6 +14,7 @@ mod encryption;
 mod follow;
 pub(super) mod origin;
 mod recover;
+mod removal;
 mod repeat;
 mod room;
 pub(super) mod state;

@@ -29,6 +29,7 @@ const VIEWS: [(&str, &str); 12] = [
     ("tasks", "/v1/tasks"),
     ("flows", "/v1/flows?limit=1000"),
     ("keys", "/v1/keys"),
+    ("identity", "/v1/identity"),
     ("verify", "/v1/verify"),
     ("netcheck", "/v1/netcheck"),
     ("encryption", "/v1/encryption"),

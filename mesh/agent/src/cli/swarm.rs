@@ -6,6 +6,7 @@
 mod args;
 mod credentials;
 mod encryption;
+mod identities;
 mod image;
 mod install;
 mod job;

@@ -40,6 +40,9 @@ pub(crate) struct InstallArgs {
     /// Leave the overlay of a new installation in clear text
     #[arg(long)]
     pub(super) no_encryption: bool,
+    /// In a new installation, let all nodes share one key instead of giving each its own
+    #[arg(long)]
+    pub(super) shared_key: bool,
 }
 
 #[derive(Debug, Args)]
@@ -92,6 +95,8 @@ pub(crate) enum Step {
     },
     /// Turn on the encryption of the overlay
     Encrypt,
+    /// Move the agents from the shared key to identities
+    Identities,
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
     Release,
     /// Remove everything that the agent and the installation left on the node
