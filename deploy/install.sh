@@ -8,16 +8,18 @@ set -eu
 
 usage() {
     cat <<END
-usage: sh install.sh [OPTION VALUE]...
+usage: sh install.sh [OPTION]...
 
-On the first node, give no options. It prints the command for the next one.
+On the first node, give no options. It founds an encrypted cluster, and prints the command for the next node.
 
   --from DIR|URL         where the packages are [default: the directory of this script]
   --join-token TOKEN     join a cluster with the token that "portolan join-token" has printed there
   --join HOST[:PORT]     a node of the cluster
   --key KEY              the key of a cluster that has a shared one [default: the one in /etc/portolan/key, if any]
   --advertise IP         the address at which the other nodes reach this one
+  --public-address IP    that address, if a provider or router translates it into the one of --advertise
   --data-path-port PORT  the UDP port of the overlay, the same on all nodes
+  --no-encryption        leave the overlay of a new cluster in clear text
 END
 }
 
@@ -26,12 +28,17 @@ fail() {
     exit 1
 }
 
-from=$(dirname "$0") join='' key='' token='' settings=''
+from=$(dirname "$0") join='' key='' token='' settings='' encrypts=yes founds=''
 while [ $# -gt 0 ]; do
     case $1 in
     -h | --help)
         usage
         exit
+        ;;
+    --no-encryption)
+        encrypts=''
+        shift
+        continue
         ;;
     esac
     [ $# -ge 2 ] || fail "$1 needs a value; --help lists the options"
@@ -41,6 +48,8 @@ while [ $# -gt 0 ]; do
     --join-token) token=$2 ;;
     --key) key=$2 ;;
     --advertise) settings="${settings}advertise = \"$2\"
+" ;;
+    --public-address) settings="${settings}public_address = \"$2\"
 " ;;
     --data-path-port) settings="${settings}data_path_port = $2
 " ;;
@@ -106,6 +115,7 @@ else
         printf 'key_file = "/etc/portolan/key"\n%s' "$settings" >$config
     else
         printf 'new_cluster = true\n%s' "$settings" >$config
+        founds=yes
     fi
 fi
 if [ -n "$token" ]; then
@@ -118,6 +128,7 @@ portolan check --config /etc/portolan.toml || fail "correct /etc/portolan.toml, 
 
 if [ ! -d /run/systemd/system ]; then
     echo "There is no systemd here. Start the agent with: portolan agent --config /etc/portolan.toml"
+    [ -z "$founds" ] || [ -z "$encrypts" ] || echo "Then encrypt the overlay with: portolan encryption on"
     exit
 fi
 systemctl daemon-reload
@@ -126,6 +137,9 @@ systemctl daemon-reload
 if ! systemctl enable --now portolan; then
     journalctl --no-pager -n 20 -u portolan >&2 || true
     fail "the agent does not start: its last messages are above"
+fi
+if [ -n "$founds" ] && [ -n "$encrypts" ] && ! portolan encryption on >/dev/null; then
+    echo "The overlay is not encrypted. Remove the cause above, and run: portolan encryption on" >&2
 fi
 portolan status
 echo

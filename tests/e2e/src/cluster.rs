@@ -187,6 +187,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns true if the agents get the shared key.
+    pub fn has_shared_key(&self) -> bool {
+        self.options.shared_key
+    }
+
     /// Returns the number of nodes.
     pub fn len(&self) -> usize {
         self.members.len()

@@ -87,11 +87,17 @@ impl Internet {
         args
     }
 
-    /// Starts a node's agent, which joins the first node.
+    /// Starts a node's agent, which joins the first node: with a token, unless the cluster has a shared key.
     pub fn start_agent(&self, cluster: &mut Cluster, node: usize) -> Result<()> {
         let mut args = self.addresses(node);
-        if node > 0 {
-            args.extend(["--join".to_owned(), Self::public(0).to_string()]);
+        match (cluster.has_shared_key(), node) {
+            (true, 0) => {}
+            (true, _) => args.extend(["--join".to_owned(), Self::public(0).to_string()]),
+            (false, 0) => args.push("--new-cluster".to_owned()),
+            (false, _) => {
+                let token = cluster.cli(0, &["join-token", "--quiet"])?;
+                args.extend(["--join-token".to_owned(), token.trim().to_owned()]);
+            }
         }
         cluster.start_agent_with(node, &args.iter().map(String::as_str).collect::<Vec<_>>())
     }

@@ -315,6 +315,9 @@ fn the_installer_makes_a_cluster_and_the_package_leaves_nothing() -> Result<()> 
     let printed = wait_until(PATIENCE, "the first node is installed", || {
         machines[0].run(&["sh", "/packages/install.sh", "--from", &from]).map(Some)
     })?;
+    let has_wireguard = cluster.client.output("ip link add wg type wireguard".split(' '))?.status;
+    let state = machines[0].run(&["portolan", "encryption"])?;
+    ensure!(state.contains("overlay: on") == has_wireguard.success(), "{state}");
     let next = printed.lines().find(|line| line.contains("curl") && line.contains("--join-token"));
     let next = next.with_context(|| printed.clone())?;
     machines[1].run(&[

@@ -1,21 +1,25 @@
 //! Encrypted clusters whose nodes are not on one IPv4 network.
 
-use std::net::Ipv4Addr;
+use std::{
+    net::{Ipv4Addr, TcpStream},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
     internet::{CLIENT, Internet, Site},
-    stream::connect,
+    stream::{PacedStream, connect, echo},
 };
 use portolan_testbed::{Protocol, http_get, wait_until};
 
-use super::{has_no_problems, is_readable, start_tasks, switch};
+use super::{MARKER, has_no_problems, is_readable, start_tasks, switch};
 
 #[test]
 #[ignore = "needs a kernel with WireGuard: `make test-kernels KERNELS=sites` runs it on one"]
 fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
-    let mut cluster = Cluster::prepare("sites", Options::nodes(4))?;
+    let mut cluster =
+        Cluster::prepare("sites", Options { shared_key: false, ..Options::nodes(4) })?;
     let internet = Internet::new(&cluster, &[Site::Cloud, Site::Cloud, Site::Home, Site::Home])?;
     cluster.set_plane(0, Plane::Ebpf);
     cluster.set_plane(2, Plane::Ebpf);
@@ -71,8 +75,24 @@ fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
     for task in ["web1", "web4"] {
         cluster.answered_by(Internet::at(1, 8080), Protocol::Tcp, task)?;
     }
+    a_removed_node_loses_the_tunnel(&cluster, streams)?;
     println!("\nplane: ebpf behind NAT");
     Ok(())
+}
+
+/// The streams lead through n1 and n2 to the task on n3.
+fn a_removed_node_loses_the_tunnel(cluster: &Cluster, mut streams: Vec<TcpStream>) -> Result<()> {
+    let paced = PacedStream::start(&cluster.client, Internet::at(0, 9000))?;
+    println!("{}", cluster.cli(0, &["node", "remove", "n2"])?);
+    for node in [0, 2] {
+        cluster.wait_for(node, "n2 is no peer", &["encryption"], |report| {
+            !report.to_string().contains("\"n2\"")
+        })?;
+    }
+    streams[1].set_read_timeout(Some(Duration::from_secs(2)))?;
+    ensure!(echo(&mut streams[1], MARKER).is_err(), "the removed node reaches a task");
+    echo(&mut streams[0], MARKER)?;
+    paced.stop().map(drop)
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Facts {
     /// Names the nodes because of which no trial can begin.
     pub(crate) fn obstacles_to_encryption(&self) -> Vec<String> {
         let away = self.snapshot.away.values().map(|node| {
-            format!("node {}: its agent is away; start it, or wait until the cluster has forgotten the node", node.name)
+            format!("node {}: its agent is away; start it, or remove the node", node.name)
         });
         let members =
             self.view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
