@@ -10,7 +10,7 @@ use portolan_e2e::{
 use portolan_testbed::{LoadOptions, wait_until};
 use serde_json::json;
 
-use crate::{WEB, refuses, wait_members, wait_problem};
+use crate::{WEB, refuses, restore_disk, wait_members, wait_problem};
 
 #[test]
 fn one_command_moves_a_cluster_under_load() -> Result<()> {
@@ -68,4 +68,38 @@ fn a_node_that_is_left_out_needs_a_token() -> Result<()> {
     cluster.kill_agent(2)?;
     crate::join(&mut cluster, 2, 1)?;
     (0..3).try_for_each(|node| wait_members(&cluster, node, "n1 n2 n3"))
+}
+
+#[test]
+fn a_move_that_a_full_disk_has_stopped_ends_by_itself() -> Result<()> {
+    let mut cluster = Cluster::prepare("id-stuck", Options::nodes(2))?;
+    // n2 has a key to offer, and cannot write its admission, because a directory is in the way of the new file.
+    let key = json!({"name": "n2", "key": format!("{}a2s=", "a2tr".repeat(10))});
+    restore_disk(
+        &cluster,
+        1,
+        &json!({"format": 1, "next_key": key, "invitations": {}}).to_string(),
+    )?;
+    let obstacle = cluster.file(1, "state/identity.json.new");
+    fs::create_dir(&obstacle)?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    let socket = cluster.file(0, "agent.sock");
+    let mut command = cluster.node(0).command(cluster.program(0)?);
+    let _command =
+        cluster.node(0).spawn(command.args(["identity", "on", "--socket"]).arg(socket))?;
+    wait_problem(&cluster, 0, "not confirmed: n1, n2")?;
+    wait_problem(&cluster, 1, "identity.json")?;
+
+    // The two nodes still talk, also after the founder has crashed.
+    cluster.kill_agent(0)?;
+    cluster.start_agent(0)?;
+    cluster.wait_ready()?;
+    fs::remove_dir(obstacle)?;
+    for node in 0..2 {
+        cluster.wait_for(node, "the end of the move", &["status"], |status| {
+            status["encryption"] == "on, a key for each node" && status["problems"] == json!([])
+        })?;
+    }
+    Ok(())
 }
