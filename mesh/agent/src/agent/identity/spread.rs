@@ -2,8 +2,16 @@
 //!
 //! Each node publishes the digest of its roster in its note. A node that sees another digest than its own connects to
 //! that member, and both send what the other lacks. Either side may begin, so it is enough if one can dial the other.
+//!
+//! A signer begins at once with all members that are behind. Every other exchange waits a little, and mostly turns out
+//! to be needless. Otherwise each change would cause an exchange between every two members.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{
@@ -25,9 +33,14 @@ const REST: Duration = Duration::from_millis(20);
 /// The first and the longest pause before an exchange is repeated although neither roster has changed.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
-/// The last exchange with a member.
+/// The interval between the first exchanges with members that may be ahead. One of them is usually enough.
+const STAGGER: Duration = Duration::from_millis(100);
+/// The number of this node's earlier digests by which it recognises a member that is behind.
+const HISTORY: usize = 64;
+
+/// The next exchange with a member.
 struct Attempt {
-    /// The digests of this node and of the member at that time.
+    /// The digests of this node and of the member that call for it.
     digests: (Option<Digest>, Option<Digest>),
     next: Instant,
     pause: Duration,
@@ -37,6 +50,7 @@ struct Attempt {
 pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
     let (mut views, mut changes) = (gossip.view(), identities.trust.changes());
     let (mut saved, mut call) = (identities.saved.subscribe(), identities.attempt.subscribe());
+    let mut history: VecDeque<Digest> = VecDeque::new();
     let mut attempts: BTreeMap<NodeId, Attempt> = BTreeMap::new();
     // Exchanges are tasks, because they may hold a lock for which this loop waits.
     let mut exchanges = JoinSet::new();
@@ -48,12 +62,29 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
         identities.trust.set_note(note.as_ref().map(|note| encode(note).into()));
         let differing = identities.differing(&view, &notes).await;
         attempts.retain(|node, last| differing.get(node).is_some_and(|it| it.1 == last.digests));
-        let now = Instant::now();
+        let own = identities
+            .trust
+            .read(|own| (own.roster.digest(), own.roster.check_signer(&own.key.public()).is_ok()));
+        if let Some((digest, _)) = own.filter(|(digest, _)| history.front() != Some(digest)) {
+            history.push_front(digest);
+            history.truncate(HISTORY);
+        }
+        let (now, is_signer) = (Instant::now(), own.is_some_and(|(_, is_signer)| is_signer));
         for (node, (addr, digests)) in differing {
-            let last = attempts.get(&node);
-            if exchanges.len() < MAX_EXCHANGES && last.is_none_or(|last| last.next <= now) {
-                let pause = last.map_or(RETRY.0, |last| RETRY.1.min(last.pause * 2));
-                attempts.insert(node, Attempt { digests, next: now + pause, pause });
+            let turn = STAGGER * attempts.len().min(MAX_EXCHANGES) as u32;
+            let wait = match (digests.1.is_none_or(|theirs| history.contains(&theirs)), is_signer) {
+                (true, true) => Duration::ZERO,
+                (true, false) => RETRY.0 + turn,
+                (false, _) => turn,
+            };
+            let attempt = attempts.entry(node).or_insert(Attempt {
+                digests,
+                next: now + wait,
+                pause: RETRY.0,
+            });
+            if exchanges.len() < MAX_EXCHANGES && attempt.next <= now {
+                (attempt.next, attempt.pause) =
+                    (now + attempt.pause, RETRY.1.min(attempt.pause * 2));
                 let (identities, gossip) = (Arc::clone(identities), gossip.clone());
                 exchanges.spawn(async move { identities.exchange(&gossip, node, addr).await });
             }
