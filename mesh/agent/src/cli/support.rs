@@ -32,6 +32,7 @@ const VIEWS: [(&str, &str); 12] = [
     ("identity", "/v1/identity"),
     ("verify", "/v1/verify"),
     ("netcheck", "/v1/netcheck"),
+    ("encryption", "/v1/encryption"),
 ];
 /// Files that describe the machine.
 const FILES: [(&str, &str); 2] =
