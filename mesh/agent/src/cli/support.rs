@@ -19,7 +19,7 @@ use crate::{api::Joining, client::Client};
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.
-const VIEWS: [(&str, &str); 12] = [
+const VIEWS: [(&str, &str); 13] = [
     ("version", "/v1/version"),
     ("config", "/v1/config"),
     ("status", "/v1/status"),
