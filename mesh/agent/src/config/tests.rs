@@ -373,10 +373,11 @@ fn profiles_for_firewalls_name_the_default_ports() {
         let toml = format!("key_file = '/key'\ndocker = {docker}");
         let config = from(&toml, &[], &[]).expect("it is sound");
         let (gossip, overlay) = (config.gossip_port, config.data_path_port);
+        let tunnel = config.wireguard_port;
         let section = ufw.split("\n\n").find(|section| section.starts_with(profile));
-        let ports = format!("\nports={gossip}/tcp|{gossip},{overlay}/udp");
+        let ports = format!("\nports={gossip}/tcp|{gossip},{tunnel},{overlay}/udp");
         assert!(section.is_some_and(|section| section.trim_end().ends_with(&ports)), "{profile}");
-        let ports = [("tcp", gossip), ("udp", gossip), ("udp", overlay)];
+        let ports = [("tcp", gossip), ("udp", gossip), ("udp", overlay), ("udp", tunnel)];
         let ports = ports
             .map(|(protocol, port)| format!("  <port protocol=\"{protocol}\" port=\"{port}\"/>"));
         let named = service.lines().filter(|line| line.contains("<port "));

@@ -26,6 +26,7 @@ services:
 /// A firewall like that of ufw, which lets in everything from the lab except WireGuard.
 const FIREWALL: &str = "add table inet own; add chain inet own in { type filter hook input priority 0; policy drop; }; \
     add rule inet own in iif lo accept; add rule inet own in ip saddr 10.77.0.0/24 udp dport != 7949 accept; \
+    add rule inet own in tcp dport { 8080, 9000 } accept; add rule inet own in udp dport 9000 accept; \
     add rule inet own in ip saddr 10.77.0.0/24 meta l4proto { tcp, icmp } accept";
 const MARKER: &[u8] = b"a secret of the client";
 
