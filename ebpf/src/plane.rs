@@ -116,8 +116,25 @@ impl EbpfPlane {
     /// All errors that occurred. Everything else is done.
     pub fn configure(&mut self, node_config: &NodeConfig) -> Result<(), Vec<EbpfError>> {
         self.node_config = node_config.clone();
-        // The link of a task that ends disappears before the task. An error would cost the node's other tasks the fast path.
+        // The link of a task that ends disappears before the task, at any moment. An error would cost the node's other tasks
+        // the fast path.
+        self.drop_vanished_tasks();
+        loop {
+            let result = self.follow_node_config();
+            if result.is_ok() || !self.drop_vanished_tasks() {
+                return result;
+            }
+        }
+    }
+
+    /// Returns true if the configuration had tasks whose links are gone.
+    fn drop_vanished_tasks(&mut self) -> bool {
+        let before = self.node_config.tasks.len();
         self.node_config.tasks.retain(|_, task| !crate::netdev::is_gone(&task.link));
+        self.node_config.tasks.len() < before
+    }
+
+    fn follow_node_config(&mut self) -> Result<(), Vec<EbpfError>> {
         let mut errors = Vec::new();
         let moved = self.write_node_config().unwrap_or_else(|error| {
             errors.push(error);

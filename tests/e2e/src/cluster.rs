@@ -282,16 +282,17 @@ impl Cluster {
                 command
             }
         };
+        command.arg("agent");
+        // The programs of `Options::under` find the node's directory by this first option.
+        if self.options.shared_key {
+            command.arg("--key-file").arg(self.file(node, "key"));
+        }
         command
-            .arg("agent")
             .arg("--state-dir")
             .arg(self.file(node, "state"))
             .arg("--socket")
             .arg(self.file(node, "agent.sock"))
             .args(["--http", &format!("0.0.0.0:{HTTP_PORT}")]);
-        if self.options.shared_key {
-            command.arg("--key-file").arg(self.file(node, "key"));
-        }
         // Add these flags only if the caller did not, because a flag may appear only once.
         let given =
             |flag: &str| args.contains(&flag) || self.options.args.iter().any(|a| a == flag);
