@@ -140,7 +140,7 @@ test-packages: root build packages ## Install, upgrade and remove the packages o
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck bench/many-services bench/encrypted
-	shellcheck tests/debian.sh tests/fetch-docker
+	shellcheck deploy/hetzner-address tests/debian.sh tests/fetch-docker
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
@@ -206,6 +206,11 @@ bench-encrypted: root release ## Measure encryption against routing through Wire
 	@tests/kernels/fetch $(or $(CARGO_TARGET_DIR),target)/kernels 6.12=trixie
 	tests/kernels/boot $(or $(CARGO_TARGET_DIR),target)/kernels/6.12 $(abspath bench/encrypted) \
 	    $(abspath $(or $(CARGO_TARGET_DIR),target))/release/portolan $(or $(ARGS),5)
+
+.PHONY: bench-failover
+bench-failover: root build ## Move a floating address 50 times, beside keepalived
+	@.ci/deps demo bench
+	$(CARGO) run --locked -p portolan-bench --bin portolan-failover -- $(ARGS)
 
 .PHONY: clean
 clean: ## Remove all build results

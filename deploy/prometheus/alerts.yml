@@ -79,6 +79,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} nodes do not answer through WireGuard"
+      - alert: PortolanAddressNotHeld
+        expr: max by (address) (portolan_address_holders) == 0 or max by (address) (portolan_address_problems) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Address {{ $labels.address }}: no node holds it, or its command fails"
+      - alert: PortolanAddressMoved
+        expr: >-
+          time() - max by (address, holder, reason)
+          (portolan_address_last_move_timestamp_seconds{reason!~"new|drain|stop|excluded"}) < 900
+        labels: {severity: warning}
+        annotations:
+          summary: "Address {{ $labels.address }} has moved to {{ $labels.holder }} after a fault: {{ $labels.reason }}"
       - alert: PortolanPingsLost
         expr: >-
           rate(portolan_gossip_lost_pings_total[10m])

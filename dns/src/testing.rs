@@ -66,6 +66,7 @@ impl World {
             unserved: Vec::new(),
             local: None,
             encryption: None,
+            zone: None,
         }));
         self
     }

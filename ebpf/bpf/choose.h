@@ -34,8 +34,6 @@ static __always_inline int is_calm(void)
 	return now->flows <= now->calm && now->before <= now->calm;
 }
 
-/* The number of a frontend's slots that are searched for a connection. */
-#define SEARCHED 64
 /* The number of backends that searches may ask in a slice of time. It limits what forged packets can cause. */
 #define QUESTIONS 8192
 
@@ -45,8 +43,10 @@ static __always_inline int may_search(const struct frontend *frontend)
 	struct pace *now = present_pace();
 	if (!now)
 		return 1;
-	now->asked += 1 + (frontend->slots < SEARCHED ? frontend->slots : SEARCHED);
-	return now->asked <= QUESTIONS;
+	if (now->asked >= QUESTIONS)
+		return 0;
+	now->asked += 1 + frontend->slots;
+	return 1;
 }
 
 /* Returns true if a client may begin flows. */
@@ -243,7 +243,12 @@ static __always_inline struct frontend *addressed(struct __sk_buff *skb, const s
 		return frontend->network ? 0 : frontend;
 	key.ip = (struct address){};
 	frontend = bpf_map_lookup_elem(&frontends, &key);
-	return frontend && (bpf_map_lookup_elem(&own, &t->daddr) || is_new_address(skb)) ? frontend : 0;
+	if (!frontend)
+		return 0;
+	const struct floating *moving = bpf_map_lookup_elem(&floating, &t->daddr);
+	if (moving && moving->flags)
+		return moving->flags & FLOATING_EXCLUSIVE ? 0 : frontend;
+	return bpf_map_lookup_elem(&own, &t->daddr) || is_new_address(skb) ? frontend : 0;
 }
 
 /* Returns the frontend to which a task's packet is addressed, or 0. It is a virtual address of the task's network.

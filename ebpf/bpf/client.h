@@ -262,8 +262,8 @@ __noinline int judge_unknown(void)
 }
 
 /* Sends a packet to one backend of the frontend in `scratch`, which is the next one after `asked` others. The first is the
- * one in the Maglev table, because it has the connections that began in a flood. The backends in the slots from `start` on
- * follow, and behind the slots those that get no new flows. Only a task that knows the connection gets the packet. If there
+ * one in the Maglev table, because it has the connections that began in a flood. The backends in the slots from the place
+ * `start` on follow, and behind the slots those that get no new flows. Only a task that knows the connection gets the packet. If there
  * is no other backend, `judge_unknown` may send the packet to the first one in any case.
  * Returns READY, NOT_KNOWN or a verdict. */
 __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
@@ -273,15 +273,19 @@ __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 		return drop(DROP_FAILED);
 	const struct packet *p = &scratch->packet;
 	const struct frontend *frontend = &scratch->frontend;
-	__u32 turns = frontend->slots < SEARCHED ? frontend->slots : SEARCHED, index = 0;
-	int by_table = !asked || asked > SEARCHED;
-	if (!by_table && turns) {
+	__u32 turns = frontend->slots, index = 0;
+	int by_table = !asked || asked >= 0xffff;
+	if (!by_table) {
 		__u32 place = asked - 1;
-		__u32 *found = slot(frontend->id, frontend->generation, place < turns ? (start + place) % turns : place);
+		struct pace *now = place < turns ? 0 : present_pace();
+		/* `may_search` has counted only the backends that get new flows. */
+		if (now)
+			now->asked += 1;
+		__u32 *found = slot(frontend->id, frontend->generation, place < turns ? (start * turns / STARTS + place) % turns : place);
 		by_table = !found;
 		index = found ? *found : 0;
 	}
-	int is_last = by_table && asked && asked != ONLY_ONE;
+	int is_last = by_table && asked;
 	int verdict = is_last ? judge_unknown() : 0;
 	if (verdict)
 		return verdict;
@@ -299,19 +303,22 @@ __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 		return NOT_KNOWN;
 	set_delivery(scratch, p, &scratch->flow);
 	if (!is_last)
-		scratch->delivery.asked = (start & 0xffff) << 8 | (asked == ONLY_ONE ? ONLY_ONE : asked + 1);
+		scratch->delivery.asked = (asked + 1) << 8 | (start & 0xff);
 	return forward(skb);
 }
+
+/* The number of this node's own backends that `search` asks in a row. */
+#define ASKED_HERE 1024
 
 /* Finds the task of a connection that this node does not know, because its packets came through another node before, or
  * because it began in a flood. An address may have moved between nodes, or a load balancer may have changed its mind. The
  * packet goes to one backend after the other, and their nodes return it if they do not know the connection. Takes the
- * frontend from `scratch`. `asked` backends have already returned the packet; ONLY_ONE asks no more than the first
- * one. Returns READY or a verdict. */
+ * frontend from `scratch`. `asked` backends have already returned the packet. With ONLY_ONE as `start`, only the
+ * first one is asked. Returns READY or a verdict. */
 __noinline int search(struct __sk_buff *skb, __u32 start, __u32 asked)
 {
 	int verdict = ask(skb, start, asked);
-	for (__u32 i = 1; i <= SEARCHED + 1 && verdict == NOT_KNOWN && asked != ONLY_ONE; i++)
+	for (__u32 i = 1; i <= ASKED_HERE && verdict == NOT_KNOWN && start != ONLY_ONE; i++)
 		verdict = ask(skb, start, asked + i);
 	return verdict == NOT_KNOWN ? drop(DROP_NO_FLOW) : verdict;
 }
@@ -333,6 +340,33 @@ static __always_inline int continue_flow(struct __sk_buff *skb, const struct pac
 	return forward(skb);
 }
 
+static __always_inline int is_backend(__u32 index, __be32 address, __u32 node)
+{
+	struct backend *backend = bpf_map_lookup_elem(&backends, &index);
+	return backend && backend->node == node && backend->ip.word[3] == address;
+}
+
+/* The number of slots that `scan_slots` reads, and the number of its calls for one packet. */
+#define SCANNED 128
+#define SCAN_GOES_ON -2
+
+/* Looks for a backend in some slots of the frontend in `scratch`. Returns its index, SCAN_GOES_ON, or -1 behind the last
+ * slot. The function is global, so the kernel verifies it once and not for every call. */
+__noinline int scan_slots(__u32 from, __be32 address, __u32 node)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return -1;
+	for (__u32 i = 0; i < SCANNED; i++) {
+		__u32 *index = slot(scratch->frontend.id, scratch->frontend.generation, from + i);
+		if (!index)
+			return -1;
+		if (is_backend(*index, address, node))
+			return *index;
+	}
+	return SCAN_GOES_ON;
+}
+
 /* Returns the index of the backend with this address and node (0 is the local one) that serves the client in `scratch`,
  * although no entry says so. It is the one in the Maglev table, or one that `search` has found. Returns -1 if there is
  * none. */
@@ -348,18 +382,12 @@ __noinline int unknown_backend(struct __sk_buff *skb, __be32 address, __u32 node
 	scratch->frontend = *found;
 	const struct frontend *frontend = &scratch->frontend;
 	__u32 index = 0;
-	int known = maglev_lookup(frontend, maglev_hash(frontend, &scratch->tuple), &index);
-	for (__u32 i = 0; i <= SEARCHED; i++) {
-		struct backend *backend = known ? bpf_map_lookup_elem(&backends, &index) : 0;
-		if (backend && backend->node == node && backend->ip.word[3] == address)
-			return index;
-		__u32 *next = slot(frontend->id, frontend->generation, i);
-		if (!next)
-			break;
-		index = *next;
-		known = 1;
-	}
-	return -1;
+	if (maglev_lookup(frontend, maglev_hash(frontend, &scratch->tuple), &index) && is_backend(index, address, node))
+		return index;
+	int scanned = SCAN_GOES_ON;
+	for (__u32 i = 0; i < SCANNED && scanned == SCAN_GOES_ON; i++)
+		scanned = scan_slots(i * SCANNED, address, node);
+	return scanned < 0 ? -1 : scanned;
 }
 
 /* Returns true if a task refuses a flow. A refused connection to a virtual address does not count: the client chose the

@@ -45,14 +45,41 @@ static __always_inline __u32 direct_link(struct __sk_buff *skb, const struct pac
 	return f->direct == LOOPBACK_IFINDEX ? 0 : f->direct;
 }
 
-/* Returns the link to a client whose node does not answer any more, or 0. The client's address may have moved to another
- * node, which learns the connection from the client's answer. Only every second repetition leaves directly, because the
- * node may still forward packets. */
+/* Returns true if the replies to a client may be getting lost: it has not answered its task for long, or the task probes
+ * it. A keepalive and a probe of a full window have no data, and end a silence. */
+static __always_inline int is_unanswered(const struct packet *p, const struct flow *f)
+{
+	if (!p->data && p->now > f->seen + SILENCE)
+		return p->what == SEGMENT;
+	return f->waits_ms && (__s32)((__u32)(p->now / MS) - f->waits_ms) >= (__s32)(SILENCE / MS);
+}
+
+/* Returns the node through which a task repeats its packet; 0 is this one. If the client has dialled a floating address, that
+ * is its holder, which learns the connection from the packet. While the client's node answers, it gets every second
+ * repetition, because this node may be wrong about the holder. */
+static __always_inline __u32 node_for_repetition(struct flow *f, const struct network *network)
+{
+	const struct floating *moving = bpf_map_lookup_elem(&floating, &f->ip);
+	__u32 node = f->node;
+	if (!moving || !moving->holder)
+		return node;
+	__u32 holder = moving->holder == network->underlay ? 0 : moving->holder;
+	if (holder == node)
+		return node;
+	__u32 *peer = bpf_map_lookup_elem(&peers, &node);
+	if (node && (!peer || *peer != PEER))
+		return holder;
+	f->state ^= PAST_NODE;
+	return f->state & PAST_NODE ? holder : node;
+}
+
+/* Returns the link to a client whose node does not answer any more, or 0. Another program may have moved the address to
+ * another node, which learns the connection from the client's answer. Only every second repetition leaves directly,
+ * because the node may still forward packets. */
 static __always_inline __u32 link_past_node(struct __sk_buff *skb, struct scratch *scratch, struct flow *f, const struct network *network)
 {
 	const struct packet *p = &scratch->packet;
-	__s32 silence = (__u32)(p->now / MS) - f->waits_ms;
-	if (!f->waits_ms || silence < (__s32)(SILENCE / MS) || is_on(network, &p->tuple.daddr) || is_on(network, &f->ip))
+	if (is_on(network, &p->tuple.daddr) || is_on(network, &f->ip))
 		return 0;
 	__u32 node = f->node;
 	__u32 *peer = bpf_map_lookup_elem(&peers, &node);
@@ -63,7 +90,9 @@ static __always_inline __u32 link_past_node(struct __sk_buff *skb, struct scratc
 		return 0;
 	struct tuple *client = &scratch->delivery.key;
 	set_tuple(client, &p->tuple.daddr, &f->ip, f->client_port, f->port, p->tuple.proto);
-	return link_to_client(skb, client, 0);
+	__u32 key = 0;
+	const struct host *this_node = bpf_map_lookup_elem(&host, &key);
+	return link_to_client(skb, client, p->v6 && this_node ? this_node->main_link : 0);
 }
 
 /* Sends the reply of a task of this node to its client. Returns NO_REPLY if the packet is no reply, and READY or a
@@ -81,13 +110,17 @@ __noinline int reply(struct __sk_buff *skb)
 	struct network *network = bpf_map_lookup_elem(&networks, &id);
 	if (!network || skb->ifindex != f->ifindex)
 		return drop(DROP_MISDIRECTED);
+	int is_repeated = is_unanswered(p, f);
+	if (__builtin_expect(is_repeated, 0))
+		node = node_for_repetition(f, network);
 	if (node && is_too_big(skb, p, mtu_of(network, p))) {
 		struct address gateway = {{network->prefix[0], network->prefix[1], network->prefix[2], network->gateway}};
 		return send_too_big(skb, p, mtu_of(network, p), &gateway, 0);
 	}
 	int after_silence = track(f, p, TASK);
-	__u32 direct = node ? direct_link(skb, p, f, network, after_silence) : 0;
-	if (node && !direct)
+	int is_usual = node && node == f->node;
+	__u32 direct = is_usual ? direct_link(skb, p, f, network, after_silence) : 0;
+	if (is_usual && !direct && is_repeated)
 		direct = link_past_node(skb, scratch, f, network);
 	/* Only the client's node can tell the task that the packet is too big. */
 	if (direct && exceeded_link_mtu(skb, p, direct))
@@ -186,8 +219,10 @@ __noinline int handle_from_outside(struct __sk_buff *skb)
 			return verdict;
 		/* A task's node may be down. So the slots are asked from another one on when the client repeats its packet, and
 		 * one packet in four skips the first backend. */
-		__u32 start = bpf_get_prandom_u32() & 0xffff;
-		return search(skb, start, may_search(&scratch->frontend) ? start < 0x4000 : ONLY_ONE);
+		__u32 random = bpf_get_prandom_u32();
+		if (!may_search(&scratch->frontend))
+			return search(skb, ONLY_ONE, 0);
+		return search(skb, 1 + random % STARTS, random < 0x40000000);
 	}
 	return reason == STALE ? leave(ENDED) : TCX_NEXT;
 }
@@ -217,7 +252,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb)
 		if (!frontend)
 			return drop(DROP_NO_FLOW);
 		scratch->frontend = *frontend;
-		return search(skb, ntohs(label.idle), label.asked);
+		return search(skb, label.asked, ntohs(label.idle));
 	}
 	struct delivery *to = &scratch->delivery;
 	struct address task = mapped(label.task);

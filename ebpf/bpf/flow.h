@@ -19,7 +19,7 @@ struct delivery {
 	struct tuple key; /* of the task's replies */
 	__u32 node;	  /* the other end of the tunnel, host order; 0 is none */
 	__u32 network, idle_ms;
-	__u32 asked; /* 0 unless this is a question: the `asked` of its label, and 256 times the slot where the search began */
+	__u32 asked; /* 0 unless this is a question: the `asked` of its label, and 256 times its `idle` */
 	__u32 flags; /* DELIVER_ bits */
 };
 

@@ -52,7 +52,7 @@ enum flow_kind {
 #define SETTLED 128
 /* The client acknowledged data that left directly (direct_link in fast_path.bpf.c). */
 #define DIRECT_WORKS 512
-/* FLOW_TASK: the last repetition left directly to the client, because its node does not answer. */
+/* FLOW_TASK: the last repetition did not go to the client's node. */
 #define PAST_NODE 1024
 /* FLOW_ENTRY: the flow's packets pass the kernel and the gate (gate.h). */
 #define GATED 2048
@@ -337,6 +337,16 @@ MAP(BPF_MAP_TYPE_ARRAY, pace, __u32, struct pace, 1);
 #define OWN 1
 #define OWN_RESOLVER 2
 MAP(BPF_MAP_TYPE_HASH, own, struct address, __u32, 2048);
+/* A floating address of the cluster. */
+struct floating {
+	__u32 holder; /* the label of a node that holds it, in host order; 0 is none */
+	__u32 flags;
+};
+/* Published ports answer there although the node may not have the address, because it has just moved or is about to. */
+#define FLOATING_ANSWERS 1
+/* Only the ports that name the address answer there. */
+#define FLOATING_EXCLUSIVE 2
+SPARSE(BPF_MAP_TYPE_HASH, floating, struct address, struct floating, 256);
 /* The other nodes with the fast path, by their label in host order. PEER_AWAY marks those that do not answer. */
 #define PEER 1
 #define PEER_AWAY 2

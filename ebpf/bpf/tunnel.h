@@ -80,9 +80,9 @@ struct label {
 	__u8 local, kind; /* 02, and TO_TASK, TO_CLIENT, ASK_TASK or NOT_HERE */
 	__be32 task;	  /* the task's IPv4 address */
 	__u8 source; /* 02, because a source must not be a multicast address */
-	__u8 asked; /* ASK_TASK and NOT_HERE: the number of backends that were asked; see `search` in client.h. TO_TASK: DELIVER_ bits. */
+	__u8 asked; /* ASK_TASK and NOT_HERE: the place where the search began, from 1 to STARTS; see `search` in client.h. TO_TASK: DELIVER_ bits. */
 	__be16 port;	  /* the task's port */
-	__be16 idle;	  /* the idle timeout in seconds; 0 is none. ASK_TASK and NOT_HERE: the slot where the search began. */
+	__be16 idle;	  /* the idle timeout in seconds; 0 is none. ASK_TASK and NOT_HERE: the number of backends that were asked. */
 } __attribute__((packed, aligned(2)));
 
 #define TO_TASK 0x71
@@ -99,6 +99,8 @@ struct label {
 #define DELIVER_FROM_TASK 2
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
+/* The number of places, spread evenly over the slots, at which a search can begin. */
+#define STARTS 128
 
 static __always_inline int is_labelled(const struct label *label)
 {

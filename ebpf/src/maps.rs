@@ -15,8 +15,8 @@ use crate::{
     error::{Doing, verified},
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, ConnectTimesValue,
-        Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace, Ranged,
-        SlotKey, Task, Tuple, Way,
+        Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace,
+        Ranged, SlotKey, Task, Tuple, Way,
     },
     pins, syscall,
 };
@@ -63,6 +63,7 @@ maps! {
     proven: Hash<u32, u32>,
     pace: Array<MapData, Pace>,
     own: Hash<Address, u32>,
+    floating: Hash<Address, Floating>,
     peers: Hash<u32, u32>,
     ways: Hash<u32, Way>,
     labels: Hash<u32, u32>,

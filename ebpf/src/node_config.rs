@@ -36,6 +36,8 @@ pub struct NodeConfig {
     pub gate: Option<GateLinks>,
     /// The node's own addresses, including those of its overlay.
     pub own: BTreeSet<IpAddr>,
+    /// The cluster's floating addresses.
+    pub floating: BTreeMap<IpAddr, FloatingAddress>,
     /// The own address on which the DNS server answers, besides the gateways.
     pub resolver: Option<Ipv4Addr>,
     /// The root cgroup, for the programs on sockets ([`crate::cgroup2_root`]). Without it, processes of the node are
@@ -51,6 +53,17 @@ pub struct NodeConfig {
     /// The tasks of this node on these networks, by IPv4 address. Their IPv6 addresses follow from these
     /// ([`portolan_model::ipv6_of`]).
     pub tasks: BTreeMap<Ipv4Addr, TaskLink>,
+}
+
+/// A floating address, as the programs need to know it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FloatingAddress {
+    /// The label of a node that holds it. A task's repeated packets go there.
+    pub holder: Option<Ipv4Addr>,
+    /// True if clients' packets may arrive at this node, also while it does not have the address.
+    pub answers: bool,
+    /// True if only the ports that name the address answer there.
+    pub is_exclusive: bool,
 }
 
 /// The translation between the labels by which flows know other nodes, and the addresses of VXLAN packets.

@@ -27,6 +27,9 @@ tests:
       - {series: 'portolan_fast_path_flow_table_max_entries{instance="n2", table="opening"}', values: '1000x60'}
       - {series: 'portolan_overlay_programming_errors_total{instance="n2"}', values: '4x60'}
       - {series: 'portolan_overlay_dropped_packets_total{instance="n2", reason="misdirected"}', values: '0+30x60'}
+      - {series: 'portolan_address_holders{instance="n2", address="192.0.2.100", mode="arp"}', values: '1x60'}
+      - {series: 'portolan_address_problems{instance="n2", address="192.0.2.100"}', values: '0x60'}
+      - {series: 'portolan_address_last_move_timestamp_seconds{instance="n2", address="192.0.2.100", holder="n2", reason="drain"}', values: '2900x60'}
       - {series: 'portolan_tunnel_peers{instance="n2", state="connected"}', values: '2x60'}
       - {series: 'portolan_tunnel_peers{instance="n2", state="unreachable"}', values: '0x60'}
       - {series: 'portolan_gossip_lost_pings_total{instance="n2", member="n3"}', values: '0+1x60'}
@@ -53,6 +56,8 @@ tests:
       - {series: 'portolan_fast_path_flow_table_max_entries{instance="n1", table="flows"}', values: '1000x60'}
       - {series: 'portolan_overlay_programming_errors_total{instance="n1"}', values: '0+1x60'}
       - {series: 'portolan_overlay_dropped_packets_total{instance="n1", reason="non_member"}', values: '0+600x60'}
+      - {series: 'portolan_address_holders{instance="n1", address="192.0.2.100", mode="arp"}', values: '0x60'}
+      - {series: 'portolan_address_last_move_timestamp_seconds{instance="n1", address="192.0.2.101", holder="n2", reason="silent"}', values: '2900x60'}
       - {series: 'portolan_tunnel_peers{instance="n1", state="unreachable"}', values: '1x60'}
       - {series: 'portolan_gossip_lost_pings_total{instance="n1", member="n3"}', values: '0+25x60'}
       - {series: 'portolan_gossip_round_trip_seconds_count{instance="n1", member="n3"}', values: '0+75x60'}
@@ -90,5 +95,7 @@ tests:
           - {labels: '{alertname="PortolanOverlayErrors"}', value: 1}
           - {labels: '{alertname="PortolanOverlayDrops"}', value: 1}
           - {labels: '{alertname="PortolanTunnelDown"}', value: 1}
+          - {labels: '{alertname="PortolanAddressNotHeld"}', value: 1}
+          - {labels: '{alertname="PortolanAddressMoved"}', value: 1}
           - {labels: '{alertname="PortolanPingsLost"}', value: 1}
           - {labels: '{alertname="PortolanDnsErrors"}', value: 1}

@@ -99,6 +99,7 @@ fn node(n: u8) -> [Record; 2] {
         unserved: Vec::new(),
         local: None,
         encryption: None,
+        zone: None,
     };
     let attach = NodeSlices {
         network: INGRESS_NETWORK.parse().unwrap(),

@@ -118,6 +118,7 @@ impl EbpfPlane {
                 name: read_text(&label.name),
                 node: NodeId::from_bytes(label.node),
                 local: label.local != 0,
+                far: false,
                 ip: read_address(at.ip),
                 ipv6: (at.ip6 != Address::default()).then(|| at.ip6.into()),
                 port: u16::from_be_bytes(at.port),

@@ -55,6 +55,9 @@ impl Choice {
         if spec.policy.local_first && candidates.iter().any(|backend| backend.local) {
             candidates.retain(|backend| backend.local);
         }
+        if candidates.iter().any(|backend| !backend.far) {
+            candidates.retain(|backend| !backend.far);
+        }
         let beyond_reach = candidates.iter().filter(|backend| !is_reached(backend));
         let beyond_reach: Vec<TaskId> = beyond_reach.map(|backend| backend.task.clone()).collect();
         let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));

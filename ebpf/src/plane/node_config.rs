@@ -15,9 +15,10 @@ use crate::{
     EbpfError, NodeConfig, Ways,
     error::Doing,
     layout::{
-        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_STRICT, FLOW_TASK, Host, MAX_NETWORKS,
-        Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER,
-        WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
+        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_STRICT, FLOATING_ANSWERS,
+        FLOATING_EXCLUSIVE, FLOW_TASK, Floating, Host, MAX_NETWORKS, Network, OWN, OWN_RESOLVER,
+        PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER, WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way,
+        address, array, host_order,
     },
     maps::fill,
     netdev,
@@ -67,6 +68,12 @@ impl EbpfPlane {
             own.map(|ip| (address(*ip), if resolvers.contains(ip) { OWN_RESOLVER } else { OWN }));
         let own = own.collect();
         fill(&mut self.maps.own, &own, "own addresses")?;
+        let floating = node_config.floating.iter().map(|(ip, it)| {
+            let flags =
+                bit(it.answers, FLOATING_ANSWERS) | bit(it.is_exclusive, FLOATING_EXCLUSIVE);
+            (address(*ip), Floating { holder: it.holder.map_or(0, host_order), flags })
+        });
+        fill(&mut self.maps.floating, &floating.collect(), "floating addresses")?;
         let cards = node_config.cards.iter();
         let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
@@ -100,7 +107,6 @@ impl EbpfPlane {
     /// Writes the ways to other nodes. Between the steps, no packet leaves in clear text that must not, and none is
     /// dropped that may leave.
     fn write_ways(&mut self, ways: &Ways) -> Result<(), OpError> {
-        let bit = |is_set: bool, bit: u32| if is_set { bit } else { 0 };
         let differ = ways.sends_only_encrypted || !ways.to.is_empty() || !ways.from.is_empty();
         let bits = bit(differ, WAYS_DIFFER)
             | bit(ways.sends_only_encrypted, WAYS_SEND_ENCRYPTED)
@@ -279,6 +285,10 @@ impl EbpfPlane {
         let network = self.node_config.networks.get(name)?;
         self.places.get(&network.vni).copied()
     }
+}
+
+const fn bit(is_set: bool, bit: u32) -> u32 {
+    if is_set { bit } else { 0 }
 }
 
 /// Returns the value of a link in the map `cards`.

@@ -43,6 +43,9 @@ const REST: Duration = Duration::from_millis(90);
 /// another one with the same addresses and ports (`TIME_WAIT`).
 const LINGER: u64 = 60_000 * MS;
 
+/// The silence in ns after which the flow of a floating address is left to the address's new node.
+const FLOATED_AWAY: u64 = 10_000 * MS;
+
 /// The result of a sweep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Swept {
@@ -215,6 +218,8 @@ impl EbpfPlane {
     ) {
         let current = self.is_current(known, flow);
         match (Life::of(flow, current, now), tuple.proto) {
+            // If the address came back, the client's port might belong to another connection by then.
+            (Life::Live, _) if self.has_floated_away(tuple, flow, now) => self.forget(tuple, flow),
             (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(0), now) => {
                 let place = (flow.backend, flow.generation);
                 *self.sweep.counting.entry(place).or_default() += 1;
@@ -246,6 +251,14 @@ impl EbpfPlane {
     fn has_moved(&self, tuple: &Tuple, flow: &Flow) -> bool {
         let dialled = read_end(tuple.daddr, tuple.dport).ip();
         flow.macs == [0; 12] && !self.node_config.own.contains(&dialled)
+    }
+
+    /// Returns true if a flow's packets have stopped because its floating address has moved.
+    fn has_floated_away(&self, tuple: &Tuple, flow: &Flow, now: u64) -> bool {
+        let dialled = read_end(tuple.daddr, tuple.dport).ip();
+        self.node_config.floating.contains_key(&dialled)
+            && self.has_moved(tuple, flow)
+            && now.saturating_sub(flow.seen) > FLOATED_AWAY
     }
 
     /// Resets a connection at both ends. Returns the number of ends that could not be told.

@@ -161,6 +161,7 @@ impl Cluster {
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,
+                zone: None,
             };
             world.nodes.insert(id(at + 1), Arc::new(record));
             let prefix = format!("10.208.{}.0/24", at + 1).parse()?;
@@ -292,6 +293,7 @@ pub(crate) fn spec(
             ipv6: Some(ipv6_of(claims::ingress_network().vni, ip)),
             node: id(*at),
             local: *at == n,
+            far: false,
             ..backend.clone()
         };
     }

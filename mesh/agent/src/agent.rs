@@ -37,7 +37,7 @@ use crate::{
     reload::{self, Inheritance},
 };
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
-use kernel::{docker_vips, fast_path, firewall, overlay, planes};
+use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
 use monitor::{
     askers,
     history::{self, History},
@@ -144,7 +144,9 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     };
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
     let (docker_watcher, docker) = docker::watcher(&config, state.images.clone()).unzip();
+    let (keeper, floating) = floating::Keeper::new(Arc::clone(&config), &state.address_parts)?;
     let mut node = Node::new(identity, state)
+        .with_zone(config.zone.clone())
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())
         .with_peers(peers::ranges())
@@ -174,6 +176,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         snapshots: snapshot_sender,
         docker: docker.clone(),
         silence: silence.clone(),
+        address_parts: floating.parts.clone(),
         reasons: reason_sender,
         beat: beat_sender,
     };
@@ -197,6 +200,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         reasons,
         overlay: overlay.clone(),
         plane: plane.clone(),
+        floating,
         dns: Arc::clone(&dns),
         commands,
         leave,
@@ -256,6 +260,13 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         identities.follow(gossip.clone(), calls, shared.docker.clone(), ends.clone()),
     );
     parts.add("the runner", runner.run());
+    parts.add("the floating addresses", {
+        let shared = shared.clone();
+        let readiness = Box::new(move || serve::readiness::readiness(&shared));
+        let sources =
+            floating::Sources { snapshots: snapshots.clone(), members: gossip.view(), readiness };
+        keeper.run(sources, ends.clone())
+    });
     parts.add("the admin API", admin::serve(shared.clone(), admin, ends.clone()));
     parts.add("the HTTP server", http::serve(shared.clone(), pages, ends.clone()));
     let (dns_ended, mut dns_sockets) = oneshot::channel();

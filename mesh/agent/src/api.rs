@@ -18,6 +18,8 @@
 //! | GET `/v1/trace?client=C&frontend=F` | | one [`TraceLine`] on each line, and empty lines, until one side closes the connection; see [`TraceClient`], [`TraceFrontend`] |
 //! | GET `/v1/explain?what=W` | | [`Explanation`] of a port, a service or a client |
 //! | GET, POST `/v1/encryption` | [`SwitchEncryption`] | [`EncryptionReport`], when all nodes have switched |
+//! | GET `/v1/addresses` | | a list of [`AddressRow`] |
+//! | POST `/v1/addresses`, DELETE `/v1/addresses/{address}` | [`AddAddress`] | [`AddressRow`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/netcheck` | | a list of [`PeerRow`] |
 //! | GET `/v1/join` | | [`Joining`] |
@@ -31,6 +33,7 @@
 //!
 //! An error has a status of 400 or above and an [`ErrorBody`].
 
+mod addresses;
 mod diagnosis;
 mod encryption;
 mod identity;
@@ -45,6 +48,7 @@ use serde::{Deserialize, Serialize};
 
 pub use portolan_provider::TaskLocator;
 
+pub use addresses::{AddAddress, AddressMove, AddressRow};
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };
@@ -219,6 +223,9 @@ pub struct NodeRow {
     /// The availability in the Swarm: `active`, `pause` or `drain`. Only managers know it.
     #[serde(default)]
     pub availability: String,
+    /// The node's zone, or empty if it has none.
+    #[serde(default)]
+    pub zone: String,
 }
 
 /// A network.

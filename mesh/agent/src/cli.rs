@@ -2,6 +2,7 @@
 //!
 //! Exit codes: 0 success, 1 failure or refusal, 2 wrong input, 3 no agent at the socket.
 
+mod addresses;
 mod args;
 mod ask;
 mod check;

@@ -45,6 +45,8 @@ pub struct Config {
     pub advertise: IpAddr,
     /// The address at which other nodes reach this one instead, because a router translates it into `advertise`.
     pub public_address: Option<IpAddr>,
+    /// The node's zone. It wins over the node's label in a Swarm.
+    pub zone: Option<String>,
     /// The UDP and TCP port of gossip. Other nodes expect the same port, unless their `join` names
     /// another one.
     pub gossip_port: u16,
@@ -77,6 +79,8 @@ pub struct Config {
     /// The subnet of the ingress network, if this node is the first of a cluster. With `None` the
     /// agent chooses one that no node uses. An existing cluster keeps its subnet.
     pub ingress_subnet: Option<Ipv4Network>,
+    /// The program that leads a floating address to this node, where ARP does not.
+    pub address_command: Option<PathBuf>,
     /// Stack files to apply at the start, in order.
     pub stacks: Vec<PathBuf>,
     /// The Docker engine to follow, if any.

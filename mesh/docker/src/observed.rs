@@ -166,10 +166,19 @@ pub struct SwarmNode {
     pub role: String,
     /// `active`, `pause` or `drain`.
     pub availability: String,
+    /// The value of the node's label `zone`.
+    pub zone: Option<String>,
     /// True if the node's engine is connected to the Swarm.
     pub ready: bool,
     /// The time at which the node joined, in Unix milliseconds.
     pub created_ms: u64,
+}
+
+impl SwarmNode {
+    /// Returns true if the agent with this name and address runs on the node.
+    pub fn is(&self, name: &str, address: IpAddr) -> bool {
+        self.address == Some(address) || self.name == name
+    }
 }
 
 /// A network of the engine.

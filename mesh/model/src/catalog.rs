@@ -1,5 +1,6 @@
 //! The catalog: the records of all nodes as received. It merges them into a [`Snapshot`].
 
+mod floating;
 mod merge;
 
 use std::{
@@ -8,8 +9,8 @@ use std::{
 };
 
 use crate::{
-    Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Reach, Record, RecordKey, Service,
-    Snapshot, Task, TaskId, TaskView,
+    Floating, Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Placement, Reach, Record,
+    RecordKey, Service, Snapshot, Task, TaskId, TaskView,
 };
 
 /// The number of changed tasks above which a full merge is faster than looking up each task at
@@ -50,6 +51,8 @@ enum Held {
     NodeSlices(NodeSlices),
     Service(Arc<Service>),
     Task(Arc<Task>),
+    Floating(Box<Floating>),
+    Placement(Arc<Placement>),
     Repeat,
 }
 
@@ -61,6 +64,8 @@ impl From<Record> for Held {
             Record::NodeSlices(attach) => Self::NodeSlices(attach),
             Record::Service(service) => Self::Service(Arc::new(service)),
             Record::Task(task) => Self::Task(Arc::new(task)),
+            Record::Floating(floating) => Self::Floating(Box::new(floating)),
+            Record::Placement(placement) => Self::Placement(Arc::new(placement)),
             Record::Repeat(_) => Self::Repeat,
         }
     }

@@ -10,9 +10,11 @@ mod causes;
 mod cbor;
 pub mod claims;
 mod encryption;
+mod floating;
 mod id;
 mod ipv6;
 mod link;
+mod placement;
 mod port;
 mod ranges;
 mod record;
@@ -24,9 +26,14 @@ mod standing;
 pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
+pub use floating::{
+    AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,
+    Candidate, Claim, Fitness, Floating, MAX_ADDRESSES, ServiceAddresses, parse_floating,
+};
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};
 pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};
+pub use placement::Placement;
 pub use port::{PortHolders, Protocol, PublishMode, PublishedPort};
 pub use ranges::private_ranges;
 pub use record::{

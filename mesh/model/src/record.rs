@@ -11,7 +11,9 @@ use ipnetwork::Ipv4Network;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Encryption, NetworkName, Protocol, Service, ServiceId, TaskId, cbor};
+use crate::{
+    Encryption, Floating, NetworkName, Placement, Protocol, Service, ServiceId, TaskId, cbor,
+};
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
 /// datagram.
@@ -141,6 +143,10 @@ pub struct Node {
     #[n(11)]
     #[serde(default)]
     pub encryption: Option<Encryption>,
+    /// The zone in the node's configuration.
+    #[n(12)]
+    #[serde(default)]
+    pub zone: Option<String>,
 }
 
 impl Node {
@@ -349,6 +355,10 @@ pub enum RecordKey {
     Service(ServiceId),
     /// A task.
     Task(TaskId),
+    /// A floating address.
+    Floating(IpAddr),
+    /// The settings of the Swarm's node with this name.
+    Placement(String),
     /// A note that the owner only repeats another node's declaration, which has this key.
     Repeat(Box<Self>),
 }
@@ -362,6 +372,8 @@ impl RecordKey {
                 key.insert(0, b'r');
                 return key;
             }
+            Self::Floating(ip) => return format!("f{ip}").into_bytes(),
+            Self::Placement(node) => (b'p', node.as_str()),
             Self::Node => (b'n', ""),
             Self::Network(name) => (b'w', name.as_str()),
             Self::NodeSlices(name) => (b'a', name.as_str()),
@@ -389,6 +401,8 @@ impl RecordKey {
             b'a' => Self::NodeSlices(parse(name)?),
             b's' => Self::Service(parse(name)?),
             b't' => Self::Task(parse(name)?),
+            b'f' => Self::Floating(parse(name)?),
+            b'p' => Self::Placement(name.to_owned()),
             // Reject a repeat of a repeat, so that the nesting of keys has a limit.
             b'r' if !name.starts_with('r') => match Self::decode(name.as_bytes())? {
                 Some(key) => Self::Repeat(Box::new(key)),
@@ -399,8 +413,8 @@ impl RecordKey {
     }
 }
 
-fn parse<T: FromStr<Err = crate::NameError>>(name: &str) -> Result<T, DecodeError> {
-    name.parse().map_err(|e: crate::NameError| DecodeError::Key(e.to_string()))
+fn parse<T: FromStr<Err: fmt::Display>>(name: &str) -> Result<T, DecodeError> {
+    name.parse().map_err(|e: T::Err| DecodeError::Key(e.to_string()))
 }
 
 /// One record.
@@ -416,6 +430,10 @@ pub enum Record {
     Service(Service),
     /// A task.
     Task(Task),
+    /// A floating address.
+    Floating(Floating),
+    /// The settings of a node in its Swarm.
+    Placement(Placement),
     /// A note that the owner only repeats the declaration with this key, which other nodes have
     /// made.
     ///
@@ -433,6 +451,8 @@ impl Record {
             Self::NodeSlices(attach) => RecordKey::NodeSlices(attach.network.clone()),
             Self::Service(service) => RecordKey::Service(service.id.clone()),
             Self::Task(task) => RecordKey::Task(task.id.clone()),
+            Self::Floating(floating) => RecordKey::Floating(floating.ip),
+            Self::Placement(placement) => RecordKey::Placement(placement.node.clone()),
             Self::Repeat(key) => RecordKey::Repeat(Box::new(key.clone())),
         }
     }
@@ -452,6 +472,8 @@ impl Record {
             Self::NodeSlices(attach) => minicbor::to_vec(attach),
             Self::Service(service) => minicbor::to_vec(service),
             Self::Task(task) => minicbor::to_vec(task),
+            Self::Floating(floating) => minicbor::to_vec(floating),
+            Self::Placement(placement) => minicbor::to_vec(placement),
             Self::Repeat(_) => minicbor::to_vec(()),
         }
         .expect("encoding to memory");
@@ -472,6 +494,8 @@ impl Record {
             RecordKey::NodeSlices(_) => Self::NodeSlices(minicbor::decode(value)?),
             RecordKey::Service(_) => Self::Service(minicbor::decode(value)?),
             RecordKey::Task(_) => Self::Task(minicbor::decode(value)?),
+            RecordKey::Floating(_) => Self::Floating(minicbor::decode(value)?),
+            RecordKey::Placement(_) => Self::Placement(minicbor::decode(value)?),
             RecordKey::Repeat(key) => Self::Repeat((**key).clone()),
         };
         if record.key() == *key {

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{DockerAddress, NetworkName, PublishedPort, ServiceId};
+use crate::{DockerAddress, NetworkName, PublishedPort, ServiceAddresses, ServiceId};
 
 /// The addresses to which the name of a service resolves.
 #[derive(
@@ -238,6 +238,15 @@ pub struct Service {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub proxy_every_datagram: bool,
+    /// The floating addresses that exist as long as the service does.
+    #[n(23)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating: Option<ServiceAddresses>,
+    /// True if the node that a flow enters prefers the tasks in its zone while there are any.
+    #[n(24)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub zone_first: bool,
 }
 
 impl Service {
@@ -278,6 +287,8 @@ impl Service {
             docker_vips: Vec::new(),
             node_timeout_ms: None,
             proxy_every_datagram: false,
+            floating: None,
+            zone_first: false,
         }
     }
 

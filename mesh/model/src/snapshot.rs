@@ -12,8 +12,8 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use crate::{
-    Endpoint, Network, NetworkName, Node, NodeId, PublishedPort, Service, ServiceId, Slice,
-    Standing, Task, TaskId, TaskState,
+    AddressView, Endpoint, Network, NetworkName, Node, NodeId, Placement, PublishedPort, Service,
+    ServiceId, Slice, Standing, Task, TaskId, TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -132,6 +132,10 @@ pub struct Snapshot {
     pub removed_networks: BTreeMap<NetworkName, Arc<Network>>,
     /// All claimed slices, including those of absent nodes. New claims avoid all of them.
     pub claimed: BTreeMap<NetworkName, Vec<(NodeId, Slice)>>,
+    /// The floating addresses, including removed ones whose records nodes still publish.
+    pub addresses: BTreeMap<IpAddr, AddressView>,
+    /// The settings of the nodes that have a zone in their Swarm, or are drained there.
+    pub placements: BTreeMap<NodeId, Arc<Placement>>,
 }
 
 impl Snapshot {
@@ -149,6 +153,8 @@ impl Snapshot {
             removed_services: OrdMap::new(),
             removed_networks: BTreeMap::new(),
             claimed: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+            placements: BTreeMap::new(),
         }
     }
 

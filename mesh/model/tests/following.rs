@@ -73,6 +73,7 @@ fn node() -> impl Strategy<Value = Record> {
             unserved: Vec::new(),
             local: None,
             encryption: None,
+            zone: None,
         })
     })
 }

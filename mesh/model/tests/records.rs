@@ -32,6 +32,7 @@ fn node(name: &str, state: NodeState) -> Record {
         unserved: Vec::new(),
         local: None,
         encryption: None,
+        zone: None,
     })
 }
 

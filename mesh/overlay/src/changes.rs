@@ -8,7 +8,7 @@ use std::{
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
-use crate::nft;
+use crate::{netlink::is_renewal, nft};
 
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
 /// `forwarding` (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
@@ -31,15 +31,15 @@ impl Changes {
         Ok(Self(socket))
     }
 
-    /// Discards all changes so far. Returns true if there were any.
+    /// Discards all changes so far. Returns true if there were any, apart from renewals of floating addresses.
     pub fn clear(&self) -> bool {
         let mut buffer = Vec::with_capacity(4096);
         let mut any = false;
         // `WouldBlock` means that no change is left. After any other error changes were lost, so read on.
         while !self.0.recv(&mut buffer, 0).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
         {
+            any |= !is_renewal(&buffer);
             buffer.clear();
-            any = true;
         }
         any
     }

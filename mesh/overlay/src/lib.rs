@@ -28,6 +28,7 @@ mod config;
 mod connections;
 mod desired;
 mod error;
+mod floating;
 mod gate;
 mod inside;
 mod ipsec;
@@ -69,6 +70,7 @@ pub use crate::{
     config::{Config, DEFAULT_PORT, VipSockets},
     connections::abort_connections,
     error::{Failure, OverlayError},
+    floating::{Leases, Misfit, Neighbours, Place},
     left::LeftLink,
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::NetlinkError,
@@ -94,6 +96,7 @@ use crate::{
     netlink::{Address, Link, Netlink},
     packet_filter::{
         PacketFilter,
+        exclusive::Exclusive,
         rules::{Open, Rules},
         senders,
         tunnel::TunnelRules,
@@ -229,7 +232,8 @@ impl Overlay {
         // Program the filter before the networks, so that none is unprotected for a moment.
         let mut rules = self.filter_rules(vnis);
         rules.members.extend(&desired.members);
-        rules.lasting = desired::lasting_flows(snapshot);
+        (rules.lasting, rules.exclusive) =
+            (desired::lasting_flows(snapshot), Exclusive::of(snapshot));
         let processes = desired.networks.values().flat_map(|network| &network.processes);
         rules.open.processes.extend(processes);
         let rules = rules.sparing(&underlay.addresses);
@@ -398,7 +402,7 @@ impl Overlay {
     /// # Errors
     /// Returns all errors. Everything else is removed.
     pub fn clean(&mut self) -> Result<(), Vec<OverlayError>> {
-        let mut errors = Vec::new();
+        let mut errors = Vec::from_iter(floating::clean(self.config.underlay).err());
         match self.dump() {
             Ok((links, addresses)) => {
                 for link in links.iter().filter(|link| names::is_host_end(&link.name)) {
@@ -463,6 +467,7 @@ impl Overlay {
             networks: known().map(|(vni, network)| (vni, network.subnets().collect())).collect(),
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
+            exclusive: Exclusive::default(),
             resolver_port: self.config.resolver_port,
             vip_sockets: self.config.vip_sockets,
             bridge_filters: self.filter.has_bridge_filters(),

@@ -4,6 +4,7 @@
 //! once, so this module is not asynchronous. An asynchronous client would only add a runtime to the thread.
 
 mod address;
+mod lease;
 mod link;
 mod namespace;
 mod neighbour;
@@ -24,6 +25,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rustix::io::Errno;
 
 pub(crate) use address::Address;
+pub(crate) use lease::is_renewal;
 pub(crate) use link::{Framing, Kind, Link, NewLink, Peer};
 pub(crate) use neighbour::Neighbour;
 pub(crate) use raw::{ACK, DUMP, exchange};

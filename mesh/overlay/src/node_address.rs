@@ -46,8 +46,8 @@ pub(crate) fn ensure(
     Ok(())
 }
 
-/// Returns the addresses at which other machines may reach this one, each with the name of its link. Leaves out those of
-/// the overlay, and of bridges to which only containers and virtual machines are connected. Addresses without a subnet
+/// Returns the addresses at which other machines may reach this one, each with the name of its link. Leaves out floating
+/// ones, those of the overlay, and those of bridges with only containers and virtual machines. Addresses without a subnet
 /// come last, because programs such as keepalived move them between machines.
 ///
 /// # Errors
@@ -55,7 +55,9 @@ pub(crate) fn ensure(
 pub fn outside_addresses() -> Result<Vec<(String, IpAddr)>, NetlinkError> {
     let mut netlink = Netlink::open()?;
     let links = netlink.links()?;
-    Ok(outside(&links, &netlink.addresses()?))
+    let (leases, mut addresses) = (netlink.leases()?, netlink.addresses()?);
+    addresses.retain(|address| !leases.contains(address));
+    Ok(outside(&links, &addresses))
 }
 
 /// Does the same with a dump of links and addresses.
@@ -121,6 +123,7 @@ mod tests {
             mtu: 1500,
             mac: None,
             up: true,
+            has_carrier: true,
             group: 0,
             master,
             alias: None,

@@ -4,6 +4,7 @@
 //! link they come through. The `nft` program changes it in one transaction, and only if the rules differ.
 
 mod exceptions;
+pub(crate) mod exclusive;
 mod mask;
 pub(crate) mod rules;
 pub(crate) mod senders;

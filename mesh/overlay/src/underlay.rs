@@ -150,6 +150,7 @@ mod tests {
             mtu,
             mac: None,
             up: true,
+            has_carrier: true,
             group: 0,
             master: None,
             alias: None,

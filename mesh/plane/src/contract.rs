@@ -27,6 +27,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
                 name: format!("service-{port}.{ip}"),
                 node: NodeId::of_name("n1"),
                 local: true,
+                far: false,
                 ip: (*ip).into(),
                 ipv6: None,
                 port: 80,

@@ -163,6 +163,7 @@ fn backends<'a>(
                 name: snapshot.task_name(&task.task),
                 node: task.node,
                 local: task.node == snapshot.me,
+                far: view.service.zone_first && snapshot.is_in_other_zone(&task.node),
                 ip: endpoint.ip,
                 ipv6: ipv6(snapshot, view, task, endpoint),
                 port,

@@ -54,7 +54,11 @@ impl DesiredCache {
     /// Applies a new snapshot.
     pub(crate) fn update(&mut self, snapshot: &Arc<Snapshot>) {
         let changed = match self.last.replace(Arc::clone(snapshot)) {
-            Some(before) if before.me == snapshot.me && before.networks == snapshot.networks => {
+            Some(before)
+                if before.me == snapshot.me
+                    && before.networks == snapshot.networks
+                    && before.has_zones_of(snapshot) =>
+            {
                 changed(&before, snapshot)
             }
             _ => {
@@ -123,7 +127,7 @@ pub(crate) fn verdict(firewall: &Firewall, frontend: &Frontend) -> Option<Arc<Ve
     outside.then(|| firewall.verdict(frontend.protocol, frontend.port))
 }
 
-/// Returns the services whose frontends may differ between two snapshots. The snapshots must have the same networks.
+/// Returns the services whose frontends may differ between two snapshots. The snapshots must have the same networks and zones.
 fn changed(before: &Snapshot, after: &Snapshot) -> BTreeSet<ServiceId> {
     let services = before.services.diff(&after.services);
     let services = services.filter_map(|item| match item {

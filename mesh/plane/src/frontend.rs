@@ -77,6 +77,10 @@ pub struct Backend {
     pub node: NodeId,
     /// True if the task is on this node.
     pub local: bool,
+    /// True if the service prefers this node's zone, and the task is not in it. It gets new flows only if no other
+    /// backend does.
+    #[serde(default)]
+    pub far: bool,
     /// The task's address.
     pub ip: IpAddr,
     /// The task's IPv6 address for IPv6 clients from outside. If there is none, the relay connects these clients to

@@ -62,6 +62,10 @@ impl<'a> At<'a> {
         matches!(self.node.value, Value::Null)
     }
 
+    pub(crate) fn is_list(&self) -> bool {
+        matches!(self.node.value, Value::List(_))
+    }
+
     pub(crate) fn is_map(&self) -> bool {
         matches!(self.node.value, Value::Map(_))
     }

@@ -11,7 +11,7 @@ use crate::{
     cursor::{At, Field, instead},
     diagnostic::{Diagnostic, Report},
     port::parse_port,
-    stack::{options, service},
+    stack::{floating, options, service},
     yaml::{Key, Node, Value},
 };
 
@@ -37,7 +37,7 @@ pub fn label_names() -> impl Iterator<Item = &'static str> {
 /// The labels that only describe a single task.
 const OF_THE_TASK: &[&str] = &["enable", "image_labels", "service", "slot", "weight"];
 /// The labels that contain several values, separated by commas.
-const LISTS: &[&str] = &["allow", "networks", "publish"];
+const LISTS: &[&str] = &["address", "address_nodes", "allow", "networks", "publish"];
 
 /// The maximum number of ports. It is limited because each port is compared with all others.
 const MAX_PORTS: usize = 256;
@@ -148,6 +148,7 @@ fn read_options(at: &At<'_>, service: &mut Service) {
             field.error("unknown label", instead(field.name, &known, "use"));
         }
     }
+    floating::finish(at, service);
 }
 
 fn publish(at: &At<'_>, service: &mut Service) {

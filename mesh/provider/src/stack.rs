@@ -2,6 +2,7 @@
 
 mod context;
 mod extends;
+pub(crate) mod floating;
 mod network;
 pub(crate) mod options;
 pub(crate) mod service;

@@ -1,7 +1,7 @@
 //! A frontend that the relay serves, with its backends and counters.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
     net::IpAddr,
     sync::{
@@ -328,11 +328,9 @@ const fn identity(backend: &Backend) -> (&TaskId, IpAddr, u16) {
 }
 
 fn tiers(spec: &FrontendSpec) -> Vec<Tier> {
-    if spec.policy.local_first {
-        vec![Tier::of(spec, |backend| backend.local), Tier::of(spec, |backend| !backend.local)]
-    } else {
-        vec![Tier::of(spec, |_| true)]
-    }
+    let distance = |backend: &Backend| (!(spec.policy.local_first && backend.local), backend.far);
+    let distances: BTreeSet<_> = spec.backends.iter().map(distance).collect();
+    distances.into_iter().map(|tier| Tier::of(spec, |backend| distance(backend) == tier)).collect()
 }
 
 impl Tier {

@@ -12,6 +12,7 @@
 
 pub mod answers;
 mod cluster;
+pub mod floating;
 pub mod installation;
 pub mod internet;
 mod kernel;

@@ -32,6 +32,35 @@ fn a_connection_that_only_its_task_knows_goes_on() {
     });
 }
 
+/// The tasks are on another node, and then all on this one.
+#[test]
+fn a_connection_to_a_large_service_goes_on() {
+    on_rig(|rig| {
+        let tasks: Vec<End> = (0..600_u16)
+            .map(|n| ([10, 208, 16 + (n / 200) as u8, 2 + (n % 200) as u8], 80))
+            .collect();
+        let links = tasks.iter().map(|(ip, _)| ((*ip).into(), task_link(ingress(), "lo", 1)));
+        rig.configure(|config| config.tasks.extend(links));
+        for (first_port, is_local) in [(1, false), (1001, true)] {
+            let mut served = spec(Protocol::Tcp, &tasks);
+            for backend in served.backends.iter_mut().filter(|_| is_local) {
+                (backend.local, backend.node) = (true, NodeId::of_name("n1"));
+            }
+            rig.upsert(&served);
+            let begun: Vec<(u16, End)> =
+                (first_port..first_port + 600).map(|port| (port, rig.open(port))).collect();
+            for (port, task) in begun.into_iter().step_by(41) {
+                let client = (CLIENT.0, port);
+                rig.plane.maps.pace.set(0, Pace { calm: u32::MAX, ..Pace::default() }, 0).unwrap();
+                rig.forget(client, FRONTEND, 6);
+                assert_eq!(rig.send(client, ACK), task);
+                rig.reply(task, client, ACK, b"reply");
+                assert!(rig.flow(client, FRONTEND, 6).is_some(), "the node does not learn it");
+            }
+        }
+    });
+}
+
 #[test]
 fn a_task_that_gets_no_new_connections_keeps_its_own() {
     on_rig(|rig| {
@@ -139,8 +168,9 @@ fn an_idle_connection_is_not_reset_if_it_may_go_on_elsewhere() {
 /// A client that only receives data has nothing to repeat. So it would never send a packet to the address's new node.
 #[test]
 fn a_task_answers_directly_if_the_clients_node_is_gone() {
-    only(V4, |rig| {
+    on_rig(|rig| {
         route_to_client();
+        rig.configure(|config| config.main_link = Some("lo".into()));
         rig.serve(Protocol::Tcp, &[REMOTE]);
         rig.connect(CLIENT.1);
         let repeat = |rig: &mut Rig| {
@@ -156,6 +186,23 @@ fn a_task_answers_directly_if_the_clients_node_is_gone() {
         rig.configure(|config| config.away = [FRONTEND.0.into()].into());
         let direct = [repeat(rig), repeat(rig), repeat(rig), repeat(rig)];
         assert_eq!(direct.iter().filter(|direct| **direct).count(), 2, "{direct:?}");
+    });
+}
+
+#[test]
+fn the_flows_of_a_floating_address_are_forgotten_once_they_pass_another_node() {
+    on_rig(|rig| {
+        rig.serve(Protocol::Tcp, &[REMOTE]);
+        rig.connect(CLIENT.1);
+        let later = sweep::now() + 60_000_000_000;
+        rig.configure(|config| {
+            config.floating.insert(ip_of(FRONTEND.0), crate::FloatingAddress::default())
+        });
+        rig.plane.sweep_at(later).unwrap();
+        assert!(rig.flow(CLIENT, FRONTEND, 6).is_some());
+        rig.configure(|config| config.own.clear());
+        rig.plane.sweep_at(later).unwrap();
+        assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
     });
 }
 

@@ -1,4 +1,4 @@
-//! Everything that changes the kernel: the overlay, the planes and the firewall's exceptions.
+//! Everything that changes the kernel: the overlay, the planes, floating addresses and the firewall's exceptions.
 
 mod bpf_fs;
 mod cgroup;
@@ -6,6 +6,7 @@ pub(super) mod connections;
 pub(super) mod docker_vips;
 pub(super) mod fast_path;
 pub(super) mod firewall;
+pub(super) mod floating;
 pub(super) mod gate;
 pub(super) mod installation;
 pub(super) mod link_changes;

@@ -11,8 +11,10 @@ mod declare;
 mod docker;
 mod driver;
 mod encryption;
+mod floating;
 mod follow;
 pub(super) mod origin;
+mod placement;
 mod recover;
 mod removal;
 mod repeat;
@@ -79,6 +81,7 @@ pub(super) struct Node {
     /// The first published ports at which clients cannot connect to this node.
     unserved: Vec<(Protocol, u16)>,
     own_end: encryption::OwnEnd,
+    zone: Option<String>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// True once the catalog is complete, so that a missing record means a removed one.
@@ -121,6 +124,7 @@ impl Node {
             max_records: u32::MAX,
             unserved: Vec::new(),
             own_end: encryption::OwnEnd::default(),
+            zone: None,
             synced_ms: None,
             settled: false,
             attach,
@@ -228,6 +232,8 @@ impl Node {
             self.settle(now_ms);
             let before = self.state.clone();
             self.follow_encryption(now_ms);
+            self.follow_addresses(now_ms);
+            self.follow_placements();
             self.follow_docker(now_ms);
             self.follow_declarations(now_ms);
             self.trust_unchecked();
@@ -272,6 +278,7 @@ impl Node {
             unserved: self.unserved.clone(),
             local: self.own_end.local,
             encryption: Some(self.encryption_record()),
+            zone: self.zone.clone(),
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })
@@ -288,6 +295,8 @@ impl Node {
             .chain(networks)
             .chain(services)
             .chain(self.repeats())
+            .chain(self.address_records())
+            .chain(self.state.placements.iter().cloned().map(Record::Placement))
             .chain(tasks)
             .collect()
     }

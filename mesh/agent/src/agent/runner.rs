@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    kernel::{overlay::OverlayHandle, planes::PlaneHandle},
+    kernel::{floating::Parts, overlay::OverlayHandle, planes::PlaneHandle},
     monitor::silence::Silence,
     node::{AttachState, Node, state::LocalTask},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
@@ -60,6 +60,7 @@ pub(super) struct Wires {
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
     pub silence: watch::Receiver<Silence>,
+    pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
     pub beat: watch::Sender<()>,
@@ -174,6 +175,7 @@ impl Runner {
                         continue;
                     }
                 }
+                Ok(()) = self.wires.address_parts.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {
                     let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
                     self.done(id, done);
@@ -230,6 +232,7 @@ impl Runner {
         self.node.set_ranges(ranges);
         self.report_unserved();
         self.report_encryption();
+        self.node.set_address_parts(self.wires.address_parts.borrow_and_update().clone());
         self.take_silence();
         self.node.settle_attachments();
         self.node.refresh(super::now_ms());

@@ -6,7 +6,7 @@ pub(super) mod http;
 mod metrics;
 mod packets;
 pub(super) mod questions;
-mod readiness;
+pub(super) mod readiness;
 mod records;
 mod trace;
 mod trial;

@@ -16,6 +16,7 @@ use super::{
     identity::Identities,
     kernel::{
         docker_vips,
+        floating::FloatingHandle,
         overlay::{OverlayHandle, OverlayStatus},
         planes::{PlaneHandle, PlanesStatus},
     },
@@ -37,6 +38,7 @@ pub(super) struct Shared {
     pub reasons: watch::Receiver<Reasons>,
     pub overlay: OverlayHandle,
     pub plane: PlaneHandle,
+    pub floating: FloatingHandle,
     pub dns: Arc<DnsServer>,
     pub commands: mpsc::Sender<Command>,
     /// Asks the agent to leave the cluster and end.
@@ -122,22 +124,26 @@ impl Shared {
     /// serves meanwhile.
     pub(super) fn waiting_for(&self) -> BTreeSet<&'static str> {
         let mut waits = self.starting();
-        let fast = self.plane_status().is_some_and(|planes| planes.fast.serves);
-        if self.config.plane == PlaneChoice::Ebpf && !fast {
+        if self.config.plane == PlaneChoice::Ebpf && !self.has_fast_path() {
             waits.insert("plane: the fast path, which --plane ebpf requires");
         }
         waits
     }
 
+    /// Returns true if this agent's fast path takes packets.
+    pub(super) fn has_fast_path(&self) -> bool {
+        self.plane.status().borrow().as_ref().is_some_and(|planes| planes.fast.serves)
+    }
+
     /// Returns what the agent still waits for before it can serve at all.
     pub(super) fn starting(&self) -> BTreeSet<&'static str> {
         let snapshot = self.snapshot();
-        let programmed = self.overlay_status().programmed;
-        let planes = self.plane_status();
+        let programmed = self.overlay.status().borrow().programmed;
+        let has_planes = self.plane.status().borrow().is_some();
         let waits = [
             ("gossip: the first exchange with a member", snapshot.synced),
             ("overlay: the first setup", programmed),
-            ("plane: the first setup", planes.is_some()),
+            ("plane: the first setup", has_planes),
             ("overlay: a slice of the ingress network", snapshot.own_networks().next().is_some()),
         ];
         waits.into_iter().filter(|(_, done)| !done).map(|(what, _)| what).collect()

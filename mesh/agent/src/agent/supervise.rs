@@ -28,6 +28,10 @@ const GRACE: Duration = Duration::from_secs(5);
 /// some seconds to replace a container, and longer on a slow machine or one with many containers.
 const NEXT: Duration = Duration::from_secs(30);
 
+/// The time that a manager's agent needs to report a drain. A Swarm stops the agent of a drained node as it does for an
+/// upgrade, but the node's floating addresses have to move.
+const DRAIN_NEWS: Duration = Duration::from_secs(1);
+
 /// The way in which the parts ended after the agent was told to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
@@ -94,10 +98,11 @@ impl Parts {
         // Tell systemd before the drain, so that it gives the agent time.
         tell(&[sd_notify::NotifyState::Stopping]);
         tokio::select! {
-            () = drain(&shared) => {}
+            _ = async { tokio::join!(drain(&shared), shared.floating.hand_over()) } => {}
             () = told(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
             ended = self.next() => return Err(ended),
         }
+        shared.floating.release().await;
         tokio::select! {
             () = shared.gossip.leave() => {}
             () = told(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
@@ -133,6 +138,15 @@ impl Parts {
             Ending::Again { .. } => sd_notify::NotifyState::Reloading,
             Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
         }]);
+        if end == Ending::Stayed && shared.floating.holds_any() {
+            if shared.has_fast_path() {
+                tokio::time::sleep(DRAIN_NEWS).await;
+            } else {
+                // Nothing serves the addresses until the next agent starts.
+                shared.floating.hand_over().await;
+            }
+        }
+        shared.floating.keep_for_next_agent().await;
         // Without this, members of the release a160b14 would declare the node and its tasks dead after
         // two or three seconds.
         shared.gossip.pause(NEXT).await;

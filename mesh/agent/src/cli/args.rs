@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use super::{
+    addresses::AddressCommand,
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
@@ -71,6 +72,12 @@ pub(crate) enum Command {
     /// Change the subnet of a network while it is in use
     #[command(subcommand)]
     Network(NetworkCommand),
+    /// List the floating addresses, their holders, and why they last moved
+    #[command(after_help = "Example: portolan addresses")]
+    Addresses(Listing),
+    /// Add or remove a floating address: one address for the whole cluster
+    #[command(subcommand)]
+    Address(AddressCommand),
     /// List the services
     #[command(after_help = "Example: portolan services")]
     Services(Listing),

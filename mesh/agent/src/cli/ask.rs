@@ -9,6 +9,7 @@ use std::{
 use serde::Serialize;
 
 use super::{
+    addresses,
     args::{
         ApplyArgs, Command, Format, KeysArgs, KeysCommand, Listing, LocatorArgs, NetnsArgs,
         NetworkCommand, NodeCommand, TaskCommand,
@@ -132,6 +133,8 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
             show(format, &row, |row| format!("{} is {}\n", row.name, row.state))
         }
+        Command::Addresses(listing) => addresses::list(client, listing).await,
+        Command::Address(command) => addresses::change(client, command).await,
         Command::Encryption(args) => encryption::run(client, args).await,
         Command::Keys(args) => keys(client, args).await,
         Command::Identity(args) => identity::identity(client, args).await,

@@ -11,7 +11,7 @@ const SHOWN: usize = 3;
 
 pub(crate) fn nodes(rows: &[NodeRow]) -> String {
     let mut table =
-        Table::new(["NAME", "ADDRESS", "MEMBERSHIP", "STATE", "TASKS", "VERSION", "ID"]);
+        Table::new(["NAME", "ADDRESS", "MEMBERSHIP", "STATE", "TASKS", "VERSION", "ID", "ZONE"]);
     for row in rows {
         table.row([
             format!("{}{}", row.name, if row.me { " *" } else { "" }),
@@ -21,6 +21,7 @@ pub(crate) fn nodes(rows: &[NodeRow]) -> String {
             row.tasks.to_string(),
             row.version.clone(),
             row.id.chars().take(12).collect(),
+            row.zone.clone(),
         ]);
     }
     table.render()

@@ -19,7 +19,7 @@ use crate::{api::Joining, client::Client};
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.
-const VIEWS: [(&str, &str); 13] = [
+const VIEWS: [(&str, &str); 14] = [
     ("version", "/v1/version"),
     ("config", "/v1/config"),
     ("status", "/v1/status"),
@@ -27,6 +27,7 @@ const VIEWS: [(&str, &str); 13] = [
     ("networks", "/v1/networks"),
     ("services", "/v1/services"),
     ("tasks", "/v1/tasks"),
+    ("addresses", "/v1/addresses"),
     ("flows", "/v1/flows?limit=1000"),
     ("keys", "/v1/keys"),
     ("identity", "/v1/identity"),

@@ -73,6 +73,8 @@ keys! {
         "The address at which other nodes reach this one [default: its only global address, IPv4 first]";
     PublicAddress: "public_address", Text, "IP",
         "The address that a router translates into this node's (1:1 NAT); other nodes dial it instead [default: none]";
+    Zone: "zone", Text, "NAME",
+        "The node's zone, for services that prefer nearby tasks [default: its label zone in a Swarm]";
     GossipPort: "gossip_port", Number, "PORT",
         "UDP and TCP port of gossip [default: 7946, or 7948 next to Docker]";
     Join: "join", List, "HOST[:PORT],...",
@@ -99,6 +101,8 @@ keys! {
         "UDP port of WireGuard, for `portolan encryption on` [default: 7949]";
     IngressSubnet: "ingress_subnet", Text, "IP/BITS",
         "Subnet of the ingress network in a new cluster [default: 10.208.0.0/12, or another that no node uses]";
+    AddressCommand: "address_command", Text, "FILE",
+        "Program that leads a floating address of the mode command to this node; it gets the address and the node's name";
     Stack: "stack", List, "FILE",
         "Stack file to apply at the start; can be repeated";
     Docker: "docker", TextOrSwitch, "PATH",

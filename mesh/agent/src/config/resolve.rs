@@ -103,6 +103,7 @@ impl Reader {
             public_address: self
                 .one(ConfigKey::PublicAddress, None, |text| value::unicast(text).map(Some))
                 .filter(|public| *public != advertise),
+            zone: self.one(ConfigKey::Zone, None, |text| value::name(text).map(Some)),
             gossip_port,
             join: self.join(gossip_port, seeds),
             join_token,
@@ -121,6 +122,8 @@ impl Reader {
             wireguard_port: self.one(ConfigKey::WireguardPort, 7949, value::port),
             ingress_subnet: self
                 .one(ConfigKey::IngressSubnet, None, |text| value::subnet(text).map(Some)),
+            address_command: self
+                .one(ConfigKey::AddressCommand, None, |text| value::absolute(text).map(Some)),
             stacks: self.stacks(machine),
             docker,
             labels: LabelPolicy {

@@ -96,6 +96,8 @@ impl Agent {
             dns_upstream: Vec::new(),
             public_address: None,
             wireguard_port: 7949,
+            zone: None,
+            address_command: None,
             dns_port: 53,
             dns_address: None,
             log_format: LogFormat::Text,

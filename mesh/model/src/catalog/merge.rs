@@ -7,7 +7,7 @@ use std::{
 
 use imbl::OrdMap;
 
-use super::{Held, Owner};
+use super::{Held, Owner, floating};
 use crate::{
     Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach, Service,
     ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
@@ -22,6 +22,7 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
     let mut tasks: Vec<Owned<'_>> = Vec::new();
+    let (mut addresses, mut placements) = (Vec::new(), Vec::new());
     for (&node, owner) in owners {
         let has_left = owner.has_left();
         if !has_left && matches!(owner.reach, Reach::Silent { .. }) {
@@ -49,6 +50,8 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     Declared::add(&mut services, service.id.clone(), by, service);
                 }
                 Held::Task(task) => tasks.push((node, owner, task)),
+                Held::Floating(record) => addresses.push((node, &**record)),
+                Held::Placement(placement) => placements.push((owner.visible, placement)),
                 Held::Repeat => {}
             }
         }
@@ -65,6 +68,13 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
         (task.id.clone(), task_view(*node, owner.reach, task, &snapshot))
     });
     snapshot.tasks = renewed(&last.tasks, views);
+    snapshot.addresses = floating::merge(&addresses, &snapshot);
+    // A manager whose agent is away has missed the changes since.
+    let is_current = placements.iter().any(|(is_visible, _)| *is_visible);
+    placements.retain(|(is_visible, _)| *is_visible == is_current);
+    let placements =
+        placements.into_iter().map(|(_, it)| (NodeId::of_name(&it.node), Arc::clone(it)));
+    snapshot.placements = placements.collect();
     snapshot
 }
 

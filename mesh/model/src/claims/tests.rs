@@ -193,6 +193,7 @@ fn used(ranges: &[&str]) -> Snapshot {
             unserved: Vec::new(),
             local: None,
             encryption: None,
+            zone: None,
         });
         catalog.set_owner(NodeId::of_name(&format!("n{i}")), true, [node]);
     }

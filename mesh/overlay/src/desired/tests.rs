@@ -40,6 +40,7 @@ fn world() -> Snapshot {
             unserved: Vec::new(),
             local: None,
             encryption: None,
+            zone: None,
         };
         world.nodes.insert(id(n), Arc::new(node));
     }

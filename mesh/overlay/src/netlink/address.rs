@@ -10,7 +10,7 @@ use netlink_packet_route::{
 
 use super::{Family, Netlink, NetlinkError};
 
-const NEW_ADDRESS: u16 = 20;
+pub(super) const NEW_ADDRESS: u16 = 20;
 
 /// An address of a link. The kernel adds no route for its prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
-    fn message(&self) -> AddressMessage {
+    pub(super) fn message(&self) -> AddressMessage {
         let mut message = AddressMessage::default();
         message.header.family = Family::of(self.ip).number();
         message.header.prefix_len = self.prefix;
@@ -38,7 +38,7 @@ impl Address {
         message
     }
 
-    fn parse(kind: u16, payload: &[u8]) -> Option<Self> {
+    pub(super) fn parse(kind: u16, payload: &[u8]) -> Option<Self> {
         let message =
             (kind == NEW_ADDRESS).then(|| AddressMessage::parse(payload).ok()).flatten()?;
         let (mut local, mut address) = (None, None);

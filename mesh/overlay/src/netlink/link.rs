@@ -55,6 +55,8 @@ pub(crate) struct Link {
     pub(crate) mtu: u32,
     pub(crate) mac: Option<MacAddress>,
     pub(crate) up: bool,
+    /// True if the link is up and has a signal.
+    pub(crate) has_carrier: bool,
     /// The link's group, a number that packet filters compare faster than a name.
     pub(crate) group: u32,
     /// The index of the bridge, bond or VRF to which the link belongs.
@@ -150,6 +152,7 @@ impl Link {
             mtu: 0,
             mac: None,
             up: message.header.flags.contains(LinkFlags::Up),
+            has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
             group: 0,
             master: None,
             alias: None,

@@ -15,7 +15,7 @@ use netlink_packet_route::{
 
 use super::{Family, Netlink, NetlinkError, PROTOCOL};
 
-const NEW_ROUTE: u16 = 24;
+pub(super) const NEW_ROUTE: u16 = 24;
 
 /// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +169,7 @@ fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Option<u32>)> 
     Some((to, link))
 }
 
-fn address(address: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn address(address: &RouteAddress) -> Option<IpAddr> {
     match *address {
         RouteAddress::Inet(ip) => Some(ip.into()),
         RouteAddress::Inet6(ip) => Some(ip.into()),

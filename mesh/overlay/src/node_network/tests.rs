@@ -12,6 +12,7 @@ fn link(index: u32, name: &str) -> Link {
         mtu: 1500,
         mac: Some(MacAddress([2, 0, 0, 0, 0, index as u8])),
         up: true,
+        has_carrier: true,
         group: 0,
         master: None,
         alias: None,

@@ -61,8 +61,8 @@ use std::{
 use ipnetwork::Ipv4Network;
 
 use super::{
-    FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, mask::AddressMask, remove,
-    tunnel::TunnelRules,
+    FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, exclusive::Exclusive,
+    mask::AddressMask, remove, tunnel::TunnelRules,
 };
 use crate::{
     PROBE_PORT, VipSockets,
@@ -108,6 +108,7 @@ pub(crate) struct Rules {
     pub(crate) elsewhere: BTreeSet<Ipv4Addr>,
     /// The tasks whose UDP flows outlast the set `asked`, by the seconds for which they are remembered.
     pub(crate) lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>>,
+    pub(crate) exclusive: Exclusive,
 }
 
 /// The node's addresses that tasks can reach, by what answers there.
@@ -164,6 +165,7 @@ impl Rules {
         let mask = AddressMask::of(self.addresses()).filter(|_| complete);
         let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
         let from_overlay = mask.map(AddressMask::source).unwrap_or_default();
+        let exclusive = if complete && self.exclusive.is_empty() { "" } else { "jump exclusive" };
         let mut script = format!("add table {TABLE}\n");
         if complete {
             let _ = writeln!(script, "flush table {TABLE}");
@@ -198,6 +200,7 @@ table {TABLE} {{
   chain to_node {{ type filter hook input priority 400; }}
   chain output {{ type filter hook output priority raw; }}
   chain strangers {{ }}
+  chain exclusive {{ }}
 }}
 "
         );
@@ -231,6 +234,7 @@ table {TABLE} {{
             r#"table {TABLE} {{
   chain prerouting {{
     {to_tunnel}
+    {exclusive}
     @th,16,16 {port} meta l4proto udp jump vxlan_packets
     iifgroup {LINK_GROUP} goto from_network
     {to_overlay}goto others
@@ -400,7 +404,7 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
         }
         if complete {
             unused.extend(["from_tunnel", "from_bridge", "inner", "networks", "forwarded"]);
-            script += &remove(FORMER_RELAY_TABLE);
+            script += &(remove(FORMER_RELAY_TABLE) + &self.exclusive.script());
         }
         for chain in unused {
             for verb in ["add", "flush", "delete"] {
@@ -527,6 +531,7 @@ pub(super) mod tests {
             networks: BTreeMap::from([(4096, vec!["10.208.0.0/12".parse().unwrap()])]),
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
+            exclusive: Exclusive::default(),
         }
     }
 

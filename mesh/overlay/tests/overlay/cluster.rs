@@ -144,6 +144,7 @@ impl Cluster {
                     unserved: Vec::new(),
                     local: None,
                     encryption: None,
+                    zone: None,
                 }),
             );
         }

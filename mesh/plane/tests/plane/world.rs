@@ -42,6 +42,7 @@ impl World {
             unserved: Vec::new(),
             local: None,
             encryption: None,
+            zone: None,
         });
         let slice = attach("ingress", &format!("10.208.{at}.0/24"));
         self.nodes.push((name.to_owned(), vec![node, slice]));

@@ -2,6 +2,7 @@
 
 use portolan_model::{Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service};
 
+use super::floating;
 use crate::{
     cursor::{At, Field},
     duration::parse_duration,
@@ -10,6 +11,10 @@ use crate::{
 
 /// The keys of a service's `x-portolan`.
 pub(crate) const KEYS: &[&str] = &[
+    "address",
+    "address_exclusive",
+    "address_mode",
+    "address_nodes",
     "allow",
     "balancing",
     "drain",
@@ -22,6 +27,7 @@ pub(crate) const KEYS: &[&str] = &[
     "proxy_protocol",
     "tasks",
     "udp_idle_timeout",
+    "zone_first",
 ];
 const HEALTH_KEYS: &[&str] =
     &["fall", "http", "interval", "port", "rise", "status", "tcp", "timeout"];
@@ -30,6 +36,7 @@ pub(super) fn read(at: &At<'_>, service: &mut Service, read_tasks: &mut dyn FnMu
     for option in at.fields() {
         read_option(&option, service, read_tasks);
     }
+    floating::finish(at, service);
 }
 
 /// Reads one option of a service. It passes the option `tasks` to `read_tasks`.
@@ -51,6 +58,10 @@ pub(crate) fn read_option(
             );
         }
         "local_first" => set(&mut service.local_first, at.flag()),
+        "zone_first" => set(&mut service.zone_first, at.flag()),
+        "address" | "address_exclusive" | "address_mode" | "address_nodes" => {
+            floating::read(option, service);
+        }
         "ipv6" => set(&mut service.ipv6, at.flag()),
         "drain" => set(&mut service.drain_ms, at.parse(parse_duration)),
         "idle_timeout" => service.tcp_idle_ms = at.parse(parse_duration).filter(|ms| *ms > 0),

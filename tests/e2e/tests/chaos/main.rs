@@ -11,6 +11,7 @@
 )]
 
 mod check;
+mod holders;
 mod schedule;
 mod traffic;
 mod world;
@@ -25,6 +26,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use rand::{SeedableRng, rngs::SmallRng};
 
+use holders::Holders;
 use schedule::Event;
 use traffic::Traffic;
 use world::World;
@@ -50,7 +52,9 @@ fn the_promises_hold_under_faults() -> Result<()> {
 fn run(seed: u64, length: Duration) -> Result<()> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut world = World::start()?;
+    Holders::add(&world.cluster)?;
     let traffic = Traffic::start(&world.cluster)?;
+    let holders = Holders::watch(&world.cluster, traffic.now())?;
     if setting("CHAOS_ENCRYPTED")?.is_some() {
         println!("{}", world.cluster.cli(0, &["encryption", "on"])?);
     }
@@ -72,7 +76,12 @@ fn run(seed: u64, length: Duration) -> Result<()> {
     }
     let (record, end) = traffic.stop()?;
     println!("{}", check::summary(&record, &events));
-    let broken = check::broken_promises(&record, &events, end);
+    let (changes, mut broken) = holders.check(&events)?;
+    println!(
+        "floating address: {changes} changes of its holders; {} against a promise",
+        broken.len()
+    );
+    broken.extend(check::broken_promises(&record, &events, end));
     let first = &broken[..broken.len().min(SHOWN)];
     ensure!(
         broken.is_empty(),

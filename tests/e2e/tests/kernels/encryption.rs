@@ -95,6 +95,7 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
     ensure!(cluster.json(0, &["status"])?["overlay_mtu"] == 1390);
     ensure!((cluster.metric(0, "portolan_tunnel_peers", &["connected"])? - 2.0).abs() < 0.5);
     has_no_problems(&cluster)?;
+    a_connection_follows_its_address(&cluster)?;
 
     // A firewall is reloaded while the agent is away.
     cluster.kill_agent(1)?;
@@ -130,6 +131,18 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
     ensure!(left == untouched, "left on n3:\n{left:#?}");
     println!("\nplane: ebpf with WireGuard");
     Ok(())
+}
+
+fn a_connection_follows_its_address(cluster: &Cluster) -> Result<()> {
+    let give_to = |node| cluster.cli(0, &["address", "add", "10.77.0.200", "--nodes", node]);
+    give_to("n2")?;
+    let at = "10.77.0.200:9000".parse()?;
+    let mut streams = [connect(&cluster.client, at)?];
+    echo(&mut streams[0], MARKER)?;
+    println!("{}", give_to("n1")?);
+    ensure!(cluster.wait_holder(at.ip())? == 0);
+    ensure!(!is_readable(cluster, &mut streams)?, "the marker is on the wire after a move");
+    cluster.cli(0, &["address", "rm", "10.77.0.200"]).map(drop)
 }
 
 fn a_closed_port_changes_nothing(cluster: &Cluster) -> Result<()> {

@@ -10,7 +10,10 @@ mod install;
 mod promise;
 mod swarm;
 
-use std::time::Duration;
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, answers::each, kernel};
@@ -49,9 +52,22 @@ fn this_kernel_keeps_the_promise_of_the_readme() -> Result<()> {
         through_the_gate(&cluster)?;
     }
 
+    let floating: [IpAddr; 2] = ["10.77.0.200".parse()?, "fd77::200".parse()?];
+    cluster.apply(
+        0,
+        &STACK
+            .replace("200ms", &format!("200ms, address: {:?}", floating.map(|ip| ip.to_string()))),
+    )?;
+    floating.iter().try_for_each(|ip| cluster.wait_holder(*ip).map(drop))?;
+
     cluster.kill_agent(0)?;
     if plane == Plane::Ebpf {
         answers(&cluster, 0).context("while n1 has no agent")?;
+    }
+    for ip in floating {
+        cluster.wait_moved(ip, 0, Instant::now())?;
+        ensure!(cluster.wait_holder(ip)? == 1);
+        cluster.answered_by((ip, 8080).into(), Protocol::Tcp, "web2")?;
     }
     cluster.start_agent(0)?;
     cluster.wait_ready()?;

@@ -19,9 +19,13 @@ impl LinkChanges {
 
     /// Waits for a change since the last call. Cancelling it loses no change.
     pub(crate) async fn next(&self) -> io::Result<()> {
-        let mut ready = self.0.readable().await?;
-        ready.get_inner().clear();
-        ready.clear_ready();
-        Ok(())
+        loop {
+            let mut ready = self.0.readable().await?;
+            let has_changed = ready.get_inner().clear();
+            ready.clear_ready();
+            if has_changed {
+                return Ok(());
+            }
+        }
     }
 }

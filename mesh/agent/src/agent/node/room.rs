@@ -20,7 +20,8 @@ impl Node {
         let services = state.services.values().filter(|service| !service.removed).count();
         let networks = state.networks.values().filter(|network| !network.removed).count();
         let tasks = state.tasks.len() + state.driver.endpoints.len();
-        1 + state.slices.len() + services + networks + state.repeated.len() + tasks
+        let others = 1 + self.address_records().count() + state.placements.len();
+        others + state.slices.len() + services + networks + state.repeated.len() + tasks
     }
 
     /// Returns an error if a member cannot hold this node's records. Accepts a change that does not raise their number.

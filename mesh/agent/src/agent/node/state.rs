@@ -10,8 +10,8 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_docker::KnownImages;
 use portolan_model::{
-    DockerAddress, Endpoint, MacAddress, Network, NetworkName, Service, ServiceId, Setting, Slice,
-    TaskId, TaskState, TunnelAddress,
+    AddressDeclaration, AddressPart, DockerAddress, Endpoint, MacAddress, Network, NetworkName,
+    Placement, Service, ServiceId, Setting, Slice, TaskId, TaskState, TunnelAddress,
 };
 use serde::{Deserialize, Serialize};
 
@@ -230,6 +230,15 @@ pub(crate) struct LocalState {
     /// The node's address in the tunnel of encryption.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_address: Option<TunnelAddress>,
+    /// The latest command about each floating address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub floating: BTreeMap<IpAddr, AddressDeclaration>,
+    /// The node's parts in the floating addresses. The next agent keeps a claim only if the kernel still has the address.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub address_parts: BTreeMap<IpAddr, AddressPart>,
+    /// On a manager, the nodes that have a zone in the Swarm or are drained there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub placements: Vec<Placement>,
     /// The requests of Docker to its network driver.
     #[serde(default)]
     pub driver: DockerDriverState,
@@ -260,6 +269,9 @@ impl Default for LocalState {
             images: KnownImages::default(),
             encryption: Setting::default(),
             tunnel_address: None,
+            floating: BTreeMap::new(),
+            address_parts: BTreeMap::new(),
+            placements: Vec::new(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }

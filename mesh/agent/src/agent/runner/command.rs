@@ -1,10 +1,10 @@
 //! The users' commands to the running agent, and their execution.
 
-use std::path::PathBuf;
+use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
-use portolan_model::{Setting, TaskId};
+use portolan_model::{AddressOptions, Setting, TaskId};
 use tokio::sync::oneshot;
 
 use super::{PendingStack, Runner};
@@ -36,6 +36,8 @@ pub(in crate::agent) enum Command {
     SetDraining(bool, Reply<()>),
     /// Sets the cluster's state of encryption, unless it is further already.
     Encryption(Setting, Reply<()>),
+    /// Declares a floating address, or with `None` removes it.
+    Address(IpAddr, Option<AddressOptions>, Reply<()>),
     /// Applies a request of Docker to its network driver.
     Driver(DriverChange, Reply<()>),
     /// Sets the place where an endpoint's container will be.
@@ -89,6 +91,10 @@ impl Runner {
             }
             Command::Encryption(setting, reply) => {
                 self.node.advance_encryption(setting);
+                self.answer(reply, Ok(()));
+            }
+            Command::Address(ip, options, reply) => {
+                self.node.declare_address(ip, options, agent::now_ms());
                 self.answer(reply, Ok(()));
             }
             Command::Driver(change, reply) => {

@@ -3,6 +3,7 @@
 //! Read requests are answered from [`Facts`]. Changes go to the runner, and are answered when later
 //! reads show them.
 
+mod addresses;
 mod commands;
 mod diagnosis;
 mod driver;
@@ -66,6 +67,8 @@ fn router(shared: Shared) -> Router {
         .route("/v1/tasks", get(tasks).post(commands::add_task))
         .route("/v1/tasks/{id}", delete(commands::remove_task))
         .route("/v1/tasks/{id}/drain", post(commands::drain_task))
+        .route("/v1/addresses", get(addresses::list).post(addresses::add))
+        .route("/v1/addresses/{address}", delete(addresses::remove))
         .route("/v1/rm", post(commands::remove))
         .route("/v1/attach", post(commands::attach))
         .route("/v1/node/drain", post(commands::drain_node))

@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 use super::{metrics, readiness, views::Facts};
 use crate::{
     agent::shared::Shared,
-    api::{NetworkRow, NodeRow, ServiceRow, Status, TaskRow},
+    api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow},
 };
 use connections::Limits;
 
@@ -57,6 +57,7 @@ pub(crate) struct All {
     networks: Vec<NetworkRow>,
     services: Vec<ServiceRow>,
     tasks: Vec<TaskRow>,
+    addresses: Vec<AddressRow>,
 }
 
 /// Serves until cancelled.
@@ -119,6 +120,10 @@ fn router(pages: Pages) -> Router {
         .route("/api/networks.json", get(async |s: State<Pages>| Json(facts(&s).await.networks())))
         .route("/api/services.json", get(async |s: State<Pages>| Json(facts(&s).await.services())))
         .route("/api/tasks.json", get(async |s: State<Pages>| Json(facts(&s).await.tasks())))
+        .route(
+            "/api/addresses.json",
+            get(async |s: State<Pages>| Json(facts(&s).await.addresses())),
+        )
         .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
         .layer(middleware::from_fn(guard))
         .with_state(pages)
@@ -156,6 +161,7 @@ async fn all(state: State<Pages>) -> Json<All> {
         networks: facts.networks(),
         services: facts.services(),
         tasks: facts.tasks(),
+        addresses: facts.addresses(),
     })
 }
 

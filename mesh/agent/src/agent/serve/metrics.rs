@@ -67,6 +67,7 @@ impl Counted {
         self.expose_cluster(&mut to);
         self.expose_planes(&mut to);
         self.expose_overlay(&mut to);
+        self.expose_addresses(&mut to);
         self.expose_dns(&mut to);
         self.expose_gossip(&mut to);
         if let Some(process) = &self.process {
@@ -148,6 +149,18 @@ impl Counted {
         to.add(&d::OVERLAY_DROPPED, &["non_member"], dropped.non_member_packets);
         to.add(&d::OVERLAY_DROPPED, &["misdirected"], dropped.misdirected_packets);
         to.add(&d::OVERLAY_DROPPED, &["forged_source"], dropped.forged_source_packets);
+    }
+
+    fn expose_addresses(&self, to: &mut Exposition) {
+        for row in self.facts.addresses() {
+            let (address, mode) = (row.address.to_string(), row.options.mode.to_string());
+            to.add(&d::ADDRESS_HOLDERS, &[&address, &mode], row.holders.len());
+            to.add(&d::ADDRESS_HELD, &[&address], row.holders.contains(&self.facts.config.name));
+            to.add(&d::ADDRESS_PROBLEMS, &[&address], row.problems.len());
+            if let (Some(moved), [holder]) = (&row.moved, row.holders.as_slice()) {
+                to.add(&d::ADDRESS_MOVED, &[&address, holder, &moved.reason], moved.at_ms / 1000);
+            }
+        }
     }
 
     fn expose_dns(&self, to: &mut Exposition) {

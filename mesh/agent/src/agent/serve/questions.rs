@@ -1,16 +1,19 @@
 //! The questions that agents ask each other over gossip's TCP connections.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use portolan_gossip::{Gossip, StreamError};
-use portolan_model::{NodeId, ServiceId, Setting};
+use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{packets, records, trial, views::Facts};
 use crate::{
-    agent::shared::Shared,
+    agent::{kernel::floating::survey, shared::Shared},
     api::{Arrived, TraceFrontend},
 };
 
@@ -32,6 +35,8 @@ pub(crate) enum Question {
     Swarm,
     /// Asks the node to take part in a trial of encryption. The answer is a [`trial::Outcome`].
     Trial { setting: Setting },
+    /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
+    Address { ip: IpAddr, options: AddressOptions, is_held: bool },
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -87,6 +92,9 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         }
         Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
         Question::Trial { setting } => serde_json::to_vec(&trial::take_part(shared, setting).await),
+        Question::Address { ip, options, is_held } => {
+            serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
+        }
         Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
         Question::Packets { from } => {
             let from = NodeId::of_name(&from);

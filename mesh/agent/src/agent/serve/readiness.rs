@@ -2,7 +2,26 @@
 
 use portolan_model::{PublishMode, PublishedPort, ServiceView, Snapshot, TaskState, TaskView};
 
-use crate::agent::monitor::silence::Silence;
+use crate::agent::{kernel::floating::Readiness, monitor::silence::Silence, shared::Shared};
+
+/// Returns the node's state as a holder of floating addresses. Without its fast path, it would reset the connections that move.
+pub(in crate::agent) fn readiness(shared: &Shared) -> Readiness {
+    let is_loading =
+        shared.plane.status().borrow().as_ref().is_none_or(|planes| planes.fast.loading);
+    if is_loading || !shared.starting().is_empty() {
+        return Readiness::Starting;
+    }
+    let (snapshot, silence) = (shared.snapshot(), shared.silence());
+    let may_fail = !silence.cut_off.is_empty()
+        || snapshot.node(&snapshot.me).is_some_and(|me| !me.unserved.is_empty());
+    if !shared.waiting_for().is_empty()
+        || (may_fail && !served_only_elsewhere(&snapshot, &silence).is_empty())
+    {
+        Readiness::Failing
+    } else {
+        Readiness::Ready
+    }
+}
 
 /// Returns one line for each service with such a port.
 pub(super) fn served_only_elsewhere(snapshot: &Snapshot, silence: &Silence) -> Vec<String> {

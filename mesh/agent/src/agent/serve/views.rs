@@ -1,6 +1,7 @@
 //! The rows of the admin API, which show the agent and the cluster. They are pure functions of
 //! [`Facts`].
 
+mod addresses;
 mod docker;
 mod encryption;
 mod explain;
@@ -24,6 +25,7 @@ use portolan_gossip::{KeyId, MemberState, View};
 use portolan_identity::message::Stage;
 use portolan_model::{NodeState, Snapshot};
 
+pub(in crate::agent) use addresses::no_candidate;
 pub(in crate::agent) use explain::Subject;
 pub(in crate::agent) use rows::task_word;
 pub(in crate::agent) use swarm::SwarmReport;
@@ -205,6 +207,7 @@ impl Facts {
             all.map(|problem| format!("network {}: {problem}", view.network.name))
         }));
         problems.extend(self.encryption_problems());
+        problems.extend(self.address_problems());
         problems.extend(self.snapshot.services.values().flat_map(|view| {
             let declared = view.problems.iter().map(ToString::to_string);
             let all = declared.chain(self.asked_wrongly(view)).chain(self.without_tasks(view));

@@ -220,6 +220,13 @@ pub(in crate::observed) struct Node {
 struct NodeSpec {
     role: String,
     availability: String,
+    labels: Option<NodeLabels>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct NodeLabels {
+    zone: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -246,6 +253,7 @@ impl From<Node> for SwarmNode {
             address: addresses.into_iter().find_map(|text| address(text)),
             role: node.spec.role,
             availability: node.spec.availability,
+            zone: node.spec.labels.and_then(|labels| labels.zone).filter(|zone| !zone.is_empty()),
             ready: node.status.state == "ready",
             created_ms: unix_ms(&node.created_at).unwrap_or_default(),
         }

@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use portolan_ebpf::{NodeConfig, Ways};
+use portolan_ebpf::{FloatingAddress, NodeConfig, Ways};
 use portolan_firewall::Firewall;
 use portolan_model::{NodeId, Protocol, Snapshot, Stage};
 use portolan_overlay::NodeNetwork;
@@ -50,6 +50,7 @@ pub(super) fn node_config(
         cards: node_network.cards.clone(),
         gate: node_network.gate.clone(),
         own: node_network.own.clone(),
+        floating: floating(snapshot, underlay, &peers),
         resolver: node_network.resolver,
         cgroup,
         peers,
@@ -57,6 +58,29 @@ pub(super) fn node_config(
         ways,
         tasks: node_network.tasks.clone(),
     }
+}
+
+/// Returns the floating addresses that the cluster holds or is about to. `own` is this node's label.
+fn floating(
+    snapshot: &Snapshot,
+    own: Ipv4Addr,
+    peers: &BTreeMap<NodeId, Ipv4Addr>,
+) -> BTreeMap<IpAddr, FloatingAddress> {
+    let usable = snapshot.floating().filter(|(.., view)| view.is_usable());
+    let all = usable.map(|(ip, options, view)| {
+        let holders = snapshot.holders(view).into_iter().map(|(node, _)| node);
+        let mut holders = holders.filter(|node| !snapshot.silent.contains(node));
+        let label = |node| if node == snapshot.me { Some(own) } else { peers.get(&node).copied() };
+        let part = view.parts.get(&snapshot.me);
+        let floating = FloatingAddress {
+            holder: holders.find_map(label),
+            // Until a node holds the address, it may be another machine's.
+            answers: !view.claims().is_empty() && part.is_some_and(|part| part.candidate.is_some()),
+            is_exclusive: options.exclusive,
+        };
+        (ip, floating)
+    });
+    all.collect()
 }
 
 /// Returns the node's own address in the programs. They need an IPv4 address, which the tunnel of encryption provides.
@@ -124,6 +148,7 @@ mod tests {
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,
+                zone: None,
             };
             catalog.set_owner(NodeId::of_name(name), true, [Record::Node(node)]);
         }

@@ -34,12 +34,13 @@ pub(super) async fn apply(
     State(shared): State<Shared>,
     Body(apply): Body<Apply>,
 ) -> Answer<Applied> {
-    portolan_provider::parse(&apply.text, &apply.source, apply.name.as_deref()).map_err(
-        |wrong| Refusal {
+    let stack = portolan_provider::parse(&apply.text, &apply.source, apply.name.as_deref())
+        .map_err(|wrong| Refusal {
             status: StatusCode::BAD_REQUEST,
             errors: wrong.iter().map(ToString::to_string).collect(),
-        },
-    )?;
+        })?;
+    super::addresses::check_services(&shared, &stack.services).await?;
+    drop(stack);
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
     let mut applied = applied.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
     applied.problems.extend(shared.disk.problem());

@@ -115,6 +115,15 @@ definitions! {
     OVERLAY_DROPPED = Counter "portolan_overlay_dropped_packets_total" ["reason"]
         "Packets dropped by the overlay's packet filter, by reason.";
 
+    ADDRESS_HOLDERS = Gauge "portolan_address_holders" ["address", "mode"]
+        "The nodes that hold a floating address, as this node knows them.";
+    ADDRESS_HELD = Gauge "portolan_address_held" ["address"]
+        "1 while this node holds the floating address.";
+    ADDRESS_MOVED = Gauge "portolan_address_last_move_timestamp_seconds" ["address", "holder", "reason"]
+        "The time at which a floating address came to its holder, with the reason.";
+    ADDRESS_PROBLEMS = Gauge "portolan_address_problems" ["address"]
+        "The problems of a floating address, such as a command that fails.";
+
     DNS_QUERIES = Counter "portolan_dns_queries_total" ["type", "rcode"]
         "Replies to DNS queries, including forwarded ones, by query type and response code.";
     DNS_FORWARDED = Counter "portolan_dns_forwarded_total" []

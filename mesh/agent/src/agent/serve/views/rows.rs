@@ -49,6 +49,7 @@ impl Facts {
             me: *id == self.snapshot.me,
             swarm,
             availability,
+            zone: self.snapshot.zone(id).unwrap_or_default().to_owned(),
         }
     }
 

@@ -166,6 +166,7 @@ impl Facts {
             address: Some(*address),
             role: "manager".to_owned(),
             availability: String::new(),
+            zone: None,
             ready: swarm.state == "active",
             created_ms: 0,
         };
@@ -195,7 +196,7 @@ impl Facts {
 }
 
 fn runs_on(member: &Member, node: &SwarmNode) -> bool {
-    node.address == Some(member.addr.ip()) || node.name == member.name
+    node.is(&member.name, member.addr.ip())
 }
 
 /// Returns a node's name and address, as far as they are known.

@@ -41,6 +41,8 @@ pub(in crate::agent) fn config() -> Config {
         dns_port: 53,
         public_address: None,
         wireguard_port: 7949,
+        zone: None,
+        address_command: None,
         dns_address: None,
         log_format: LogFormat::Text,
         log: "info".to_owned(),
@@ -63,6 +65,7 @@ pub(super) fn node(name: &str, state: NodeState) -> Record {
         unserved: Vec::new(),
         local: None,
         encryption: None,
+        zone: None,
     })
 }
 

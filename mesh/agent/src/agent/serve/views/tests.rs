@@ -330,6 +330,7 @@ fn a_manager_knows_the_role_and_availability_of_each_node_and_all_images() {
         address: address.map(|address| address.parse().unwrap()),
         role: role.to_owned(),
         availability: availability.to_owned(),
+        zone: None,
         ready: true,
         created_ms: 0,
     };

@@ -1,0 +1,158 @@
+use std::sync::Arc;
+
+use portolan_model::Node;
+
+use super::*;
+
+const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 77, 0, 200));
+const STRANGER: MacAddress = MacAddress([2, 0, 0, 0, 0, 99]);
+
+fn id(node: u8) -> NodeId {
+    NodeId::of_name(&format!("n{node}"))
+}
+
+fn station(node: u8) -> (IpAddr, MacAddress) {
+    ([10, 77, 0, node].into(), MacAddress([2, 0, 0, 0, 0, node]))
+}
+
+/// The election on n1, in a cluster of three candidates.
+struct World {
+    election: Election,
+    mode: AddressMode,
+    view: AddressView,
+    dead: Vec<u8>,
+    rank: usize,
+    /// The machines that n1 hears, by their addresses.
+    link: Vec<(IpAddr, MacAddress)>,
+    asked: Vec<IpAddr>,
+    now: Instant,
+}
+
+impl World {
+    fn new(mode: AddressMode, holder: Option<u8>) -> Self {
+        let part = |node| {
+            let (ip, mac) = Some(station(node)).unzip();
+            let claim =
+                Claim { term: 4, since_ms: 0, reason: "new".into(), from: None, is_pending: false };
+            AddressPart {
+                candidate: Some(Candidate { fitness: Fitness::Ready, is_doubtful: false, ip, mac }),
+                claim: (holder == Some(node)).then_some(claim),
+                ..AddressPart::default()
+            }
+        };
+        let view = AddressView {
+            parts: (1..=3).map(|node| (id(node), part(node))).collect(),
+            ..AddressView::default()
+        };
+        let link = [station(2), station(3)]
+            .into_iter()
+            .chain(holder.map(|node| (IP, station(node).1)))
+            .collect();
+        Self {
+            election: Election::default(),
+            mode,
+            view,
+            dead: Vec::new(),
+            rank: 0,
+            link,
+            asked: Vec::new(),
+            now: Instant::now(),
+        }
+    }
+
+    fn step(&mut self) -> Decision {
+        let mut snapshot = Snapshot::empty(id(1));
+        for node in 1..=3 {
+            let record = serde_json::json!({"name": format!("n{node}"), "underlay": station(node).0, "state": "up",
+                "version": "", "fast_path": true, "ipv6": true});
+            let nodes =
+                if self.dead.contains(&node) { &mut snapshot.away } else { &mut snapshot.nodes };
+            nodes.insert(id(node), Arc::new(serde_json::from_value::<Node>(record).unwrap()));
+        }
+        let answers: Vec<_> =
+            self.link.iter().copied().filter(|(ip, _)| self.asked.contains(ip)).collect();
+        let decision = self.election.step(&Situation {
+            snapshot: &snapshot,
+            ip: IP,
+            mode: self.mode,
+            view: &self.view,
+            alive: &snapshot.nodes.keys().copied().collect(),
+            successors: &[id(3), id(1)][1 - self.rank..],
+            fitness: Some(Fitness::Ready),
+            station: Some(station(1)),
+            gateway: None,
+            answers: &answers,
+            command: CommandState::Pending,
+            now: self.now,
+            now_ms: 1,
+        });
+        self.now += QUICK;
+        self.asked.clone_from(&decision.asks);
+        self.view.parts.insert(id(1), decision.part.clone());
+        decision
+    }
+
+    /// Returns the number of steps until the node holds the address, if that happens within a minute.
+    fn steps_until_taken(&mut self) -> Option<usize> {
+        (0..600).find(|_| self.step().part.claim.is_some())
+    }
+
+    fn own(&self) -> &AddressPart {
+        &self.view.parts[&id(1)]
+    }
+}
+
+#[test]
+fn an_address_that_answers_is_not_taken() {
+    let mut world = World::new(AddressMode::Arp, Some(2));
+    world.dead = vec![2];
+    assert_eq!(world.steps_until_taken(), None);
+    assert_eq!(world.own().problem, None);
+
+    let mut world = World::new(AddressMode::Arp, None);
+    world.link.push((IP, STRANGER));
+    assert_eq!(world.steps_until_taken(), None);
+    assert_eq!(world.own().problem, Some(answered_by(STRANGER)));
+    world.link.pop();
+    assert!(world.steps_until_taken().is_some() && world.own().problem.is_none());
+}
+
+#[test]
+fn successors_take_an_unanswered_address_one_after_the_other() {
+    let steps = |dead: &[u8], rank| {
+        let mut world = World::new(AddressMode::Arp, Some(2));
+        (world.dead, world.rank, world.link) = (dead.to_vec(), rank, vec![station(3)]);
+        let steps = world.steps_until_taken();
+        assert!(
+            world.own().claim.as_ref().is_none_or(|claim| claim.term == 5)
+                && !world.own().is_doubtful()
+        );
+        steps
+    };
+    assert_eq!([steps(&[2], 0), steps(&[2], 1)], [Some(3), Some(8)]);
+    assert_eq!([steps(&[], 0), steps(&[], 1)], [Some(15), None]);
+}
+
+#[test]
+fn a_node_that_hears_nobody_leaves_the_address_to_a_living_holder() {
+    let mut world = World::new(AddressMode::Arp, Some(2));
+    let link = std::mem::take(&mut world.link);
+    assert_eq!(world.steps_until_taken(), None);
+    assert!(world.own().is_doubtful());
+
+    world.dead = vec![2, 3];
+    assert!(world.steps_until_taken().is_some());
+    (world.dead, world.link) = (Vec::new(), link);
+    let announced = (0..12).filter(|_| world.step().announces).count();
+    assert_eq!((announced, &world.own().claim), (0, &None));
+}
+
+#[test]
+fn a_command_moves_an_address_only_with_half_of_the_nodes() {
+    let steps = |dead: &[u8]| {
+        let mut world = World::new(AddressMode::Command, Some(2));
+        world.dead = dead.to_vec();
+        world.steps_until_taken()
+    };
+    assert_eq!([steps(&[]), steps(&[2]), steps(&[2, 3])], [None, Some(0), None]);
+}

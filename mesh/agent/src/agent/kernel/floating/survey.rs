@@ -1,0 +1,70 @@
+//! Finds out if this node could hold an address, before an operator declares it.
+
+use std::net::IpAddr;
+
+use portolan_model::{AddressMode, AddressOptions, MacAddress};
+use portolan_overlay::{Leases, Misfit, Neighbours};
+use serde::{Deserialize, Serialize};
+
+use super::election::QUICK;
+use crate::{agent::with_causes, config::Config};
+
+/// The number of probes. Only answers to the second half count, because a node may be giving the address up just now.
+const PROBES: u32 = 6;
+
+/// A node's answer about an address. Agents send it to each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Survey {
+    /// The node could hold the address.
+    Candidate,
+    /// The node has no link for it, or the settings leave it out.
+    Unfit,
+    /// The node cannot tell, for this reason.
+    Failed(String),
+    /// No node must hold the address, for this reason.
+    Taken(String),
+    /// The machine with this Ethernet address has the address. It may be a member that says so itself.
+    Answered(MacAddress),
+}
+
+/// Looks at the node's links, and asks the machines on the address's subnet unless a member holds it.
+pub(crate) async fn survey(
+    config: &Config,
+    ip: IpAddr,
+    options: &AddressOptions,
+    is_held: bool,
+) -> Survey {
+    let place = match Leases::open(config.advertise).map(|leases| leases.place(ip, options.mode)) {
+        Ok(Ok(place)) => place,
+        Ok(Err(Misfit::NoLink)) => return Survey::Unfit,
+        Ok(Err(misfit)) => return Survey::Taken(misfit.to_string()),
+        Err(error) => return Survey::Failed(with_causes(&error)),
+    };
+    if let Some(station) = place.station.filter(|_| !is_held) {
+        let neighbours = match Neighbours::open(place.link, station) {
+            Ok(neighbours) => neighbours,
+            Err(error) => return Survey::Failed(no_socket(&error)),
+        };
+        for probe in 0..PROBES {
+            // A probe that cannot be sent stays unanswered.
+            drop(neighbours.ask(ip));
+            tokio::time::sleep(QUICK).await;
+            let answer = neighbours.answers().into_iter().find(|(answered, _)| *answered == ip);
+            if let Some((_, mac)) = answer.filter(|_| probe >= PROBES / 2) {
+                return Survey::Answered(mac);
+            }
+        }
+    }
+    if may_hold(config, options) { Survey::Candidate } else { Survey::Unfit }
+}
+
+/// Returns true if the settings of the node and of an address let the node hold it.
+pub(super) fn may_hold(config: &Config, options: &AddressOptions) -> bool {
+    options.allows(&config.name)
+        && (options.mode != AddressMode::Command || config.address_command.is_some())
+}
+
+pub(super) fn no_socket(error: &std::io::Error) -> String {
+    format!("cannot open a raw socket: {error}; give the agent CAP_NET_RAW")
+}

@@ -1,0 +1,109 @@
+//! The floating addresses, their holders and their problems.
+
+use std::{net::IpAddr, time::UNIX_EPOCH};
+
+use portolan_model::{AddressMode, AddressOptions, AddressView, Claim, Fitness, NodeId};
+
+use super::Facts;
+use crate::api::{AddressMove, AddressRow};
+
+/// The number of nodes whose problems with one address are listed.
+const LISTED: usize = 3;
+
+impl Facts {
+    /// Returns all floating addresses, in order.
+    pub(in crate::agent) fn addresses(&self) -> Vec<AddressRow> {
+        self.snapshot
+            .floating()
+            .map(|(ip, options, view)| self.address(ip, options, view))
+            .collect()
+    }
+
+    pub(super) fn address_problems(&self) -> impl Iterator<Item = String> {
+        self.addresses().into_iter().flat_map(|row| {
+            row.problems
+                .into_iter()
+                .map(move |problem| format!("address {}: {problem}", row.address))
+        })
+    }
+
+    fn address(&self, address: IpAddr, options: &AddressOptions, view: &AddressView) -> AddressRow {
+        let snapshot = &self.snapshot;
+        let names = |nodes: &mut dyn Iterator<Item = NodeId>| {
+            let mut names: Vec<String> = nodes.map(|node| snapshot.node_name(&node)).collect();
+            names.sort();
+            names
+        };
+        let present = || view.parts.iter().filter(|(node, _)| snapshot.nodes.contains_key(node));
+        let claims = snapshot.holders(view);
+        let holders = names(&mut claims.iter().map(|(node, _)| *node));
+        let able = present().filter(|(_, part)| part.fitness() != Fitness::Unavailable);
+        let candidates = names(&mut able.map(|(node, _)| *node));
+        let of_nodes = present().filter_map(|(node, part)| {
+            Some(format!("node {}: {}", snapshot.node_name(node), part.problem.as_ref()?))
+        });
+        let mut problems: Vec<String> = view.obstacle.iter().cloned().collect();
+        problems.extend(of_nodes.take(if problems.is_empty() { LISTED } else { 0 }));
+        if holders.is_empty() && problems.is_empty() {
+            let is_possible = present().any(|(_, part)| part.candidate.is_some());
+            problems.push(if is_possible {
+                "no node holds it".to_owned()
+            } else {
+                no_candidate(options)
+            });
+        }
+        AddressRow {
+            address,
+            options: options.clone(),
+            added: view.declaration.as_ref().is_some_and(|it| it.options.is_some()),
+            services: view.services.clone(),
+            holders,
+            candidates,
+            moved: claims.first().map(|(_, claim)| self.moved(claim)),
+            problems,
+        }
+    }
+
+    fn moved(&self, claim: &Claim) -> AddressMove {
+        let from = claim.from.as_deref().unwrap_or("its node");
+        let text = match claim.reason.as_str() {
+            "new" => "no node held it".to_owned(),
+            "drain" => format!("{from} was drained"),
+            "stop" => format!("{from} was stopped"),
+            "not_ready" => format!("{from} was not ready"),
+            "excluded" => format!("{from} was no longer allowed to hold it"),
+            "link" => format!("{from} lost its link"),
+            "silent" => format!("the agent of {from} fell silent"),
+            "unanswered" => format!("{from} did not answer on the address's link"),
+            "command" => format!("the command of {from} failed"),
+            other => other.to_owned(),
+        };
+        let now = self.now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        AddressMove {
+            at_ms: claim.since_ms,
+            age_s: now.as_secs().saturating_sub(claim.since_ms / 1000),
+            from: claim.from.clone(),
+            reason: claim.reason.clone(),
+            text,
+        }
+    }
+}
+
+/// Returns the problem of an address that no node can hold, with the remedy.
+pub(in crate::agent) fn no_candidate(options: &AddressOptions) -> String {
+    let nodes = match options.nodes.as_slice() {
+        [] => "no node".to_owned(),
+        names => format!("none of the nodes {}", names.join(", ")),
+    };
+    match options.mode {
+        AddressMode::Arp => format!(
+            "{nodes} has a working link in its subnet; choose a free address of the nodes' subnet, or the mode command or routed (docs/addresses.md)"
+        ),
+        AddressMode::Command => format!(
+            "{nodes} has an address_command; add one to the nodes' configuration (docs/addresses.md)"
+        ),
+        AddressMode::Routed => format!(
+            "{nodes} runs an agent that knows floating addresses; check the names with `portolan nodes`"
+        ),
+    }
+}

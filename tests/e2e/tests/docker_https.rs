@@ -1,0 +1,139 @@
+//! Types the commands of docs/https.md on a Swarm, and kills the node that holds the address.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::{IpAddr, TcpStream},
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, stream::connect};
+use portolan_testbed::{Node, Output, output_within, wait_until};
+
+const PAGE: &str = include_str!("../../../docs/https.md");
+const ADDRESS: &str = "10.77.0.200";
+const CADDY: &str =
+    r#"{"Cmd":["caddy","run","--config","/etc/caddy/Caddyfile"],"Env":["HOME=/tmp"]}"#;
+/// An application with a page, a large file, a WebSocket that echoes lines, and a log of its requests.
+const SHOP: &str = r#"{"Env":["HOME=/tmp"],"Cmd":["sh","-c","cd /tmp; echo shop >index.html; dd if=/dev/zero of=big bs=1M count=32; printf ':80\nlog\nreverse_proxy /ws 127.0.0.1:81\nfile_server\n' >Caddyfile; websocketd --port=81 cat & exec caddy run"]}"#;
+const BIG: u64 = 32 << 20;
+
+/// Returns the page's block of commands that has a word, with the addresses of the test.
+fn block(word: &str, banned: &Node) -> Result<String> {
+    let mut blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let block = blocks.find(|block| block.contains(word)).context(word.to_owned())?;
+    Ok(block.replace("192.0.2.100", ADDRESS).replace("198.51.100.7", &banned.ipv4().to_string()))
+}
+
+/// Sends a request through socat, which does the TLS, and reads the head of the response.
+fn request(client: &Node, head: &str) -> Result<(BufReader<TcpStream>, String)> {
+    let mut stream = connect(client, "127.0.0.1:8443".parse()?)?;
+    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    write!(stream, "{head}\r\nHost: shop.example\r\n\r\n")?;
+    let (mut reader, mut response) = (BufReader::new(stream), String::new());
+    while !response.ends_with("\r\n\r\n") {
+        ensure!(reader.read_line(&mut response)? > 0, "{response}");
+    }
+    Ok((reader, response))
+}
+
+/// Sends a text message, and reads it back (RFC 6455, section 5.2).
+fn chat(socket: &mut BufReader<TcpStream>) -> Result<()> {
+    socket.get_mut().write_all(b"\x81\x85\0\0\0\0hello")?;
+    let mut frame = [0; 7];
+    socket.read_exact(&mut frame)?;
+    ensure!(frame == *b"\x81\x05hello", "{frame:?}");
+    Ok(())
+}
+
+#[test]
+fn https_on_one_address_outlives_its_holder() -> Result<()> {
+    let mut cluster =
+        Cluster::start("dt-https", Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf))?;
+    cluster.load_programs(&["caddy", "websocketd"], &[("caddy:2", CADDY), ("shop:1", SHOP)])?;
+    let (banned, dir, ip) =
+        (cluster.lab.client("c2")?, cluster.file(0, "shop"), ADDRESS.parse::<IpAddr>()?);
+    fs::create_dir(&dir)?;
+    let typed = |mut shell: Command, word: &str| -> Result<Output> {
+        let script = format!("cd {}\n{}", dir.display(), block(word, &banned)?);
+        output_within(
+            shell.args(["-ec", &script]).env("DOCKER_HOST", "unix:///run/docker.sock"),
+            PATIENCE,
+        )
+    };
+    // The node that will die gets no task.
+    cluster.docker(0, "node update --availability pause n3")?;
+    for word in ["openssl", "stack deploy"] {
+        typed(cluster.engine(0)?.command("sh"), word)?.success()?;
+    }
+    cluster.wait_served("shop_proxy", 2)?;
+    cluster.wait_holder(ip)?;
+    let visit = |from: &Node| typed(from.command("sh"), "curl")?.success();
+    for client in [&cluster.client, &banned] {
+        ensure!(
+            wait_until(PATIENCE, "the shop answers", || visit(client).map(Some))?.stdout
+                == "shop\n"
+        );
+        wait_until(PATIENCE, "the application's log has the client", || {
+            let log = cluster.try_docker(0, "service logs --raw shop_app")?;
+            let line = format!(r#""X-Forwarded-For":["{}"]"#, client.ipv4());
+            Ok((log.stdout + &log.stderr).contains(&line).then_some(()))
+        })?;
+    }
+
+    for node in 0..3 {
+        for word in ["ipset create", "ipset add"] {
+            typed(cluster.node(node).command("sh"), word)?.success()?;
+        }
+        cluster.wait_for(node, "the gate", &["status"], |status| {
+            status["ports"].to_string().contains("take the gate")
+        })?;
+    }
+    let is_banned = || {
+        let to = (ip, 443).into();
+        banned.enter(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_err()))
+    };
+    cluster.cli(0, &["address", "add", ADDRESS, "--nodes", "n3"])?;
+    cluster.cli(0, &["address", "rm", ADDRESS])?;
+    ensure!(cluster.wait_holder(ip)? == 2 && is_banned()?);
+    visit(&cluster.client)?;
+
+    let tls = format!(
+        "OPENSSL:{ADDRESS}:443,cafile={}/ca.crt,commonname=shop.example,snihost=shop.example,rcvbuf=65536",
+        dir.display()
+    );
+    let client = &cluster.client;
+    let _tls = client
+        .spawn(client.command("socat").args(["TCP-LISTEN:8443,fork,reuseaddr,sndbuf=65536", &tls]))?
+        .listening(8443)?;
+    let upgrade = "GET /ws HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: cG9ydG9sYW4gaXMgaGVyZQ==";
+    let (mut socket, response) = request(client, upgrade)?;
+    ensure!(response.starts_with("HTTP/1.1 101"), "{response}");
+    chat(&mut socket)?;
+    let (mut download, response) = request(client, "GET /big HTTP/1.1")?;
+    ensure!(response.contains(&format!("Content-Length: {BIG}")), "{response}");
+    let mut read = |bytes: u64| {
+        Ok::<_, anyhow::Error>(
+            std::io::copy(&mut (&mut download).take(bytes), &mut std::io::sink())? == bytes,
+        )
+    };
+    ensure!(read(1 << 20)?);
+
+    cluster.lab.link_down(cluster.node(2))?;
+    cluster.kill_agent(2)?;
+    ensure!(read(BIG - (1 << 20)).context("the download")?, "the download ends early");
+    chat(&mut socket).context("the WebSocket")?;
+    let (holder, _) = cluster.wait_moved(ip, 2, Instant::now())?;
+    ensure!(is_banned()?);
+    visit(&cluster.client)?;
+
+    // The agents of workers learn from the manager's what the Swarm says about their nodes.
+    cluster.docker(0, "node update --label-add zone=west n2")?;
+    cluster.wait_for(1, "the zone", &["nodes"], |nodes| {
+        nodes[1]["zone"] == "west" && nodes[0]["zone"] == ""
+    })?;
+    cluster.docker(0, &format!("node update --availability drain n{}", holder + 1))?;
+    cluster.wait_address(1, ip, |row| row["moved"]["reason"] == "drain").map(drop)
+}
