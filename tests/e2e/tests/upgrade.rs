@@ -55,6 +55,14 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
             ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
             let refusal = cluster.try_cli(0, &["encryption", "on"])?.stderr;
             ensure!(refusal.contains("node n2: its version cannot encrypt"), "{refusal}");
+            // The earlier version is no candidate, and still serves a service that has the new options.
+            cluster.apply(0, "services: {near: {ports: ['8099:80'], x-portolan: {address: 10.77.0.200, zone_first: true}}}")?;
+            ensure!(cluster.wait_holder([10, 77, 0, 200].into())? == 0);
+            cluster.wait_for(1, "the new service", &["services"], |rows| {
+                rows.to_string().contains("8099:80")
+            })?;
+            cluster.ask(([10, 77, 0, 200], 8080).into(), Protocol::Tcp)?;
+            cluster.cli(0, &["rm", "near"])?;
             let refusal = cluster.try_cli(0, &["identity", "on"])?.stderr;
             ensure!(
                 ["node n2 ", "node n3 ", "upgrade it"].iter().all(|it| refusal.contains(it)),
