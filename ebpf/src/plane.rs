@@ -116,22 +116,24 @@ impl EbpfPlane {
     /// All errors that occurred. Everything else is done.
     pub fn configure(&mut self, node_config: &NodeConfig) -> Result<(), Vec<EbpfError>> {
         self.node_config = node_config.clone();
-        // The link of a task that ends disappears before the task, at any moment. An error would cost the node's other tasks
-        // the fast path.
-        self.drop_vanished_tasks();
+        // The link of a task that ends disappears before the configuration says so, at any moment. So does the WireGuard link.
+        // An error would cost the node's other tasks the fast path.
+        self.drop_vanished_links();
         loop {
             let result = self.follow_node_config();
-            if result.is_ok() || !self.drop_vanished_tasks() {
+            if result.is_ok() || !self.drop_vanished_links() {
                 return result;
             }
         }
     }
 
-    /// Returns true if the configuration had tasks whose links are gone.
-    fn drop_vanished_tasks(&mut self) -> bool {
+    /// Returns true if the configuration had links that are gone.
+    fn drop_vanished_links(&mut self) -> bool {
         let before = self.node_config.tasks.len();
         self.node_config.tasks.retain(|_, task| !crate::netdev::is_gone(&task.link));
-        self.node_config.tasks.len() < before
+        let wireguard =
+            self.node_config.wireguard.take_if(|(link, _)| crate::netdev::is_gone(link));
+        self.node_config.tasks.len() < before || wireguard.is_some()
     }
 
     fn follow_node_config(&mut self) -> Result<(), Vec<EbpfError>> {

@@ -32,6 +32,8 @@ const CONTEST: Duration = Duration::from_secs(1);
 const DOUBT: Duration = Duration::from_secs(10);
 /// The longest wait for the command of a successor.
 pub(super) const HANDOVER: Duration = Duration::from_secs(20);
+/// The wait of a holder that has to give up and knows no successor. The other nodes may not have offered themselves yet.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of other candidates that a node asks to test its link.
 const WITNESSES: usize = 3;
 /// The announcements after a move, one each second. Later ones repair a switch that has forgotten the address.
@@ -88,8 +90,9 @@ pub(super) struct Election {
     /// The time of the last probe, and the number of probes since the last answer.
     asked: Option<Instant>,
     misses: u32,
-    /// The machine that has answered last.
-    answerer: Option<MacAddress>,
+    /// The machine that has answered last while no node claimed the address, and if it did so twice in a row. A single answer
+    /// may be the last one of a holder that has just given up.
+    answerer: Option<(MacAddress, bool)>,
     /// True if any machine has answered since the first of the unanswered probes.
     has_heard: bool,
     /// The last time at which the link seemed dead.
@@ -142,19 +145,21 @@ impl Election {
         let (ip, mac) = at.station.unzip();
         let is_member =
             |mac| at.view.parts.values().any(|it| it.candidate.and_then(|it| it.mac) == Some(mac));
-        let stranger = self.answerer.filter(|mac| at.view.claims().is_empty() && !is_member(*mac));
+        let stranger = self.answerer.filter(|(mac, is_repeated)| *is_repeated && !is_member(*mac));
         AddressPart {
             candidate: at.fitness.map(|fitness| Candidate { fitness, is_doubtful, ip, mac }),
             claim: self.claim.clone(),
-            problem: stranger.map(answered_by),
+            problem: stranger.map(|(mac, _)| answered_by(mac)),
             forbids: false,
         }
     }
 
     fn listen(&mut self, at: &Situation<'_>) {
         if let Some((_, mac)) = at.answers.iter().find(|(ip, _)| *ip == at.ip) {
-            (self.misses, self.answerer) = (0, Some(*mac));
+            let is_repeated = self.answerer.is_some_and(|(last, _)| last == *mac);
+            (self.misses, self.answerer) = (0, Some((*mac, is_repeated)));
         }
+        self.answerer.take_if(|_| !at.view.claims().is_empty());
         self.has_heard |= !at.answers.is_empty();
         let doubt = if self.holds() { DOUBT } else { Duration::ZERO };
         if !at.answers.is_empty() {
@@ -213,7 +218,7 @@ impl Election {
             Some(if claim.is_pending { HANDOVER } else { wait })
         } else {
             at.fitness.is_none().then_some(if at.successors.is_empty() {
-                Duration::ZERO
+                SUCCESSOR_TIMEOUT
             } else {
                 HANDOVER
             })

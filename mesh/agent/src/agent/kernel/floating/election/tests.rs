@@ -156,3 +156,13 @@ fn a_command_moves_an_address_only_with_half_of_the_nodes() {
     };
     assert_eq!([steps(&[]), steps(&[2]), steps(&[2, 3])], [None, Some(0), None]);
 }
+
+#[test]
+fn the_last_answer_of_a_holder_that_gives_up_is_not_that_of_a_stranger() {
+    let mut world = World::new(AddressMode::Arp, Some(2));
+    assert!(world.step().asks.contains(&IP));
+    world.view.parts.remove(&id(2));
+    assert_eq!(world.step().part.problem, None);
+    world.link.pop();
+    assert!((0..30).all(|_| world.step().part.problem.is_none()) && world.election.holds());
+}
