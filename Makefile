@@ -139,8 +139,7 @@ test-packages: root build packages ## Install, upgrade and remove the packages o
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
-	shellcheck bench/many-services bench/encrypted
-	shellcheck deploy/hetzner-address tests/debian.sh tests/fetch-docker
+	shellcheck bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
@@ -181,36 +180,12 @@ sim: ## Simulate the gossip of 1000 nodes, and print its figures
 	$(CARGO) run --locked --release -p portolan-gossip --example sim -- --nodes 1000
 
 .PHONY: bench
-bench: root ## Measure Portolan and other programs, into bench/results; ARGS=--quick takes a minute
-	@.ci/deps build demo bench
-	@$(CARGO) build --locked --release -p portolan-agent -p portolan-bench
-	$(or $(CARGO_TARGET_DIR),target)/release/portolan-bench $(ARGS)
-	@[ -n '$(ARGS)' ] || $(MAKE) --no-print-directory bench-scale
-
-# The name of this machine in the results.
-MACHINE ?= $(shell hostname)
-.PHONY: bench-scale
-bench-scale: root ## Measure only the fast path with 10,000 services
-	@.ci/deps build demo
-	@page=bench/results/$$(date -u +%F)-scale-$(MACHINE).md; \
-	    $(CARGO) bench --locked -p portolan-ebpf --bench scale >"$$page.part" && mv "$$page.part" "$$page" && cat "$$page"
-
-.PHONY: bench-services
-bench-services: root release ## Measure an agent that gets 10,000 services from one stack file
-	@.ci/deps demo
-	bench/many-services $(or $(CARGO_TARGET_DIR),target)/release/portolan $(or $(ARGS),10000)
-
-.PHONY: bench-encrypted
-bench-encrypted: root release ## Measure encryption against routing through WireGuard, in a virtual machine
+bench: root release ## Measure Portolan beside other programs, and write the tables of docs/performance.md; ARGS selects parts
 	@.ci/deps demo bench kernels
-	@tests/kernels/fetch $(or $(CARGO_TARGET_DIR),target)/kernels 6.12=trixie
-	tests/kernels/boot $(or $(CARGO_TARGET_DIR),target)/kernels/6.12 $(abspath bench/encrypted) \
-	    $(abspath $(or $(CARGO_TARGET_DIR),target))/release/portolan $(or $(ARGS),5)
-
-.PHONY: bench-failover
-bench-failover: root build ## Move a floating address 50 times, beside keepalived
-	@.ci/deps demo bench
-	$(CARGO) run --locked -p portolan-bench --bin portolan-failover -- $(ARGS)
+	$(STATIC) -p portolan-bench
+	@cp "$$($(STATIC) -p portolan-ebpf --bench scale --message-format json-render-diagnostics \
+	    | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')" $(STATIC_DIR)/scale
+	bench/run $(STATIC_DIR) $(or $(CARGO_TARGET_DIR),target)/kernels $(ARGS)
 
 .PHONY: clean
 clean: ## Remove all build results

@@ -1,179 +1,183 @@
-//! HTTP requests from threads that wait for each answer before they send the next request.
+//! The clients. One thread works in steps: it sends on all its sockets, and then reads all answers.
 
 use std::{
-    io::{self, Read, Write},
-    net::{SocketAddr, TcpStream},
-    thread,
-    time::{Duration, Instant},
+    io::{Read, Write},
+    net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
+    time::Duration,
 };
 
-use anyhow::Result;
-use portolan_testbed::Namespace;
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::PATIENCE;
+use portolan_testbed::{Namespace, wait_until};
 use socket2::{Domain, Socket, Type};
 
-use crate::results::Sample;
+use crate::server::{BLOCK, BLOCKS, DATAGRAMS, DOWNLOAD, STREAMS, UPLOAD};
 
-/// The timeout of a request or a connection attempt.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// The number of requests on a persistent connection. nginx closes a connection after 1000.
-const REQUESTS_KEPT: u32 = 900;
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of requests or datagrams that are under way at once.
+const AT_ONCE: usize = 16;
 const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: bench\r\n\r\n";
+/// A query for the A record of `web`, with EDNS.
+const QUERY: &[u8] =
+    b"pt\x01\0\0\x01\0\0\0\0\0\x01\x03web\0\0\x01\0\x01\0\0\x29\x04\xd0\0\0\0\0\0\0";
 
-/// The use of connections.
+/// A kind of traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Connections {
-    /// A new connection for each request. The client closes the connection first. So the ports that stay in use for a
-    /// minute afterwards are on the connecting side, as with most protocols.
-    Close,
-    /// A persistent connection for [`REQUESTS_KEPT`] requests.
-    Keep,
+pub(crate) enum Measure {
+    /// A connection for each HTTP request. The client closes it.
+    Connections,
+    /// HTTP requests on open connections.
+    Requests,
+    Download,
+    Upload,
+    /// Datagrams of 64 bytes, which the server returns.
+    Datagrams,
+    /// DNS queries for the name of a service.
+    Queries,
 }
 
-/// The results of all threads.
-#[derive(Debug, Default)]
-pub(crate) struct Load {
-    /// For each answer, the time since the start, and the duration of the request including connecting.
-    answers: Vec<(Duration, Duration)>,
-    failures: usize,
+impl Measure {
+    /// The measures of a path to a [`crate::server::Server`].
+    pub(crate) const FORWARDED: [Self; 5] =
+        [Self::Connections, Self::Requests, Self::Download, Self::Upload, Self::Datagrams];
+
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Requests => "requests",
+            Self::Download => "download",
+            Self::Upload => "upload",
+            Self::Datagrams => "datagrams",
+            Self::Queries => "queries",
+        }
+    }
 }
 
-/// Sends requests for this time from several threads.
-pub(crate) fn run(
-    from: &Namespace,
-    to: SocketAddr,
-    clients: u8,
-    connections: Connections,
-    time: Duration,
-) -> Result<Load> {
-    from.enter(|| {
-        let start = Instant::now();
-        thread::scope(|scope| {
-            let work = || ask_until(start, time, to, connections);
-            let threads = (0..clients).map(|_| scope.spawn(work)).collect::<Vec<_>>();
-            let mut all = Load::default();
-            for thread in threads {
-                let one = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                all.answers.extend(one.answers);
-                all.failures += one.failures;
-            }
-            Ok(all)
+/// A path: the client's machine, and the first of the ports that it dials.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub client: &'a Namespace,
+    pub address: SocketAddr,
+}
+
+impl Target<'_> {
+    /// Waits until the web server answers and sees this address as the client's, or with `is_seen` false another one. That
+    /// tells which plane carries the traffic.
+    pub(crate) fn wait_until_seen(self, client: Ipv4Addr, is_seen: bool) -> Result<()> {
+        wait_until(PATIENCE, format!("{} answers", self.address), || {
+            let mut stream = self.client.enter(|| connect(self.address))?;
+            let mut buffer = [0; 512];
+            stream.write_all(REQUEST)?;
+            let answer = read_answer(&mut stream, &mut buffer)?;
+            let has_client = answer.ends_with(format!("\n{client}!").as_bytes());
+            ensure!(has_client == is_seen, "{}", String::from_utf8_lossy(answer));
+            Ok(Some(()))
         })
-    })
+    }
+}
+
+/// The sockets of a client.
+pub(crate) struct Load {
+    measure: Measure,
+    to: SocketAddr,
+    streams: Vec<TcpStream>,
+    sockets: Vec<UdpSocket>,
+    buffer: Vec<u8>,
 }
 
 impl Load {
-    /// Returns the figures of the load; `cpu` is in seconds.
-    pub(crate) fn sample(mut self, time: Duration, cpu: f64) -> Sample {
-        self.answers.sort_unstable_by_key(|(_, took)| *took);
-        let micros = |share: f64| {
-            let rank = (self.answers.len() as f64 * share) as usize;
-            let found = self.answers.get(rank).or(self.answers.last());
-            found.map(|(_, took)| took.as_secs_f64() * 1e6)
+    /// Opens the sockets in the thread's namespace.
+    pub(crate) fn open(measure: Measure, mut to: SocketAddr) -> Result<Self> {
+        let (offset, streams, sockets) = match measure {
+            Measure::Connections => (0, 0, 0),
+            Measure::Requests => (0, AT_ONCE, 0),
+            Measure::Download | Measure::Upload => (STREAMS, 1, 0),
+            Measure::Datagrams => (DATAGRAMS, 0, AT_ONCE),
+            Measure::Queries => (0, 0, AT_ONCE),
         };
-        let within = |from: f64, to: f64| {
-            let span = time.mul_f64(from)..time.mul_f64(to);
-            self.answers.iter().filter(|(at, _)| span.contains(at)).count() as f64
+        to.set_port(to.port() + offset);
+        let socket = |_| {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+            socket.set_read_timeout(Some(TIMEOUT))?;
+            socket.connect(to).map(|()| socket)
         };
-        let count = self.answers.len() as f64;
-        Sample {
-            value: count / time.as_secs_f64(),
-            cpu: cpu / (count / 1000.0),
-            p50_us: micros(0.50),
-            p99_us: micros(0.99),
-            kept: Some(within(0.75, 1.0) / within(0.0, 0.25).max(1.0)),
-            failures: self.failures,
-        }
+        Ok(Self {
+            measure,
+            to,
+            streams: (0..streams).map(|_| connect(to)).collect::<Result<_>>()?,
+            sockets: (0..sockets).map(socket).collect::<Result<_, _>>()?,
+            buffer: vec![0; BLOCK],
+        })
     }
-}
 
-fn ask_until(start: Instant, time: Duration, to: SocketAddr, connections: Connections) -> Load {
-    let mut load = Load::default();
-    let most = match connections {
-        Connections::Close => 1,
-        Connections::Keep => REQUESTS_KEPT,
-    };
-    let (mut open, mut asked) = (None, 0);
-    while start.elapsed() < time {
-        let begin = Instant::now();
-        match ask(open.take(), to) {
-            Ok(connection) => {
-                load.answers.push((start.elapsed(), begin.elapsed()));
-                asked = if connection.is_some() { asked + 1 } else { 0 };
-                open = connection.filter(|_| asked % most != 0);
+    /// Does a fixed amount of work. Any loss is an error.
+    pub(crate) fn step(&mut self) -> Result<()> {
+        match self.measure {
+            Measure::Connections => {
+                self.streams = (0..AT_ONCE).map(|_| connect(self.to)).collect::<Result<_>>()?;
+                self.request()?;
+                self.streams.clear();
+                Ok(())
             }
-            Err(_) => load.failures += 1,
+            Measure::Requests => self.request(),
+            Measure::Download | Measure::Upload => self.transfer(),
+            Measure::Datagrams => self.exchange(&[0x5a; 64], |answer| answer.len() == 64),
+            // No error, one question and one answer.
+            Measure::Queries => self.exchange(
+                QUERY,
+                |it| matches!(it, [_, _, _, code, 0, 1, 0, 1, ..] if code % 16 == 0),
+            ),
         }
     }
-    load
-}
 
-/// Sends a request. Returns the connection if the server keeps it open.
-fn ask(open: Option<TcpStream>, to: SocketAddr) -> io::Result<Option<TcpStream>> {
-    let mut stream = match open {
-        Some(stream) => stream,
-        None => connect(to)?,
-    };
-    stream.write_all(REQUEST)?;
-    let mut buffer = [0; 2048];
-    let mut length = 0;
-    loop {
-        let rest = buffer.get_mut(length..).unwrap_or_default();
-        match stream.read(rest)? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            more => length += more,
+    fn request(&mut self) -> Result<()> {
+        self.streams.iter_mut().try_for_each(|stream| stream.write_all(REQUEST))?;
+        self.streams
+            .iter_mut()
+            .try_for_each(|stream| read_answer(stream, &mut self.buffer).map(drop))
+    }
+
+    fn transfer(&mut self) -> Result<()> {
+        let stream = self.streams.first_mut().context("no connection")?;
+        if self.measure == Measure::Download {
+            stream.write_all(&[DOWNLOAD])?;
+            (0..BLOCKS).try_for_each(|_| stream.read_exact(&mut self.buffer))?;
+        } else {
+            stream.write_all(&[UPLOAD])?;
+            (0..BLOCKS).try_for_each(|_| stream.write_all(&self.buffer))?;
+            stream.read_exact(&mut [0])?;
         }
-        if let Some(kept) = answered(buffer.get(..length).unwrap_or_default()) {
-            return Ok(kept.then_some(stream));
+        Ok(())
+    }
+
+    fn exchange(&mut self, datagram: &[u8], is_right: fn(&[u8]) -> bool) -> Result<()> {
+        self.sockets.iter().try_for_each(|socket| socket.send(datagram).map(drop))?;
+        for socket in &self.sockets {
+            let length = socket.recv(&mut self.buffer)?;
+            let answer = self.buffer.get(..length).unwrap_or_default();
+            ensure!(is_right(answer), "a wrong answer: {answer:02x?}");
         }
+        Ok(())
     }
 }
 
-fn connect(to: SocketAddr) -> io::Result<TcpStream> {
+fn connect(to: SocketAddr) -> Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
     // The write timeout also applies to connecting (socket(7)).
-    socket.set_write_timeout(Some(PATIENCE))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_write_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_tcp_nodelay(true)?;
     socket.connect(&to.into())?;
     Ok(socket.into())
 }
 
-/// Returns `None` until the answer is complete, and then true if the connection stays open.
-fn answered(bytes: &[u8]) -> Option<bool> {
-    let text = str::from_utf8(bytes).ok()?;
-    let (head, body) = text.split_once("\r\n\r\n")?;
-    let field = |name: &str| {
-        let mut lines = head.lines().filter_map(|line| line.split_once(": "));
-        lines.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-    };
-    let length: usize = field("content-length")?.parse().ok()?;
-    (body.len() >= length).then(|| field("connection") != Some("close"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_answer_is_whole_with_its_last_byte() {
-        let answer = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: keep-alive\r\n\r\nhello";
-        assert_eq!(answered(answer.as_bytes()), Some(true));
-        assert_eq!(answered(&answer.as_bytes()[..answer.len() - 1]), None);
-        let last = answer.replace("keep-alive", "close");
-        assert_eq!(answered(last.as_bytes()), Some(false));
+/// Reads an answer of the web server, which ends with its only `!`.
+fn read_answer<'a>(stream: &mut TcpStream, buffer: &'a mut [u8]) -> Result<&'a [u8]> {
+    let mut length = 0;
+    while buffer.get(..length).is_none_or(|read| !read.ends_with(b"!")) {
+        let more = stream.read(buffer.get_mut(length..).unwrap_or_default())?;
+        ensure!(more > 0, "the answer is incomplete");
+        length += more;
     }
-
-    #[test]
-    fn figures_are_those_of_the_time_and_of_the_ranks() {
-        let at = |ms| Duration::from_millis(ms);
-        let load =
-            Load { answers: (0..100).map(|i| (at(i * 10), at(i))).rev().collect(), failures: 3 };
-        let sample = load.sample(Duration::from_secs(1), 0.5);
-        assert!((sample.value - 100.0).abs() < 1e-9);
-        assert!((sample.cpu - 5.0).abs() < 1e-9);
-        assert_eq!(sample.p50_us, Some(50_000.0));
-        assert_eq!(sample.p99_us, Some(99_000.0));
-        assert_eq!(sample.kept, Some(1.0));
-        assert_eq!(sample.failures, 3);
-    }
+    Ok(buffer.get(..length).unwrap_or_default())
 }

@@ -1,7 +1,5 @@
-//! Measures the fast path with 10,000 services of 10 tasks each: the time to fill the maps and to change one task, and
-//! what clients notice of full maps. Prints a page for `bench/results`.
-//!
-//! Run `cargo bench -p portolan-ebpf --bench scale` as root. It takes about two minutes.
+//! Measures the fast path with 10,000 services of 10 tasks each: the time to fill the maps and to change one task. Prints a
+//! table of `docs/performance.md`. `make bench ARGS=changes` runs it.
 
 #![allow(
     dead_code,
@@ -13,56 +11,41 @@
     reason = "a benchmark that fails may panic, and prints what it measured"
 )]
 
-mod clients;
 #[path = "../../tests/fast_path/cluster.rs"]
 mod cluster;
 mod maps;
-#[path = "../../tests/fast_path/reach.rs"]
-mod reach;
 mod world;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
 use rustix::time::{ClockId, clock_gettime};
 
 fn main() -> Result<()> {
     // Do not parse arguments, because cargo passes its own flags to every benchmark.
-    println!("# The fast path at scale: {} services of {} tasks\n", world::SERVICES, world::TASKS);
+    println!("<!-- bench:changes -->\n| CPU time | median | longest |\n|---|---|---|");
     maps::measure()?;
-    clients::measure()
+    println!("<!-- /bench -->");
+    Ok(())
 }
 
-/// The durations of an action: by the clock, and in processor time of this thread, which other work on the machine does
-/// not lengthen.
+/// The durations of an action in processor time of this thread, which other work on the machine does not lengthen.
 #[derive(Default)]
-struct Times {
-    clock: Vec<Duration>,
-    processor: Vec<Duration>,
-}
+struct Times(Vec<Duration>);
 
 impl Times {
     fn of<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let (begun, used) = (Instant::now(), processor());
+        let used = processor();
         let result = work();
-        self.clock.push(begun.elapsed());
-        self.processor.push(processor().saturating_sub(used));
+        self.0.push(processor().saturating_sub(used));
         result
     }
 
-    /// Prints the median and the maximum of both.
+    /// Prints the median and the maximum.
     fn row(mut self, what: &str) {
-        self.clock.sort_unstable();
-        self.processor.sort_unstable();
-        let middle = self.clock.len() / 2;
-        let ms = |time: Duration| format!("{:.2}", time.as_secs_f64() * 1e3);
-        println!(
-            "| {what} | {} | {} | {} | {} |",
-            ms(self.clock[middle]),
-            ms(self.clock[self.clock.len() - 1]),
-            ms(self.processor[middle]),
-            ms(self.processor[self.processor.len() - 1])
-        );
+        self.0.sort_unstable();
+        let ms = |index: usize| self.0[index].as_secs_f64() * 1e3;
+        println!("| {what} | {:.1} ms | {:.1} ms |", ms(self.0.len() / 2), ms(self.0.len() - 1));
     }
 }
 

@@ -46,9 +46,18 @@ impl Namespace {
     /// # Errors
     /// Fails if the name is invalid or in use, without root, or if `ip` is not installed.
     pub fn create(name: &str) -> Result<Self> {
+        Self::register(name, &["netns", "add", name])
+    }
+
+    /// Like [`Namespace::create`], but gives the name to the namespace of a process, such as a container's. Drop kills it.
+    pub fn of_process(name: &str, pid: u32) -> Result<Self> {
+        Self::register(name, &["netns", "attach", name, &pid.to_string()])
+    }
+
+    fn register(name: &str, ip_args: &[&str]) -> Result<Self> {
         check_name(name)?;
         let dir = registry::claim(name)?;
-        match Self::build(name, &dir) {
+        match Self::build(name, &dir, ip_args) {
             Ok(namespace) => Ok(namespace),
             Err(error) => match registry::remove(name) {
                 Ok(()) => Err(error),
@@ -57,8 +66,8 @@ impl Namespace {
         }
     }
 
-    fn build(name: &str, dir: &Path) -> Result<Self> {
-        ip(&["netns", "add", name])?;
+    fn build(name: &str, dir: &Path, ip_args: &[&str]) -> Result<Self> {
+        ip(ip_args)?;
         ip_batch(name, "link set lo up\n")?;
         Ok(Self {
             name: name.to_owned(),

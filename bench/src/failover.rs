@@ -1,9 +1,7 @@
 //! Moves an address between three nodes, with Portolan and with keepalived at the same time. Reports the time without answers
-//! and the open connections that are lost. `make bench-failover` runs it.
+//! and the open connections that are lost.
 //!
 //! Each contender has a cluster of its own in network namespaces. The task is on a fourth node, which never fails.
-
-#![expect(clippy::print_stdout, reason = "the table is the result")]
 
 use std::{
     fs,
@@ -14,12 +12,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
-use clap::Parser;
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
     stream::{connect, echo, echo_server},
 };
 use portolan_testbed::{Process, Signal, require, wait_until};
+
+use crate::table::{origin, print_block, table};
 
 const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
 /// The number of open connections at each move.
@@ -27,14 +26,6 @@ const OPEN: usize = 10;
 /// The time that a new connection has for its answer, and the pause before the next one.
 const PROBE: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// Measures the moves of a floating address beside those of keepalived. Needs root.
-#[derive(Debug, Parser)]
-struct Args {
-    /// The number of moves of each contender. Half of them follow a pulled cable, and half are planned.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(2..))]
-    moves: u32,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Contender {
@@ -57,8 +48,7 @@ struct Bed {
     cluster: Cluster,
 }
 
-fn main() -> Result<()> {
-    let Args { moves } = Args::parse();
+pub(crate) fn measure(moves: u32) -> Result<()> {
     require(&["keepalived", "haproxy"])?;
     let contenders = [
         (Contender::Portolan, "Portolan"),
@@ -68,9 +58,7 @@ fn main() -> Result<()> {
     let runs =
         contenders.map(|(contender, name)| (name, thread::spawn(move || run(contender, moves))));
     let runs = runs.map(|(name, thread)| (name, thread.join()));
-    println!(
-        "| | cause | time without answers, median | longest | open connections lost |\n|---|---|---|---|---|"
-    );
+    let mut rows = Vec::new();
     for (name, run) in runs {
         let all = run.map_err(|_| anyhow!("it has crashed")).flatten().context(name)?;
         for (is_planned, cause) in [(false, "pulled cable"), (true, "planned")] {
@@ -80,12 +68,18 @@ fn main() -> Result<()> {
             let seconds = |it: Option<&&Move>| it.map_or(0.0, |it| it.unanswered.as_secs_f64());
             let (median, longest) = (seconds(some.get(some.len() / 2)), seconds(some.last()));
             let lost: usize = some.iter().map(|it| it.lost).sum();
-            println!(
-                "| {name} | {cause} | {median:.2} s | {longest:.2} s | {lost} of {} |",
-                some.len() * OPEN
-            );
+            let lost = format!("{lost} of {}", some.len() * OPEN);
+            rows.push(vec![
+                name.into(),
+                cause.into(),
+                format!("{median:.2} s"),
+                format!("{longest:.2} s"),
+                lost,
+            ]);
         }
     }
+    let head = ["", "cause", "time without answers, median", "longest", "open connections lost"];
+    print_block("failover", &format!("{}\n{}\n", table(&head, rows), origin()?));
     Ok(())
 }
 

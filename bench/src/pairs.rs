@@ -1,0 +1,104 @@
+//! Compares two paths in turns, so that changes of the machine's speed cancel out.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+
+use crate::load::{Load, Measure, Target};
+
+/// The length of one turn. Most turns are free of other work, and the median ignores the rest.
+const TURN: Duration = Duration::from_millis(10);
+/// The number of rounds. Each has new connections.
+const ROUNDS: usize = 3;
+/// The number of steps before the first turn, which open the congestion window.
+const WARM_UP: usize = 8;
+
+/// The effort of a comparison.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pairs {
+    /// The number of turns of each path in a round.
+    pub turns: u32,
+}
+
+/// The rate of a path, divided by that of another one.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Ratio {
+    /// The median of the rounds.
+    pub value: f64,
+    /// The largest distance of a round from it, as a share of it.
+    pub spread: f64,
+}
+
+impl Pairs {
+    /// Returns the ratio for each measure.
+    pub(crate) fn compare(
+        self,
+        measures: &[Measure],
+        path: Target<'_>,
+        reference: Target<'_>,
+    ) -> Result<Vec<Ratio>> {
+        let ratio = |measure: &Measure| {
+            let rounds = (0..ROUNDS).map(|_| self.round(*measure, path, reference));
+            Ok(Ratio::of(rounds.collect::<Result<_>>().context(measure.name())?))
+        };
+        measures.iter().map(ratio).collect()
+    }
+
+    fn round(self, measure: Measure, path: Target<'_>, reference: Target<'_>) -> Result<f64> {
+        let open = |target: Target<'_>| {
+            target.client.enter(|| {
+                let mut load = Load::open(measure, target.address)?;
+                (0..WARM_UP).try_for_each(|_| load.step())?;
+                Ok(load)
+            })
+        };
+        let (mut own, mut other) = (open(path)?, open(reference)?);
+        let ratios = (0..self.turns).map(|_| {
+            Ok(path.client.enter(|| rate(&mut own))?
+                / reference.client.enter(|| rate(&mut other))?)
+        });
+        Ok(median(&mut ratios.collect::<Result<Vec<_>>>()?))
+    }
+}
+
+/// Returns the steps per second in one turn.
+fn rate(load: &mut Load) -> Result<f64> {
+    // The first step fills the caches, which the other path has used.
+    load.step()?;
+    let (begin, mut steps) = (Instant::now(), 0);
+    while begin.elapsed() < TURN {
+        load.step()?;
+        steps += 1;
+    }
+    Ok(f64::from(steps) / begin.elapsed().as_secs_f64())
+}
+
+impl Ratio {
+    fn of(mut rounds: Vec<f64>) -> Self {
+        let value = median(&mut rounds);
+        let spread = rounds.iter().map(|round| (round / value - 1.0).abs()).fold(0.0, f64::max);
+        Self { value, spread }
+    }
+
+    /// Returns the ratio to another path that was compared with the same reference.
+    pub(crate) fn over(self, other: Self) -> Self {
+        Self { value: self.value / other.value, spread: self.spread + other.spread }
+    }
+}
+
+fn median(numbers: &mut [f64]) -> f64 {
+    numbers.sort_unstable_by(f64::total_cmp);
+    let at = |index: usize| numbers.get(index).copied().unwrap_or(f64::NAN);
+    at(numbers.len().saturating_sub(1) / 2).midpoint(at(numbers.len() / 2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_is_the_median_and_shows_the_farthest_round() {
+        assert_eq!(Ratio::of(vec![2.25, 1.0, 2.0]), Ratio { value: 2.0, spread: 0.5 });
+        assert_eq!(Ratio::of(vec![5.0, 3.0]), Ratio { value: 4.0, spread: 0.25 });
+    }
+}

@@ -1,0 +1,81 @@
+//! The tables of the results, in Markdown.
+
+use std::{fs, process::Command};
+
+use anyhow::Result;
+use portolan_testbed::binary;
+
+use crate::{load::Measure, pairs::Ratio};
+
+/// A table of ratios, with a column for each measure.
+pub(crate) struct Ratios {
+    measures: &'static [Measure],
+    rows: Vec<(String, Vec<Ratio>)>,
+}
+
+impl Ratios {
+    pub(crate) const fn new(measures: &'static [Measure]) -> Self {
+        Self { measures, rows: Vec::new() }
+    }
+
+    /// Adds a row, which may lack the last columns. Also prints it as progress.
+    pub(crate) fn add(&mut self, name: &str, ratios: Vec<Ratio>) {
+        let shown = ratios.iter().map(|it| format!("{:.3} ±{:.1}%", it.value, it.spread * 100.0));
+        eprintln!("{name}: {}", shown.collect::<Vec<_>>().join("  "));
+        self.rows.push((name.to_owned(), ratios));
+    }
+
+    /// Returns the ratios of one row, divided by those of another.
+    pub(crate) fn divide(&self, name: &str, other: &str) -> Vec<Ratio> {
+        let row = |name: &str| {
+            self.rows
+                .iter()
+                .filter(|row| row.0 == name)
+                .flat_map(|row| row.1.clone())
+                .collect::<Vec<_>>()
+        };
+        row(name).into_iter().zip(row(other)).map(|(own, other)| own.over(other)).collect()
+    }
+
+    /// Returns the table with this text above the first column.
+    pub(crate) fn text(&self, corner: &str) -> String {
+        let head = [corner].into_iter().chain(self.measures.iter().map(|it| it.name()));
+        let rows = self.rows.iter().map(|(name, ratios)| {
+            let cell = |index| {
+                ratios.get(index).map_or("-".to_owned(), |it: &Ratio| format!("{:.2}", it.value))
+            };
+            [name.clone()].into_iter().chain((0..self.measures.len()).map(cell)).collect()
+        });
+        table(&head.collect::<Vec<_>>(), rows)
+    }
+
+    /// Prints the table, with the machine and the spread of the rounds.
+    pub(crate) fn print(&self, name: &str, corner: &str) -> Result<()> {
+        let spreads = self.rows.iter().flat_map(|(_, ratios)| ratios).map(|it| it.spread);
+        let percent = (spreads.fold(0.0, f64::max) * 100.0).ceil();
+        let spread = format!("No round differs from its figure by more than {percent} %.");
+        print_block(name, &format!("{}\n{} {spread}\n", self.text(corner), origin()?));
+        Ok(())
+    }
+}
+
+/// Returns the lines of a table.
+pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let rows: Vec<String> =
+        rows.into_iter().map(|row| format!("| {} |\n", row.join(" | "))).collect();
+    format!("| {} |\n|{}\n{}", head.join(" | "), "---|".repeat(head.len()), rows.concat())
+}
+
+/// Returns a sentence that names the program and the kernel.
+pub(crate) fn origin() -> Result<String> {
+    let version = String::from_utf8(Command::new(binary()?).arg("--version").output()?.stdout)?;
+    let version = version.split_whitespace().nth(1).unwrap_or_default();
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    let kernel: Vec<&str> = kernel.split('.').take(2).collect();
+    Ok(format!("Portolan {version} on Linux {}.", kernel.join(".")))
+}
+
+/// Prints lines between the marks by which `bench/run` finds their place in the docs.
+pub(crate) fn print_block(name: &str, lines: &str) {
+    println!("<!-- bench:{name} -->\n{lines}<!-- /bench -->");
+}
