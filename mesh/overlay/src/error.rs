@@ -5,7 +5,7 @@ use std::{fmt, io, net::Ipv4Addr, path::PathBuf};
 use ipnetwork::Ipv4Network;
 use portolan_model::{NetworkName, TaskId};
 
-use crate::{desired::Conflict, netlink::NetlinkError};
+use crate::{netlink::NetlinkError, networks::desired::Conflict};
 
 /// An error of the overlay.
 #[derive(Debug, thiserror::Error)]
@@ -140,15 +140,45 @@ impl From<Conflict> for OverlayError {
 /// One failed operation of [`crate::Overlay::reconcile`]. The other operations were still carried out.
 #[derive(Debug)]
 pub struct Failure {
-    /// The object that failed: the name of a network, or a part of the node such as `packet filter`.
-    pub object: String,
+    /// The object that failed.
+    pub subject: Subject,
     /// The reason.
     pub error: OverlayError,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.object, self.error)
+        write!(f, "{}: {}", self.subject, self.error)
+    }
+}
+
+/// The object of a [`Failure`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    /// All networks.
+    All,
+    /// One network.
+    Network(NetworkName),
+    /// The tunnel of encryption.
+    Encryption,
+    /// A part without which the networks still work, such as `routing rules`.
+    Part(&'static str),
+}
+
+impl Subject {
+    pub(crate) const fn failed(self, error: OverlayError) -> Failure {
+        Failure { subject: self, error }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::All => "overlay",
+            Self::Network(name) => name.as_str(),
+            Self::Encryption => "encryption",
+            Self::Part(part) => part,
+        })
     }
 }
 

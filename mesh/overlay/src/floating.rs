@@ -15,11 +15,10 @@ pub use neighbours::Neighbours;
 use crate::{
     OverlayError,
     error::Doing,
+    host::{node_address::has_only_containers, underlay::underlay_link},
     names,
     netlink::{Address, Family, Framing, Link, Netlink},
-    node_address::has_only_containers,
-    program::ignore_gone,
-    underlay::underlay_link,
+    networks::program::ignore_gone,
 };
 
 /// Addresses for documentation (RFC 5737, RFC 3849). The routes to them are the default routes.

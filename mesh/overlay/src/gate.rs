@@ -7,13 +7,13 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{GateLinks, INGRESS_VNI, MacAddress, claims, ipv6_of};
 
 use crate::{
-    IPV6_MIN_MTU, Overlay, OverlayError,
+    OverlayError,
     error::Doing,
-    links::by_name,
+    host::sysctl,
     names::{GATE, GATE_FAR_END, GATE_METRIC},
     netlink::{Hop, Kind, Link, MAIN_TABLE, Netlink, NewLink, Peer, Route},
-    program::ignore_gone,
-    settings,
+    networks::mtu::IPV6_MIN_MTU,
+    networks::{links::by_name, program::ignore_gone},
 };
 
 /// The Ethernet addresses of the two ends. The fast path has them too (`ebpf/bpf/gate.h`).
@@ -27,22 +27,10 @@ pub(crate) struct Gate {
     routed: Option<(u32, u32, BTreeSet<IpNetwork>)>,
 }
 
-impl Overlay {
-    /// Creates the gate if the fast path can use it, and repairs it. It stays, because flows may pass it.
-    pub(crate) fn follow_gate(&mut self, links: &[Link], forwards: bool) -> Option<GateLinks> {
-        let is_wanted = find(links).is_some() || (forwards && self.filter.has_fast_path);
-        let is_clean = self.subnets.as_ref().is_some_and(BTreeSet::is_empty);
-        let subnet = self.known.get(&INGRESS_VNI).filter(|_| is_wanted && !is_clean)?.subnet;
-        let gate =
-            self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), self.mtu);
-        gate.map_err(|error| self.follow_errors.push(format!("the gate: {error}"))).ok()
-    }
-}
-
 impl Gate {
     /// Creates or repairs the gate. `subnet` is that of the ingress network, and `elsewhere` are the ranges to which the
     /// node's own routes lead. With the overlay's `mtu`, the kernel itself answers packets that do not fit the tunnel.
-    fn ensure(
+    pub(crate) fn ensure(
         &mut self,
         netlink: &mut Netlink,
         present: &[Link],
@@ -63,7 +51,7 @@ impl Gate {
         if near.kind != Kind::Veth {
             return Err(OverlayError::NameTaken { name: GATE.to_owned(), expected: "veth link" });
         }
-        let has_ipv6 = mtu >= IPV6_MIN_MTU && settings::no_ipv6().is_none();
+        let has_ipv6 = mtu >= IPV6_MIN_MTU && sysctl::no_ipv6().is_none();
         let ranges = ranges(subnet, elsewhere, has_ipv6);
         let wanted = (near.index, mtu, ranges.clone());
         let is_whole = [&near, &far].iter().all(|link| link.up && link.mtu == mtu);
@@ -73,10 +61,10 @@ impl Gate {
                     .set_mtu(link.index, mtu)
                     .doing("set", || format!("MTU of link {}", link.name))?;
             }
-            settings::write(GATE_FAR_END)?;
-            settings::forward(GATE)?;
+            sysctl::write(GATE_FAR_END)?;
+            sysctl::forward(GATE)?;
             if has_ipv6 {
-                settings::enable_ipv6(GATE)?;
+                sysctl::enable_ipv6(GATE)?;
             }
             for link in [&far, &near] {
                 let up = netlink.set_up_without_neighbours(link.index);
@@ -106,7 +94,7 @@ impl Gate {
 }
 
 /// Returns the kernel's end of the gate.
-fn find(present: &[Link]) -> Option<&Link> {
+pub(crate) fn find(present: &[Link]) -> Option<&Link> {
     present.iter().find(|link| link.name == GATE)
 }
 

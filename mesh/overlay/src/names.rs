@@ -10,7 +10,7 @@
 //! | VXLAN link of one network, created by earlier builds | `ptvx<vni>` |
 //! | node's end of a task's veth pair | `ptv` and 12 hex digits, a hash of task and network |
 //! | task's end | `pt` and a number, in the task's namespace. The overlay finds it by its Ethernet address |
-//! | alias of the node's end | [`crate::alias::Alias`] |
+//! | alias of the node's end | [`crate::tasks::alias::Alias`] |
 //! | task's end, until another program moves it | `ptp` and the same digits |
 //! | routing table of a network, used by earlier builds | [`TABLE_BASE`] + vni |
 //! | routing table of a task on `ingress`, in its namespace | [`TASK_TABLE_BASE`] + the lower 24 bits of its address |

@@ -4,6 +4,7 @@
 //! once, so this module is not asynchronous. An asynchronous client would only add a runtime to the thread.
 
 mod address;
+pub(crate) mod conntrack;
 mod lease;
 mod link;
 mod namespace;
@@ -12,6 +13,7 @@ mod port;
 mod raw;
 mod route;
 mod rule;
+pub(crate) mod sock_diag;
 pub(crate) mod wireguard;
 
 use std::{fmt, io, net::IpAddr};

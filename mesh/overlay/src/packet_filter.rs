@@ -5,7 +5,9 @@
 
 mod exceptions;
 pub(crate) mod exclusive;
+mod legacy_tables;
 mod mask;
+pub(crate) mod nft;
 pub(crate) mod rules;
 pub(crate) mod senders;
 pub(crate) mod tunnel;
@@ -22,7 +24,7 @@ use ipnetwork::IpNetwork;
 use portolan_firewall::{GATE, Link, Traffic};
 
 use crate::{
-    OverlayError, netlink, nft,
+    OverlayError, netlink,
     packet_filter::{
         rules::Rules,
         senders::{SenderFilter, Senders},

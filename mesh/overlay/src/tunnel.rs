@@ -18,14 +18,13 @@ use rustix::io::Errno;
 use crate::{
     OverlayError,
     error::Doing,
-    links,
+    host::sysctl,
     names::{TUNNEL, TUNNEL_METRIC},
     netlink::{
         Address, Family, Hop, Kind, Link, MAIN_TABLE, Netlink, NewLink, Route,
         wireguard::{Device, Key, WireGuard},
     },
-    program::ignore_gone,
-    settings,
+    networks::{links, program::ignore_gone},
 };
 use endpoints::Endpoints;
 
@@ -240,7 +239,7 @@ fn ensure_link(netlink: &mut Netlink, present: &[Link], mtu: u32) -> Result<Link
         }
         links::by_name(netlink, TUNNEL)?
     };
-    settings::write(TUNNEL)?;
+    sysctl::write(TUNNEL)?;
     if link.mtu != mtu {
         netlink.set_mtu(link.index, mtu).doing("set", || format!("MTU of link {TUNNEL}"))?;
     }

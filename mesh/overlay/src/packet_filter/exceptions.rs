@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use portolan_firewall::{Family, Rules, Traffic};
 
-use crate::nft;
+use super::nft;
 
 /// Adds the exceptions to chains that drop this traffic, and removes them from the rest. Returns the chains that
 /// refuse a change, with the error.

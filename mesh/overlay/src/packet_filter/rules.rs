@@ -60,6 +60,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 
+use super::nft::FLOW_SECONDS;
 use super::{
     FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, exclusive::Exclusive,
     mask::AddressMask, remove, tunnel::TunnelRules,
@@ -67,7 +68,6 @@ use super::{
 use crate::{
     PROBE_PORT, VipSockets,
     names::{self, LINK_GROUP},
-    nft::FLOW_SECONDS,
 };
 
 /// The priority of the hooks that run first (`NF_IP_PRI_FIRST`).
@@ -395,15 +395,13 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
 "
             );
         }
-        // Earlier builds had most of these chains. Adding a chain first avoids an error if it does not exist. Nothing can
-        // refer to the last five after `flush table`. A chain `tunnel` may stay, because nft 0.9.8 takes this name for a
-        // keyword.
-        let mut unused = vec!["input", "forward"];
+        // Adding a chain first avoids an error if it does not exist. The release 027e98c has the chain `networks`.
+        let mut unused = Vec::new();
         if !self.bridge_filters {
             unused.push("bridged");
         }
         if complete {
-            unused.extend(["from_tunnel", "from_bridge", "inner", "networks", "forwarded"]);
+            unused.push("networks");
             script += &(remove(FORMER_RELAY_TABLE) + &self.exclusive.script());
         }
         for chain in unused {

@@ -9,11 +9,10 @@
 use std::{collections::BTreeMap, io, net::Ipv4Addr, path::Path};
 
 use super::FORGED_SOURCE;
-use crate::{alias::Alias, netlink::Link, nft};
+use super::nft;
+use crate::{netlink::Link, tasks::alias::Alias};
 
 const TABLE: &str = "netdev portolan_overlay";
-/// The table of earlier builds. All frames on all bridges passed it.
-const EARLIER_TABLE: &str = "bridge portolan_overlay";
 
 /// The address of each task, by the name of the node's end of its veth pair.
 pub(crate) type Senders = BTreeMap<String, Ipv4Addr>;
@@ -44,7 +43,6 @@ impl SenderFilter {
             // One transaction replaces what an earlier agent has left, so the tasks are never without a filter.
             let replace = format!("add table {TABLE}\ndelete table {TABLE}\n");
             self.program(program, &replace, &senders);
-            remove_table(program, EARLIER_TABLE);
             self.is_complete = self.in_force;
         } else if self.senders != senders {
             for link in self.senders.keys().filter(|link| !senders.contains_key(*link)) {
@@ -92,8 +90,12 @@ impl SenderFilter {
 
     pub(super) fn remove(&mut self, program: &str) {
         *self = Self::default();
-        remove_table(program, TABLE);
-        remove_table(program, EARLIER_TABLE);
+        // `nft` refuses this if the kernel has no tables of this family. Then there is nothing to remove.
+        drop(nft::run(
+            program,
+            &["-f", "-"],
+            &format!("add table {TABLE}\ndelete table {TABLE}\n"),
+        ));
     }
 
     /// Returns the filter's table, or `None` if the filter is not in force.
@@ -108,12 +110,6 @@ impl SenderFilter {
             "tasks of this node can send packets with other tasks' addresses, because nft cannot filter single links: {error}"
         ))
     }
-}
-
-fn remove_table(program: &str, table: &str) {
-    let script = format!("add table {table}\ndelete table {table}\n");
-    // `nft` refuses this if the kernel has no tables of this family. Then there is nothing to remove.
-    drop(nft::run(program, &["-f", "-"], &script));
 }
 
 /// Returns the transaction that creates or replaces the chains of these tasks.

@@ -148,7 +148,7 @@ fn a_slice_that_holds_an_address_of_the_node_does_not_cut_it_off() -> Result<()>
     let [failure] = failures.as_slice() else {
         bail!("{failures:?}");
     };
-    assert_eq!(failure.object, "lan");
+    assert_eq!(failure.subject.to_string(), "lan");
     let error = failure.error.to_string();
     ensure!(error.contains("10.77.0.0/24") && error.contains("10.77.0.11"), "{error}");
     ensure!(pings(&cluster.nodes[0], "10.77.0.12")?);
@@ -174,7 +174,10 @@ fn someone_elses_vxlan_on_the_port_is_named() -> Result<()> {
     ensure!(
         matches!(
             failures.as_slice(),
-            [Failure { object, error: OverlayError::PortInUse { .. } }] if object == "overlay"
+            [Failure {
+                subject: portolan_overlay::Subject::All,
+                error: OverlayError::PortInUse { .. }
+            }]
         ),
         "{failures:?}"
     );

@@ -10,10 +10,10 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_NETWORK, NodeId, Setting, Snapshot, TaskId};
+use portolan_model::{NetworkName, NodeId, Setting, Snapshot, TaskId};
 use portolan_overlay::{
-    Attachment, Counters, ENCRYPTION, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError,
-    Plug, TunnelPeer,
+    Attachment, Counters, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
+    Subject, TunnelPeer,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -21,6 +21,7 @@ use super::{
     mailbox::{Inbox, Mailbox, mailbox},
     stamps::StampPrograms,
 };
+use crate::agent::with_causes;
 
 /// The interval at which the thread asks whether the node's network has changed.
 const LOOK: Duration = Duration::from_millis(500);
@@ -127,7 +128,7 @@ pub(crate) fn start(
                 status.ranges = overlay.ranges().unwrap_or_default();
             });
             drop(ready.send(Ok(())));
-            let (snapshot, unfinished, all_known) = (None, false, false);
+            let (snapshot, failures, all_known) = (None, Vec::new(), false);
             let last_pass = Instant::now();
             let (stamps, last_peers) = (StampPrograms::new(pins), last_pass);
             Worker {
@@ -139,7 +140,7 @@ pub(crate) fn start(
                 last_peers,
                 stamps,
                 snapshot,
-                unfinished,
+                failures,
                 last_pass,
                 all_known,
             }
@@ -237,8 +238,8 @@ struct Worker {
     last_peers: Instant,
     stamps: StampPrograms,
     snapshot: Option<Arc<Snapshot>>,
-    /// True if part of the snapshot could not be programmed.
-    unfinished: bool,
+    /// The failures of the last pass, worded for the user.
+    failures: Vec<String>,
     last_pass: Instant,
     /// True if a synced snapshot has been programmed. Only then is an object that is not in the
     /// snapshot unwanted.
@@ -247,10 +248,10 @@ struct Worker {
 
 impl Worker {
     fn run(mut self, mut inbox: Inbox<Wishes, Request>) {
-        while inbox.wait(if self.unfinished { RETRY } else { LOOK }) {
+        while inbox.wait(if self.failures.is_empty() { LOOK } else { RETRY }) {
             let (Wishes { snapshot, has_fast_path }, requests) = inbox.take();
             let has_news = snapshot.is_some() || has_fast_path.is_some();
-            let dirty = has_news || self.unfinished || self.last_pass.elapsed() >= RESYNC;
+            let dirty = has_news || !self.failures.is_empty() || self.last_pass.elapsed() >= RESYNC;
             self.snapshot = snapshot.or(self.snapshot);
             if let Some(is_complete) = has_fast_path {
                 self.overlay.set_fast_path(is_complete);
@@ -289,24 +290,23 @@ impl Worker {
             Request::Attach(attachment, reply) => {
                 let attached = self.overlay.attach(&attachment);
                 self.look();
-                drop(reply.send(attached.map_err(|e| crate::agent::with_causes(&e))));
+                drop(reply.send(attached.map_err(|e| with_causes(&e))));
             }
             Request::Plug(plug, reply) => {
                 let plugged = self.overlay.plug(&plug);
                 self.look();
-                drop(reply.send(plugged.map_err(|e| crate::agent::with_causes(&e))));
+                drop(reply.send(plugged.map_err(|e| with_causes(&e))));
             }
             Request::Detach(id, reply) => {
                 let detached = self.overlay.detach(&id);
                 self.look();
-                drop(reply.send(detached.map_err(|e| crate::agent::with_causes(&e))));
+                drop(reply.send(detached.map_err(|e| with_causes(&e))));
             }
             Request::Clean(reply) => {
                 self.snapshot = None;
                 let cleaned = self.overlay.clean();
-                let worded = |errors: Vec<OverlayError>| {
-                    errors.iter().map(|e| crate::agent::with_causes(e)).collect()
-                };
+                let worded =
+                    |errors: Vec<OverlayError>| errors.iter().map(|e| with_causes(e)).collect();
                 drop(reply.send(cleaned.map_err(worded)));
             }
         }
@@ -317,7 +317,7 @@ impl Worker {
             return vec!["the agent has not programmed the overlay yet".to_owned()];
         };
         let found = self.overlay.differences(&snapshot);
-        found.unwrap_or_else(|error| vec![crate::agent::with_causes(&error)])
+        found.unwrap_or_else(|error| vec![with_causes(&error)])
     }
 
     fn reconcile(&mut self) {
@@ -326,22 +326,19 @@ impl Worker {
             return;
         };
         let failures = self.overlay.reconcile(&snapshot);
-        self.unfinished = !failures.is_empty();
         self.all_known |= snapshot.synced;
-        // Failures of a network carry its name. Failures that affect all networks carry the name
-        // `overlay`.
-        let vital = |object: &str| object == INGRESS_NETWORK || object == "overlay";
+        let vital = [Subject::All, Subject::Network(NetworkName::ingress())];
+        let worded = failures
+            .iter()
+            .map(|it| format!("overlay: {}: {}", it.subject, with_causes(&it.error)));
+        let before = std::mem::replace(&mut self.failures, worded.collect());
+        log_changes(&before, &self.failures);
         let encryption = self.follow_encryption(&snapshot, &failures);
         self.status.send_modify(|status| {
             status.encryption = encryption;
-            status.programmed = failures.iter().all(|failure| !vital(&failure.object));
+            status.programmed = failures.iter().all(|failure| !vital.contains(&failure.subject));
             status.failed_total += failures.len() as u64;
-            let problems: Vec<String> = failures
-                .iter()
-                .map(|f| format!("overlay: {}: {}", f.object, crate::agent::with_causes(&f.error)))
-                .collect();
-            log_changes(&status.problems, &problems);
-            status.problems = problems;
+            status.problems.clone_from(&self.failures);
         });
         // The planes wait for the result.
         self.look();
@@ -352,12 +349,12 @@ impl Worker {
         let (setting, key) = (snapshot.encryption(), self.overlay.tunnel_key());
         let mut status = self.status.borrow().encryption.clone();
         (status.key, status.mtu) = (key, self.overlay.encrypted_mtu());
-        let flaw = failures.iter().find(|failure| failure.object == ENCRYPTION);
-        status.flaw = flaw.map(|failure| (setting, crate::agent::with_causes(&failure.error)));
+        let flaw = failures.iter().find(|failure| failure.subject == Subject::Encryption);
+        status.flaw = flaw.map(|failure| (setting, with_causes(&failure.error)));
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
             status.no_stamps = self.stamps.follow(setting.stage, key.is_some()).err();
-            if flaw.is_none() && failures.iter().all(|failure| failure.object != "overlay") {
+            if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;
             }
         }
@@ -375,8 +372,7 @@ impl Worker {
             (self.overlay.mtu(), self.overlay.problems(), self.overlay.no_ipv6());
         self.status.send_if_modified(|status| {
             let before = status.clone();
-            status.problems.retain(|p| p.starts_with("overlay: "));
-            status.problems.extend(problems);
+            status.problems = self.failures.iter().cloned().chain(problems).collect();
             (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
             if let Some(ranges) = ranges {
                 status.ranges = ranges;
@@ -397,8 +393,7 @@ fn log_changes(before: &[String], now: &[String]) {
     for problem in now.iter().filter(|problem| !before.contains(problem)) {
         tracing::warn!("{problem}; trying again");
     }
-    let over = before.iter().filter(|problem| problem.starts_with("overlay: "));
-    for problem in over.filter(|problem| !now.contains(problem)) {
+    for problem in before.iter().filter(|problem| !now.contains(problem)) {
         tracing::info!("solved: {problem}");
     }
 }

@@ -21,10 +21,10 @@ use super::set_routes;
 use crate::{
     AttachEndpoint, OverlayError,
     error::Doing,
+    host::sysctl,
     names::TASK_RULE_PRIORITY,
     netlink::{ANYWHERE_V6, Address, Family, Hop, Link, Neighbour, Netlink, Route, Rule, Selector},
-    netns::Netns,
-    settings,
+    tasks::netns::Netns,
 };
 
 /// The metric that the kernel uses if none is given.
@@ -46,16 +46,16 @@ pub(super) fn allow(
     let set = |write: fn(&str) -> Result<(), OverlayError>| {
         let written = netns.run(|| Ok(write(&link.name)));
         written.map_err(|source| OverlayError::Setting {
-            path: settings::ipv6_switch(&link.name),
+            path: sysctl::ipv6_switch(&link.name),
             source,
         })?
     };
     if endpoint.has_ipv6() {
-        return set(settings::enable_ipv6);
+        return set(sysctl::enable_ipv6);
     }
     let addresses = inside.addresses().doing("list", || "addresses".into())?;
     if addresses.contains(&own(link, endpoint)) {
-        set(settings::disable_ipv6)?;
+        set(sysctl::disable_ipv6)?;
     }
     Ok(())
 }

@@ -8,9 +8,9 @@ use rustix::io::Errno;
 use crate::{
     OverlayError,
     error::Doing,
+    host::sysctl,
     names::{self, Role},
     netlink::{Kind, Link, Netlink, NewLink},
-    settings,
 };
 
 const ADD: &str = "add";
@@ -135,7 +135,7 @@ fn ensure_link(
             &made
         }
     };
-    settings::write(name)?;
+    sysctl::write(name)?;
     if link.mac != Some(mac) {
         netlink.set_mac(link.index, mac).doing("set", || format!("MAC address of link {name}"))?;
     }

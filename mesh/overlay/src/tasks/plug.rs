@@ -5,13 +5,16 @@ use std::path::PathBuf;
 
 use portolan_model::TaskId;
 
-use crate::{
-    AttachEndpoint, OverlayError,
+use super::{
     alias::{Alias, Answers, End},
     attach::{configure_host_end, remove_end, set_alias},
+};
+use crate::{
+    AttachEndpoint, OverlayError,
     error::Doing,
-    links, names,
+    names,
     netlink::{Kind, Netlink, NewLink, Peer},
+    networks::links,
     packet_filter::PacketFilter,
 };
 

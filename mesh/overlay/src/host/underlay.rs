@@ -7,9 +7,9 @@ use std::{
 
 use crate::{
     Config,
-    links::in_use,
     names::{self, Role},
     netlink::{Address, Kind, Link},
+    networks::links::in_use,
 };
 
 /// The node's network outside the overlay.

@@ -2,11 +2,14 @@
 
 use crate::{
     OverlayError,
-    alias::Alias,
     error::Doing,
-    inside, names,
+    names,
     netlink::{Link, Netlink},
+    tasks::{alias::Alias, configure},
 };
+
+/// The minimum MTU of a link that has IPv6 (RFC 8200, section 5).
+pub(crate) const IPV6_MIN_MTU: u32 = 1280;
 
 /// Sets the MTU of all links of the overlay. Returns true if a link was changed, and the failures, worded for the user.
 ///
@@ -19,7 +22,7 @@ pub(crate) fn follow(netlink: &mut Netlink, links: &[Link], mtu: u32) -> (bool, 
         let done = if names::role(&link.name).is_some() {
             set(netlink, link, mtu)
         } else if let Some(alias) = Alias::of(link) {
-            match inside::set_mtu(&alias, mtu) {
+            match configure::set_mtu(&alias, mtu) {
                 Ok(true) => set(netlink, link, mtu),
                 Ok(false) => {
                     behind.push(format!(

@@ -8,14 +8,13 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, SourceCheck, TaskId, TaskLink};
 
+use super::{node_address, sysctl, underlay::underlay_link};
 use crate::{
     Config, Tunnel,
-    alias::Alias,
-    desired::DesiredNetwork,
     names::{self, Role},
     netlink::{Address, Framing, Kind, Link},
-    node_address, settings,
-    underlay::underlay_link,
+    networks::desired::DesiredNetwork,
+    tasks::alias::Alias,
 };
 
 /// The node's links, addresses, networks and tasks, as the kernel has them at one moment.
@@ -130,7 +129,7 @@ impl NodeNetwork {
     pub(crate) fn read_cards(&mut self, links: &[Link], addresses: &[Address], underlay: IpAddr) {
         let is_card = |name| self.outside.contains(name) || self.without_ethernet.contains(name);
         let cards = links.iter().filter(|link| is_card(&link.name)).map(|link| {
-            let mut card = Card { mtu: link.mtu, index: link.index, ..settings::card(&link.name) };
+            let mut card = Card { mtu: link.mtu, index: link.index, ..sysctl::card(&link.name) };
             card.has_containers =
                 node_address::has_only_containers(links, addresses, underlay, link.index);
             // The routes of a VRF are in a table of its own, where the fast path does not look.

@@ -39,17 +39,19 @@ use portolan_model::{INGRESS_NETWORK, MacAddress};
 pub(crate) use routes::update_routes;
 use rustix::io::Errno;
 
+use super::{
+    alias::{Alias, Answers},
+    netns::{Netns, NetnsRef},
+};
 use crate::{
     AttachEndpoint, OverlayError,
-    alias::{Alias, Answers},
-    desired::DesiredNetwork,
     error::Doing,
     names::{self, LAST_METRIC, TASK_RULE_PRIORITY},
     netlink::{
         ANYWHERE, Address, Family, Framing, Hop, Kind, Link, MAIN_TABLE, Netlink, Route, Rule,
         Selector,
     },
-    netns::{Netns, NetnsRef},
+    networks::desired::DesiredNetwork,
 };
 
 /// Configures the task's end of a pair with its address and routes. `known` is the endpoint's network.

@@ -5,11 +5,13 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 
+use super::{
+    desired::{DesiredNetwork, SliceLocation},
+    links::Pair,
+};
 use crate::{
     OverlayError,
-    desired::{DesiredNetwork, SliceLocation},
     error::Doing,
-    links::Pair,
     names::{self, Role},
     netlink::{Address, Family, Hop, Link, MAIN_TABLE, Neighbour, Netlink, NetlinkError, Route},
 };

@@ -1,7 +1,7 @@
 use portolan_model::{MacAddress, claims};
 
 use super::*;
-use crate::{AttachEndpoint, desired::Desired};
+use crate::{AttachEndpoint, networks::desired::Desired};
 
 fn link(index: u32, name: &str) -> Link {
     Link {

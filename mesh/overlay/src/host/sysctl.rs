@@ -69,9 +69,9 @@ pub(crate) fn card(link: &str) -> Card {
 /// restores the default. The kernel answers only for links with forwarding turned on, and the node's own packets
 /// count as packets from the loopback link. The setting has no other effect, because the loopback link forwards
 /// nothing.
-pub(crate) fn allow_route_lookups(tell: bool) -> Result<(), OverlayError> {
+pub(crate) fn allow_route_lookups(is_allowed: bool) -> Result<(), OverlayError> {
     let before = || read(&path(4, "default", "forwarding")).unwrap_or_else(|_| "0".to_owned());
-    let value = if tell { "1".to_owned() } else { before() };
+    let value = if is_allowed { "1".to_owned() } else { before() };
     set(path(4, "lo", "forwarding"), &value)
 }
 

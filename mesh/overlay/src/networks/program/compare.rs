@@ -3,12 +3,14 @@
 use super::wanted;
 use crate::{
     OverlayError,
-    desired::Desired,
     error::Doing,
-    links::{self, Settings},
     names::{self, Role},
     netlink::{Kind, Link, Netlink},
-    objects::Objects,
+    networks::{
+        desired::Desired,
+        links::{self, Settings},
+        objects::Objects,
+    },
 };
 
 /// Returns the differences, worded for the user.

@@ -11,7 +11,7 @@ use portolan_model::{
     Snapshot, claims,
 };
 
-use crate::{AttachEndpoint, Tunnel, names, nft};
+use crate::{AttachEndpoint, Tunnel, names, packet_filter::nft};
 
 /// The desired state of a node's overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

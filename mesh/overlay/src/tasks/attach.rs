@@ -16,16 +16,18 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_model::{INGRESS_NETWORK, MacAddress, NetworkName, Protocol, TaskId};
 
+use super::{
+    alias::{Alias, Answers, End},
+    configure,
+    netns::{Netns, NetnsRef},
+};
 use crate::{
     OverlayError,
-    alias::{Alias, Answers, End},
-    desired::DesiredNetwork,
     error::Doing,
-    inside, links, names,
+    names,
     netlink::{Kind, Link, Netlink, NewLink, Peer},
-    netns::{Netns, NetnsRef},
+    networks::{desired::DesiredNetwork, links, program::ignore_gone},
     packet_filter::PacketFilter,
-    program::ignore_gone,
 };
 
 /// A request to attach a network namespace to networks.
@@ -143,7 +145,7 @@ fn attach_all(
         let end = alias.end.filter(|_| alias.task == request.id);
         end.is_some_and(|end| end.answers == Answers::Turned)
     });
-    let answers = inside::route_answers(netns, &mut task.inside, &request.endpoints, turned)?;
+    let answers = configure::route_answers(netns, &mut task.inside, &request.endpoints, turned)?;
     for endpoint in &request.endpoints {
         let alias = Alias {
             task: request.id.clone(),
@@ -160,7 +162,7 @@ fn attach_all(
         let link = link.ok_or(OverlayError::LinkGone(name))?;
         set_alias(netlink, link, &alias)?;
     }
-    inside::addresses(&mut task.inside)
+    configure::addresses(&mut task.inside)
 }
 
 pub(crate) fn set_alias(
@@ -224,7 +226,7 @@ fn join(
         .ok_or(OverlayError::LinkGone(bridge))?;
     let theirs = task.inside.links().doing("list", || "links".into())?;
     let old = present.iter().find(|link| link.name == name);
-    let peer = inside::find(&theirs, endpoint.mac);
+    let peer = configure::find(&theirs, endpoint.mac);
     // If the pair's other end is not in the namespace, the link belongs to an earlier namespace of the same task.
     let stale = old.filter(|_| peer.is_none());
     if let Some(old) = stale {
@@ -255,7 +257,7 @@ fn join(
     };
     configure_host_end(netlink, filter, mtu, &host_end, bridge, task.id, endpoint)?;
     let known = task.known.get(&endpoint.vni);
-    inside::configure(task.netns, &mut task.inside, mtu, endpoint, known)?;
+    configure::configure(task.netns, &mut task.inside, mtu, endpoint, known)?;
     // The bridge has a carrier as soon as its first port has one.
     for link in [host_end.index, bridge] {
         netlink.settle(link).doing("settle", || format!("link {name}"))?;
@@ -354,7 +356,7 @@ pub(crate) fn owner(link: &Link) -> Option<TaskId> {
 /// removed too.
 pub(crate) fn remove_end(netlink: &mut Netlink, link: &Link) -> Result<(), OverlayError> {
     // Clean up the namespace first: the link proves that the path still leads to the same namespace.
-    let left = Alias::of(link).map_or(Ok(()), |alias| inside::clean_up(&alias));
+    let left = Alias::of(link).map_or(Ok(()), |alias| configure::clean_up(&alias));
     ignore_gone(netlink.remove_link(link.index))
         .doing("remove", || format!("link {}", link.name))
         .and(left)

@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 use crate::{
     netlink::{ACK, DUMP, exchange},
-    netns::{Netns, NetnsRef},
+    tasks::netns::{Netns, NetnsRef},
 };
 
 const LIST: u16 = 20;

@@ -18,7 +18,8 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-use crate::{legacy_tables, netlink::Asker};
+use super::legacy_tables;
+use crate::netlink::Asker;
 
 /// The name of the program.
 pub(crate) const PROGRAM: &str = "nft";

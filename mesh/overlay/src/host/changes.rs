@@ -8,7 +8,7 @@ use std::{
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
-use crate::{netlink::is_renewal, nft};
+use crate::{netlink::is_renewal, packet_filter::nft};
 
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
 /// `forwarding` (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).

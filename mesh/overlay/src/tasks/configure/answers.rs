@@ -15,7 +15,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use crate::{netlink::Family, netns::Netns, nft, settings};
+use crate::{host::sysctl, netlink::Family, packet_filter::nft, tasks::netns::Netns};
 
 /// The maximum number of remembered flows per address family.
 const FLOWS: u32 = 1 << 18;
@@ -32,7 +32,7 @@ pub(super) fn program(
     let mut script = String::new();
     for family in [Family::V4, Family::V6] {
         let address = addresses.iter().find(|ip| Family::of(**ip) == family);
-        if address.is_none() && family == Family::V6 && !settings::has_ipv6() {
+        if address.is_none() && family == Family::V6 && !sysctl::has_ipv6() {
             continue;
         }
         let table = table(family, task);

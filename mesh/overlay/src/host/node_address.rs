@@ -12,7 +12,7 @@ use crate::{
     error::Doing,
     names,
     netlink::{Address, Framing, Kind, Link, Netlink, NetlinkError},
-    program::ignore_gone,
+    networks::program::ignore_gone,
 };
 
 /// The label in the output of `ip address`. `IFNAMSIZ` limits it to 15 bytes.

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::netns::{Netns, NetnsRef};
+use crate::tasks::netns::{Netns, NetnsRef};
 
 /// Docker's default directory for network namespaces. `--exec-root` changes it.
 pub const DOCKER_SANDBOXES: &str = "/var/run/docker/netns";

@@ -7,14 +7,16 @@ mod compare;
 
 use rustix::io::Errno;
 
-use crate::{
-    Failure, OverlayError,
+use super::{
     desired::Desired,
-    error::Doing,
     links::{self, Pair, Settings},
+    objects::Objects,
+};
+use crate::{
+    Failure, OverlayError, Subject,
+    error::Doing,
     names::{self, Role},
     netlink::{Link, Netlink, NetlinkError},
-    objects::Objects,
 };
 
 pub(crate) use compare::compare;
@@ -32,7 +34,7 @@ pub(crate) fn upsert(
         return failures;
     }
     let vxlan = links::ensure_vxlan(netlink, present, settings);
-    let vxlan = vxlan.map_err(|error| failures.push(common_failure(error))).ok();
+    let vxlan = vxlan.map_err(|error| failures.push(Subject::All.failed(error))).ok();
     for (&vni, network) in &desired.networks {
         match links::ensure_bridge(netlink, present, settings.mtu, vni, network.mac()) {
             // Without a VXLAN link the network does not reach other nodes, but its tasks still need to be kept apart
@@ -45,7 +47,7 @@ pub(crate) fn upsert(
     let actual = match Objects::dump(netlink, present) {
         Ok(actual) => actual.0,
         Err(error) => {
-            failures.push(common_failure(error));
+            failures.push(Subject::All.failed(error));
             return failures;
         }
     };
@@ -68,7 +70,7 @@ pub(crate) fn remove(
 ) -> Vec<Failure> {
     let actual = match Objects::dump(netlink, present) {
         Ok(actual) => actual.0,
-        Err(error) => return vec![common_failure(error)],
+        Err(error) => return vec![Subject::All.failed(error)],
     };
     let wanted = wanted(present, settings, desired);
     let in_use = links::in_use(present);
@@ -91,7 +93,7 @@ pub(crate) fn remove(
         if !needed {
             let done = ignore_gone(netlink.remove_link(link.index))
                 .doing("remove", || format!("link {}", link.name));
-            failures.extend(done.err().map(common_failure));
+            failures.extend(done.err().map(|error| Subject::All.failed(error)));
         }
     }
     failures
@@ -118,17 +120,10 @@ pub(crate) fn ignore_gone(done: Result<(), NetlinkError>) -> Result<(), NetlinkE
     }
 }
 
-/// Returns a failure that concerns all networks.
-fn common_failure(error: OverlayError) -> Failure {
-    Failure { object: "overlay".into(), error }
-}
-
 impl Desired {
     /// Returns a failure that names its network.
     fn failure(&self, vni: u32, error: OverlayError) -> Failure {
-        let Some(network) = self.networks.get(&vni) else {
-            return common_failure(error);
-        };
-        Failure { object: network.name.to_string(), error }
+        let name = self.networks.get(&vni).map(|network| network.name.clone());
+        name.map_or(Subject::All, Subject::Network).failed(error)
     }
 }

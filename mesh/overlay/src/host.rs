@@ -1,0 +1,10 @@
+//! The node's network around the overlay: its cards, addresses, routes and settings, and what other programs have put there.
+
+pub(crate) mod changes;
+pub(crate) mod docker_sandboxes;
+pub(crate) mod ipsec;
+pub(crate) mod node_address;
+pub(crate) mod node_network;
+pub(crate) mod ranges;
+pub(crate) mod sysctl;
+pub(crate) mod underlay;
