@@ -22,8 +22,8 @@ pub enum EbpfError {
     },
     /// The pinned flow table has another size than the requested one. Nothing changed.
     #[error(
-        "{} has room for {present} flows, not for {wanted}: keep the old number, or run `portolan leave --clean`, which \
-         ends all flows, and start again",
+        "{} has room for {present} flows, not for {wanted}: keep the old number, or stop the agent, which ends all flows, \
+         and start it again",
         path.display()
     )]
     Size {

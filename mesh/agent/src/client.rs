@@ -64,7 +64,7 @@ pub enum ClientError {
 fn unreachable_because(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist; start an agent with `portolan agent \
-                                    --advertise IP --key-file FILE`, or name its socket with --socket"
+                                    --new-cluster` or `--join-token TOKEN`, or name its socket with --socket"
             .to_owned(),
         io::ErrorKind::ConnectionRefused => "nothing listens on the socket; the agent has stopped, start it \
                                              again with `portolan agent`"

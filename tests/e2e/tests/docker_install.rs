@@ -84,7 +84,8 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
         &["ready, ", "failed: ", "7948", "no new agent runs on n2;"],
     )?;
     drop(squatter);
-    says(&sh(manager, INSTALL)?, &["is up to date", "runs on 2 of 2 nodes"])?;
+    // This run finishes the installation. The outcome of encryption depends on the kernel.
+    says(&sh(manager, INSTALL)?, &["is up to date", "The overlay is ", "runs on 2 of 2 nodes"])?;
 
     // No rule of a node shows what the network between the nodes drops.
     let cloud = "nft 'add table bridge cloud; add chain bridge cloud between { type filter hook forward priority 0; }; \

@@ -104,7 +104,7 @@ fn pins_are_of_one_network_namespace_and_of_one_size() {
         let pins = rig.plane.pins.parent().unwrap();
         let error = EbpfPlane::open_with(pins, &[("flows", 4097)]).err().unwrap();
         assert!(matches!(error, EbpfError::Size { present: 4096, .. }), "{error}");
-        assert!(error.to_string().contains("leave --clean"), "{error}");
+        assert!(error.to_string().contains("stop the agent"), "{error}");
         EbpfPlane::open_with(pins, &SIZES).unwrap();
         let host = rig.plane.maps.host.get(&0, 0).unwrap();
         crate::testing::isolate(rustix::thread::UnshareFlags::NEWNET);

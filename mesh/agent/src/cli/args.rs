@@ -48,7 +48,7 @@ pub(crate) enum Command {
                       SIGTERM and SIGINT: drain, leave the cluster and remove the fast path. \
                       SIGHUP: check the program file and the configuration, then restart in place; no \
                       connection ends. SIGQUIT: stop, but keep the fast path working for the next agent.\n\n\
-                      Example: portolan agent --advertise 10.0.0.11 --join 10.0.0.12 --key-file /etc/portolan/key"
+                      Example: portolan agent --new-cluster, and on each other node: portolan agent --join-token TOKEN"
     )]
     Agent(AgentArgs),
     /// Install, upgrade or remove Portolan on all nodes of a Docker Swarm

@@ -24,6 +24,12 @@ use crate::{
 /// The time that the agents have to tell a manager their ids in the Swarm.
 const PLACING: Duration = Duration::from_secs(20);
 
+/// Returns true if the agents should have identities and have none. The move is the last step of a first installation, so that
+/// one is unfinished.
+pub(super) fn are_due(spec: &Spec, reports: &BTreeMap<String, Report>) -> bool {
+    spec.wants_identities() && !reports.values().any(|report| report.has_identity)
+}
+
 /// Moves the agents to identities, unless they have them or the installation keeps its shared key.
 pub(super) async fn switch(
     manager: &Manager,
@@ -31,7 +37,7 @@ pub(super) async fn switch(
     (nodes, reports): (&[&Node], &BTreeMap<String, Report>),
     timeout: Duration,
 ) -> Result<()> {
-    if !spec.wants_identities() || reports.values().any(|report| report.has_identity) {
+    if !are_due(spec, reports) {
         return Ok(());
     }
     let Some(founder) = nodes.iter().find(|node| node.is_manager) else {

@@ -36,7 +36,8 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();
     let mut reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
     let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
-    if installed.is_none()
+    let deployed = Spec(service.spec.clone());
+    if (installed.is_none() || identities::are_due(&deployed, &reports))
         && is_whole
         && !args.no_encryption
         && let Some(node) = fit.iter().find(|node| node.is_manager)
@@ -67,7 +68,6 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         names(cut_off)
     );
     say("");
-    let deployed = Spec(service.spec.clone());
     identities::switch(&manager, &deployed, (&fit, &reports), args.target.timeout).await?;
     say(&format!(
         "Portolan runs on {} of {}. On a manager, `portolan status` shows more.",
