@@ -1,4 +1,4 @@
-# Builds the packages for a tag such as v0.1.0, and publishes them with their installer and the image.
+# Builds the packages for a tag such as v0.2.0, and publishes them with their installer and the image.
 name: release
 on:
   push:
