@@ -171,6 +171,10 @@ nextest:
 	    exec $(CARGO) test --locked $(TESTS) -- --test-threads=2 $(ONLY); \
 	fi
 
+.PHONY: docs
+docs: ## Generate docs/commands.md from the program's help
+	PORTOLAN_WRITE_DOCS=1 $(CARGO) test --locked --workspace --lib --quiet the_page_of_commands_is_current
+
 .PHONY: fuzz-smoke
 fuzz-smoke: ## Fuzz everything that reads input from outside, 10 seconds each
 	tests/fuzz/run 10

@@ -33,7 +33,7 @@ pub struct DnsConfig {
     /// The port on which the server listens, if something else redirects queries for `port` to it.
     pub listen_port: Option<u16>,
     /// An address of this node that all its containers and its own processes can query.
-    /// [`crate::Askers`] describes who can look up which names. With `None` there is no such
+    /// [`crate::NodeClients`] describes who can look up which names. With `None` there is no such
     /// address.
     pub node_address: Option<Ipv4Addr>,
     /// The resolvers for names outside the mesh. The server ignores its own addresses among them,

@@ -9,7 +9,7 @@ use hickory_server::{
 };
 
 use crate::{
-    Askers,
+    NodeClients,
     answer::{Action, answer},
     reply::UDP_PAYLOAD,
     testing::{World, encoded, network_name},
@@ -32,7 +32,7 @@ static ROTATION: LazyLock<Rotation> = LazyLock::new(Rotation::default);
 /// A reply cannot be decoded, or is too long for its client.
 pub fn fuzz_query(bytes: &[u8]) {
     let networks = ["prod", "vault"].map(network_name);
-    let askers = Askers::default();
+    let known = NodeClients::default();
     let clients: [SocketAddr; 3] =
         [[10, 96, 0, 11], [10, 97, 0, 11], [192, 0, 2, 200]].map(|ip| (ip, 5353).into());
     for client in clients {
@@ -46,7 +46,7 @@ pub fn fuzz_query(bytes: &[u8]) {
             for zones in WORLDS.iter() {
                 let mut scopes: Vec<Option<Scope<'_>>> =
                     networks.iter().map(|network| zones.on(network, client.ip(), &[])).collect();
-                scopes.push(zones.at_node(&askers, client.ip(), &[]));
+                scopes.push(zones.at_node(&known, client.ip(), &[]));
                 for scope in &scopes {
                     check(&request, answer(scope.as_ref(), &ROTATION, &request));
                 }

@@ -34,10 +34,10 @@
 //! ask another server get REFUSED.
 
 mod answer;
-mod askers;
 mod config;
 mod forward;
 mod lookup;
+mod node_clients;
 mod ports;
 mod reply;
 mod server;
@@ -49,10 +49,10 @@ mod zone;
 #[cfg(feature = "fuzzing")]
 mod fuzzing;
 
-pub use askers::Askers;
 pub use config::{DnsConfig, DnsError, Upstreams};
 #[cfg(feature = "fuzzing")]
 pub use fuzzing::fuzz_query;
 pub use lookup::look_up;
+pub use node_clients::NodeClients;
 pub use server::DnsServer;
 pub use stats::{DnsStats, QueryCount};

@@ -20,7 +20,7 @@ use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Askers, DnsConfig, DnsError, DnsStats,
+    DnsConfig, DnsError, DnsStats, NodeClients,
     answer::{self, Action},
     forward::Forwarder,
     reply::Reply,
@@ -41,7 +41,7 @@ pub struct DnsServer {
     config: DnsConfig,
     ttls: Ttls,
     zones: ArcSwap<Zones>,
-    askers: ArcSwap<Askers>,
+    clients: ArcSwap<NodeClients>,
     rotation: Rotation,
     forwarder: Forwarder,
     /// The open TCP connections, by client.
@@ -72,12 +72,12 @@ impl DnsServer {
             return wrong("vip_ttl", "it is longer than 2147483647 s");
         };
         let ttls = Ttls { task, vip };
-        let nobody = Askers::default().with_own(config.node_address);
+        let nobody = NodeClients::default().with_own(config.node_address);
         let nothing = Snapshot::empty(NodeId::from_bytes([0; 16]));
         Ok(Self {
             ttls,
             zones: ArcSwap::from_pointee(Zones::new(&nothing, ttls)),
-            askers: ArcSwap::from_pointee(nobody),
+            clients: ArcSwap::from_pointee(nobody),
             rotation: Rotation::default(),
             forwarder: Forwarder::new(&config),
             connections: Shares::new(config.max_connections, 1),
@@ -95,9 +95,9 @@ impl DnsServer {
 
     /// Sets which clients may query the node's own address. Until the first call, these are only
     /// tasks on Portolan's networks and processes of the node.
-    pub fn set_askers(&self, askers: Askers) {
-        let askers = askers.with_own(self.config.node_address);
-        self.askers.store(Arc::new(askers));
+    pub fn set_node_clients(&self, clients: NodeClients) {
+        let clients = clients.with_own(self.config.node_address);
+        self.clients.store(Arc::new(clients));
     }
 
     /// Follows the snapshot and answers queries until `cancel`. It listens on UDP and TCP, on this
@@ -186,11 +186,11 @@ impl DnsServer {
     /// Returns the reply to a query that arrived at this door. Returns `None` for a client from
     /// outside. Only forwarded queries have to wait.
     async fn reply(&self, door: &Door, request: &Request) -> Option<Reply> {
-        let (zones, askers) = (self.zones.load_full(), self.askers.load_full());
+        let (zones, clients) = (self.zones.load_full(), self.clients.load_full());
         let (client, allow) = (request.src().ip(), &self.config.allow);
         let scope = match door {
             Door::Network(network) => zones.on(network, client, allow),
-            Door::Node => Some(zones.at_node(&askers, client, allow)?),
+            Door::Node => Some(zones.at_node(&clients, client, allow)?),
         };
         let reply = match answer::answer(scope.as_ref(), &self.rotation, request) {
             Action::Reply(reply) => reply,

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use portolan_model::{INGRESS_NETWORK, NetworkName};
 
 use super::{Zone, Zones};
-use crate::Askers;
+use crate::NodeClients;
 
 /// The kind of address at which a query arrived.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,18 +61,18 @@ impl Zones {
     /// outside.
     pub(crate) fn at_node(
         &self,
-        askers: &Askers,
+        clients: &NodeClients,
         client: IpAddr,
         allow: &[IpNetwork],
     ) -> Option<Scope<'_>> {
-        if client.is_loopback() || askers.own.contains(&client) || self.own.contains(&client) {
+        if client.is_loopback() || clients.own.contains(&client) || self.own.contains(&client) {
             let served = self.networks.values().filter(|zone| zone.gateway.is_some());
             return Some(self.among(served.filter(|zone| !zone.internal).collect(), false));
         }
         if let Some(zone) = self.networks.values().find(|zone| zone.contains(client)) {
             return Some(self.of_task(zone, client));
         }
-        if let Some(networks) = askers.tasks.get(&client) {
+        if let Some(networks) = clients.tasks.get(&client) {
             let zones = networks.iter().filter_map(|name| self.networks.get(name));
             let mut scope = self.among(zones.collect(), false);
             // A network that is not known yet may be internal.
@@ -82,9 +82,9 @@ impl Zones {
             }
             return Some(scope);
         }
-        let mut local = askers.local.iter().chain(allow);
+        let mut local = clients.local.iter().chain(allow);
         let inside = local.any(|subnet| subnet.contains(client));
-        inside.then(|| self.among(Vec::new(), askers.incomplete))
+        inside.then(|| self.among(Vec::new(), clients.incomplete))
     }
 
     /// Returns the scope of a task at its address on a network. That network comes first, because a

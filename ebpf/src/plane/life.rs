@@ -34,12 +34,12 @@ impl Life {
 }
 
 /// The time in ms for which a task waits for an answer of its client. TCP gives up earlier (`tcp_retries2`, ip-sysctl).
-const PATIENCE: u32 = 16 * 60_000;
+const UNANSWERED_MS: u32 = 16 * 60_000;
 
 /// Returns true if the client has not answered the task's packets for so long that the task has given up.
 pub(super) fn has_lost_its_client(flow: &Flow, now: u64) -> bool {
     let since = ((now / MS) as u32).wrapping_sub(flow.waits_ms);
-    flow.waits_ms != 0 && since > PATIENCE && since < u32::MAX / 2
+    flow.waits_ms != 0 && since > UNANSWERED_MS && since < u32::MAX / 2
 }
 
 /// Returns true if no data has passed for the flow's idle timeout.

@@ -162,7 +162,7 @@ impl EbpfPlane {
                 let due = if flow.state & CLOSED == 0 { 0 } else { flow.seen + LINGER };
                 self.sweep.due = self.sweep.due.min(due);
                 if flow.kind == FLOW_ENTRY {
-                    self.look_after(&mut known, &mut swept, &tuple, &flow, now);
+                    self.maintain(&mut known, &mut swept, &tuple, &flow, now);
                 } else if self.is_over(&tuple, &flow, now) {
                     self.forget(&tuple, &flow);
                 }
@@ -208,7 +208,7 @@ impl EbpfPlane {
         Ok(())
     }
 
-    fn look_after(
+    fn maintain(
         &mut self,
         known: &mut Known,
         swept: &mut Swept,

@@ -39,7 +39,7 @@ use crate::{
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
 use monitor::{
-    askers,
+    dns_clients,
     history::{self, History},
     probes,
     reach::{self, ReachHandle},
@@ -50,11 +50,11 @@ use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, http, questions};
 use shared::Shared;
-use sources::{docker, gossip::GossipThread, join, machine, peers};
+use sources::{docker, gossip::GossipThread, join, machine, used_ranges};
 pub(crate) use start::check_start;
 use start::{dns_config, overlay_config};
 use supervise::{Ending, Parts};
-pub(crate) use systemd::tell_waiting;
+pub(crate) use systemd::report_waiting;
 
 /// The maximum number of remembered members that the agent tries to reach at its start.
 const SEEDS: usize = 50;
@@ -98,7 +98,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     address::appears(config.advertise).await;
     let state_dir = StateDir::new(&config.state_dir);
     let _exclusive = state_dir.lock()?;
-    let (identities, calls) = identity::start(Arc::clone(&config), tell_waiting).await?;
+    let (identities, calls) = identity::start(Arc::clone(&config), report_waiting).await?;
     let admin = start::admin_listener(&config, inheritance.admin)?;
     let pages = start::http_listener(&config, inheritance.http).await?;
     let listeners = (admin.as_fd().try_clone_to_owned()?, pages.as_fd().try_clone_to_owned()?);
@@ -149,7 +149,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         .with_zone(config.zone.clone())
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())
-        .with_peers(peers::ranges())
+        .with_used_ranges(used_ranges::read())
         .with_own_end(config.public_address.map(|_| config.advertise), config.wireguard_port)
         .with_ingress_subnet(config.ingress_subnet);
     node.recover(unknown_links);
@@ -276,7 +276,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     });
     parts.add(
         "the list of DNS clients",
-        askers::follow(Arc::clone(&shared.dns), overlay.status(), ends.clone()),
+        dns_clients::follow(Arc::clone(&shared.dns), overlay.status(), ends.clone()),
     );
     parts.add("the reachability test of the overlay", {
         let sources = reach::Sources {
@@ -296,11 +296,11 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     });
     parts.add(
         "the flow history",
-        history::follow(plane.clone(), snapshots.clone(), history_sender, ends.clone()),
+        history::follow(plane.clone(), snapshots, history_sender, ends.clone()),
     );
-    parts.add("the planes", planes::follow(plane.clone(), snapshots, overlay.clone()));
+    parts.add("the planes", planes::follow_overlay(plane.clone(), overlay.clone(), ends.clone()));
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));
-    let ended = parts.run_until_told(shared, leave_inbox, hang_up).await;
+    let ended = parts.run_until_stopped(shared, leave_inbox, hang_up).await;
     drop((overlay, plane));
     let inherits = matches!(ended, Ok(Ending::Again { inherits: true, .. }));
     let relay = tokio::task::spawn_blocking(move || {

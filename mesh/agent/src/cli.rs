@@ -4,7 +4,6 @@
 
 mod addresses;
 mod args;
-mod ask;
 mod check;
 mod diagnosis;
 mod encryption;
@@ -14,6 +13,9 @@ mod join;
 mod keys;
 mod lists;
 mod node;
+#[cfg(test)]
+mod reference;
+mod requests;
 mod status;
 mod support;
 mod swarm;
@@ -52,7 +54,7 @@ pub fn main() -> ExitCode {
             Ok(code) => return code,
             Err(error) => Err(Failure::failed(format!("demo: {error:#}"))),
         },
-        command => ask::ask(socket, command),
+        command => requests::run(socket, command),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -96,7 +96,7 @@ pub fn run(args: &DemoArgs) -> Result<ExitCode> {
     let left = leftovers::find(&pids)?;
     let Some(mut summary) = summary else {
         let success = left.is_empty() && !unfinished;
-        tell(failure.into_iter().chain(left));
+        complain(failure.into_iter().chain(left));
         return Ok(exit_code(success));
     };
     summary.add_problems(left);
@@ -187,7 +187,7 @@ fn explain(error: &anyhow::Error, cluster: &Cluster) -> Vec<String> {
     logs.chain([format!("error: the demo failed: {error:#}")]).collect()
 }
 
-fn tell(lines: impl Iterator<Item = String>) {
+fn complain(lines: impl Iterator<Item = String>) {
     for line in lines {
         // Ignore errors of standard error, because they could be reported nowhere else.
         writeln!(io::stderr().lock(), "{line}").ok();

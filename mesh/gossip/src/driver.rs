@@ -231,8 +231,8 @@ impl Driver {
             }
             self.publish();
             if left {
-                for told in self.leaving.drain(..) {
-                    let _ = told.send(());
+                for reply in self.leaving.drain(..) {
+                    let _ = reply.send(());
                 }
                 return Ok(());
             }
@@ -462,12 +462,12 @@ impl Driver {
     fn command(&mut self, command: Command) -> Result<bool, DriverError> {
         match command {
             Command::Join(addrs) => self.step(Input::Join(addrs)),
-            Command::Leave(told) => {
-                self.leaving.push(told);
+            Command::Leave(reply) => {
+                self.leaving.push(reply);
                 self.step(Input::Leave)
             }
-            Command::Pause(time, told) => {
-                self.leaving.push(told);
+            Command::Pause(time, reply) => {
+                self.leaving.push(reply);
                 self.step(Input::Pause(time))
             }
             Command::Keys(ring) => {

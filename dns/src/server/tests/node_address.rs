@@ -6,7 +6,7 @@ use super::{
     harness::{Namespace, Running, config, eventually, ip, run},
     *,
 };
-use crate::Askers;
+use crate::NodeClients;
 
 const NODE: &str = "169.254.77.53";
 
@@ -36,11 +36,11 @@ fn who_asks_decides_and_outside_is_not_answered() {
         // The server only knows the node itself yet.
         let from_node = dig(NODE, "+short web +time=8").await;
         assert_eq!(from_node, "10.255.77.100\n");
-        running.server.set_askers(Askers {
+        running.server.set_node_clients(NodeClients {
             local: BTreeSet::from(["172.17.0.0/16".parse().unwrap()]),
             tasks: [("172.17.0.2".parse().unwrap(), BTreeSet::from(["prod".parse().unwrap()]))]
                 .into(),
-            ..Askers::default()
+            ..NodeClients::default()
         });
         for transport in ["+notcp", "+tcp"] {
             let task = dig("172.17.0.2", &format!("+short web +time=8 {transport}")).await;

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::{sleep, timeout};
 
-use super::{kernel::link_changes::LinkChanges, systemd::tell_waiting};
+use super::{kernel::link_changes::LinkChanges, systemd::report_waiting};
 
 /// The interval at which the agent looks for the address until it appears.
 const LOOK: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub(super) async fn appears(address: IpAddr) {
     }
     tracing::warn!(%address, "no interface has this address yet; waiting for it. If the address is wrong, set another one with --advertise");
     while !is_here(address) {
-        tell_waiting(&format!("waiting until an interface has the address {address}"));
+        report_waiting(&format!("waiting until an interface has the address {address}"));
         sleep(LOOK).await;
     }
     tracing::info!(%address, "an interface has the address now");

@@ -9,12 +9,12 @@ mod clone;
 mod containers;
 mod declare;
 mod docker;
-mod driver;
 mod encryption;
 mod floating;
 mod follow;
 pub(super) mod origin;
 mod placement;
+mod plugin_networks;
 mod recover;
 mod removal;
 mod repeat;
@@ -37,7 +37,7 @@ use portolan_model::{
 
 pub(super) use declare::PortLimit;
 pub(super) use docker::Finding;
-pub(super) use driver::{DriverChange, Joined, check as check_driver_network};
+pub(super) use plugin_networks::{DriverChange, Joined, check as check_driver_network};
 pub(super) use tasks::AttachState;
 
 use super::node::state::{LocalState, LocalTask};
@@ -143,7 +143,7 @@ impl Node {
     }
 
     /// Publishes the private ranges to which this node has connections.
-    pub(super) fn with_peers(self, peers: Vec<Ipv4Network>) -> Self {
+    pub(super) fn with_used_ranges(self, peers: Vec<Ipv4Network>) -> Self {
         Self { peers, ..self }
     }
 

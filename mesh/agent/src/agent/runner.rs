@@ -245,7 +245,7 @@ impl Runner {
         self.answers.drain(..).for_each(|answer| answer());
         self.attach_and_detach();
         self.health.set(&self.node);
-        self.tell_reasons();
+        self.publish_reasons();
         self.wires.beat.send_replace(());
     }
 
@@ -336,6 +336,7 @@ impl Runner {
         if !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot) {
             let before = self.wires.snapshots.send_replace(Arc::clone(snapshot));
             self.overlay.reconcile(Arc::clone(snapshot));
+            self.plane.reconcile(Arc::clone(snapshot));
             self.abort_lost(&before);
         }
         if !self.node.is_synced() {
@@ -367,7 +368,7 @@ impl Runner {
         (self.published, self.publish_problems) = (Some(records), problems);
     }
 
-    fn tell_reasons(&mut self) {
+    fn publish_reasons(&mut self) {
         let tasks = &self.node.state().tasks;
         self.attachments.incomplete.retain(|id, _| tasks.contains_key(id));
         let snapshot = self.node.snapshot();

@@ -1,13 +1,13 @@
 //! The parts that answer: the admin API, HTTP, metrics, and the questions of other agents.
 
 pub(super) mod admin;
-mod driver;
+mod encryption_trial;
 pub(super) mod http;
 mod metrics;
-mod packets;
+mod path_test;
+mod plugin_protocol;
 pub(super) mod questions;
 pub(super) mod readiness;
-mod records;
+mod record_diff;
 mod trace;
-mod trial;
 pub(super) mod views;

@@ -4,4 +4,4 @@ pub(super) mod docker;
 pub(super) mod gossip;
 pub(super) mod join;
 pub(super) mod machine;
-pub(super) mod peers;
+pub(super) mod used_ranges;

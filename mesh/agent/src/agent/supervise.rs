@@ -17,7 +17,7 @@ use super::{
     kernel::{docker_vips, fast_path, firewall, planes::FlowFilter},
     runner::{Command, state_dir::StateDir},
     shared::{LeaveRequest, Shared},
-    systemd::tell,
+    systemd,
 };
 use crate::reload::{self, Checked};
 
@@ -68,7 +68,7 @@ impl Parts {
 
     /// Runs until a signal, a request to leave, or the end of a part. Then leaves the cluster if it
     /// was told to, and ends the other parts.
-    pub(super) async fn run_until_told(
+    pub(super) async fn run_until_stopped(
         mut self,
         shared: Shared,
         mut leave: mpsc::Receiver<LeaveRequest>,
@@ -78,7 +78,7 @@ impl Parts {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut quit = signal(SignalKind::quit())?;
         let request = tokio::select! {
-            () = told(&mut terminate, &mut interrupt) => None,
+            () = stop_signal(&mut terminate, &mut interrupt) => None,
             request = leave.recv() => request,
             _ = quit.recv() => return Ok(self.stay(shared, Ending::Stayed).await),
             inherits = approved_reload(&shared, &mut hang_up) => {
@@ -96,16 +96,16 @@ impl Parts {
         };
         tracing::info!("leaving the cluster");
         // Tell systemd before the drain, so that it gives the agent time.
-        tell(&[sd_notify::NotifyState::Stopping]);
+        systemd::send(&[sd_notify::NotifyState::Stopping]);
         tokio::select! {
             _ = async { tokio::join!(drain(&shared), shared.floating.hand_over()) } => {}
-            () = told(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
+            () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
             ended = self.next() => return Err(ended),
         }
         shared.floating.release().await;
         tokio::select! {
             () = shared.gossip.leave() => {}
-            () = told(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
+            () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
         }
         // Without an agent, nobody would tell these programs about new and removed tasks.
         self.stop(docker_vips::PART).await;
@@ -134,7 +134,7 @@ impl Parts {
     /// agent.
     async fn stay(mut self, shared: Shared, end: Ending) -> Ending {
         tracing::info!("stopping without leaving the cluster; the fast path keeps running");
-        tell(&[match end {
+        systemd::send(&[match end {
             Ending::Again { .. } => sd_notify::NotifyState::Reloading,
             Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
         }]);
@@ -203,7 +203,7 @@ async fn approved_reload(shared: &Shared, hang_up: &mut Signal) -> bool {
         let problem =
             format!("the last reload was refused, and this agent goes on as it was: {reason}");
         tracing::error!("{problem}");
-        tell(&[sd_notify::NotifyState::Status(&problem)]);
+        systemd::send(&[sd_notify::NotifyState::Status(&problem)]);
         shared.refused_reload.send_replace(Some(problem));
     }
 }
@@ -213,7 +213,7 @@ async fn check_reload(shared: &Shared) -> Checked {
 }
 
 /// Waits for SIGTERM or SIGINT.
-async fn told(terminate: &mut Signal, interrupt: &mut Signal) {
+async fn stop_signal(terminate: &mut Signal, interrupt: &mut Signal) {
     tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
 }
 

@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 use super::shared::Shared;
 
 /// The time after which systemd gives up unless the agent says again that it waits.
-const PATIENCE: Duration = Duration::from_secs(10);
+const START_EXTENSION: Duration = Duration::from_secs(10);
 
 /// Tells systemd what the agent waits for, and asks for more time.
-pub(crate) fn tell_waiting(what: &str) {
-    let patience = u32::try_from(PATIENCE.as_micros()).unwrap_or(u32::MAX);
-    tell(&[
+pub(crate) fn report_waiting(what: &str) {
+    let patience = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
+    send(&[
         NotifyState::Status(what),
         NotifyState::ExtendTimeoutUsec(patience),
         NotifyState::Watchdog,
@@ -37,14 +37,14 @@ pub(super) async fn notify(
             changed = beat.changed(), if ready => {
                 changed?;
                 if watchdog {
-                    tell(&[NotifyState::Watchdog]);
+                    send(&[NotifyState::Watchdog]);
                 }
             }
             _ = look.tick(), if !ready => {
                 if shared.starting().is_empty() {
                     ready = true;
                     tracing::info!("ready");
-                    tell(&[NotifyState::Ready, NotifyState::Status("")]);
+                    send(&[NotifyState::Ready, NotifyState::Status("")]);
                 }
             }
         }
@@ -52,7 +52,7 @@ pub(super) async fn notify(
 }
 
 /// Sends a state to systemd if systemd started the agent.
-pub(super) fn tell(state: &[NotifyState]) {
+pub(super) fn send(state: &[NotifyState]) {
     if let Err(error) = sd_notify::notify(false, state) {
         tracing::debug!(%error, "cannot notify systemd");
     }

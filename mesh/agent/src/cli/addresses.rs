@@ -10,8 +10,8 @@ use portolan_model::{AddressMode, AddressOptions, parse_floating};
 
 use super::{
     args::Listing,
-    ask::show,
     failure::Failure,
+    requests::show,
     table::{Table, duration, shorten},
 };
 use crate::{

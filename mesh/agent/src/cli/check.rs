@@ -4,9 +4,9 @@ use std::{fmt::Write as _, path::Path};
 
 use super::{
     args::{CheckArgs, Sources},
-    ask::read_stack,
     failure::Failure,
     print,
+    requests::read_stack,
 };
 use crate::config::{
     Config, ConfigKey, Layer, ThisMachine, parse_env, parse_toml, reason, remedy, resolve,

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 
 use super::{
     args::Listing,
-    ask::show,
     failure::Failure,
+    requests::show,
     table::{Paint, Table, duration},
 };
 use crate::{

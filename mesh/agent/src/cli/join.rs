@@ -8,9 +8,10 @@ use portolan_model::with_causes;
 
 use super::{
     args::{Format, Listing, duration},
-    ask::show,
     failure::Failure,
-    print, table,
+    print,
+    requests::show,
+    table,
 };
 use crate::{
     api::{IssuedToken, Joining, NewToken, Revoked},

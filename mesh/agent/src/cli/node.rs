@@ -4,11 +4,11 @@ use std::{sync::Once, time::Duration};
 
 use super::{
     args::{AgentArgs, LeaveArgs, Sources},
-    ask::{client, runtime},
     check::{configuration, stack_file},
     complain,
     failure::Failure,
     print,
+    requests::{client, runtime},
 };
 use crate::{
     agent,
@@ -86,7 +86,7 @@ fn wait_for_network() {
             "advertise: not given, and this machine has no IPv4 address yet; waiting for one";
         complain(&[missing.to_owned()]);
     });
-    agent::tell_waiting("waiting for an IPv4 address");
+    agent::report_waiting("waiting for an IPv4 address");
     std::thread::park_timeout(Duration::from_secs(1));
 }
 

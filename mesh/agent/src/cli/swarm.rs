@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{ask::runtime, failure::Failure, print};
+use super::{failure::Failure, print, requests::runtime};
 pub(crate) use args::SwarmCommand;
 use manager::Manager;
 

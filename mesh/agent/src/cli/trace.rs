@@ -10,9 +10,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     args::{Format, TraceArgs},
-    ask, complain,
+    complain,
     failure::Failure,
-    print,
+    print, requests,
 };
 use crate::{
     api::{TraceClient, TraceFrontend, TraceLine, TraceSide, TraceStart},
@@ -25,8 +25,8 @@ const LINGER: Duration = Duration::from_millis(300);
 
 /// Prints the packets that the agent reports, until the flow or the time ends.
 pub(crate) fn trace(socket: Option<String>, args: &TraceArgs) -> Result<(), Failure> {
-    let client = ask::client(socket);
-    ask::runtime()?.block_on(listen(&client, args))
+    let client = requests::client(socket);
+    requests::runtime()?.block_on(listen(&client, args))
 }
 
 async fn listen(client: &Client, args: &TraceArgs) -> Result<(), Failure> {

@@ -22,7 +22,7 @@ use crate::api::{Applied, NetworkRow, NodeRow, PlaneRow, ServiceRow, Status, Tas
 /// The prefix of the namespaces: `pt-demo-n1`.
 pub(super) const PREFIX: &str = "demo";
 /// The time limit for each step.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that the kernel may take to load the fast path. It verifies the programs of all agents
 /// at the same time.
 const LOADING: Duration = Duration::from_mins(2);
@@ -107,7 +107,7 @@ impl Cluster {
     pub(super) fn start_agents(&mut self) -> Result<()> {
         let key_file = self.lab.switch().dir().join("key");
         let mut keygen = Command::new(&self.program);
-        output_within(clean(keygen.arg("keygen").arg(&key_file)), PATIENCE)?.success()?;
+        output_within(clean(keygen.arg("keygen").arg(&key_file)), STEP_TIMEOUT)?.success()?;
         let addresses: Vec<String> =
             self.agents.iter().map(|a| a.node.ipv4().to_string()).collect();
         for agent in &mut self.agents {
@@ -138,7 +138,7 @@ impl Cluster {
 
     /// Waits until every agent is ready.
     pub(super) fn wait_ready(&self, stop: &Stop, notes: &mut Notes) -> Result<()> {
-        self.wait_each(PATIENCE, stop, notes, "is ready", |agent| {
+        self.wait_each(STEP_TIMEOUT, stop, notes, "is ready", |agent| {
             let answer = http_get(&agent.node, &format!("127.0.0.1:{STATUS_PORT}/readyz"))?;
             if answer.status != 200 {
                 bail!("{}", answer.body.trim());
@@ -149,7 +149,7 @@ impl Cluster {
 
     /// Waits until every agent sees all members as alive.
     pub(super) fn wait_members(&self, stop: &Stop, notes: &mut Notes) -> Result<()> {
-        self.wait_each(PATIENCE, stop, notes, "knows all members", |agent| {
+        self.wait_each(STEP_TIMEOUT, stop, notes, "knows all members", |agent| {
             let nodes: Vec<NodeRow> = self.call(agent, &["nodes"])?;
             let alive = nodes.iter().filter(|node| node.membership == "alive").count();
             if alive < self.agents.len() {
@@ -179,7 +179,7 @@ impl Cluster {
         stop: &Stop,
         notes: &mut Notes,
     ) -> Result<()> {
-        self.wait_each(PATIENCE, stop, notes, "knows the services", |agent| {
+        self.wait_each(STEP_TIMEOUT, stop, notes, "knows the services", |agent| {
             let services: Vec<ServiceRow> = self.call(agent, &["services"])?;
             let known = |task: &PlannedTask| services.iter().any(|s| s.name == task.service);
             match plan.tasks.iter().find(|task| !known(task)) {
@@ -256,7 +256,7 @@ impl Cluster {
             return Ok(());
         }
         loaded?;
-        self.wait_each(PATIENCE, stop, notes, "serves its ports on its plane", |agent| {
+        self.wait_each(STEP_TIMEOUT, stop, notes, "serves its ports on its plane", |agent| {
             let status: Status = self.call(agent, &["status"])?;
             let plane = plane_of(&status);
             let elsewhere = status.ports.iter().find(|port| {
@@ -286,7 +286,7 @@ impl Cluster {
             .arg(&agent.socket)
             .args(args)
             .args(["--format", "json"]);
-        let output = output_within(&mut command, PATIENCE)?.success()?;
+        let output = output_within(&mut command, STEP_TIMEOUT)?.success()?;
         serde_json::from_str(&output.stdout).with_context(|| {
             format!("`{}` printed unexpected output: {}", output.command, output.stdout)
         })

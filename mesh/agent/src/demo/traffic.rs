@@ -13,7 +13,7 @@ use portolan_testbed::{http_get, udp_ask};
 use serde::Serialize;
 
 use super::{
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, STEP_TIMEOUT},
     plan::{HOST_PORT, Plan, WEB_PORT},
     progress::Notes,
     stop::Stop,
@@ -82,7 +82,7 @@ pub(super) fn wait_answered(
     let tasks = plan.web_tasks().count();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let what = format!("gets answers from all {tasks} tasks at {WEB_PORT}/{protocol}");
-        cluster.wait_each(PATIENCE, stop, notes, &what, |agent| {
+        cluster.wait_each(STEP_TIMEOUT, stop, notes, &what, |agent| {
             let ask = |_| Ok(ask(cluster, plan, agent, protocol)?.task);
             let seen = (0..tasks).map(ask).collect::<Result<BTreeSet<_>>>()?;
             if seen.len() < tasks {
@@ -92,7 +92,7 @@ pub(super) fn wait_answered(
         })?;
     }
     let what = format!("answers at {HOST_PORT}/tcp if it runs the task");
-    cluster.wait_each(PATIENCE, stop, notes, &what, |agent| {
+    cluster.wait_each(STEP_TIMEOUT, stop, notes, &what, |agent| {
         match (plan.host_task(agent.name()), ask_host(cluster, plan, agent)) {
             (None, _) | (Some(_), Outcome::Answered(_)) => Ok(()),
             (Some(_), Outcome::Refused) => bail!("refused"),

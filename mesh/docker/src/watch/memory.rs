@@ -63,7 +63,7 @@ pub(super) struct Memory {
     /// True if anything may have changed since the last call of [`Self::news`].
     touched: bool,
     /// The state that was published last.
-    told: Option<Observed>,
+    published: Option<Observed>,
 }
 
 /// The questions that only a manager can answer.
@@ -472,11 +472,11 @@ impl Memory {
             return None;
         }
         let observed = self.observed()?;
-        if self.told.as_ref() == Some(&observed) {
+        if self.published.as_ref() == Some(&observed) {
             return None;
         }
         self.images.learn(&observed.containers);
-        self.told = Some(observed.clone());
+        self.published = Some(observed.clone());
         Some(observed)
     }
 

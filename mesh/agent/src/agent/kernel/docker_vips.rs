@@ -140,7 +140,7 @@ struct Server {
     /// The cookies of the containers' namespaces.
     cookies: BTreeMap<PathBuf, u64>,
     /// The last contents of the programs' maps.
-    told: Option<Told>,
+    programmed: Option<Programmed>,
 }
 
 /// The state of Docker on this node.
@@ -156,7 +156,7 @@ enum Seen {
 }
 
 type Containers = BTreeMap<PathBuf, BTreeSet<DockerOverlay>>;
-type Told = (VipTasks, BTreeMap<u64, BTreeSet<DockerOverlay>>);
+type Programmed = (VipTasks, BTreeMap<u64, BTreeSet<DockerOverlay>>);
 
 impl Server {
     fn new(pins: PathBuf) -> Self {
@@ -168,7 +168,7 @@ impl Server {
             attached: false,
             refused: None,
             cookies: BTreeMap::new(),
-            told: None,
+            programmed: None,
         }
     }
 
@@ -198,7 +198,7 @@ impl Server {
             // needs them.
             Seen::Containers(containers) if wanted => {
                 let containers = containers.clone();
-                return match self.tell(snapshot, &containers) {
+                return match self.program(snapshot, &containers) {
                     Ok(()) => VipsStatus::Served,
                     Err(reason) => VipsStatus::Lost(reason),
                 };
@@ -211,28 +211,32 @@ impl Server {
         clean(&self.pins).err().map_or(status, VipsStatus::Lost)
     }
 
-    fn tell(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {
+    fn program(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {
         if let Some((reason, until)) = &self.refused
             && Instant::now() < *until
         {
             return Err(reason.clone());
         }
-        let told = self.try_to_tell(snapshot, containers);
+        let programmed = self.try_to_program(snapshot, containers);
         if self.programs.is_none()
-            && let Err(reason) = &told
+            && let Err(reason) = &programmed
         {
             self.refused = Some((reason.clone(), Instant::now() + RELOAD));
         }
-        told
+        programmed
     }
 
-    fn try_to_tell(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {
+    fn try_to_program(
+        &mut self,
+        snapshot: &Snapshot,
+        containers: &Containers,
+    ) -> Result<(), String> {
         let failed = |error: EbpfError| crate::agent::with_causes(&error);
         let programs = if let Some(programs) = &mut self.programs {
             programs
         } else {
             bpf_fs::prepare(&self.pins).map_err(|error| format!("{error:#}"))?;
-            (self.told, self.attached) = (None, false);
+            (self.programmed, self.attached) = (None, false);
             self.programs.insert(DockerVips::open(&self.pins).map_err(failed)?)
         };
         // Another program may have detached them.
@@ -256,16 +260,16 @@ impl Server {
         }
         let overlays = inside.values().flatten().copied().collect();
         let wanted = (vips(snapshot, &overlays), inside);
-        if self.told.as_ref() == Some(&wanted) {
+        if self.programmed.as_ref() == Some(&wanted) {
             return Ok(());
         }
-        let before = self.told.take();
+        let before = self.programmed.take();
         programs.serve(&wanted.0).map_err(failed)?;
         programs.set_containers(&wanted.1).map_err(failed)?;
         if before.is_none_or(|(vips, _)| vips != wanted.0) {
             connected::renew(containers.keys(), &wanted.0);
         }
-        self.told = Some(wanted);
+        self.programmed = Some(wanted);
         Ok(())
     }
 }

@@ -31,7 +31,7 @@ const REOPEN: Duration = Duration::from_secs(30);
 const REST: u32 = 100;
 /// The number of consecutive calls of [`FastPath::look`] that must fail before the agent logs the errors, and tells
 /// other nodes that its fast path is unreliable. A single one may fail on a link that has just disappeared.
-const PATIENCE: u32 = 2;
+const FAILURES_UNTIL_UNRELIABLE: u32 = 2;
 /// The wait before another sweep if the last one failed.
 const RESWEEP: Duration = Duration::from_secs(1);
 /// The number of connections after which direct server return is judged.
@@ -416,7 +416,7 @@ impl FastPath {
         let wrong = (!wrong.is_empty()).then(|| wrong.join("; "));
         FastPathStatus {
             serves,
-            is_complete: serves && self.alone && self.failed_looks < PATIENCE,
+            is_complete: serves && self.alone && self.failed_looks < FAILURES_UNTIL_UNRELIABLE,
             reason: wrong.or(reason),
             status: planes.fast_path_status().cloned().unwrap_or_default(),
             sockets: planes
@@ -434,7 +434,7 @@ impl FastPath {
                 State::Serving { .. } => {
                     let proof = planes.fast_path().map(EbpfPlane::proof);
                     let has_failed = matches!(proof, Some(Proof::NotSent | Proof::Lost));
-                    Some(self.failed_looks < PATIENCE && !has_failed)
+                    Some(self.failed_looks < FAILURES_UNTIL_UNRELIABLE && !has_failed)
                 }
                 State::Off(_)
                 | State::Loading { .. }
@@ -500,12 +500,14 @@ impl FastPath {
             .map(|error| crate::agent::with_causes(error))
             .collect();
         let failed = if errors.is_empty() { 0 } else { self.failed_looks.saturating_add(1) };
-        if failed >= PATIENCE {
-            let is_new = |error: &&String| failed == PATIENCE || !self.errors.contains(*error);
+        if failed >= FAILURES_UNTIL_UNRELIABLE {
+            let is_new = |error: &&String| {
+                failed == FAILURES_UNTIL_UNRELIABLE || !self.errors.contains(*error)
+            };
             for error in errors.iter().filter(is_new) {
                 tracing::warn!(error, "part of the fast path cannot be set up; trying again");
             }
-        } else if failed == 0 && self.failed_looks >= PATIENCE {
+        } else if failed == 0 && self.failed_looks >= FAILURES_UNTIL_UNRELIABLE {
             tracing::info!("the fast path is complete again");
         }
         self.failed_looks = failed;

@@ -127,14 +127,14 @@ impl Watcher {
     }
 
     /// Returns the published frontends that Swarm's own mesh serves for the same services.
-    pub(crate) fn shared(&self, told: &Frontends) -> BTreeSet<Frontend> {
+    pub(crate) fn shared(&self, desired: &Frontends) -> BTreeSet<Frontend> {
         let ports = self.dockers_ports().into_iter();
         let frontends = ports.map(|(protocol, port)| Frontend {
             address: FrontendAddress::Node,
             port,
             protocol,
         });
-        frontends.filter(|one| told.get(one).is_some_and(|spec| spec.policy.is_swarms)).collect()
+        frontends.filter(|one| desired.get(one).is_some_and(|spec| spec.policy.is_swarms)).collect()
     }
 
     /// Leads clients to the relay's sockets for the ports of a Swarm's services.
@@ -150,7 +150,7 @@ impl Watcher {
     pub(crate) fn enforce(
         &mut self,
         firewall: &Firewall,
-        told: &Frontends,
+        desired: &Frontends,
         shared: &BTreeSet<Frontend>,
         snapshot: &Snapshot,
     ) -> BTreeSet<Port> {
@@ -160,8 +160,9 @@ impl Watcher {
         let (mut via_docker_user, mut lists) = (BTreeSet::new(), BTreeMap::new());
         // Docker's mesh may take a port of its services at any moment.
         let has_ipvs = swarm_mesh::has_ipvs();
-        let published =
-            told.values().filter(|spec| !matches!(spec.frontend.address, FrontendAddress::Vip(..)));
+        let published = desired
+            .values()
+            .filter(|spec| !matches!(spec.frontend.address, FrontendAddress::Vip(..)));
         for spec in published {
             let port = (spec.frontend.protocol, spec.frontend.port);
             let verdict = firewall.verdict(port.0, port.1);
@@ -186,7 +187,7 @@ impl Watcher {
         }
         lists.retain(|_, list| *list != Clients::all());
         self.docker_ports.limit(lists, reading);
-        self.docker_user.ask(via_docker_user, reading)
+        self.docker_user.install(via_docker_user, reading)
     }
 
     /// Returns the reasons why some rules are not obeyed.
@@ -209,7 +210,7 @@ impl Watcher {
 pub(crate) fn clean() -> Result<(), String> {
     let reading = Reading::new(None);
     let (mut user, mut ports) = (DockerUser::default(), DockerPorts::default());
-    user.ask(BTreeSet::new(), &reading);
+    user.install(BTreeSet::new(), &reading);
     ports.limit(BTreeMap::new(), &reading);
     let mut detours = detours::Tables::default();
     detours.program(&Detours::new(), &BTreeSet::new(), &BTreeSet::new(), &reading);

@@ -25,7 +25,7 @@ use super::{
 };
 
 /// The time for which a probe waits. It ends before the kernel would repeat it.
-const PATIENCE: Duration = Duration::from_millis(950);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(950);
 
 /// The parts of the agent that know of other nodes.
 pub(crate) struct Sources {
@@ -82,7 +82,7 @@ pub(crate) async fn follow(
 /// Returns the node if its kernel answers.
 async fn probe(socket: TcpStream, node: NodeId, to: Ipv4Addr) -> Option<NodeId> {
     let connect = TcpSocket::from_std_stream(socket).connect((to, PROBE_PORT).into());
-    match timeout(PATIENCE, connect).await.ok()? {
+    match timeout(PROBE_TIMEOUT, connect).await.ok()? {
         Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => None,
         _ => Some(node),
     }

@@ -35,7 +35,7 @@ impl Node {
             let Some(winner) = alive.or_else(|| snapshot.removed_services.get(&id)) else {
                 continue;
             };
-            self.tell_repeated_service(winner);
+            self.publish_copy_of_service(winner);
             if self.state.services.get(&id) != Some(winner) {
                 self.state.services.insert(id.clone(), (**winner).clone());
             }
@@ -66,7 +66,7 @@ impl Node {
             {
                 continue;
             }
-            self.tell_repeated_network(winner);
+            self.publish_copy_of_network(winner);
             if self.state.networks.get(&name) != Some(winner) {
                 self.state.networks.insert(name.clone(), (**winner).clone());
             }

@@ -101,17 +101,17 @@ impl Node {
     /// Updates whether this node only repeats the declaration of a service. Docker's services are
     /// declared by the engines that list them. An operator's services are declared by the node that
     /// ran the command.
-    pub(super) fn tell_repeated_service(&mut self, service: &Service) {
+    pub(super) fn publish_copy_of_service(&mut self, service: &Service) {
         let key = service_key(&service.id);
         let known = self.state.services.get(&service.id);
         let of_operator =
             known.is_some_and(Service::is_operators) && !self.state.repeated.contains_key(&key);
         let own = self.state.docker.services.contains_key(&service.id) || of_operator;
-        self.tell_repeated(key, own || service.removed, service.spec_version);
+        self.publish_copy(key, own || service.removed, service.spec_version);
     }
 
     /// Does the same for a network. Every node declares the built-in network.
-    pub(super) fn tell_repeated_network(&mut self, network: &Network) {
+    pub(super) fn publish_copy_of_network(&mut self, network: &Network) {
         let key = network_key(&network.name);
         let known = self.state.networks.get(&network.name);
         let of_operator = known.is_some_and(|known| !is_of_swarm(known.spec_version))
@@ -119,10 +119,10 @@ impl Node {
         let own = self.state.docker.networks.contains_key(&network.name)
             || of_operator
             || network.name == NetworkName::ingress();
-        self.tell_repeated(key, own || network.removed, network.spec_version);
+        self.publish_copy(key, own || network.removed, network.spec_version);
     }
 
-    fn tell_repeated(&mut self, key: String, own: bool, version: u64) {
+    fn publish_copy(&mut self, key: String, own: bool, version: u64) {
         if own {
             self.state.repeated.remove(&key);
         } else if !self.state.repeated.contains_key(&key) {

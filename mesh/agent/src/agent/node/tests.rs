@@ -8,9 +8,9 @@ use crate::api::TaskLocator;
 
 mod change;
 mod docker;
-mod driver;
 mod encryption;
 mod labels;
+mod plugin_networks;
 mod repeat;
 mod room;
 mod subnets;

@@ -25,7 +25,7 @@ use crate::agent::node::{Node, state::LocalTask};
 const STATUS_LINE: u64 = 512;
 /// The wait before another connection to a task that has not accepted one, and the timeout of each.
 const LISTENS_AGAIN: Duration = Duration::from_millis(50);
-const LISTENS_PATIENCE: Duration = Duration::from_secs(1);
+const LISTENS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Target {
@@ -167,7 +167,7 @@ async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, bool)>) {
 async fn accepts(address: IpAddr, ports: &[u16]) -> bool {
     for port in ports {
         let connect = TcpStream::connect((address, *port));
-        if matches!(timeout(LISTENS_PATIENCE, connect).await, Ok(Ok(_))) {
+        if matches!(timeout(LISTENS_TIMEOUT, connect).await, Ok(Ok(_))) {
             return true;
         }
     }

@@ -30,7 +30,7 @@ pub(super) struct Saver {
     ended: Mutex<mpsc::Receiver<()>>,
     status: watch::Sender<Status>,
     /// The problem that [`Self::changed`] has last reported.
-    told: Option<String>,
+    reported: Option<String>,
 }
 
 /// The work of the thread. Later versions replace earlier ones.
@@ -86,7 +86,7 @@ impl Saver {
             run(&dir, &woken, &work, &progress);
             drop::<mpsc::SyncSender<()>>(alive);
         });
-        Self { unsaved, wake: Some(wake), ended: Mutex::new(ended), status, told: None }
+        Self { unsaved, wake: Some(wake), ended: Mutex::new(ended), status, reported: None }
     }
 
     pub(super) fn disk(&self) -> Disk {
@@ -119,8 +119,8 @@ impl Saver {
     /// Waits until the disk has begun or ceased to refuse the state.
     pub(super) async fn changed(&mut self) {
         let mut status = self.status.subscribe();
-        if let Ok(status) = status.wait_for(|status| status.problem != self.told).await {
-            self.told.clone_from(&status.problem);
+        if let Ok(status) = status.wait_for(|status| status.problem != self.reported).await {
+            self.reported.clone_from(&status.problem);
         }
     }
 

@@ -6,9 +6,9 @@
 mod addresses;
 mod commands;
 mod diagnosis;
-mod driver;
 mod encryption;
 mod identity;
+mod plugin_calls;
 mod refusal;
 mod socket;
 mod trace;
@@ -85,7 +85,7 @@ fn router(shared: Shared) -> Router {
         .route("/v1/keys/install", post(commands::install_key))
         .route("/v1/keys/use", post(commands::use_key))
         .route("/v1/keys/remove", post(commands::remove_key))
-        .route("/v1/driver/{call}", post(driver::driver))
+        .route("/v1/driver/{call}", post(plugin_calls::handle))
         .route("/v1/flows", get(flows))
         .route("/v1/trace", get(trace::trace))
         .route("/v1/explain", get(diagnosis::explain))

@@ -28,7 +28,7 @@ use portolan_gossip::{MemberState, Stats};
 use process::Process;
 
 /// The time for which a scrape waits for a thread that programs the kernel.
-const PATIENCE: Duration = Duration::from_secs(4);
+const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Returns all metrics of this moment.
 ///
@@ -37,8 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(4);
 pub(crate) async fn text(shared: &Shared) -> anyhow::Result<String> {
     let counted = Counted {
         facts: Facts::gather(shared).await,
-        dropped: shared.overlay.counters(PATIENCE).await,
-        plane: timeout(PATIENCE, shared.plane.stats()).await.unwrap_or_default(),
+        dropped: shared.overlay.counters(THREAD_TIMEOUT).await,
+        plane: timeout(THREAD_TIMEOUT, shared.plane.stats()).await.unwrap_or_default(),
         gossip: shared.gossip.stats().await,
         dns: shared.dns.stats(),
         process: Process::read(),

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{packets, records, trial, views::Facts};
+use super::{encryption_trial, path_test, record_diff, views::Facts};
 use crate::{
     agent::{kernel::floating::survey, shared::Shared},
     api::{Arrived, TraceFrontend},
@@ -27,13 +27,13 @@ pub(crate) enum Question {
     /// Asks how the node serves a service, or one port of it. The answer is a
     /// [`crate::api::NodeService`].
     Service { id: ServiceId, port: Option<TraceFrontend> },
-    /// Asks for the node's records. The answer is a [`records::Table`].
+    /// Asks for the node's records. The answer is a [`record_diff::Table`].
     Records { hash: u64 },
     /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
     Packets { from: String },
     /// Asks a manager for the state of its Swarm. The answer is a [`super::views::SwarmReport`].
     Swarm,
-    /// Asks the node to take part in a trial of encryption. The answer is a [`trial::Outcome`].
+    /// Asks the node to take part in a trial of encryption. The answer is a [`encryption_trial::Outcome`].
     Trial { setting: Setting },
     /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
     Address { ip: IpAddr, options: AddressOptions, is_held: bool },
@@ -91,15 +91,17 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             serde_json::to_vec(&facts.node_service(&id, port, &stats))
         }
         Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
-        Question::Trial { setting } => serde_json::to_vec(&trial::take_part(shared, setting).await),
+        Question::Trial { setting } => {
+            serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
+        }
         Question::Address { ip, options, is_held } => {
             serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
         }
-        Question::Records { hash } => serde_json::to_vec(&records::table(&shared.view(), hash)),
+        Question::Records { hash } => serde_json::to_vec(&record_diff::table(&shared.view(), hash)),
         Question::Packets { from } => {
             let from = NodeId::of_name(&from);
             let begin = Instant::now();
-            let arrived = packets::exchange(shared, from, begin, std::future::ready(())).await.0;
+            let arrived = path_test::exchange(shared, from, begin, std::future::ready(())).await.0;
             let problems = Facts::gather(shared).await.packet_problems(from, arrived);
             serde_json::to_vec(&Reached { arrived, problems })
         }

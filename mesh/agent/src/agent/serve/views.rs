@@ -210,7 +210,7 @@ impl Facts {
         problems.extend(self.address_problems());
         problems.extend(self.snapshot.services.values().flat_map(|view| {
             let declared = view.problems.iter().map(ToString::to_string);
-            let all = declared.chain(self.asked_wrongly(view)).chain(self.without_tasks(view));
+            let all = declared.chain(self.label_problems(view)).chain(self.without_tasks(view));
             all.map(|problem| format!("service {}: {problem}", view.service.name))
         }));
         problems

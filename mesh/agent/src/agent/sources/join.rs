@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Seed;
 
 /// The timeout of a DNS look-up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The wait before another attempt to resolve the remaining names.
 const RETRY: Duration = Duration::from_secs(2);
 
@@ -64,9 +64,9 @@ pub(crate) async fn follow(
 }
 
 async fn addresses(name: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-    match timeout(PATIENCE, portolan_dns::look_up(name)).await {
+    match timeout(LOOKUP_TIMEOUT, portolan_dns::look_up(name)).await {
         Ok(found) => Ok(found?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect()),
-        Err(_) => Err(format!("no answer within {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("no answer within {} s", LOOKUP_TIMEOUT.as_secs())),
     }
 }
 

@@ -39,7 +39,7 @@ impl Core {
             ) => {
                 if !self.accepts(from) {
                     self.stats.drops.stale += 1;
-                    self.tell_superseded(from, now);
+                    self.notify_superseded(from, now);
                     self.close(stream, now);
                     return;
                 }

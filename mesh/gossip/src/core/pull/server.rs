@@ -53,7 +53,7 @@ impl Core {
                 self.stats.pulls.served += 1;
                 if !self.accepts(from) {
                     self.stats.drops.stale += 1;
-                    self.tell_superseded(from, now);
+                    self.notify_superseded(from, now);
                     self.outputs.push(Output::Close { stream });
                     return;
                 }
@@ -102,7 +102,7 @@ impl Core {
     }
 
     /// Sends a peer the newer identity that this node knows for it.
-    pub(super) fn tell_superseded(&mut self, from: Identity, now: Duration) {
+    pub(super) fn notify_superseded(&mut self, from: Identity, now: Duration) {
         let known = self.membership.known().get(&from.node);
         if let Some(known) = known.map(|known| known.identity) {
             self.send(from, datagram::notice(self.header(now), &known));

@@ -28,7 +28,7 @@ pub(super) struct DockerUser {
 impl DockerUser {
     /// Sends the packets of exactly these ports through the chain. Returns the ports for which this
     /// is certain.
-    pub(super) fn ask(&mut self, ports: BTreeSet<Port>, reading: &Reading) -> BTreeSet<Port> {
+    pub(super) fn install(&mut self, ports: BTreeSet<Port>, reading: &Reading) -> BTreeSet<Port> {
         let wanted = if ports.is_empty() { BTreeMap::new() } else { reading.docker_user.clone() };
         // If another program has removed the chain, the reading does not contain it.
         if self.made == (ports.clone(), wanted.clone())

@@ -3,10 +3,10 @@
 use portolan_docker::{DesiredState, DesiredTask, Origin};
 
 use super::{
-    super::repeat::KEEP_UNUSED_MS,
     docker::{by_labels, hear_from, known, on_worker, service, state, task},
     *,
 };
+use crate::agent::node::repeat::KEEP_UNUSED_MS;
 
 /// Returns a container that was started by hand, with a label that names its service.
 fn by_hand(id: &str, service: &str) -> DesiredTask {

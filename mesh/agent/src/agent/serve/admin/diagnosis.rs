@@ -16,9 +16,9 @@ use super::refusal::Refusal;
 use crate::{
     agent::{
         serve::{
-            packets,
+            path_test,
             questions::{self, Answer, Question, Reached},
-            records::{self, Table},
+            record_diff::{self, Table},
             views::{Facts, Subject},
         },
         shared::Shared,
@@ -127,7 +127,7 @@ async fn unlike_peers(shared: &Shared, facts: &Facts) -> Vec<String> {
             Err(reason) => vec![reason],
             Ok(Answer { answer, .. }) if answer.hash == facts.view.table_hash => Vec::new(),
             Ok(Answer { answer, .. }) => {
-                let differing = records::differing(&facts.view, &answer.records).into_iter();
+                let differing = record_diff::differing(&facts.view, &answer.records).into_iter();
                 differing
                     .map(|record| format!("member {} differs in {record}", member.name))
                     .collect()
@@ -154,7 +154,7 @@ pub(super) async fn netcheck(State(shared): State<Shared>) -> Json<Vec<PeerRow>>
 async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> PeerRow {
     let question = Question::Packets { from: shared.config.name.clone() };
     let asked = questions::ask::<Reached>(&shared.gossip, (&member.name, member.addr), &question);
-    let (from, answer) = packets::exchange(shared, id, Instant::now(), asked).await;
+    let (from, answer) = path_test::exchange(shared, id, Instant::now(), asked).await;
     let mut row = PeerRow {
         node: member.name.clone(),
         address: member.addr.ip().to_string(),

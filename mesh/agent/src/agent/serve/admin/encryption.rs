@@ -15,8 +15,8 @@ use crate::{
     agent::{
         runner::Command,
         serve::{
+            encryption_trial::{self, Outcome},
             questions::{self, Question},
-            trial::{self, Outcome},
             views::Facts,
         },
         shared::Shared,
@@ -158,7 +158,7 @@ async fn run_trial(shared: &Shared, setting: Setting) -> Vec<String> {
 async fn ask_node(shared: &Shared, id: NodeId, name: &str, setting: Setting) -> Outcome {
     let view = shared.view();
     let answer = match view.members.get(&id) {
-        _ if id == view.me => Ok(trial::take_part(shared, setting).await),
+        _ if id == view.me => Ok(encryption_trial::take_part(shared, setting).await),
         Some(member) => {
             questions::ask(&shared.gossip, (name, member.addr), &Question::Trial { setting })
                 .await

@@ -170,7 +170,7 @@ impl Facts {
 
     /// Returns the problems of a service as Docker declares it. Only the node that declares it
     /// knows them.
-    pub(super) fn asked_wrongly(&self, view: &ServiceView) -> impl Iterator<Item = String> {
+    pub(super) fn label_problems(&self, view: &ServiceView) -> impl Iterator<Item = String> {
         let said = self.reasons.services.get(&view.service.id);
         without_name(&view.service.name, said.into_iter().flatten())
     }

@@ -6,7 +6,8 @@ use portolan_docker::is_of_swarm;
 use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView, TaskState};
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
-use super::{super::trace::is_asked, Facts, planes::DOCKERS};
+use super::{Facts, planes::DOCKERS};
+use crate::agent::serve::trace::is_asked;
 use crate::{
     agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats},
     api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend},
@@ -303,8 +304,8 @@ fn covers(port: &PublishedPort, asked: TraceFrontend) -> bool {
 mod tests {
     use portolan_plane::{BackendStats, FrontendStats, PlaneStats};
 
-    use super::super::testing::facts;
     use super::*;
+    use crate::agent::serve::views::testing::facts;
 
     #[test]
     fn ports_names_and_addresses_lead_to_their_service() {

@@ -121,7 +121,7 @@ impl Facts {
             wanted: self.wanted_tasks(view),
             spec_version: service.spec_version,
             problems: declared
-                .chain(self.asked_wrongly(view))
+                .chain(self.label_problems(view))
                 .chain(self.without_tasks(view))
                 .chain(self.name_leads_nowhere(view))
                 .chain(unserved)

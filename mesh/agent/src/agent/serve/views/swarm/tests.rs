@@ -4,11 +4,9 @@ use portolan_docker::{EngineLink, EngineState, EngineView, LabelPolicy, Observed
 use portolan_model::{Catalog, DockerAddress, NodeState, Record, Service};
 use serde_json::{Value, json};
 
-use super::{
-    super::{Subject, testing},
-    *,
-};
+use super::*;
 use crate::agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats};
+use crate::agent::serve::views::{Subject, testing};
 
 /// Ten seconds before the time of [`testing::facts`].
 const JUST_NOW: &str = "1970-01-01T00:04:50Z";

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Runs a command that asks the agent.
-pub(crate) fn ask(socket: Option<String>, command: Command) -> Result<(), Failure> {
+pub(crate) fn run(socket: Option<String>, command: Command) -> Result<(), Failure> {
     let client =
         client(socket).with_warnings(|warning| super::complain(&[format!("warning: {warning}")]));
     runtime()?.block_on(request(&client, command))

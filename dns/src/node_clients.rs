@@ -13,7 +13,7 @@ use portolan_model::NetworkName;
 /// on Portolan's networks. It contains what the node knows about itself and its containers. All
 /// other clients are outside and get no answer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Askers {
+pub struct NodeClients {
     /// The node's own addresses. Its processes can look up names of all networks that the node is
     /// on, except internal ones.
     pub own: BTreeSet<IpAddr>,
@@ -28,7 +28,7 @@ pub struct Askers {
     pub incomplete: bool,
 }
 
-impl Askers {
+impl NodeClients {
     /// Adds an address of the node. Its processes use it as their source unless they choose another
     /// one.
     pub(crate) fn with_own(mut self, address: Option<Ipv4Addr>) -> Self {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use portolan_dns::{Askers, DnsServer};
+use portolan_dns::{DnsServer, NodeClients};
 use portolan_model::{NetworkName, TaskId};
 use portolan_overlay::NodeNetwork;
 use tokio::sync::watch;
@@ -23,12 +23,12 @@ pub(crate) async fn follow(
     mut overlay: watch::Receiver<OverlayStatus>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut told = None;
+    let mut known = None;
     loop {
-        let now = Some(askers(&overlay.borrow_and_update()));
-        if now != told {
-            dns.set_askers(now.clone().unwrap_or_default());
-            told = now;
+        let now = Some(clients(&overlay.borrow_and_update()));
+        if now != known {
+            dns.set_node_clients(now.clone().unwrap_or_default());
+            known = now;
         }
         tokio::select! {
             () = ends.cancelled() => return Ok(()),
@@ -39,21 +39,21 @@ pub(crate) async fn follow(
     }
 }
 
-fn askers(overlay: &OverlayStatus) -> Askers {
+fn clients(overlay: &OverlayStatus) -> NodeClients {
     let containers = &overlay.containers;
-    let mut askers = Askers {
+    let mut clients = NodeClients {
         local: containers.iter().copied().map(IpNetwork::V4).collect(),
         incomplete: true,
-        ..Askers::default()
+        ..NodeClients::default()
     };
     let Some(node_network) = &overlay.node_network else {
-        return askers;
+        return clients;
     };
-    askers.own.clone_from(&node_network.own);
+    clients.own.clone_from(&node_network.own);
     let networks = networks(node_network);
     // By now a new agent has attached the tasks of the previous one again and knows their
     // addresses.
-    askers.incomplete = false;
+    clients.incomplete = false;
     for (task, addresses) in &node_network.addresses {
         let Some(networks) = networks.get(task) else {
             continue;
@@ -63,9 +63,9 @@ fn askers(overlay: &OverlayStatus) -> Askers {
         let local = |ip: &&Ipv4Addr| containers.iter().any(|subnet| subnet.contains(**ip));
         let theirs = addresses.iter().filter(local);
         let theirs = theirs.map(|ip| (IpAddr::V4(*ip), networks.clone()));
-        askers.tasks.extend(theirs);
+        clients.tasks.extend(theirs);
     }
-    askers
+    clients
 }
 
 /// Returns the networks of each attached task.
@@ -113,14 +113,14 @@ mod tests {
             node_network: Some(node_network),
             ..OverlayStatus::default()
         };
-        let told = askers(&overlay);
+        let known = clients(&overlay);
         let networks: BTreeSet<NetworkName> =
             ["app", "ingress"].map(|name| name.parse().unwrap()).into();
-        assert_eq!(told.tasks, [(ip("172.17.0.2").into(), networks)].into());
-        assert!(!told.incomplete);
+        assert_eq!(known.tasks, [(ip("172.17.0.2").into(), networks)].into());
+        assert!(!known.incomplete);
 
         overlay.node_network = None;
-        let early = askers(&overlay);
+        let early = clients(&overlay);
         assert!(early.incomplete && early.tasks.is_empty() && early.local.len() == 1);
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf};
 use portolan_model::{MacAddress, Network};
 
 use super::*;
-use crate::agent::node::{DriverChange, driver::DockerDriverError, state::DriverNetwork};
+use crate::agent::node::{DriverChange, plugin_networks::DockerDriverError, state::DriverNetwork};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 10, 3, 5);
 

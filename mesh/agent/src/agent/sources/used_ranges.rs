@@ -12,7 +12,7 @@ const NEIGHBOURS: u8 = 24;
 const ESTABLISHED: &str = "01";
 
 /// Returns the private ranges of the resolvers and of the peers of all TCP connections.
-pub(crate) fn ranges() -> Vec<Ipv4Network> {
+pub(crate) fn read() -> Vec<Ipv4Network> {
     // Ignore a file that cannot be read.
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let sockets = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(read);

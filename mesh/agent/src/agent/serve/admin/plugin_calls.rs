@@ -25,15 +25,15 @@ use super::{
 use crate::agent::{
     node::{DriverChange, Joined, check_driver_network, state::DriverNetwork},
     runner::Command,
-    serve::driver::{self, Call, CallError},
+    serve::plugin_protocol::{self, Call, CallError},
     shared::Shared,
 };
 
 /// The time that a call waits for missing knowledge, such as the cluster after a start or a network
 /// that another node has just declared. Docker gives a call 30 seconds.
-const PATIENCE: Duration = Duration::from_secs(8);
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-pub(super) async fn driver(
+pub(super) async fn handle(
     State(shared): State<Shared>,
     Path(call): Path<String>,
     body: Bytes,
@@ -51,7 +51,7 @@ async fn answer(shared: &Shared, call: Call) -> Result<Value, Refusal> {
                 .map_err(|error| Refusal::bad_input(format!("the network's ID: {error}")))?;
             let vni = network.vni;
             let vni = vni.unwrap_or_else(|| claims::vni(&snapshot, &name));
-            Ok(driver::allocated(vni))
+            Ok(plugin_protocol::allocated(vni))
         }
         Call::CreateNetwork(id, network) => {
             fits(shared, &network).await?;
@@ -62,7 +62,7 @@ async fn answer(shared: &Shared, call: Call) -> Result<Value, Refusal> {
             let mac = chosen.unwrap_or_else(|| MacAddress::of_address(address));
             let change = DriverChange::AddEndpoint { id, network, address, mac };
             done(shared, change).await?;
-            Ok(driver::created(chosen.is_none().then_some(mac)))
+            Ok(plugin_protocol::created(chosen.is_none().then_some(mac)))
         }
         Call::Join { id, netns } => {
             let joined = joined(shared, &id, &netns).await?;
@@ -100,13 +100,13 @@ async fn fits(shared: &Shared, network: &DriverNetwork) -> Result<Arc<Snapshot>,
 /// Waits for a snapshot that meets a condition. Returns `None` after a timeout.
 async fn until(shared: &Shared, is_so: impl Fn(&Snapshot) -> bool) -> Option<Arc<Snapshot>> {
     let mut snapshots = shared.snapshots.clone();
-    let found = timeout(PATIENCE, snapshots.wait_for(|snapshot| is_so(snapshot))).await;
+    let found = timeout(CALL_TIMEOUT, snapshots.wait_for(|snapshot| is_so(snapshot))).await;
     found.ok()?.ok().map(|snapshot| Arc::clone(&snapshot))
 }
 
 /// Joins an endpoint to its network as soon as this node knows the network.
 async fn joined(shared: &Shared, id: &TaskId, netns: &FilePath) -> Result<Joined, Refusal> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + CALL_TIMEOUT;
     let mut snapshots = shared.snapshots.clone();
     loop {
         snapshots.mark_unchanged();
@@ -145,7 +145,7 @@ async fn plug(
     // Wait until the fast path knows the container, before it runs. Otherwise the fast path could
     // not handle its packets.
     shared.plane.configured().await;
-    Ok(driver::joined(&link, &endpoint))
+    Ok(plugin_protocol::joined(&link, &endpoint))
 }
 
 fn endpoint(snapshot: &Snapshot, joined: &Joined) -> Option<AttachEndpoint> {

@@ -1,0 +1,332 @@
+//! The loop of the planes' thread. Each pass answers the requests, follows the node, and then serves the snapshot.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use portolan_ebpf::EbpfPlane;
+use portolan_firewall::Firewall;
+use portolan_model::{Protocol, Snapshot};
+use portolan_overlay::{Looks, NodeNetwork};
+use portolan_plane::{DataPlane, FrontendSpec, PlaneKind, Planes};
+use portolan_relay::Relay;
+use tokio::sync::{oneshot, watch};
+
+use super::{FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, Wishes, log};
+use crate::{
+    agent::kernel::{
+        fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
+    },
+    config::Config,
+};
+
+/// The interval at which the thread asks whether the node's network has changed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same interval while another thread loads the fast path or reads the firewall.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Checks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
+const SLACK: Duration = Duration::from_millis(250);
+
+/// The work that the frontends need. Each kind includes the ones before it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Work {
+    #[default]
+    None,
+    /// Apply what is still missing of the desired state.
+    Retry,
+    /// Derive the desired state anew.
+    Update,
+}
+
+/// The work of one pass.
+#[derive(Default)]
+struct Pass {
+    /// True if the node's links, tasks or firewall may have changed.
+    configures: bool,
+    work: Work,
+    /// The requesters who wait for the end of the pass.
+    waiting: Vec<oneshot::Sender<()>>,
+}
+
+/// The times at which the thread wakes up without input.
+struct Deadlines {
+    check: Instant,
+    retry: Option<Instant>,
+    sweep: Option<Instant>,
+}
+
+pub(super) struct Worker {
+    planes: Planes<Relay, EbpfPlane>,
+    fast: FastPath,
+    snapshot: Arc<Snapshot>,
+    overlay: watch::Receiver<OverlayStatus>,
+    status: watch::Sender<Option<PlanesStatus>>,
+    unanswered: watch::Sender<u64>,
+    firewall: firewall::Watcher,
+    gate: Gate,
+    looks: Looks,
+    deadlines: Deadlines,
+    /// The ports of the relay whose packets pass `DOCKER-USER`.
+    via_docker_user: BTreeSet<(Protocol, u16)>,
+}
+
+impl Worker {
+    pub(super) fn new(
+        config: &Config,
+        (relay, snapshot): (Relay, Arc<Snapshot>),
+        (overlay, looks): (watch::Receiver<OverlayStatus>, Looks),
+        (status, unanswered): (watch::Sender<Option<PlanesStatus>>, watch::Sender<u64>),
+    ) -> Self {
+        Self {
+            planes: Planes::new(relay, &snapshot),
+            fast: FastPath::new(config),
+            snapshot,
+            overlay,
+            status,
+            unanswered,
+            firewall: firewall::Watcher::start(),
+            gate: Gate::new(config.direct_server_return),
+            looks,
+            deadlines: Deadlines {
+                check: Instant::now() + CHECK_INTERVAL,
+                retry: None,
+                sweep: None,
+            },
+            via_docker_user: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn run(mut self, mut inbox: Inbox<Wishes, Request>) -> Relay {
+        while inbox.wait(self.time_until_due()) {
+            let (Wishes { snapshot, configure }, requests) = inbox.take();
+            let mut pass = Pass { configures: configure, ..Pass::default() };
+            for request in requests {
+                self.answer(request, &mut pass);
+            }
+            let has_snapshot = snapshot.is_some() || self.status.borrow().is_some();
+            if let Some(snapshot) = snapshot {
+                (self.snapshot, pass.configures, pass.work) = (snapshot, true, Work::Update);
+            }
+            let slack = self.add_due_work(&mut pass);
+            // The fast path has to know new nodes and tasks before frontends lead to them.
+            if pass.configures {
+                pass.work = pass.work.max(self.configure());
+            }
+            self.serve(pass.work);
+            self.fast.settle(&mut self.planes);
+            if pass.configures {
+                self.planes.follow_reach();
+            }
+            let has_changes = pass.configures || pass.work != Work::None;
+            if has_changes {
+                self.follow_gate();
+            }
+            self.maintain(slack);
+            if has_changes && has_snapshot {
+                self.publish_status();
+            }
+            for reply in pass.waiting {
+                // The requester may have gone.
+                let _unheard = reply.send(());
+            }
+        }
+        self.planes.into_relay()
+    }
+
+    fn time_until_due(&self) -> Duration {
+        let Deadlines { check, retry, sweep } = self.deadlines;
+        let poll = self.firewall.is_reading().then(|| Instant::now() + POLL_INTERVAL);
+        let next = [retry, sweep, poll].into_iter().flatten().fold(check, Instant::min);
+        next.saturating_duration_since(Instant::now())
+    }
+
+    fn answer(&mut self, request: Request, pass: &mut Pass) {
+        // If an answer cannot be delivered, nobody waits for it any more.
+        match request {
+            Request::Configure(reply) => {
+                pass.configures = true;
+                pass.waiting.push(reply);
+            }
+            Request::TakeDown(reply) => {
+                pass.configures = true;
+                // The gate's rules must not lead to programs that are gone.
+                self.gate.close(self.node_network().as_ref());
+                drop(reply.send(self.fast.take_down(&mut self.planes)));
+            }
+            Request::Stats(reply) => {
+                self.fast.sweep(&mut self.planes, Instant::now(), true);
+                drop(reply.send(self.stats()));
+            }
+            Request::Flows(filter, reply) => drop(reply.send(self.flows(&filter))),
+            Request::Compare(reply) => drop(reply.send(self.differences())),
+        }
+    }
+
+    /// Adds the work whose time has come. Returns the time by which a sweep may be early.
+    fn add_due_work(&mut self, pass: &mut Pass) -> Duration {
+        let now = Instant::now();
+        if self.deadlines.retry.is_some_and(|at| at <= now) {
+            pass.work = pass.work.max(Work::Retry);
+        }
+        pass.configures |= self.firewall.finish_reading();
+        if self.deadlines.check > now + SLACK {
+            return Duration::ZERO;
+        }
+        self.deadlines.check = now + CHECK_INTERVAL;
+        pass.configures |= self.looks.are_due() || !self.fast.is_settled();
+        self.firewall.check();
+        self.count_unanswered();
+        SLACK
+    }
+
+    /// Gives the planes the node's firewall, links and tasks. Returns the work that the frontends need afterwards.
+    fn configure(&mut self) -> Work {
+        let (node, mut work) = (self.node_network(), Work::None);
+        if let Some(firewall) = self.firewall.changed(node.as_ref()) {
+            work = Work::Update;
+            self.gate.check();
+            self.planes.relay_mut().set_dockers_ports(self.firewall.dockers_ports());
+            self.enforce(&firewall);
+            self.planes.set_firewall(firewall, self.via_docker_user.clone());
+        }
+        if self.fast.look(&mut self.planes, &self.snapshot, node.as_ref()) {
+            work = work.max(Work::Retry);
+        }
+        work
+    }
+
+    /// Applies the frontends to the planes, and the rules that depend on them to the kernel.
+    fn serve(&mut self, work: Work) {
+        let mut retry_after = match work {
+            Work::None => return,
+            Work::Retry => self.planes.step(),
+            Work::Update => self.planes.update(&self.snapshot),
+        };
+        let shared = self.firewall.shared(self.planes.desired_state());
+        if self.planes.set_shared(shared) {
+            retry_after = self.planes.step();
+        }
+        let firewall = Arc::clone(self.planes.firewall());
+        if self.enforce(&firewall) {
+            self.planes.set_firewall(firewall, self.via_docker_user.clone());
+            retry_after = self.planes.update(&self.snapshot);
+        }
+        self.firewall.lead_to(self.planes.relay().detours(), self.node_network().as_ref());
+        self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
+    }
+
+    /// Renews the leases, and sweeps the flows if that is due within `slack`.
+    fn maintain(&mut self, slack: Duration) {
+        self.gate.renew();
+        let relay_port = self.planes.relay().transparent_port();
+        self.fast.renew(&mut self.planes, relay_port);
+        if self.snapshot.synced {
+            self.fast.begin();
+        }
+        if self.fast.is_loading() {
+            self.deadlines.check = self.deadlines.check.min(Instant::now() + POLL_INTERVAL);
+        }
+        self.deadlines.sweep = self.fast.sweep(&mut self.planes, Instant::now() + slack, false);
+    }
+
+    fn node_network(&self) -> Option<NodeNetwork> {
+        self.overlay.borrow().node_network.clone()
+    }
+
+    /// Makes the gate's rules fit the fast path. Those of an earlier agent stay while the programs are being loaded.
+    fn follow_gate(&mut self) {
+        let node = self.node_network();
+        if self.fast.is_absent() {
+            self.gate.close(node.as_ref());
+        }
+        if let Some(node) = node.filter(|_| self.planes.is_synced()) {
+            let gated = self.gate.update(&mut self.planes, &self.snapshot, &node);
+            self.planes.set_gated(gated);
+        }
+    }
+
+    fn count_unanswered(&self) {
+        let fast = self.planes.fast_path().map_or(0, EbpfPlane::unanswered);
+        let now = self.planes.relay().unanswered() + fast;
+        self.unanswered.send_if_modified(|before| std::mem::replace(before, now) != now);
+    }
+
+    /// Programs the kernel with the rules that the planes cannot apply. Returns true if the relay
+    /// may serve other clients afterwards.
+    fn enforce(&mut self, firewall: &Firewall) -> bool {
+        // The rules of an earlier agent stay until it is known which ports need them.
+        if !self.planes.is_synced() {
+            return false;
+        }
+        let (desired, shared) = (self.planes.desired_state(), self.planes.shared());
+        let via_docker_user = self.firewall.enforce(firewall, desired, shared, &self.snapshot);
+        let news = self.via_docker_user != via_docker_user;
+        self.via_docker_user = via_docker_user;
+        news
+    }
+
+    fn differences(&self) -> Vec<String> {
+        let found = self.planes.fast_path().map(EbpfPlane::differences);
+        found
+            .unwrap_or(Ok(Vec::new()))
+            .unwrap_or_else(|error| vec![crate::agent::with_causes(&error)])
+    }
+
+    fn stats(&self) -> PlanesStats {
+        let relay = (PlaneKind::Relay, self.planes.relay().stats());
+        let fast = self.planes.fast_path();
+        let counters = fast.and_then(|fast| fast.counters().ok());
+        PlanesStats {
+            planes: [relay]
+                .into_iter()
+                .chain(fast.map(|fast| (PlaneKind::Ebpf, fast.stats())))
+                .collect(),
+            packets: counters.unwrap_or_default(),
+            flow_table: fast.map(EbpfPlane::flow_table).unwrap_or_default(),
+        }
+    }
+
+    fn flows(&self, filter: &FlowFilter) -> Vec<ServiceFlow> {
+        let relay = flows_of(self.planes.relay(), filter);
+        let fast = self.planes.fast_path().map(|fast| flows_of(fast, filter));
+        relay.into_iter().chain(fast.into_iter().flatten()).collect()
+    }
+
+    fn publish_status(&self) {
+        let now = PlanesStatus {
+            frontends: self.planes.frontends(),
+            firewall: Arc::clone(self.planes.firewall()),
+            relay: self.planes.relay_status().clone(),
+            fast: self.fast.status(&self.planes),
+            firewall_problems: self
+                .firewall
+                .problems()
+                .into_iter()
+                .chain(self.gate.problem().cloned())
+                .collect(),
+        };
+        self.status.send_if_modified(|present| {
+            log::changes(present.as_ref(), &now);
+            let changed = present.as_ref() != Some(&now);
+            *present = Some(now);
+            changed
+        });
+    }
+}
+
+fn flows_of(plane: &impl DataPlane, filter: &FlowFilter) -> Vec<ServiceFlow> {
+    let served = plane.dump().unwrap_or_default();
+    let wanted = |spec: &FrontendSpec| match &filter.service {
+        Some(service) => spec.service.as_str() == service || spec.service_name == *service,
+        None => true,
+    };
+    // A filter needs all flows to choose from.
+    let asked = if filter.service.is_some() { usize::MAX } else { filter.limit };
+    let flows = plane.flows(asked).into_iter().filter_map(|flow| {
+        let spec = served.get(&flow.frontend).filter(|spec| wanted(spec))?;
+        Some(ServiceFlow { service: spec.service_name.clone(), flow })
+    });
+    flows.take(filter.limit).collect()
+}
