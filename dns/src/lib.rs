@@ -5,7 +5,7 @@
 //!   addresses, and replaces the zones at each change. Queries read the zones without a lock.
 //! - The zones are a pure function of the [`portolan_model::Snapshot`], and an answer is a pure
 //!   function of the zones and the query. Only forwarded queries have to wait.
-//! - [`hickory_server`] provides sockets, messages, and the transports to upstreams.
+//! - [`hickory_server`] provides messages, the framing on TCP, and the transports to upstreams.
 //!
 //! The server does *not* support recursion, zone transfers, dynamic updates, or DNSSEC signing or
 //! validation. It passes on the upstream's AD bit and signatures. It does not answer clients that

@@ -1,17 +1,15 @@
 //! Replies, truncated to the length that the client accepts.
 
-use std::slice;
-
 use hickory_server::{
     net::xfer::Protocol,
     proto::{
         ProtoError,
-        op::{Edns, Metadata, ResponseCode},
+        op::{Edns, HeaderCounts, Metadata, ResponseCode},
         rr::Record,
         serialize::binary::BinEncoder,
     },
     server::Request,
-    zone_handler::{MessageResponse, MessageResponseBuilder},
+    zone_handler::MessageResponseBuilder,
 };
 
 /// The maximum length of a UDP reply, and the payload size that the server advertises. Packets of
@@ -19,8 +17,6 @@ use hickory_server::{
 pub(crate) const UDP_PAYLOAD: u16 = 1232;
 /// The length of an OPT record without options (RFC 6891, section 6.1.2).
 const OPT: u16 = 11;
-
-type Records<'a> = slice::Iter<'a, Record>;
 
 /// The reason why a query gets no reply.
 #[derive(Debug, thiserror::Error)]
@@ -48,53 +44,57 @@ impl Reply {
         Self { metadata, answers: Vec::new(), authorities: Vec::new(), additionals: Vec::new() }
     }
 
-    /// Removes the records that are too much for the client, and sets TC if answers or authorities
-    /// are among them. Additional records are removed without notice (RFC 2181, section 9).
+    /// Returns the message to send. Its question has the client's spelling.
     ///
-    /// The encoder would truncate the message too, but it drops the OPT record first. The client
-    /// needs that record: it says which payload the server accepts and that it supports EDNS.
+    /// Leaves out the records that are too much for the client, and sets TC if answers or authorities
+    /// are among them. Additional records are left out without notice (RFC 2181, section 9).
     ///
     /// # Errors
     /// The question cannot be repeated, or a record cannot be encoded.
-    pub(crate) fn fitted(mut self, request: &Request) -> Result<Self, Unanswerable> {
+    pub(crate) fn encode(mut self, request: &Request) -> Result<Vec<u8>, Unanswerable> {
         if !is_repeatable(request) {
             return Err(Unanswerable::Question);
         }
-        let limit = limit(request);
-        let opt = if request.edns.is_some() { OPT } else { 0 };
-        let mut bytes = Vec::with_capacity(usize::from(limit.min(UDP_PAYLOAD)));
-        let mut encoder = BinEncoder::new(&mut bytes);
-        encoder.set_max_size(limit.saturating_sub(opt));
-        let written = self.response(request, None).destructive_emit(&mut encoder)?;
-        let counts = written.counts();
+        let (limit, edns) = (limit(request), opt(request));
+        let (bytes, counts) = self.emit(request, edns.as_ref(), limit)?;
+        let records = self.answers.len() + self.authorities.len() + self.additionals.len();
+        let written = [counts.answers, counts.authorities, counts.additionals].map(usize::from);
+        if written.iter().sum::<usize>() == records + usize::from(edns.is_some()) {
+            return Ok(bytes);
+        }
+        // The encoder drops the OPT record first. The client needs that record: it says which payload the server accepts and
+        // that it supports EDNS.
+        let room = limit.saturating_sub(if edns.is_some() { OPT } else { 0 });
+        let (_, counts) = self.emit(request, None, room)?;
         let (answers, authorities) = (counts.answers.into(), counts.authorities.into());
         self.metadata.truncation |=
             answers < self.answers.len() || authorities < self.authorities.len();
         self.answers.truncate(answers);
         self.authorities.truncate(authorities);
         self.additionals.truncate(counts.additionals.into());
-        Ok(self)
+        Ok(self.emit(request, edns.as_ref(), limit)?.0)
     }
 
-    /// Returns the message to send. Its question has the client's spelling.
-    pub(crate) fn response<'q, 'a>(
-        &'a self,
-        request: &'q Request,
-        edns: Option<&'q Edns>,
-    ) -> MessageResponse<'q, 'a, Records<'a>, Records<'a>, Records<'a>, Records<'a>> {
-        MessageResponseBuilder::new(&request.queries, edns).build(
-            self.metadata,
-            &self.answers,
-            &self.authorities,
-            &[],
-            &self.additionals,
-        )
+    /// Returns a message with the records that fit into `limit` bytes, and their numbers.
+    fn emit(
+        &self,
+        request: &Request,
+        edns: Option<&Edns>,
+        limit: u16,
+    ) -> Result<(Vec<u8>, HeaderCounts), ProtoError> {
+        let mut bytes = Vec::with_capacity(512);
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_max_size(limit);
+        let message = MessageResponseBuilder::new(&request.queries, edns);
+        let message =
+            message.build(self.metadata, &self.answers, &self.authorities, &[], &self.additionals);
+        let counts = message.destructive_emit(&mut encoder)?.counts();
+        Ok((bytes, counts))
     }
 }
 
-/// Returns the OPT record of the reply. There is one if and only if the query has one. The encoder
-/// uses its payload size as the limit.
-pub(crate) fn opt(request: &Request) -> Option<Edns> {
+/// Returns the OPT record of the reply. There is one if and only if the query has one.
+fn opt(request: &Request) -> Option<Edns> {
     let asked = request.edns.as_ref()?;
     let mut edns = Edns::new();
     edns.set_max_payload(match request.protocol() {
@@ -153,6 +153,6 @@ mod tests {
         let pointing = request(b"\x03web\xc0\x02\0\x01\0\x01");
         assert!(!is_repeatable(&pointing));
         let reply = Reply::new(&pointing, ResponseCode::NoError);
-        assert!(matches!(reply.fitted(&pointing), Err(Unanswerable::Question)));
+        assert!(matches!(reply.encode(&pointing), Err(Unanswerable::Question)));
     }
 }

@@ -1,6 +1,7 @@
 //! The server. Its zones follow the snapshot, and its listeners follow the zones.
 
 mod connections;
+mod datagrams;
 mod handler;
 mod listeners;
 #[cfg(test)]
@@ -139,13 +140,9 @@ impl DnsServer {
                     }
                     Err(_) => following = false,
                 },
-                Some(ended) = listeners.ended() => {
-                    if listeners.has_failed(&self, ended)? {
-                        // The next tick binds the address again. Without this pause, an immediate
-                        // failure would cause a busy loop.
-                        continue;
-                    }
-                }
+                Some(error) = listeners.ended() => if error.is_panic() {
+                    return Err(DnsError::Task(error.into()));
+                },
                 _ = tick.tick() => {}
             }
             listeners.reconcile(&self);
@@ -194,9 +191,14 @@ impl DnsServer {
         };
         let reply = match answer::answer(scope.as_ref(), &self.rotation, request) {
             Action::Reply(reply) => reply,
-            Action::Forward(query) => self.forwarder.forward(request, query, &self.counters).await,
+            // These futures are large. In boxes, they do not slow down the other queries.
+            Action::Forward(query) => {
+                Box::pin(self.forwarder.forward(request, query, &self.counters)).await
+            }
             Action::ForwardOr(query, absent) => {
-                self.forwarder.find(request, query, &self.counters).await.unwrap_or(absent)
+                Box::pin(self.forwarder.find(request, query, &self.counters))
+                    .await
+                    .unwrap_or(absent)
             }
         };
         let qtype = answer::question(request).map(Query::query_type);

@@ -4,18 +4,14 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use hickory_server::{
-    net::xfer,
-    proto::{op::Message, serialize::binary::BinEncoder},
-    server::Request,
-};
+use hickory_server::{proto::op::Message, server::Request};
 use ipnetwork::Ipv4Network;
 use portolan_model::{
     Catalog, Endpoint, EndpointMode, Network, NetworkName, Node, NodeId, NodeSlices, Protocol,
     PublishedPort, Record, Service, ServiceNetwork, Slice, Snapshot, Task, TaskState,
 };
 
-use crate::reply::{self, Reply};
+use crate::reply::Reply;
 
 /// The records of a single node.
 #[derive(Debug, Clone, Default)]
@@ -173,17 +169,7 @@ pub(crate) fn dnsrr(service: Service) -> Service {
 
 /// Encodes a reply with the same limit as hickory's server.
 pub(crate) fn encoded(request: &Request, reply: Reply) -> Option<Vec<u8>> {
-    let reply = reply.fitted(request).ok()?;
-    let edns = reply::opt(request);
-    let mut bytes = Vec::new();
-    let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(match (request.protocol(), &edns) {
-        (xfer::Protocol::Udp, Some(edns)) => edns.max_payload(),
-        (xfer::Protocol::Udp, None) => 512,
-        _ => u16::MAX,
-    });
-    let response = reply.response(request, edns.as_ref());
-    response.destructive_emit(&mut encoder).unwrap();
+    let bytes = reply.encode(request).ok()?;
     let message = Message::from_vec(&bytes).unwrap();
     assert_eq!(message.edns.is_some(), request.edns.is_some(), "{message}");
     Some(bytes)

@@ -1,16 +1,18 @@
-//! The handler that hickory's server calls for each query.
+//! Turns the bytes of a query into those of its reply, for UDP and TCP.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
-use async_trait::async_trait;
 use hickory_server::{
-    net::runtime::Time,
-    proto::op::{Header, HeaderCounts, Metadata},
-    server::{Request, RequestHandler, ResponseHandler, ResponseInfo},
+    net::xfer::Protocol,
+    proto::{
+        op::{Header, HeaderCounts, MessageType, Metadata, ResponseCode},
+        serialize::binary::{BinDecodable, BinEncodable},
+    },
+    server::Request,
 };
 
 use super::DnsServer;
-use crate::{reply, zone::Door};
+use crate::zone::Door;
 
 /// Answers the queries that arrive at one door.
 #[derive(Clone)]
@@ -19,34 +21,27 @@ pub(super) struct Handler {
     pub(super) door: Door,
 }
 
-#[async_trait]
-impl RequestHandler for Handler {
-    async fn handle_request<R: ResponseHandler, T: Time>(
+impl Handler {
+    /// Returns the reply, or `None` if the message gets none. Only forwarded queries have to wait.
+    pub(super) async fn reply(
         &self,
-        request: &Request,
-        mut client: R,
-    ) -> ResponseInfo {
-        let unsent = |metadata: Metadata| {
-            let counts = HeaderCounts::default();
-            ResponseInfo::from(Header { metadata, counts })
+        query: Vec<u8>,
+        client: SocketAddr,
+        protocol: Protocol,
+    ) -> Option<Vec<u8>> {
+        // A reply to a response could be answered again without end.
+        let header =
+            Header::from_bytes(&query).ok().filter(|it| it.message_type == MessageType::Query)?;
+        let Ok(request) = Request::from_bytes(query, client, protocol) else {
+            let mut metadata = Metadata::response_from_request(&header);
+            metadata.response_code = ResponseCode::FormErr;
+            return Header { metadata, counts: HeaderCounts::default() }.to_bytes().ok();
         };
-        let Some(reply) = self.server.reply(&self.door, request).await else {
-            tracing::debug!(client = %request.src(), "ignoring a query from a client that the server does not serve");
-            return unsent(request.metadata);
+        let Some(reply) = self.server.reply(&self.door, &request).await else {
+            tracing::debug!(%client, "ignoring a query from a client that the server does not serve");
+            return None;
         };
-        let metadata = reply.metadata;
-        let reply = match reply.fitted(request) {
-            Ok(reply) => reply,
-            Err(error) => {
-                tracing::debug!(client = %request.src(), %error, "cannot answer a query");
-                return unsent(metadata);
-            }
-        };
-        let edns = reply::opt(request);
-        let sent = client.send_response(reply.response(request, edns.as_ref()));
-        sent.await.unwrap_or_else(|error| {
-            tracing::debug!(client = %request.src(), %error, "cannot send a reply");
-            unsent(metadata)
-        })
+        let encoded = reply.encode(&request);
+        encoded.inspect_err(|error| tracing::debug!(%client, %error, "cannot answer a query")).ok()
     }
 }

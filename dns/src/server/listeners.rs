@@ -10,32 +10,22 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use hickory_server::{Server, net::NetError};
 use socket2::{Domain, Socket, Type};
 use tokio::{
     net::{TcpListener, UdpSocket},
-    task::{JoinError, JoinSet},
+    task::{AbortHandle, JoinError, JoinSet},
 };
-use tokio_util::sync::CancellationToken;
 
-use super::{DnsServer, connections, handler::Handler};
-use crate::{DnsError, zone::Door};
+use super::{DnsServer, connections, datagrams, handler::Handler};
+use crate::zone::Door;
 
-/// The number of UDP sockets for each address. Hickory reads each socket in a single task, which
-/// would limit the throughput.
+/// The number of UDP sockets for each address. One task reads each, so this many CPUs can answer.
 const UDP_SOCKETS: usize = 2;
 /// The number of connections that may wait to be accepted.
 const BACKLOG: i32 = 128;
 
 /// The door and the address of a listener.
 type Key = (Door, SocketAddr);
-
-/// A server that has ended. The token shows if it was told to.
-pub(super) struct Ended {
-    key: Key,
-    token: CancellationToken,
-    result: Result<(), NetError>,
-}
 
 /// The error of a socket that could not be bound.
 #[derive(Debug, thiserror::Error)]
@@ -49,9 +39,9 @@ struct BindError {
 /// The running servers.
 #[derive(Default)]
 pub(super) struct Listeners {
-    bound: BTreeMap<Key, CancellationToken>,
+    bound: BTreeMap<Key, Vec<AbortHandle>>,
     failing: BTreeSet<Key>,
-    running: JoinSet<Ended>,
+    running: JoinSet<Infallible>,
     /// A second descriptor of each socket, which outlives its server.
     kept: BTreeMap<Key, Vec<OwnedFd>>,
     /// The sockets of an earlier server, until the first listeners are bound.
@@ -81,7 +71,7 @@ impl Listeners {
         self.bound.retain(|key, running| {
             let keep = wanted.contains(key);
             if !keep {
-                running.cancel();
+                running.iter().for_each(AbortHandle::abort);
             }
             keep
         });
@@ -100,12 +90,12 @@ impl Listeners {
             let inherited =
                 self.inherited.extract_if(.., |socket| at(socket) == Some(key.1)).collect();
             let mut kept = Vec::new();
-            match bind(server, &key, inherited, &mut kept) {
+            match bind(key.1, inherited, &mut kept) {
                 Ok((udp, tcp)) => {
                     self.kept.insert(key.clone(), kept);
                     tracing::info!("serving {}", object(&key));
                     server.problems.clear(&object(&key));
-                    self.start(key, udp, tcp);
+                    self.start(server, key, udp, tcp);
                 }
                 Err(error) => {
                     server.problems.set(&object(&key), error.to_string());
@@ -117,50 +107,24 @@ impl Listeners {
         server.counters.listeners.store(bound, Ordering::Relaxed);
     }
 
-    fn start(
-        &mut self,
-        key: Key,
-        mut udp: Server<Handler>,
-        tcp: impl Future<Output = Infallible> + Send + 'static,
-    ) {
-        let token = udp.shutdown_token().clone();
-        self.bound.insert(key.clone(), token.clone());
-        self.running.spawn(async move {
-            let result = tokio::select! {
-                result = udp.block_until_done() => result,
-                never = tcp => match never {},
-            };
-            Ended { key, token, result }
-        });
+    fn start(&mut self, server: &Arc<DnsServer>, key: Key, udp: Vec<UdpSocket>, tcp: TcpListener) {
+        let handler = Handler { server: Arc::clone(server), door: key.0.clone() };
+        let mut tasks = vec![self.running.spawn(connections::serve(tcp, handler.clone()))];
+        tasks.extend(
+            udp.into_iter()
+                .map(|socket| self.running.spawn(datagrams::serve(socket, handler.clone()))),
+        );
+        self.bound.insert(key, tasks);
     }
 
-    /// Returns the next server that ends.
-    pub(super) async fn ended(&mut self) -> Option<Result<Ended, JoinError>> {
-        self.running.join_next().await
-    }
-
-    /// Handles the end of a server. Returns true if it was unexpected.
-    pub(super) fn has_failed(
-        &mut self,
-        server: &DnsServer,
-        ended: Result<Ended, JoinError>,
-    ) -> Result<bool, DnsError> {
-        let ended = ended.map_err(|e| DnsError::Task(e.into()))?;
-        match ended.result {
-            Err(error) if !ended.token.is_cancelled() => {
-                server.problems.set(&object(&ended.key), error.to_string());
-                self.bound.remove(&ended.key);
-                self.failing.insert(ended.key);
-                Ok(true)
-            }
-            Ok(()) | Err(_) => Ok(false),
-        }
+    /// Returns the error of the next task that ends: it was cancelled, or has panicked.
+    pub(super) async fn ended(&mut self) -> Option<JoinError> {
+        self.running.join_next().await?.err()
     }
 
     /// Stops all listeners. Returns their sockets.
     pub(super) async fn close(mut self) -> Vec<OwnedFd> {
-        self.bound.values().for_each(CancellationToken::cancel);
-        while self.running.join_next().await.is_some() {}
+        self.running.shutdown().await;
         self.kept
             .into_values()
             .flatten()
@@ -176,22 +140,20 @@ fn object(key: &Key) -> String {
     }
 }
 
-/// Binds all sockets of an address and creates its server. If one socket fails, the others are
-/// closed again.
+/// Binds all sockets of an address. If one socket fails, the others are closed again.
 ///
 /// TCP comes first. The UDP sockets share their port with each other, so they could also share it
 /// with another agent, and each agent would get a part of the queries. The TCP listener of the
 /// other agent prevents this.
 fn bind(
-    server: &Arc<DnsServer>,
-    (door, address): &Key,
+    address: SocketAddr,
     mut inherited: Vec<Socket>,
     kept: &mut Vec<OwnedFd>,
-) -> Result<(Server<Handler>, impl Future<Output = Infallible> + Send + use<>), BindError> {
-    let failed = |protocol| move |source| BindError { address: *address, protocol, source };
+) -> Result<(Vec<UdpSocket>, TcpListener), BindError> {
+    let failed = |protocol| move |source| BindError { address, protocol, source };
     let mut open = |kind: Type, new: fn(SocketAddr) -> io::Result<Socket>| {
         let old = inherited.extract_if(.., |socket| socket.r#type().ok() == Some(kind)).next();
-        let socket = old.map_or_else(|| new(*address), Ok)?;
+        let socket = old.map_or_else(|| new(address), Ok)?;
         kept.push(socket.as_fd().try_clone_to_owned()?);
         Ok(socket)
     };
@@ -202,12 +164,7 @@ fn bind(
         .map(|_| UdpSocket::from_std(open(Type::DGRAM, udp_socket)?.into()))
         .collect::<io::Result<_>>()
         .map_err(failed("udp"))?;
-    let handler = Handler { server: Arc::clone(server), door: door.clone() };
-    let mut serving = Server::new(handler.clone());
-    for socket in udp {
-        serving.register_socket(socket);
-    }
-    Ok((serving, connections::serve(tcp, handler)))
+    Ok((udp, tcp))
 }
 
 fn tcp_listener(address: SocketAddr) -> io::Result<Socket> {
