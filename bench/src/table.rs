@@ -66,13 +66,19 @@ pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) 
     format!("| {} |\n|{}\n{}", head.join(" | "), "---|".repeat(head.len()), rows.concat())
 }
 
-/// Returns a sentence that names the program and the kernel.
+/// Returns a sentence that names the program, the kernel and the CPU.
 pub(crate) fn origin() -> Result<String> {
     let version = String::from_utf8(Command::new(binary()?).arg("--version").output()?.stdout)?;
     let version = version.split_whitespace().nth(1).unwrap_or_default();
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let kernel: Vec<&str> = kernel.split('.').take(2).collect();
-    Ok(format!("Portolan {version} on Linux {}.", kernel.join(".")))
+    let cpus = fs::read_to_string("/proc/cpuinfo")?;
+    let cpu = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    Ok(format!(
+        "Portolan {version}, Linux {}, {}.",
+        kernel.join("."),
+        cpu.map_or("unknown CPU", |it| it.1)
+    ))
 }
 
 /// Prints lines between the marks by which `bench/run` finds their place in the docs.
