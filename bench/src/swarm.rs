@@ -45,7 +45,7 @@ fn publish(cluster: &Cluster, name: &str, node: usize, first: u16) -> Result<(Se
         let pid = cluster.docker(node, &format!("inspect -f {{{{.State.Pid}}}} {id}"))?;
         pid.parse().map(Some).context(pid)
     })?;
-    let netns = Namespace::of_process(&format!("{}-{name}", cluster.lab.prefix()), pid)?;
+    let netns = Namespace::of_process(&format!("pt-{}-{name}", cluster.lab.prefix()), pid)?;
     prepare(&cluster.lab, &[&netns])?;
     Ok((Server::start(&netns)?, netns))
 }

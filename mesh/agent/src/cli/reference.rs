@@ -9,21 +9,20 @@ use super::args::Cli;
 const INTRODUCTION: &str = "\
 # Commands
 
-This page has the text of `portolan COMMAND --help` for every command. `make docs` generates it. All commands take `--socket` and
+This page has the text of `portolan COMMAND -h` for every command. `make docs` generates it. All commands take `--socket` and
 `--help`.
 ";
 
 /// Returns the sections of a command and of those below it.
 fn sections(command: &Command, depth: usize) -> String {
-    let (name, mut own) = (command.get_bin_name().unwrap(), command.clone());
-    let is_common =
-        |line: &&str| depth > 0 && ["--socket <", "--help "].iter().any(|it| line.contains(it));
-    let help = own.render_long_help().to_string();
-    let help = if help.contains("--help\n") { own.render_help().to_string() } else { help };
-    let lines: Vec<&str> =
-        help.lines().filter(|line| !is_common(line)).map(str::trim_end).collect();
-    let help = (lines.join("\n") + "\n\n").replace("\nOptions:\n\n", "\n");
-    let section = format!("\n## {name}\n\n```text\n{}\n```\n", help.trim_end());
+    let name = command.get_bin_name().unwrap();
+    let mut own = command.clone().term_width(120).mut_args(|arg| {
+        let is_common = depth > 0 && ["socket", "help"].contains(&arg.get_id().as_str());
+        if is_common { arg.hide(true) } else { arg }
+    });
+    let help = own.render_help().to_string();
+    let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
+    let section = format!("\n## {name}\n\n```text\n{}\n```\n", lines.join("\n"));
     let below = command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
     below.fold(section, |text, it| text + &sections(it, depth + 1))
 }

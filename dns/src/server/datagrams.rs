@@ -1,0 +1,43 @@
+//! Queries over UDP.
+//!
+//! hickory's listener starts a task for each query, and passes its reply through a channel. That costs more than the answer.
+
+use std::convert::Infallible;
+
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use hickory_server::net::xfer::Protocol;
+use tokio::{net::UdpSocket, time::sleep};
+
+use super::{connections::ERROR_WAIT, handler::Handler};
+
+/// The longest query, in bytes (RFC 6891, section 6.2.5).
+const LONGEST: usize = 4096;
+
+/// Answers the queries on a socket. Forwarded ones do not hold up the others, and `max_forwards` limits their number.
+pub(super) async fn serve(socket: UdpSocket, handler: Handler) -> Infallible {
+    let (mut buffer, mut forwarded) = (vec![0; LONGEST], FuturesUnordered::new());
+    loop {
+        let (reply, client) = tokio::select! {
+            biased;
+            Some(answered) = forwarded.next() => answered,
+            received = socket.recv_from(&mut buffer) => {
+                let Ok((length, client)) = received else {
+                    sleep(ERROR_WAIT).await;
+                    continue;
+                };
+                let query = buffer.get(..length).unwrap_or_default().to_vec();
+                let mut answer = Box::pin(handler.reply(query, client, Protocol::Udp).map(move |reply| (reply, client)));
+                let Some(answered) = (&mut answer).now_or_never() else {
+                    forwarded.push(answer);
+                    continue;
+                };
+                answered
+            }
+        };
+        if let Some(reply) = reply
+            && let Err(error) = socket.send_to(&reply, client).await
+        {
+            tracing::debug!(%client, %error, "cannot send a reply");
+        }
+    }
+}
