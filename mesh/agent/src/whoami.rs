@@ -89,19 +89,20 @@ async fn serve(args: &WhoamiArgs) -> anyhow::Result<()> {
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let stop = CancellationToken::new();
     let mut servers = JoinSet::new();
-    if let Some(port) = args.http {
-        let socket = bind(args.listen, port, Type::STREAM).with_context(|| {
-            format!("port {port}/tcp cannot be bound; choose another one with --http")
-        })?;
-        let listener = tokio::net::TcpListener::from_std(socket.into())?;
-        servers.spawn(http::serve(listener, name.clone().into(), stop.clone()));
-    }
+    // UDP comes first, so that an open TCP port proves both.
     if let Some(port) = args.udp {
         let socket = bind(args.listen, port, Type::DGRAM).with_context(|| {
             format!("port {port}/udp cannot be bound; choose another one with --udp")
         })?;
         let socket = tokio::net::UdpSocket::from_std(socket.into())?;
-        servers.spawn(datagram::serve(socket, name, stop.clone()));
+        servers.spawn(datagram::serve(socket, name.clone(), stop.clone()));
+    }
+    if let Some(port) = args.http {
+        let socket = bind(args.listen, port, Type::STREAM).with_context(|| {
+            format!("port {port}/tcp cannot be bound; choose another one with --http")
+        })?;
+        let listener = tokio::net::TcpListener::from_std(socket.into())?;
+        servers.spawn(http::serve(listener, name.into(), stop.clone()));
     }
     tokio::select! {
         _ = terminate.recv() => {}

@@ -162,7 +162,7 @@ fn no_agent_is_told_with_the_socket_and_the_remedy() {
             "{}",
             ran.stderr
         );
-        assert!(ran.stderr.contains("portolan agent --advertise"));
+        assert!(ran.stderr.contains("portolan agent --new-cluster"));
     }
     // A closed listener leaves its socket file behind.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());

@@ -143,7 +143,9 @@ fn a_slow_client_gets_the_whole_answer_of_a_backend_that_is_gone() {
         let answer = vec![b'x'; 1 << 20];
         backend.write_all(&answer).unwrap();
         backend.shutdown(Shutdown::Write).unwrap();
-        until("the relay has all of it", || pair.rig.relay.flows(1)[0].bytes_out == 1 << 20);
+        until("the relay has all of it", || {
+            pair.rig.relay.flows(1).first().is_some_and(|flow| flow.bytes_out == 1 << 20)
+        });
         if loss == "removed" {
             pair.spec.backends.clear();
             pair.rig.serve(&pair.spec);

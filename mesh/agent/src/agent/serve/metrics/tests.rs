@@ -7,7 +7,9 @@ use std::{
 
 use portolan_dns::QueryCount;
 use portolan_gossip::Pings;
-use portolan_model::{NetworkName, NodeId, Protocol};
+use portolan_model::{
+    AddressOptions, AddressPart, AddressView, Claim, NetworkName, NodeId, Protocol,
+};
 use portolan_plane::{BackendStats, ConnectTimes, PlaneKind, PlaneStats};
 
 use super::{
@@ -48,8 +50,23 @@ fn counted() -> Counted {
     connect_times.add(Duration::from_millis(7));
     connect_times.add(Duration::from_mins(1));
     let pings = Pings { answered: 4, round_trips: Duration::from_millis(2), lost: 1 };
+    let mut facts = testing::facts();
+    let claim =
+        Claim { term: 1, since_ms: 5000, reason: "new".into(), from: None, is_pending: false };
+    let address = AddressView {
+        options: Some(AddressOptions::default()),
+        parts: [(
+            NodeId::of_name("n1"),
+            AddressPart { claim: Some(claim), ..AddressPart::default() },
+        )]
+        .into(),
+        ..AddressView::default()
+    };
+    std::sync::Arc::make_mut(&mut facts.snapshot)
+        .addresses
+        .insert([10, 77, 0, 200].into(), address);
     Counted {
-        facts: testing::facts(),
+        facts,
         dropped: Counters { non_member_packets: 3, ..Counters::default() },
         plane: PlanesStats {
             planes: vec![
