@@ -199,6 +199,6 @@ clean: ## Remove all build results
 root:
 	@if [ "$$(id -u)" != 0 ]; then \
 	    echo 'This creates network namespaces and needs root:' >&2; \
-	    echo '    sudo env "PATH=$$PATH" make test' >&2; \
+	    echo '    sudo env "PATH=$$PATH" make $(MAKECMDGOALS)' >&2; \
 	    exit 1; \
 	fi

@@ -1,4 +1,4 @@
-//! Compares the ways to lead a client through an entry node to a task on another node. Each has machines of its own.
+//! Compares the ways to lead a client through an entry node to a task on another node.
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, Task};
@@ -7,7 +7,7 @@ use portolan_testbed::{Node, require};
 use crate::{
     load::{Measure, Target},
     pairs::Pairs,
-    peers,
+    proxies,
     routing::{Routing, TASK, Tunnel, prepare, shell},
     server::{Server, published},
     swarm,
@@ -40,7 +40,7 @@ pub(crate) fn measure(pairs: Pairs, all: bool) -> Result<()> {
     let mut comparison = Comparison { pairs, reference, rows: Ratios::new(&Measure::FORWARDED) };
     comparison.planes()?;
     comparison.direct_server_return()?;
-    comparison.peers()?;
+    comparison.proxies()?;
     if !all {
         return comparison.rows.print("timed", "share of plain routing");
     }
@@ -94,16 +94,16 @@ impl Comparison {
         Ok(())
     }
 
-    fn peers(&mut self) -> Result<()> {
+    fn proxies(&mut self) -> Result<()> {
         let routing = Routing::build(Tunnel::Vxlan)?;
         let entry: &Node = &routing.entry;
         let path = |port| Target { client: &routing.client, address: entry.at(port) };
         let _proxies =
-            [peers::haproxy(entry, 9000, TASK)?, peers::nginx_stream(entry, 9010, TASK)?];
+            [proxies::haproxy(entry, 9000, TASK)?, proxies::nginx_stream(entry, 9010, TASK)?];
         let [tcp @ .., _datagrams] = Measure::FORWARDED;
         self.add_path(HAPROXY, path(9000), &tcp)?;
         self.add_path(NGINX, path(9010), &Measure::FORWARDED)?;
-        peers::nft(entry, 9020, TASK)?;
+        proxies::nft(entry, 9020, TASK)?;
         self.add_path(NFT, path(9020), &Measure::FORWARDED)
     }
 

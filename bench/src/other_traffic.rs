@@ -1,8 +1,8 @@
 //! Compares a node with an agent and one without, for traffic to the node and to an ordinary container behind it.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, path::Path};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane};
 use portolan_testbed::{Namespace, Node, require};
 
@@ -50,6 +50,10 @@ struct Host {
 
 pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     require(&["iptables-restore", "nginx"])?;
+    ensure!(
+        Path::new("/proc/sys/net/bridge").exists(),
+        "the module br_netfilter is not loaded; run `modprobe br_netfilter`"
+    );
     let mut cluster = Cluster::prepare("bench", Options::nodes(1).plane(Plane::Ebpf))?;
     let other = cluster.lab.node("n2")?;
     let hosts = [Host::build(&cluster, cluster.node(0), 1)?, Host::build(&cluster, &other, 2)?];

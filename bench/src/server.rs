@@ -10,7 +10,7 @@ use std::{
 use anyhow::Result;
 use portolan_testbed::{Namespace, Process};
 
-use crate::peers;
+use crate::proxies;
 
 /// The task's first port, that of nginx. The other servers follow at these distances, also where ports are published.
 pub(crate) const PORT: u16 = 8000;
@@ -36,7 +36,7 @@ impl Server {
         );
         let own = netns.spawn(netns.command(env::current_exe()?).arg("serve"))?;
         Ok(Self {
-            _programs: [own.listening(PORT + STREAMS)?, peers::nginx(netns, "", &http, PORT)?],
+            _programs: [own.listening(PORT + STREAMS)?, proxies::nginx(netns, "", &http, PORT)?],
         })
     }
 }

@@ -41,7 +41,9 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     let table = table(&head, rows.collect::<Result<Vec<_>>>()?);
     let memory =
         number_after(&fs::read_to_string("/proc/meminfo")?, "MemTotal:")?.div_ceil(1 << 20);
-    print_block("services", &format!("{table}\n{} The machine has {memory} GiB.\n", origin()?));
+    let machine =
+        format!("The machine has {} CPUs and {memory} GiB.", thread::available_parallelism()?);
+    print_block("services", &format!("{table}\n{} {machine}\n", origin()?));
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Adapts the overlay's links to the MTU of the underlay.
+//! Gives the overlay's links a new MTU. `host/underlay.rs` computes it.
 
 use crate::{
     OverlayError,

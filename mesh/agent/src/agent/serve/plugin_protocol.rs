@@ -118,7 +118,7 @@ pub(crate) fn created(mac: Option<MacAddress>) -> Value {
 /// set there. Everything on the network is behind the gateway, as for tasks that the agent attaches
 /// itself. Docker also sets a route to the whole subnet. The routes to the two halves of the subnet
 /// take precedence over it. There is no default route, because Docker provides its own.
-pub(crate) fn joined(link: &str, endpoint: &AttachEndpoint) -> Value {
+pub(crate) fn join_answer(link: &str, endpoint: &AttachEndpoint) -> Value {
     // `NEXTHOP` and `CONNECTED` of libnetwork's types.
     const BY_GATEWAY: u8 = 0;
     const ON_LINK: u8 = 1;

@@ -31,7 +31,7 @@ pub(crate) enum SwarmCommand {
 pub(crate) struct InstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Copy the image over ssh to the nodes that lack it, as this user [default: as ssh is configured]
+    /// Copy the image over ssh to the nodes that lack this build, as this user [default: as ssh is configured]
     #[arg(long, value_name = "USER", num_args = 0..=1, default_missing_value = "", value_parser = user)]
     pub(super) ssh: Option<String>,
     /// Install even if a node's firewall seems to close Portolan's ports

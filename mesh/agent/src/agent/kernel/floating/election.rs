@@ -33,7 +33,7 @@ const DOUBT: Duration = Duration::from_secs(10);
 /// The longest wait for the command of a successor.
 pub(super) const HANDOVER: Duration = Duration::from_secs(20);
 /// The wait of a holder that has to give up and knows no successor. The other nodes may not have offered themselves yet.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
+const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(2);
 /// The number of other candidates that a node asks to test its link.
 const WITNESSES: usize = 3;
 /// The announcements after a move, one each second. Later ones repair a switch that has forgotten the address.
@@ -218,7 +218,7 @@ impl Election {
             Some(if claim.is_pending { HANDOVER } else { wait })
         } else {
             at.fitness.is_none().then_some(if at.successors.is_empty() {
-                SUCCESSOR_TIMEOUT
+                WAIT_FOR_SUCCESSOR
             } else {
                 HANDOVER
             })

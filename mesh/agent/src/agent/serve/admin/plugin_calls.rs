@@ -65,7 +65,7 @@ async fn answer(shared: &Shared, call: Call) -> Result<Value, Refusal> {
             Ok(plugin_protocol::created(chosen.is_none().then_some(mac)))
         }
         Call::Join { id, netns } => {
-            let joined = joined(shared, &id, &netns).await?;
+            let joined = wait_until_joined(shared, &id, &netns).await?;
             let plugged = plug(shared, &id, netns, joined).await;
             if plugged.is_err() {
                 done(shared, DriverChange::Leave(id)).await?;
@@ -105,7 +105,11 @@ async fn until(shared: &Shared, is_so: impl Fn(&Snapshot) -> bool) -> Option<Arc
 }
 
 /// Joins an endpoint to its network as soon as this node knows the network.
-async fn joined(shared: &Shared, id: &TaskId, netns: &FilePath) -> Result<Joined, Refusal> {
+async fn wait_until_joined(
+    shared: &Shared,
+    id: &TaskId,
+    netns: &FilePath,
+) -> Result<Joined, Refusal> {
     let until = Instant::now() + CALL_TIMEOUT;
     let mut snapshots = shared.snapshots.clone();
     loop {
@@ -145,7 +149,7 @@ async fn plug(
     // Wait until the fast path knows the container, before it runs. Otherwise the fast path could
     // not handle its packets.
     shared.plane.configured().await;
-    Ok(plugin_protocol::joined(&link, &endpoint))
+    Ok(plugin_protocol::join_answer(&link, &endpoint))
 }
 
 fn endpoint(snapshot: &Snapshot, joined: &Joined) -> Option<AttachEndpoint> {

@@ -96,7 +96,7 @@ fn the_whole_network_is_behind_the_gateway() {
     let by =
         |range: &str| json!({ "Destination": range, "RouteType": 0, "NextHop": "10.224.16.7" });
     assert_eq!(
-        joined("ptp0123", &endpoint),
+        join_answer("ptp0123", &endpoint),
         json!({
             "InterfaceName": { "SrcName": "ptp0123", "DstPrefix": "eth" },
             "StaticRoutes": [
