@@ -189,7 +189,11 @@ fn until_synced_nothing_is_removed() -> Result<()> {
     less.nodes.clear();
     less.services.clear();
     cluster.overlays[0].reconcile(&less)?;
-    assert_same(&before, &state(&cluster.nodes[0])?);
+    // The snapshot may lack an exclusive address whose rules are in that chain, so packets have to pass it.
+    let after = state(&cluster.nodes[0])?;
+    ensure!(after.contains("jump exclusive"), "{after}");
+    let others: Vec<&str> = after.lines().filter(|line| line.trim() != "jump exclusive").collect();
+    assert_same(&before, &others.join("\n"));
     less.synced = true;
     cluster.overlays[0].reconcile(&less)?;
     let links = cluster.nodes[0].run(["ip", "-br", "link"])?.stdout;
