@@ -16,7 +16,7 @@ const WARM_UP: usize = 8;
 /// The effort of a comparison.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Pairs {
-    /// The number of turns of each path in a round.
+    /// The number of turns of each path in a round. Connections get three times as many.
     pub turns: u32,
 }
 
@@ -53,7 +53,10 @@ impl Pairs {
             })
         };
         let (mut own, mut other) = (open(path)?, open(reference)?);
-        let ratios = (0..self.turns).map(|_| {
+        // The rate of connections scatters most.
+        let turns =
+            if matches!(measure, Measure::Connections) { 3 * self.turns } else { self.turns };
+        let ratios = (0..turns).map(|_| {
             Ok(path.client.enter(|| rate(&mut own))?
                 / reference.client.enter(|| rate(&mut other))?)
         });

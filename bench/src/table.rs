@@ -7,6 +7,9 @@ use portolan_testbed::binary;
 
 use crate::{load::Measure, pairs::Ratio};
 
+/// A figure shows the spread of its rounds if that is larger.
+const NOTABLE_SPREAD: f64 = 0.1;
+
 /// A table of ratios, with a column for each measure.
 pub(crate) struct Ratios {
     measures: &'static [Measure],
@@ -41,21 +44,24 @@ impl Ratios {
     pub(crate) fn text(&self, corner: &str) -> String {
         let head = [corner].into_iter().chain(self.measures.iter().map(|it| it.name()));
         let rows = self.rows.iter().map(|(name, ratios)| {
-            let cell = |index| {
-                ratios.get(index).map_or("-".to_owned(), |it: &Ratio| format!("{:.2}", it.value))
-            };
+            let cell = |index| ratios.get(index).map_or("-".to_owned(), |ratio| cell(*ratio));
             [name.clone()].into_iter().chain((0..self.measures.len()).map(cell)).collect()
         });
         table(&head.collect::<Vec<_>>(), rows)
     }
 
-    /// Prints the table, with the machine and the spread of the rounds.
+    /// Prints the table, with the machine.
     pub(crate) fn print(&self, name: &str, corner: &str) -> Result<()> {
-        let spreads = self.rows.iter().flat_map(|(_, ratios)| ratios).map(|it| it.spread);
-        let percent = (spreads.fold(0.0, f64::max) * 100.0).ceil();
-        let spread = format!("No round differs from its figure by more than {percent} %.");
-        print_block(name, &format!("{}\n{} {spread}\n", self.text(corner), origin()?));
+        print_block(name, &format!("{}\n{}\n", self.text(corner), origin()?));
         Ok(())
+    }
+}
+
+fn cell(Ratio { value, spread }: Ratio) -> String {
+    if spread > NOTABLE_SPREAD {
+        format!("{value:.2} ±{:.0} %", spread * 100.0)
+    } else {
+        format!("{value:.2}")
     }
 }
 
