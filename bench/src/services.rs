@@ -62,12 +62,13 @@ fn row(pairs: Pairs, reference: &Routing, services: u32, ports: u32) -> Result<V
     path.wait_until_seen(cluster.client.ipv4(), true)?;
     let answered = begin.elapsed();
     cluster.wait_ready()?;
-    let ratios = pairs.compare(&[Measure::Connections], path, reference.target())?;
 
     let before = cpu_time(&pid)?;
     #[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
     thread::sleep(IDLE);
     let idle = cpu_time(&pid)?.saturating_sub(before).div_duration_f64(IDLE);
+    // The load comes afterwards, because the agent would still be removing its flows.
+    let ratios = pairs.compare(&[Measure::Connections], path, reference.target())?;
     let peak = number_after(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")?;
     let row = vec![
         services.to_string(),
