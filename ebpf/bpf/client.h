@@ -307,19 +307,29 @@ __noinline int ask(struct __sk_buff *skb, __u32 start, __u32 asked)
 	return forward(skb);
 }
 
-/* The number of this node's own backends that `search` asks in a row. */
-#define ASKED_HERE 1024
+/* The number of backends that `ask_some` asks, and the number of its calls for one packet. */
+#define ASKED 32
+
+/* Repeats `ask` while the backends are this node's own and do not know the connection. The function is global, so the
+ * kernel verifies it once and not for every call. */
+__noinline int ask_some(struct __sk_buff *skb, __u32 start, __u32 asked)
+{
+	int verdict = ask(skb, start, asked);
+	for (__u32 i = 1; i < ASKED && verdict == NOT_KNOWN && start != ONLY_ONE; i++)
+		verdict = ask(skb, start, asked + i);
+	return verdict;
+}
 
 /* Finds the task of a connection that this node does not know, because its packets came through another node before, or
  * because it began in a flood. An address may have moved between nodes, or a load balancer may have changed its mind. The
  * packet goes to one backend after the other, and their nodes return it if they do not know the connection. Takes the
  * frontend from `scratch`. `asked` backends have already returned the packet. With ONLY_ONE as `start`, only the
- * first one is asked. Returns READY or a verdict. */
-__noinline int search(struct __sk_buff *skb, __u32 start, __u32 asked)
+ * first one is asked. Returns READY or a verdict. It is inlined, because the kernel allows no deeper calls. */
+static __always_inline int search(struct __sk_buff *skb, __u32 start, __u32 asked)
 {
-	int verdict = ask(skb, start, asked);
-	for (__u32 i = 1; i <= ASKED_HERE && verdict == NOT_KNOWN && start != ONLY_ONE; i++)
-		verdict = ask(skb, start, asked + i);
+	int verdict = ask_some(skb, start, asked);
+	for (__u32 i = 1; i < ASKED && verdict == NOT_KNOWN && start != ONLY_ONE; i++)
+		verdict = ask_some(skb, start, asked + i * ASKED);
 	return verdict == NOT_KNOWN ? drop(DROP_NO_FLOW) : verdict;
 }
 
