@@ -8,8 +8,8 @@ use portolan_testbed::require;
 
 use crate::{
     load::{Measure, Target},
+    machines::shell,
     pairs::Pairs,
-    routing::shell,
     table::Ratios,
 };
 

@@ -1,16 +1,18 @@
 //! Compares the ways to lead a client through an entry node to a task on another node.
 
+mod swarm;
+
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, Task};
 use portolan_testbed::{Node, require};
 
 use crate::{
     load::{Measure, Target},
+    machines::{prepare, shell},
     pairs::Pairs,
     proxies,
-    routing::{Routing, TASK, Tunnel, prepare, shell},
+    routing::{Routing, TASK, Tunnel},
     server::{Server, published},
-    swarm,
     table::{Ratios, print_block},
 };
 
@@ -27,7 +29,7 @@ const HAPROXY: &str = "HAProxy";
 const NGINX: &str = "nginx";
 
 /// The reference, and the rows so far.
-pub(crate) struct Comparison {
+struct Comparison {
     pairs: Pairs,
     reference: Routing,
     rows: Ratios,
@@ -54,13 +56,7 @@ pub(crate) fn measure(pairs: Pairs, all: bool) -> Result<()> {
 
 impl Comparison {
     /// Measures the ports of a cluster's entry node. `keeps_address` says if the task has to see the client's address.
-    pub(crate) fn add(
-        &mut self,
-        name: &str,
-        cluster: &Cluster,
-        port: u16,
-        keeps_address: bool,
-    ) -> Result<()> {
+    fn add(&mut self, name: &str, cluster: &Cluster, port: u16, keeps_address: bool) -> Result<()> {
         let path = Target { client: &cluster.client, address: cluster.node(ENTRY).at(port) };
         path.wait_until_seen(cluster.client.ipv4(), keeps_address)?;
         self.add_path(name, path, &Measure::FORWARDED)
@@ -140,7 +136,7 @@ impl Comparison {
 }
 
 /// Adds rules that only the kernel can apply to a chain of the entry node. Waits until its clients take the gate.
-pub(crate) fn demand_gate(cluster: &Cluster, append: &str) -> Result<()> {
+fn demand_gate(cluster: &Cluster, append: &str) -> Result<()> {
     let rule = "-m mark --mark 7 -p $protocol --dport 1:50000 -j DROP";
     shell(cluster.node(ENTRY), &format!("for protocol in tcp udp; do {append} {rule}; done"))?;
     let has_gate = |status: &_| ToString::to_string(status).contains("take the gate");

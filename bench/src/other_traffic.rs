@@ -8,8 +8,8 @@ use portolan_testbed::{Namespace, Node, require};
 
 use crate::{
     load::{Measure, Target},
+    machines::{prepare, shell},
     pairs::Pairs,
-    routing::{prepare, shell},
     server::{PORT, Server},
     table::Ratios,
 };

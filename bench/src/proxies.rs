@@ -5,7 +5,7 @@ use std::{fs, net::Ipv4Addr};
 use anyhow::Result;
 use portolan_testbed::{Namespace, Process};
 
-use crate::server::{DATAGRAMS, PORT, STREAMS};
+use crate::server::{DATAGRAMS, PORT, STREAMS, nginx};
 
 const NGINX_STREAM: &str = "load_module /usr/lib/nginx/modules/ngx_stream_module.so;";
 
@@ -35,15 +35,6 @@ pub(crate) fn nginx_stream(entry: &Namespace, first: u16, task: Ipv4Addr) -> Res
         )
     });
     nginx(entry, NGINX_STREAM, &format!("stream {{ {} }}", servers.concat()), first)
-}
-
-/// Starts nginx as one process. Waits until it listens on `port`.
-pub(crate) fn nginx(netns: &Namespace, modules: &str, blocks: &str, port: u16) -> Result<Process> {
-    let path = netns.dir().join(format!("nginx-{port}.conf"));
-    let pid = path.with_extension("pid");
-    let process = format!("daemon off; master_process off; pid {};", pid.display());
-    fs::write(&path, format!("{modules} {process} events {{}} {blocks}"))?;
-    netns.spawn(netns.command("nginx").args(["-e", "stderr", "-c"]).arg(path))?.listening(port)
 }
 
 /// Loads rules for round-robin DNAT from the port `first` on, and for SNAT. From now on the node tracks all connections.

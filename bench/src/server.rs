@@ -1,7 +1,7 @@
 //! The servers of a task: nginx for requests, and this program for streams and datagrams.
 
 use std::{
-    env,
+    env, fs,
     io::{self, Read, Write},
     net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket},
     thread,
@@ -9,8 +9,6 @@ use std::{
 
 use anyhow::Result;
 use portolan_testbed::{Namespace, Process};
-
-use crate::proxies;
 
 /// The task's first port, that of nginx. The other servers follow at these distances, also where ports are published.
 pub(crate) const PORT: u16 = 8000;
@@ -35,10 +33,17 @@ impl Server {
             "http {{ access_log off; keepalive_requests 100000000; server {{ listen {PORT}; return 200 $remote_addr!; }} }}"
         );
         let own = netns.spawn(netns.command(env::current_exe()?).arg("serve"))?;
-        Ok(Self {
-            _programs: [own.listening(PORT + STREAMS)?, proxies::nginx(netns, "", &http, PORT)?],
-        })
+        Ok(Self { _programs: [own.listening(PORT + STREAMS)?, nginx(netns, "", &http, PORT)?] })
     }
+}
+
+/// Starts nginx as one process. Waits until it listens on `port`.
+pub(crate) fn nginx(netns: &Namespace, modules: &str, blocks: &str, port: u16) -> Result<Process> {
+    let path = netns.dir().join(format!("nginx-{port}.conf"));
+    let pid = path.with_extension("pid");
+    let process = format!("daemon off; master_process off; pid {};", pid.display());
+    fs::write(&path, format!("{modules} {process} events {{}} {blocks}"))?;
+    netns.spawn(netns.command("nginx").args(["-e", "stderr", "-c"]).arg(path))?.listening(port)
 }
 
 /// Returns the task's ports as `docker service create -p` and stack files publish them, from this first one.

@@ -12,8 +12,9 @@ use portolan_e2e::{Cluster, Options, Plane};
 use crate::{
     forwarding::{ENTRY, FAR},
     load::{Measure, Target},
+    machines::prepare,
     pairs::Pairs,
-    routing::{Routing, Tunnel, prepare},
+    routing::{Routing, Tunnel},
     server::{Server, published},
     table::{origin, print_block, table},
 };

@@ -3,7 +3,7 @@
 //! hickory's listener accepts any number of connections, so a single container could use up the
 //! agent's open files. This one limits the connections of each client.
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, time::Duration};
 
 use futures_util::StreamExt;
 use hickory_server::{
@@ -24,7 +24,16 @@ const IDLE: Duration = Duration::from_secs(10);
 /// The number of replies that wait for a slow reader of a connection.
 const RESPONSES: usize = 32;
 /// The pause after an error of the listener, such as a lack of open files.
-pub(super) const ERROR_WAIT: Duration = Duration::from_millis(50);
+const ERROR_WAIT: Duration = Duration::from_millis(50);
+
+/// Returns what a socket has received. Logs an error instead, and pauses, because it may repeat at once.
+pub(super) async fn pause_on_error<T>(received: io::Result<T>) -> Option<T> {
+    if let Err(error) = &received {
+        tracing::debug!(%error, "cannot receive queries");
+        sleep(ERROR_WAIT).await;
+    }
+    received.ok()
+}
 
 /// Accepts connections and answers the queries on them. Dropping the future closes them all.
 pub(super) async fn serve(listener: TcpListener, handler: Handler) -> Infallible {
@@ -34,10 +43,7 @@ pub(super) async fn serve(listener: TcpListener, handler: Handler) -> Infallible
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        let Ok((stream, client)) = accepted else {
-            sleep(ERROR_WAIT).await;
-            continue;
-        };
+        let Some((stream, client)) = pause_on_error(accepted).await else { continue };
         let Some(share) = handler.server.connections.take(source(client.ip())) else {
             tracing::debug!(%client, "connection closed, because the client has too many");
             continue;

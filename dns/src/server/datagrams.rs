@@ -6,9 +6,9 @@ use std::convert::Infallible;
 
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use hickory_server::net::xfer::Protocol;
-use tokio::{net::UdpSocket, time::sleep};
+use tokio::net::UdpSocket;
 
-use super::{connections::ERROR_WAIT, handler::Handler};
+use super::{connections::pause_on_error, handler::Handler};
 
 /// The longest query, in bytes (RFC 6891, section 6.2.5).
 const LONGEST: usize = 4096;
@@ -21,10 +21,7 @@ pub(super) async fn serve(socket: UdpSocket, handler: Handler) -> Infallible {
             biased;
             Some(answered) = forwarded.next() => answered,
             received = socket.recv_from(&mut buffer) => {
-                let Ok((length, client)) = received else {
-                    sleep(ERROR_WAIT).await;
-                    continue;
-                };
+                let Some((length, client)) = pause_on_error(received).await else { continue };
                 let query = buffer.get(..length).unwrap_or_default().to_vec();
                 let mut answer = Box::pin(handler.reply(query, client, Protocol::Udp).map(move |reply| (reply, client)));
                 let Some(answered) = (&mut answer).now_or_never() else {

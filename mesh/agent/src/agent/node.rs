@@ -70,7 +70,7 @@ pub(super) struct Node {
     /// The private ranges that this node uses outside the overlay.
     ranges: Vec<Ipv4Network>,
     /// The private ranges of the hosts to which this node had connections when the agent started.
-    peers: Vec<Ipv4Network>,
+    used_ranges: Vec<Ipv4Network>,
     /// The subnet for the ingress network if the cluster has none yet. With `None` the node chooses
     /// one.
     ingress_subnet: Option<Ipv4Network>,
@@ -118,7 +118,7 @@ impl Node {
             fast_path: false,
             ipv6: false,
             ranges: Vec::new(),
-            peers: Vec::new(),
+            used_ranges: Vec::new(),
             ingress_subnet: None,
             port_limit: None,
             max_records: u32::MAX,
@@ -143,8 +143,8 @@ impl Node {
     }
 
     /// Publishes the private ranges to which this node has connections.
-    pub(super) fn with_used_ranges(self, peers: Vec<Ipv4Network>) -> Self {
-        Self { peers, ..self }
+    pub(super) fn with_used_ranges(self, used_ranges: Vec<Ipv4Network>) -> Self {
+        Self { used_ranges, ..self }
     }
 
     /// Returns the cluster's state as this node knows it.
@@ -273,7 +273,7 @@ impl Node {
             fast_path: self.fast_path,
             ipv6: self.ipv6,
             ranges: self.ranges.clone(),
-            peers: self.peers.clone(),
+            peers: self.used_ranges.clone(),
             max_records: Some(self.max_records),
             unserved: self.unserved.clone(),
             local: self.own_end.local,

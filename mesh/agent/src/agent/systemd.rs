@@ -13,10 +13,10 @@ const START_EXTENSION: Duration = Duration::from_secs(10);
 
 /// Tells systemd what the agent waits for, and asks for more time.
 pub(crate) fn report_waiting(what: &str) {
-    let patience = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
+    let extension = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
     send(&[
         NotifyState::Status(what),
-        NotifyState::ExtendTimeoutUsec(patience),
+        NotifyState::ExtendTimeoutUsec(extension),
         NotifyState::Watchdog,
     ]);
 }

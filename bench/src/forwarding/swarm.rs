@@ -6,16 +6,16 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane};
 use portolan_testbed::{Namespace, wait_until};
 
+use super::{Comparison, ENTRY, FAR, demand_gate};
 use crate::{
-    forwarding::{Comparison, ENTRY, FAR, demand_gate},
-    routing::prepare,
+    machines::prepare,
     server::{Server, published},
 };
 
-pub(crate) const MESH: &str = "Swarm's mesh";
-pub(crate) const PORTOLAN: &str = "fast path on that Swarm";
+pub(super) const MESH: &str = "Swarm's mesh";
+pub(super) const PORTOLAN: &str = "fast path on that Swarm";
 
-pub(crate) fn measure(comparison: &mut Comparison) -> Result<()> {
+pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
     ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
     let options = Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf);
     let mut cluster = Cluster::prepare("bench", options)?;
