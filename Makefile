@@ -75,9 +75,14 @@ demo: build ## Three nodes on this machine, until Ctrl-C; ARGS=--once checks the
 	@.ci/deps demo
 	@if [ "$$(id -u)" = 0 ]; then exec $(PORTOLAN) demo $(ARGS); else exec sudo $(PORTOLAN) demo $(ARGS); fi
 
+# The test programs that have tests without root. `make check` does not link the others.
+ROOT_TESTS := mesh/overlay/% %/real.rs %/kernel/main.rs %/running/main.rs
+PLAIN_TESTS := structure $(notdir $(basename $(subst /main.rs,,\
+    $(filter-out $(ROOT_TESTS),$(wildcard mesh/*/tests/*.rs mesh/*/tests/*/main.rs)))))
+
 .PHONY: check
 check: lint ## Run everything that needs no root: format, clippy, docs, and the tests without namespaces
-	$(CARGO) nextest run --locked $(TESTS) -E 'group(@global)'
+	$(CARGO) nextest run --locked --workspace --lib --bins $(PLAIN_TESTS:%=--test %) -E 'group(@global)'
 	$(CARGO) test --locked --workspace --doc --quiet
 
 # The release of Debian with the newest Docker.
@@ -97,7 +102,7 @@ test: root deps lint build ## Run the lints, all tests on this kernel, and the d
 test-docker: root build ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
 	@.ci/deps demo test
 	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
-	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="-p portolan-e2e --test 'docker*' --run-ignored all" || exit; \
+	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="-p portolan-e2e --test docker --run-ignored all" || exit; \
 	done
 
 .PHONY: test-kernels
@@ -119,7 +124,7 @@ test-upgrade: root build ## Upgrade a cluster under load from the earlier versio
 	$(CARGO) build --locked -p portolan-agent --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml \
 	    --target-dir $(PREVIOUS_DIR)
 	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan \
-	    $(CARGO) nextest run --locked -p portolan-e2e --test upgrade --run-ignored only
+	    $(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only upgrade::
 
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
 CHAOS_SECONDS ?= 180
@@ -134,7 +139,7 @@ test-chaos: root build ## Hold five agents to their promises under random faults
 .PHONY: test-packages
 test-packages: root build packages ## Install, upgrade and remove the packages on machines with systemd
 	@.ci/deps demo test
-	@$(CARGO) nextest run --locked -p portolan-e2e --test unit --run-ignored only
+	@$(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only systemd::
 
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts

@@ -5,12 +5,19 @@
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
 mod answered;
+mod dns;
+mod global_service;
+mod https;
+mod identity;
+mod install;
 mod labels;
 mod names;
+mod nested_engines;
 mod next_swarm;
 mod outages;
 mod own_mesh;
 mod plain;
+mod plugin;
 mod removal;
 mod reports;
 mod stacks;

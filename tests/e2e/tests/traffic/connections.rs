@@ -209,7 +209,7 @@ services:
     Ok(())
 }
 
-/// `fast_path_bulk.rs` has a similar test of the fast path, with several packet sizes.
+/// `fast_path/bulk.rs` has a similar test of the fast path, with several packet sizes.
 #[test]
 fn a_quarter_gibibyte_arrives_whole_through_the_relay_of_another_node() -> Result<()> {
     // Encrypted zeros, which are the same bytes in each run.

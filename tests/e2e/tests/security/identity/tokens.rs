@@ -7,7 +7,7 @@ use portolan_e2e::{Cluster, HTTP_PORT, Options};
 use portolan_testbed::{Protocol, http_get};
 use serde_json::Value;
 
-use crate::{
+use super::{
     WEB, does_not_start, founded, identity_file, join, machines, refuses, restore_disk, token,
     wait_members, wait_problem,
 };

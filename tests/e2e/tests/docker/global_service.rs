@@ -1,7 +1,5 @@
 //! Portolan as a global service of a Swarm: `portolan swarm` installs, upgrades and removes it, as docs/swarm.md says.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};

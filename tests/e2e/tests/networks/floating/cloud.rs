@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane};
 use portolan_testbed::{require, wait_until};
 
-use crate::{add, connections::Servers, sh};
+use super::{add, connections::Servers, sh};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/hetzner-address");
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, stream::connect};
 use portolan_testbed::{Node, Output, output_within, wait_until};
 
-const PAGE: &str = include_str!("../../../docs/https.md");
+const PAGE: &str = include_str!("../../../../docs/https.md");
 const ADDRESS: &str = "10.77.0.200";
 const CADDY: &str =
     r#"{"Cmd":["caddy","run","--config","/etc/caddy/Caddyfile"],"Env":["HOME=/tmp"]}"#;

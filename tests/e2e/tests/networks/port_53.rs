@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, on_both_planes};
 use portolan_testbed::{Namespace, Process, Protocol, binary};
 
-const STACK: &str = include_str!("../../../mesh/provider/tests/stacks/port-53.yml");
+const STACK: &str = include_str!("../../../../mesh/provider/tests/stacks/port-53.yml");
 const RESOLVER: &str = "169.254.77.53";
 
 /// A DNS server that listens as systemd-resolved does: only on the loopback link, at an address that no link has.

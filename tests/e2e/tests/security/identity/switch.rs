@@ -10,7 +10,7 @@ use portolan_e2e::{
 use portolan_testbed::{LoadOptions, wait_until};
 use serde_json::json;
 
-use crate::{WEB, refuses, restore_disk, wait_members, wait_problem};
+use super::{WEB, refuses, restore_disk, wait_members, wait_problem};
 
 #[test]
 fn one_command_moves_a_cluster_under_load() -> Result<()> {
@@ -66,7 +66,7 @@ fn a_node_that_is_left_out_needs_a_token() -> Result<()> {
     wait_members(&cluster, 0, "n1 n2")?;
     wait_problem(&cluster, 2, "refuses the shared key")?;
     cluster.kill_agent(2)?;
-    crate::join(&mut cluster, 2, 1)?;
+    super::join(&mut cluster, 2, 1)?;
     (0..3).try_for_each(|node| wait_members(&cluster, node, "n1 n2 n3"))
 }
 

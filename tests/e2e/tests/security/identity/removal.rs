@@ -7,7 +7,7 @@ use portolan_e2e::{Cluster, PATIENCE};
 use portolan_testbed::wait_until;
 use serde_json::json;
 
-use crate::{
+use super::{
     WEB, does_not_start, founded, identity_file, join, names, refuses, restore_disk, wait_members,
     wait_problem,
 };

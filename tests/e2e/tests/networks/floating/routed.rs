@@ -6,9 +6,9 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane};
 use portolan_testbed::{Node, Process, require, wait_until};
 
-use crate::{connections::Servers, sh};
+use super::{connections::Servers, sh};
 
-const EXAMPLE: &str = include_str!("../../../../deploy/bird.conf");
+const EXAMPLE: &str = include_str!("../../../../../deploy/bird.conf");
 const ROUTER: &str = r#"
 protocol device {}
 protocol kernel { merge paths on; ipv4 { export all; }; }

@@ -1,8 +1,6 @@
 //! A client gets in if Docker alone would let it in, and if no rule drops the port by name (docs/firewall.md). The
 //! tests create Docker's chains as Docker does, with both back ends of iptables.
 
-#![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
-
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, Task, on_both_planes};
 use portolan_testbed::{Node, Protocol, wait_until};

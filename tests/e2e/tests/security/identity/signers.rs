@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use crate::{founded, join, names, refuses, token, wait_members, wait_problem};
+use super::{founded, join, names, refuses, token, wait_members, wait_problem};
 
 #[test]
 fn a_removed_signer_leaves_only_the_named_admissions() -> Result<()> {

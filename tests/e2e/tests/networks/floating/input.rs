@@ -7,7 +7,7 @@ use portolan_e2e::{Cluster, Options, PATIENCE, Plane, on_both_planes, stream::li
 use portolan_testbed::{Protocol, http_get, wait_until};
 use serde_json::json;
 
-use crate::{V4, V6, add, refuses, sh};
+use super::{V4, V6, add, refuses, sh};
 
 #[test]
 fn a_wrong_address_is_refused_and_changes_nothing() -> Result<()> {

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane};
 use portolan_testbed::{Signal, wait_until};
 
-use crate::{
+use super::{
     V4, V6, add,
     connections::{Connections, REPEATED, Servers},
     sh,

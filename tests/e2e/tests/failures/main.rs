@@ -1,0 +1,7 @@
+//! Tasks, agents and nodes that fail, restart or lack a resource.
+
+mod crashes;
+mod degraded_nodes;
+mod reloads;
+mod restarts;
+mod silent_nodes;

@@ -1,0 +1,9 @@
+//! The fast path, with real agents and clients.
+
+mod bulk;
+mod clients;
+mod faults;
+mod flood;
+mod policies;
+mod serving;
+mod trace;

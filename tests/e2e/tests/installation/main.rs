@@ -1,0 +1,6 @@
+//! Portolan on a machine: the systemd unit, the packages, and upgrades from released versions.
+
+mod instructions;
+mod stored_state;
+mod systemd;
+mod upgrade;

@@ -1,0 +1,6 @@
+//! Commands, diagnosis, monitoring and Podman, as an operator uses them.
+
+mod commands;
+mod diagnosis;
+mod monitoring;
+mod podman;

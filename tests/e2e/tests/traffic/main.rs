@@ -1,0 +1,9 @@
+//! Clients outside the cluster and published ports, on both planes.
+
+mod balancing;
+mod connections;
+mod first_steps;
+mod idle_udp;
+mod ipv6;
+mod published_ports;
+mod scaling;
