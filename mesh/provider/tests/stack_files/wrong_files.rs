@@ -441,7 +441,7 @@ fn text_of_the_file_does_not_reach_the_terminal_raw() {
 
 #[test]
 fn every_variable_has_the_same_remedy() {
-    let found = wrong(include_str!("stacks/variables.yml"));
+    let found = wrong(include_str!("../stacks/variables.yml"));
     let remedy = "write the value, or use the output of `docker compose config`";
     let paths: Vec<&str> = found.iter().map(|d| d.path.as_str()).collect();
     assert_eq!(
@@ -470,7 +470,7 @@ fn every_variable_has_the_same_remedy() {
 #[test]
 fn names_that_dns_cannot_tell_apart() {
     check(
-        include_str!("stacks/case.yml"),
+        include_str!("../stacks/case.yml"),
         &[
             "7:16: services.api.networks[0]: service Api has the same name on network shop_net, because DNS ignores case; rename one of the two",
         ],

@@ -9,11 +9,11 @@ use proptest::prelude::*;
 
 /// Returns valid files. The last one uses every key.
 fn files() -> Vec<&'static str> {
-    let page = include_str!("../../../docs/stack-file.md");
+    let page = include_str!("../../../../docs/stack-file.md");
     let (_, example) = page.split_once("```yaml\n").unwrap();
     vec![
-        include_str!("stacks/voting-app.yml"),
-        include_str!("stacks/traefik.yml"),
+        include_str!("../stacks/voting-app.yml"),
+        include_str!("../stacks/traefik.yml"),
         example.split_once("```").unwrap().0,
     ]
 }

@@ -54,7 +54,7 @@ fn read(text: &str, name: Option<&str>) -> Stack {
 
 #[test]
 fn the_voting_app() {
-    let stack = read(include_str!("stacks/voting-app.yml"), Some("vote"));
+    let stack = read(include_str!("../stacks/voting-app.yml"), Some("vote"));
     assert_eq!(
         shown(&stack),
         "\
@@ -73,7 +73,7 @@ ignored depends_on deploy.placement deploy.restart_policy deploy.update_config e
 
 #[test]
 fn wordpress_on_the_default_network_without_a_stack_name() {
-    let stack = read(include_str!("stacks/wordpress.yml"), None);
+    let stack = read(include_str!("../stacks/wordpress.yml"), None);
     assert_eq!(
         shown(&stack),
         "\
@@ -87,7 +87,7 @@ ignored command depends_on environment expose healthcheck image secrets
 
 #[test]
 fn traefik_in_host_mode_with_anchors_and_an_external_network() {
-    let stack = read(include_str!("stacks/traefik.yml"), Some("edge"));
+    let stack = read(include_str!("../stacks/traefik.yml"), Some("edge"));
     assert_eq!(
         shown(&stack),
         "\
@@ -108,30 +108,30 @@ networks.driver_opts.com.docker.network.driver.mtu networks.ipam.config.gateway 
 fn files_that_docker_takes_too() {
     for (file, expected) in [
         (
-            include_str!("stacks/port-53.yml"),
+            include_str!("../stacks/port-53.yml"),
             "network default\nservice resolver 53:53/tcp 53:53/udp 8053:80/tcp on default Vip\nignored image\n",
         ),
         (
-            include_str!("stacks/port-range.yml"),
+            include_str!("../stacks/port-range.yml"),
             "network default\nservice pbx 5060:5060/udp 10000-20000:10000-20000/udp on default Vip\nignored image\n",
         ),
         (
-            include_str!("stacks/public-alias.yml"),
+            include_str!("../stacks/public-alias.yml"),
             "network app\nservice web on app=shop.example.com Vip\nignored image\n",
         ),
         // The mesh ignores networks that are local to each engine.
         (
-            include_str!("stacks/host-network.yml"),
+            include_str!("../stacks/host-network.yml"),
             "network default\nservice exporter Vip\nservice web 8080:80/tcp on default Vip\nignored image\n",
         ),
         // The output of `docker compose config --format json`.
         (
-            include_str!("stacks/compose-config.json"),
+            include_str!("../stacks/compose-config.json"),
             "network proxy external\nservice p_web 8080:80/tcp on proxy=web Vip\nignored command entrypoint image\n",
         ),
         // Each service publishes the port on a different node.
         (
-            include_str!("stacks/host-port-twice.yml"),
+            include_str!("../stacks/host-port-twice.yml"),
             "network default\nservice edge-a 443:443/tcp(host) on default Vip\n\
              service edge-b 443:443/tcp(host) on default Vip\n\
              task of edge-a on n1 at Netns(\"/run/netns/rp-t1\")\n\
@@ -184,7 +184,7 @@ ignored
 /// The examples of the documentation must parse.
 #[test]
 fn the_documented_examples() {
-    let page = include_str!("../../../docs/stack-file.md");
+    let page = include_str!("../../../../docs/stack-file.md");
     let examples: Vec<_> = page
         .split("```yaml\n")
         .skip(1)

@@ -58,7 +58,7 @@ fn leftovers_of_a_killed_owner_are_removed() -> Result<()> {
 
 fn start_owner() -> Result<(Child, u32)> {
     let mut owner = Command::new(env::current_exe()?)
-        .args(["--exact", "owner", "--ignored", "--nocapture"])
+        .args(["--exact", "sweep::owner", "--ignored", "--nocapture"])
         .stdout(Stdio::piped())
         .spawn()?;
     let lines = BufReader::new(owner.stdout.take().context("stdout")?).lines();

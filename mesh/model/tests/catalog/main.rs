@@ -1,0 +1,4 @@
+//! Tests of the catalog and its records.
+
+mod following;
+mod records;

@@ -1,0 +1,6 @@
+//! Tests of the parser of stack files.
+
+mod compose_forms;
+mod hostile_files;
+mod real_files;
+mod wrong_files;
