@@ -67,19 +67,55 @@ esac
 
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
-# get FILE: copies or downloads a package, and prints its path.
+download() {
+    curl -fsSL -o "$dir/$1" "$from/$1"
+}
+# get FILE: copies or downloads a package, checks its sum, and prints its path.
 get() {
     case $from in
-    http://* | https://*) curl -fsSL -o "$dir/$1" "$from/$1" || fail "cannot download $from/$1" ;;
-    *) cp "$from/$1" "$dir" || fail "say with --from where the packages are" ;;
+    http://* | https://*)
+        download "$1" || fail "cannot download $from/$1"
+        download SHA256SUMS || fail "cannot download $from/SHA256SUMS to check $1: put that file beside the packages"
+        ;;
+    *)
+        cp "$from/$1" "$dir" || fail "say with --from where the packages are"
+        [ ! -e "$from/SHA256SUMS" ] || cp "$from/SHA256SUMS" "$dir" || fail "cannot read $from/SHA256SUMS"
+        ;;
     esac
+    [ ! -e "$dir/SHA256SUMS" ] || (cd "$dir" && sha256sum "$1" | grep -qxFf - SHA256SUMS) ||
+        fail "$from/$1 does not have the sum in SHA256SUMS, so nothing is installed: copy both files again from one release"
     echo "$dir/$1"
 }
+# Runs apt-get, and waits up to ten minutes for its locks: a new machine often updates itself at its first boot. apt's own
+# DPkg::Lock::Timeout does not cover the locks of the lists and of the downloads.
+apt_get() {
+    for try in $(seq 300); do
+        status=0
+        LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get "$@" 2>"$dir/errors" || status=$?
+        if [ $status = 0 ] || ! grep -q 'Could not get lock' "$dir/errors"; then break; fi
+        [ "$try" != 1 ] || echo "Waiting for another program that uses apt or dpkg: $(grep -m 1 'Could not get' "$dir/errors")" >&2
+        sleep 2
+    done
+    cat "$dir/errors" >&2
+    return "$status"
+}
+# Succeeds if an agent runs, and its program file has been replaced since it started.
+is_outdated() {
+    pid=$(systemctl show --value -p MainPID portolan 2>/dev/null) &&
+        readlink "/proc/$pid/exe" | grep -q ' (deleted)$'
+}
+# A package reloads the agent itself when it replaces this file.
+packaged() {
+    stat -c '%i %z' /usr/bin/portolan 2>/dev/null || true
+}
+packaged_before=$(packaged)
 if command -v apt-get >/dev/null; then
     package=$(get "portolan_$deb.deb")
     # apt reads packages as a user of its own.
     chmod 755 "$dir"
-    apt-get install -y "$package"
+    # A fresh image has no lists of packages, or outdated ones.
+    apt_get update -qq || echo "apt-get update failed. Trying the lists of packages that this machine has." >&2
+    apt_get install -y "$package" || fail "apt cannot install the package: remove the cause above, and run this again"
 elif command -v dnf >/dev/null; then
     package=$(get "portolan_$machine.rpm")
     dnf install -y "$package"
@@ -91,6 +127,8 @@ else
     tar -xzf "$package" -C "$dir"
     install -m 755 "$dir/portolan" /usr/local/bin/portolan
     install -m 644 "$dir/portolan.service" /etc/systemd/system/portolan.service
+    mkdir -p /usr/local/share/licenses/portolan
+    [ ! -d "$dir/licences" ] || cp -R "$dir/licences/." /usr/local/share/licenses/portolan
     command -v nft >/dev/null || echo "Install nft, too: it closes the overlay to strangers." >&2
 fi
 
@@ -134,6 +172,15 @@ fi
 systemctl daemon-reload
 # A running agent reads a token only when it starts.
 [ -z "$token" ] || ! systemctl is-active --quiet portolan || systemctl restart portolan || true
+if is_outdated; then
+    [ "$(packaged)" != "$packaged_before" ] || systemctl reload portolan || true
+    # The agent gives the new program 30 s to check itself.
+    for try in $(seq 60); do
+        is_outdated || break
+        [ "$try" != 60 ] || fail "the agent still runs the earlier program: \`portolan status\` says why"
+        sleep 1
+    done
+fi
 if ! systemctl enable --now portolan; then
     journalctl --no-pager -n 20 -u portolan >&2 || true
     fail "the agent does not start: its last messages are above"
