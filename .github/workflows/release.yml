@@ -1,9 +1,35 @@
-# Builds the packages for a tag such as v0.2.0, and publishes them with their installer and the image.
+# Tests a tag such as v0.2.0 and builds its packages. If all is well, publishes them with their installer and the image.
 name: release
 on:
   push:
     tags: ['v*']
+permissions:
+  contents: read
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # The tests are written for Debian 12. They create namespaces and cgroups, and start Docker engines.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /lib/modules:/lib/modules:ro
+        # An engine cannot keep its layers on the container's own overlay file system.
+        - /tmp
+        - /var/tmp
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The tests of upgrades build earlier commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run
+  audit:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - run: make audit
   packages:
     strategy:
       matrix:
@@ -16,9 +42,12 @@ jobs:
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.machine }}
-          path: target/packages
+          # The release gets one file with the sums of both architectures.
+          path: |
+            target/packages
+            !target/packages/SHA256SUMS
   release:
-    needs: packages
+    needs: [test, audit, packages]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
@@ -45,9 +74,9 @@ jobs:
           TAG: ${{ github.ref_name }}
       - run: |
           cd packages
-          sha256sum * >SHA256SUMS
+          sha256sum install.sh portolan* >SHA256SUMS
           notes="On a manager of a Swarm: \`docker run --rm -v /var/run/docker.sock:/var/run/docker.sock $IMAGE swarm install\`"
-          gh release create "$TAG" --repo "$GITHUB_REPOSITORY" --notes "$notes" --generate-notes *
+          gh release create "$TAG" --repo "$GITHUB_REPOSITORY" --notes "$notes" --generate-notes ./*
         env:
           GH_TOKEN: ${{ github.token }}
           TAG: ${{ github.ref_name }}
