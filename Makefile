@@ -50,8 +50,8 @@ image: release ## Build the program, and the image portolan:VERSION for `portola
 	@echo '    $(or $(CARGO_TARGET_DIR),target)/release/portolan swarm install --ssh'
 
 .PHONY: packages
-packages: ## Build a .deb, an .rpm, a tar file, the image and their installer, in target/packages
-	@.ci/deps build image
+packages: ## Build a .deb, an .rpm, a tar file, the image, their installer and their sums, in target/packages
+	@.ci/deps build image packages
 	$(STATIC) -p portolan-agent
 	@CARGO='$(CARGO)' deploy/packages $(STATIC_DIR)/portolan portolan:$(VERSION)
 
@@ -114,15 +114,18 @@ test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual 
 PREVIOUS ?= a160b14
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
-.PHONY: test-upgrade
-test-upgrade: root build ## Upgrade a cluster under load from the earlier version PREVIOUS
-	@.ci/deps demo test
+.PHONY: previous
+previous:
 	@git cat-file -e '$(PREVIOUS)^{commit}' || { \
 	    echo 'This clone has no commit $(PREVIOUS), the version to upgrade from: git fetch --unshallow' >&2; exit 1; }
 	@mkdir -p $(PREVIOUS_DIR)/source
 	@git archive $(PREVIOUS) | tar -x -C $(PREVIOUS_DIR)/source
 	$(CARGO) build --locked -p portolan-agent --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml \
 	    --target-dir $(PREVIOUS_DIR)
+
+.PHONY: test-upgrade
+test-upgrade: root build previous ## Upgrade a cluster under load from the earlier version PREVIOUS
+	@.ci/deps demo test
 	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan \
 	    $(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only upgrade::
 
@@ -139,11 +142,36 @@ test-chaos: root build ## Hold five agents to their promises under random faults
 .PHONY: test-packages
 test-packages: root build packages ## Install, upgrade and remove the packages on machines with systemd
 	@.ci/deps demo test
-	@$(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only systemd::
+	@$(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only the_released_package
+
+# The version from which `make test-machines` upgrades.
+MACHINES_PREVIOUS ?= 5d6d6446
+
+.PHONY: test-machines
+test-machines: root build ## Upgrade, reboot and cut the power of three virtual machines under load
+	@.ci/deps demo test kernels machines
+	@$(MAKE) --no-print-directory previous PREVIOUS=$(MACHINES_PREVIOUS)
+	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(dir $(PREVIOUS_DIR))$(MACHINES_PREVIOUS)
+
+# The version of cargo-deny to install if it is missing.
+DENY_VERSION := 0.19.0
+
+.PHONY: audit
+audit: ## Check the crates for security advisories and for their licences; this needs the internet
+	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny --version $(DENY_VERSION)
+	$(CARGO) deny --locked check advisories licenses sources
+
+.PHONY: lint-workflow
+lint-workflow: ## Check the release workflow with actionlint
+	@command -v actionlint >/dev/null || { \
+	    echo 'actionlint is not installed: see https://github.com/rhysd/actionlint' >&2; exit 1; }
+	actionlint
 
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
+	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
+	    tests/machines/init tests/machines/run
 	shellcheck bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
