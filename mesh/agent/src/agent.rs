@@ -8,7 +8,6 @@ mod address;
 mod identity;
 mod kernel;
 mod monitor;
-mod node;
 mod process;
 mod runner;
 mod serve;
@@ -21,9 +20,11 @@ mod systemd;
 use std::{net::SocketAddr, os::fd::AsFd, sync::Arc, time::Instant};
 
 use anyhow::Context;
+use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_gossip::{Keyring, Limits, Timing};
 use portolan_model::{NodeId, PlaneChoice, Snapshot, with_causes};
+use portolan_node::{Identity, Node, PortLimit};
 use portolan_overlay::{Looks, VipSockets};
 use portolan_relay::{Relay, RelayConfig};
 use tokio::{
@@ -32,10 +33,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    config::Config,
-    reload::{self, Inheritance},
-};
+use crate::reload::{self, Inheritance};
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
 use monitor::{
@@ -45,7 +43,6 @@ use monitor::{
     reach::{self, ReachHandle},
     silence::Silence,
 };
-use node::{Identity, Node, PortLimit};
 use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, http, questions};

@@ -12,6 +12,7 @@ mod identity;
 mod join;
 mod keys;
 mod lists;
+mod machine;
 mod node;
 #[cfg(test)]
 mod reference;
@@ -50,7 +51,7 @@ pub fn main() -> ExitCode {
         Command::Whoami(args) => {
             whoami::run(&args).map_err(|error| Failure::failed(format!("whoami: {error:#}")))
         }
-        Command::Demo(args) => match crate::demo::run(&args) {
+        Command::Demo(args) => match portolan_demo::run(&args) {
             Ok(code) => return code,
             Err(error) => Err(Failure::failed(format!("demo: {error:#}"))),
         },

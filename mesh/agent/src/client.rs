@@ -12,10 +12,10 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Request, StatusCode, client::conn::http1::SendRequest, header};
 use hyper_util::rt::TokioIo;
+use portolan_api::ErrorBody;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::net::UnixStream;
 
-use crate::api::ErrorBody;
 pub use lines::Lines;
 
 type Sender = SendRequest<Full<Bytes>>;
@@ -157,7 +157,7 @@ impl Client {
         let answer = async {
             let response = sender.send_request(request).await?;
             let status = response.status();
-            if let Some(warning) = response.headers().get(crate::api::WARNING) {
+            if let Some(warning) = response.headers().get(portolan_api::WARNING) {
                 (self.warn)(&String::from_utf8_lossy(warning.as_bytes()));
             }
             let bytes = response.into_body().collect().await?.to_bytes();

@@ -10,16 +10,14 @@ use std::{
     time::Duration,
 };
 
+use portolan_config::{Config, LogFormat};
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
 use tracing_subscriber::EnvFilter;
 
-use crate::{
-    config::{Config, LogFormat},
-    terminal::printable,
-};
+use crate::terminal::printable;
 
 /// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
 /// any client can cause. The `log` key can name its crates to show them.

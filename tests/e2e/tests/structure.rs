@@ -27,6 +27,28 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("portolan-relay", &["portolan-model", "portolan-plane"]),
     ("portolan-ebpf", &["portolan-model", "portolan-plane"]),
     ("portolan-testbed", &[]),
+    ("portolan-api", &["portolan-model", "portolan-provider"]),
+    (
+        "portolan-config",
+        &[
+            "portolan-model",
+            "portolan-identity",
+            "portolan-gossip",
+            "portolan-provider",
+            "portolan-docker",
+        ],
+    ),
+    (
+        "portolan-node",
+        &[
+            "portolan-model",
+            "portolan-api",
+            "portolan-provider",
+            "portolan-docker",
+            "portolan-overlay",
+        ],
+    ),
+    ("portolan-demo", &["portolan-model", "portolan-api", "portolan-testbed"]),
     (
         "portolan-agent",
         &[
@@ -41,7 +63,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "portolan-plane",
             "portolan-relay",
             "portolan-ebpf",
-            "portolan-testbed",
+            "portolan-api",
+            "portolan-config",
+            "portolan-node",
+            "portolan-demo",
         ],
     ),
     ("portolan-e2e", &["portolan-testbed"]),
@@ -50,30 +75,26 @@ const ALLOWED: &[(&str, &[&str])] = &[
 
 /// The other modules of the agent's crate that each module may import.
 const AGENT: &[(&str, &[&str])] = &[
-    ("api", &[]),
-    ("config", &[]),
     ("whoami", &[]),
-    ("client", &["api"]),
-    ("demo", &["api"]),
+    ("client", &[]),
     ("terminal", &[]),
-    ("log", &["config", "terminal"]),
+    ("log", &["terminal"]),
     ("reload", &["log"]),
-    ("agent", &["api", "config", "log", "reload"]),
-    ("cli", &["agent", "api", "client", "config", "demo", "log", "reload", "terminal", "whoami"]),
+    ("agent", &["log", "reload"]),
+    ("cli", &["agent", "client", "log", "reload", "terminal", "whoami"]),
 ];
 
 /// The other parts of the daemon that each part may import.
 const DAEMON: &[(&str, &[&str])] = &[
     ("process", &[]),
-    ("node", &[]),
     ("kernel", &[]),
     ("identity", &[]),
-    ("sources", &["node"]),
+    ("sources", &[]),
     ("monitor", &["kernel"]),
-    ("runner", &["kernel", "monitor", "node"]),
+    ("runner", &["kernel", "monitor"]),
     ("shared", &["identity", "kernel", "monitor", "runner"]),
-    ("serve", &["identity", "kernel", "monitor", "node", "runner", "shared", "sources"]),
-    ("start", &["identity", "node", "runner", "serve"]),
+    ("serve", &["identity", "kernel", "monitor", "runner", "shared", "sources"]),
+    ("start", &["identity", "runner", "serve"]),
     ("systemd", &["shared"]),
     ("address", &["kernel", "systemd"]),
     ("supervise", &["address", "kernel", "runner", "shared", "systemd"]),
@@ -88,15 +109,27 @@ const CHANGES_THE_KERNEL: &[&str] = &[
     "Command::new",
     "mount(",
 ];
-/// The words by which code does I/O or reads a clock. `node/` has none of them.
-const DOES_IO: &[&str] = &[
-    "fs::", "io::", "Socket", "thread", "tokio", "rustix", "tracing", "::now(", "now_ms()", "env::",
-];
 
 /// Crates that do no I/O, and the dependencies that they must not have.
-const PURE: &[&str] =
-    &["portolan-model", "portolan-identity", "portolan-firewall", "portolan-plane"];
-const IMPURE: &[&str] = &["tokio", "socket2", "rustix", "rtnetlink", "hickory-server", "axum"];
+const PURE: &[&str] = &[
+    "portolan-model",
+    "portolan-identity",
+    "portolan-firewall",
+    "portolan-plane",
+    "portolan-api",
+    "portolan-node",
+];
+const IMPURE: &[&str] = &[
+    "tokio",
+    "socket2",
+    "rustix",
+    "rtnetlink",
+    "hickory-server",
+    "axum",
+    "nix",
+    "libc",
+    "getrandom",
+];
 
 /// Names that say nothing about a file's contents.
 const NAMELESS: &[&str] = &["common", "util", "utils", "helper", "helpers", "types", "misc"];
@@ -277,25 +310,23 @@ fn the_agents_modules_depend_in_one_direction() -> Result<()> {
 }
 
 #[test]
-fn only_one_folder_changes_the_kernel_and_the_node_does_no_io() -> Result<()> {
+fn only_one_folder_changes_the_kernel() -> Result<()> {
     let daemon = root().join("mesh/agent/src/agent");
-    let mut of_node = 0;
+    let mut read = 0;
     for file in rust_files()? {
         let Ok(module) = file.strip_prefix(&daemon) else { continue };
         let module = module.to_string_lossy();
         if module.starts_with("kernel") || module.contains("test") {
             continue;
         }
-        let is_node = module.starts_with("node");
-        of_node += usize::from(is_node);
+        read += 1;
         let text = std::fs::read_to_string(&file)?;
-        let banned = CHANGES_THE_KERNEL.iter().chain(DOES_IO.iter().filter(|_| is_node));
         for line in code(&text).lines().filter(|line| !line.trim_start().starts_with("//")) {
-            let found = banned.clone().find(|word| line.contains(**word));
+            let found = CHANGES_THE_KERNEL.iter().find(|word| line.contains(**word));
             ensure!(found.is_none(), "{module} must not use {found:?}: {line}");
         }
     }
-    ensure!(of_node > 5, "only {of_node} files of the node found");
+    ensure!(read > 20, "only {read} files of the daemon found");
     Ok(())
 }
 

@@ -15,6 +15,7 @@ mod switch;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use portolan_config::{ClusterSettings, Config};
 use portolan_docker::EngineView;
 use portolan_gossip::{Call, Credentials, Gossip, Trust};
 use portolan_identity::{
@@ -24,7 +25,6 @@ use portolan_identity::{
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ClusterSettings, Config};
 pub(crate) use error::IdentityError;
 pub(crate) use report::Summary;
 pub(crate) use start::{check, start};

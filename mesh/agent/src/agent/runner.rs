@@ -12,9 +12,11 @@ pub(super) mod state_dir;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use portolan_api::{Apply, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
+use portolan_node::{AttachState, Node, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use tokio::{
     sync::{mpsc, watch},
@@ -24,10 +26,8 @@ use tokio::{
 use super::{
     kernel::{floating::Parts, overlay::OverlayHandle, planes::PlaneHandle},
     monitor::silence::Silence,
-    node::{AttachState, Node, state::LocalTask},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
-use crate::api::{Apply, TaskLocator};
 use attachments::Attachments;
 use command::Refusal;
 pub(super) use command::{Command, Reply};

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use portolan_api::TraceClient;
+use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_docker::EngineView;
 use portolan_gossip::{Gossip, View};
@@ -23,7 +25,6 @@ use super::{
     monitor::{history::History, reach::ReachHandle, silence::Silence},
     runner::{Command, Disk, Reasons},
 };
-use crate::{api::TraceClient, config::Config};
 
 /// The time for which the readiness of the last agent counts after a reload.
 const TAKEOVER: Duration = Duration::from_secs(30);

@@ -7,15 +7,16 @@ use std::{
 };
 
 use anyhow::Context;
+use portolan_config::Config;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
 use portolan_gossip::Keyring;
 use portolan_model::TaskId;
+use portolan_node::state::LocalState;
 use portolan_overlay::VipSockets;
 use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
-use super::{identity, node::state::LocalState, runner::state_dir::StateDir, serve::admin};
-use crate::config::Config;
+use super::{identity, runner::state_dir::StateDir, serve::admin};
 
 /// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
 /// Call this in the context of a runtime.

@@ -6,6 +6,7 @@ use clap::{
     Subcommand,
     builder::{PossibleValuesParser, TypedValueParser},
 };
+use portolan_api::{AddAddress, AddressRow};
 use portolan_model::{AddressMode, AddressOptions, parse_floating};
 
 use super::{
@@ -14,10 +15,7 @@ use super::{
     requests::show,
     table::{Table, duration, shorten},
 };
-use crate::{
-    api::{AddAddress, AddressRow},
-    client::Client,
-};
+use crate::client::Client;
 
 const PATH: &str = "/v1/addresses";
 /// The longest wait for all nodes of a large cluster to look at an address.

@@ -4,6 +4,9 @@ use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
+use portolan_api::{TraceClient, TraceFrontend};
+use portolan_config::Flags;
+use portolan_demo::DemoArgs;
 
 use super::{
     addresses::AddressCommand,
@@ -12,12 +15,7 @@ use super::{
     join::JoinTokenArgs,
     swarm::SwarmCommand,
 };
-use crate::{
-    api::{TraceClient, TraceFrontend},
-    config::Flags,
-    demo::DemoArgs,
-    whoami::WhoamiArgs,
-};
+use crate::whoami::WhoamiArgs;
 
 /// An ingress routing mesh: a published port answers on every node, wherever its tasks run.
 #[derive(Debug, Parser)]

@@ -2,14 +2,14 @@
 
 use std::{fmt::Write as _, path::Path};
 
+use portolan_config::{Config, ConfigKey, Layer, parse_env, parse_toml, reason, remedy, resolve};
+
 use super::{
     args::{CheckArgs, Sources},
     failure::Failure,
+    machine::ThisMachine,
     print,
     requests::read_stack,
-};
-use crate::config::{
-    Config, ConfigKey, Layer, ThisMachine, parse_env, parse_toml, reason, remedy, resolve,
 };
 
 /// Checks stack files, and the configuration if one is given or there are no stack files.

@@ -2,12 +2,13 @@
 
 use std::fmt::Write as _;
 
+use portolan_api::{Arrived, Check, ExplainedService, Explanation, PeerRow};
+
 use super::{
     failure::Failure,
     status,
     table::{Paint, Table, shorten},
 };
-use crate::api::{Arrived, Check, ExplainedService, Explanation, PeerRow};
 
 /// The highest number of ports for each node, and of differences for each check, to show.
 const SHOWN: usize = 15;

@@ -3,6 +3,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use clap::{Args, Subcommand};
+use portolan_api::{EncryptionReport, SwitchEncryption};
 
 use super::{
     args::Listing,
@@ -10,10 +11,7 @@ use super::{
     requests::show,
     table::{Paint, Table, duration},
 };
-use crate::{
-    api::{EncryptionReport, SwitchEncryption},
-    client::Client,
-};
+use crate::client::Client;
 
 /// The longest wait for a switch: a trial, and the confirmations of all nodes.
 pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_mins(3);

@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
+use portolan_config::ConfigProblem;
 use portolan_model::with_causes;
 
-use crate::{client::ClientError, config::ConfigProblem};
+use crate::client::ClientError;
 
 /// The reason why a command failed, with the lines to print.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
+use portolan_api::{IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities};
 
 use super::{
     args::Listing,
@@ -10,10 +11,7 @@ use super::{
     requests::show,
     table::{Table, shorten},
 };
-use crate::{
-    api::{IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities},
-    client::Client,
-};
+use crate::client::Client;
 
 /// The highest number of nodes to name in a line.
 const SHOWN: usize = 20;

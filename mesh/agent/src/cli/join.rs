@@ -3,6 +3,7 @@
 use std::{fmt::Write as _, path::Path, time::Duration};
 
 use clap::Args;
+use portolan_api::{IssuedToken, Joining, NewToken, Revoked};
 use portolan_gossip::Keyring;
 use portolan_model::with_causes;
 
@@ -13,10 +14,7 @@ use super::{
     requests::show,
     table,
 };
-use crate::{
-    api::{IssuedToken, Joining, NewToken, Revoked},
-    client::Client,
-};
+use crate::client::Client;
 
 /// The path of the key file on the new node.
 const KEY_FILE: &str = "/etc/portolan/key";

@@ -33,13 +33,13 @@ pub(crate) fn keygen(file: Option<&Path>) -> Result<(), Failure> {
             io::ErrorKind::AlreadyExists => Failure::failed(format!(
                 "{shown} already exists and may contain the key of a cluster; remove it first, or give another name"
             )),
-            _ => Failure::failed(format!("{shown}: {}", crate::config::reason(&error))),
+            _ => Failure::failed(format!("{shown}: {}", portolan_config::reason(&error))),
         })?;
     let written = writeln!(out, "{}", key.reveal()).and_then(|()| out.sync_all());
     written.map_err(|error| {
         Failure::failed(format!(
             "{shown}: {}; the file has no complete key, so remove it",
-            crate::config::reason(&error)
+            portolan_config::reason(&error)
         ))
     })?;
     print(&format!("{shown}: key {}; copy it to every node\n", key.id()))
@@ -60,8 +60,8 @@ pub(crate) fn read_key(from: &str) -> Result<Key, Failure> {
     read.map_err(|error| {
         Failure::input(format!(
             "{from}: cannot be read: {}; {}",
-            crate::config::reason(&error),
-            crate::config::remedy(&error, "give a file that `portolan keygen` made")
+            portolan_config::reason(&error),
+            portolan_config::remedy(&error, "give a file that `portolan keygen` made")
         ))
     })?;
     let wrong = |error| Failure::input(format!("{from}: {}", with_causes(&error)));

@@ -1,10 +1,10 @@
 //! Formats lists as tables.
 
+use portolan_api::{Keys, NetworkRow, NodeRow, ServiceRow, TaskRow};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::table::{Table, bytes, duration, shorten};
-use crate::api::{Keys, NetworkRow, NodeRow, ServiceRow, TaskRow};
 
 /// The highest number of list entries in a cell. [`shorten`] shows one more rather than "+1 more".
 const SHOWN: usize = 3;

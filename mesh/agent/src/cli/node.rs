@@ -2,19 +2,21 @@
 
 use std::{sync::Once, time::Duration};
 
+use portolan_api::Leave;
+use portolan_config::{Config, ConfigKey, Flags};
+
 use super::{
     args::{AgentArgs, LeaveArgs, Sources},
     check::{configuration, stack_file},
     complain,
     failure::Failure,
+    machine::ThisMachine,
     print,
     requests::{client, runtime},
 };
 use crate::{
     agent,
-    api::Leave,
     client::ClientError,
-    config::{Config, ConfigKey, Flags, ThisMachine},
     log,
     reload::{self, Inheritance},
 };

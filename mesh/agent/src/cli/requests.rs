@@ -6,6 +6,11 @@ use std::{
     path::Path,
 };
 
+use portolan_api::{
+    AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
+    NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
+};
+use portolan_config::{ConfigKey, DEFAULT_SOCKET};
 use serde::Serialize;
 
 use super::{
@@ -19,14 +24,7 @@ use super::{
     identity, join, keys, lists, print, status, support,
     table::Paint,
 };
-use crate::{
-    api::{
-        AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
-        NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
-    },
-    client::Client,
-    config::{ConfigKey, DEFAULT_SOCKET},
-};
+use crate::client::Client;
 
 /// Runs a command that asks the agent.
 pub(crate) fn run(socket: Option<String>, command: Command) -> Result<(), Failure> {
@@ -270,15 +268,15 @@ pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
         let mut text = String::new();
         let read = io::stdin().read_to_string(&mut text);
         return read.map(|_| (text, "stdin".to_owned())).map_err(|error| {
-            let remedy = crate::config::remedy(&error, "give the file's path");
+            let remedy = portolan_config::remedy(&error, "give the file's path");
             Failure::input(format!("stdin: {error}; {remedy}"))
         });
     }
     let source = file.display().to_string();
     std::fs::read_to_string(file)
         .map_err(|error| {
-            let reason = crate::config::reason(&error);
-            let remedy = crate::config::remedy(&error, "give the path of a stack file");
+            let reason = portolan_config::reason(&error);
+            let remedy = portolan_config::remedy(&error, "give the path of a stack file");
             Failure::input(format!("{source}: cannot be read: {reason}; {remedy}"))
         })
         .map(|text| (text, source))

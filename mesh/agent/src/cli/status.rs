@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use portolan_api::{DockerRow, PortRow, Status};
+
 use super::{
     encryption,
     table::{Paint, Table, duration, shorten},
 };
-use crate::api::{DockerRow, PortRow, Status};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
@@ -196,7 +197,7 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{Counts, PlaneRow};
+    use portolan_api::{Counts, PlaneRow};
 
     #[test]
     fn the_screen_shows_what_is_wrong_first() {

@@ -11,11 +11,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use portolan_api::Joining;
 use portolan_gossip::Keyring;
 use serde_json::Value;
 
 use super::{args::SupportArgs, failure::Failure, print};
-use crate::{api::Joining, client::Client};
+use crate::client::Client;
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.

@@ -5,6 +5,7 @@ mod words;
 
 use std::time::Duration;
 
+use portolan_api::{TraceClient, TraceFrontend, TraceLine, TraceSide, TraceStart};
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -14,10 +15,7 @@ use super::{
     failure::Failure,
     print, requests,
 };
-use crate::{
-    api::{TraceClient, TraceFrontend, TraceLine, TraceSide, TraceStart},
-    client::Client,
-};
+use crate::client::Client;
 use follow::Follow;
 
 /// The time to wait for the last packets after a flow has ended.

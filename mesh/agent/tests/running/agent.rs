@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_agent::config::{Config, DockerChoice, LogFormat};
+use portolan_config::{Config, DockerChoice, LogFormat};
 use portolan_docker::LabelPolicy;
 use portolan_model::PlaneChoice;
 use portolan_testbed::{Lab, Node, wait_until};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_agent::config::Seed;
+use portolan_config::Seed;
 use portolan_testbed::wait_until;
 use serde_json::Value;
 

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use portolan_api::{NewToken, RemoveNode, Signed};
 use portolan_gossip::{Credentials, Gossip};
 use portolan_identity::{Admission, Invitation, Invitations, Role, Roster, RosterError, Token};
 
 use super::{Identities, IdentityError, random_secret};
-use crate::{
-    agent::now_ms,
-    api::{NewToken, RemoveNode, Signed},
-};
+use crate::agent::now_ms;
 
 /// The time that living members have to confirm a statement.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);

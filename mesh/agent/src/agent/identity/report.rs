@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use portolan_api::{IdentityList, IdentityRow};
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{Member, Role, message::Stage};
 use portolan_model::NodeId;
@@ -11,10 +12,7 @@ use super::{
     Identities,
     spread::{address_of, notes, standing_in},
 };
-use crate::{
-    agent::now_ms,
-    api::{IdentityList, IdentityRow},
-};
+use crate::agent::now_ms;
 
 /// The state of identities, for `portolan status` and the metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use portolan_config::Config;
 use portolan_gossip::{Call, Credentials, StreamError, Trust, call_issuer};
 use portolan_identity::{
     NodeKey, Roster, RosterError, Token,
@@ -15,7 +16,7 @@ use tokio::{
 };
 
 use super::{Identities, IdentityError, encode, store::Stored};
-use crate::{agent::now_ms, config::Config};
+use crate::agent::now_ms;
 
 /// The time for which a new node tries to reach the issuer of its token.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,6 +8,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use portolan_config::{ClusterSettings, IDENTITY_FILE};
 use portolan_gossip::Credentials;
 use portolan_identity::{
     Digest, Invitations, NodeKey, PublicKey, Roster, Secret, Statement, message::Stage,
@@ -15,7 +16,6 @@ use portolan_identity::{
 use serde::{Deserialize, Serialize};
 
 use super::IdentityError;
-use crate::config::{ClusterSettings, IDENTITY_FILE};
 
 const FORMAT: u32 = 1;
 

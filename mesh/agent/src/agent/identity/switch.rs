@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use portolan_api::Signed;
 use portolan_gossip::{Gossip, MemberState, View};
 use portolan_identity::{
     Admission, PublicKey, Role, Roster,
@@ -17,7 +18,7 @@ use tokio::{
 };
 
 use super::{Identities, IdentityError, spread::notes};
-use crate::{agent::now_ms, api::Signed};
+use crate::agent::now_ms;
 
 /// The time that the members have to offer their keys.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use portolan_config::Config;
 use portolan_ebpf::{
     EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, Proof, TraceFilter, Tracer,
 };
@@ -22,7 +23,6 @@ use portolan_plane::{DataPlane, PlaneStatus, Planes};
 pub(in crate::agent) use pins::clean;
 
 use super::cgroup::Cgroup;
-use crate::config::Config;
 
 /// The shortest wait before another attempt to open a fast path that could not be opened.
 const REOPEN: Duration = Duration::from_secs(30);

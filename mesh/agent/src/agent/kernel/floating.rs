@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::Context;
+use portolan_config::Config;
 use portolan_gossip::{MemberState, View};
 use portolan_model::{AddressMode, AddressPart, Claim, Fitness, NodeId, NodeState, Snapshot};
 use portolan_overlay::Leases;
@@ -27,7 +28,7 @@ pub(in crate::agent) use election::answered_by;
 pub(in crate::agent) use survey::{Survey, survey};
 
 use super::link_changes::LinkChanges;
-use crate::{agent::with_causes, config::Config};
+use crate::agent::with_causes;
 use election::{HANDOVER, QUICK};
 use holding::{Holding, Round};
 

@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
+use portolan_config::Config;
 use portolan_model::{Protocol, with_causes};
 use serde::{Deserialize, Serialize};
 
 use super::{firewall::Watcher, gate};
-use crate::config::Config;
 
 /// The port of Swarm's own gossip, which the nodes of a working Swarm let through.
 const SWARM_GOSSIP: u16 = 7946;

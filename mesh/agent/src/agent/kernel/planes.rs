@@ -6,6 +6,7 @@ mod worker;
 
 use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle};
 
+use portolan_config::Config;
 use portolan_ebpf::Counter;
 use portolan_firewall::Firewall;
 use portolan_model::Snapshot;
@@ -23,7 +24,6 @@ use super::{
     mailbox::{Mailbox, mailbox},
     overlay::{OverlayHandle, OverlayStatus},
 };
-use crate::config::Config;
 pub(in crate::agent) use log::summary;
 use worker::Worker;
 

@@ -17,6 +17,7 @@ use nix::{
     libc, setsockopt_impl,
     sys::socket::{setsockopt, sockopt::SetBool},
 };
+use portolan_api::Arrived;
 use portolan_gossip::{MemberState, View};
 use portolan_model::{NetworkName, NodeId, NodeState, Setting, Snapshot};
 use tokio::{
@@ -26,7 +27,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{agent::kernel::overlay::OverlayStatus, api::Arrived};
+use crate::agent::kernel::overlay::OverlayStatus;
 
 /// The time between two rounds of datagrams. It is below the minute for which the packet filter
 /// remembers a flow.

@@ -5,15 +5,14 @@ use std::{
     time::Duration,
 };
 
+use portolan_api::TaskLocator;
 use portolan_model::{Snapshot, TaskId};
+use portolan_node::AttachState;
 use portolan_overlay::{AttachEndpoint, Attachment, NetnsRef};
 use tokio::task::JoinSet;
 
 use super::Runner;
-use crate::{
-    agent::{kernel::connections::LostTasks, node::AttachState},
-    api::TaskLocator,
-};
+use crate::agent::kernel::connections::LostTasks;
 
 /// The wait before another attempt after a failed attachment.
 const ATTACH_RETRY: Duration = Duration::from_millis(500);

@@ -4,17 +4,13 @@ use std::{net::IpAddr, path::PathBuf};
 
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
+use portolan_api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator};
 use portolan_model::{AddressOptions, Setting, TaskId};
+use portolan_node::{DriverChange, Joined, origin::hash_of};
 use tokio::sync::oneshot;
 
 use super::{PendingStack, Runner};
-use crate::{
-    agent::{
-        self,
-        node::{DriverChange, Joined, origin::hash_of},
-    },
-    api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator},
-};
+use crate::agent;
 
 /// Lines for the user. Each says what is wrong and how to fix it.
 pub(in crate::agent) type Refusal = Vec<String>;

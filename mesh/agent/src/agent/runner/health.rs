@@ -11,6 +11,7 @@ use std::{
 use portolan_model::{
     HealthCheck, HealthProbe, INGRESS_NETWORK, Protocol, ProxyProtocol, Service, TaskId,
 };
+use portolan_node::{Node, state::LocalTask};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -18,8 +19,6 @@ use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, timeout},
 };
-
-use crate::agent::node::{Node, state::LocalTask};
 
 /// The maximum length of a status line, in bytes.
 const STATUS_LINE: u64 = 512;

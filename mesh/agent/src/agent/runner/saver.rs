@@ -9,10 +9,11 @@ use std::{
 
 use portolan_gossip::Owner;
 use portolan_model::NodeId;
+use portolan_node::state::LocalState;
 use tokio::{sync::watch, time::timeout};
 
 use super::state_dir::StateDir;
-use crate::agent::{node::state::LocalState, with_causes};
+use crate::agent::with_causes;
 
 /// The time after which a save counts as stuck.
 const STUCK: Duration = Duration::from_secs(5);

@@ -13,14 +13,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use portolan_config::IDENTITY_FILE;
+use portolan_node::state::{FORMAT, LocalState};
 use rustix::fs::FlockOperation;
 use serde::Deserialize;
 
 use super::members::MemberFiles;
-use crate::{
-    agent::node::state::{FORMAT, LocalState},
-    config::IDENTITY_FILE,
-};
 
 const FILE: &str = "node.json";
 const COPY: &str = "node.json.copy";

@@ -1,4 +1,4 @@
-//! The admin API on a unix socket, as [`crate::api`] describes it.
+//! The admin API on a unix socket, as [`portolan_api`] describes it.
 //!
 //! Read requests are answered from [`Facts`]. Changes go to the runner, and are answered when later
 //! reads show them.
@@ -21,6 +21,7 @@ use axum::{
     response::Response,
     routing::{delete, get, post},
 };
+use portolan_api::{Joining, NetworkRow, NodeRow, ServiceRow, Status, TaskRow, WARNING};
 use serde::Deserialize;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
@@ -31,12 +32,9 @@ use super::{
     http::connections::{self, Limits},
     views::Facts,
 };
-use crate::{
-    agent::{
-        kernel::planes::{FlowFilter, ServiceFlow},
-        shared::Shared,
-    },
-    api::{Joining, NetworkRow, NodeRow, ServiceRow, Status, TaskRow, WARNING},
+use crate::agent::{
+    kernel::planes::{FlowFilter, ServiceFlow},
+    shared::Shared,
 };
 use refusal::Refusal;
 

@@ -28,16 +28,14 @@ use axum::{
     response::{Html, IntoResponse, Response},
     routing::get,
 };
+use portolan_api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
 use portolan_model::NodeState;
 use serde::Serialize;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{metrics, readiness, views::Facts};
-use crate::{
-    agent::shared::Shared,
-    api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow},
-};
+use crate::agent::shared::Shared;
 use connections::Limits;
 
 const PAGE: &str = include_str!("http/page.html");

@@ -2,10 +2,11 @@
 
 use std::{pin::pin, time::Duration};
 
+use portolan_api::Arrived;
 use portolan_model::NodeId;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::{agent::shared::Shared, api::Arrived};
+use crate::agent::shared::Shared;
 
 /// The time between two groups of packets.
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -5,11 +5,10 @@ use std::{net::Ipv4Addr, path::PathBuf};
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{MacAddress, TaskId};
+use portolan_node::state::DriverNetwork;
 use portolan_overlay::AttachEndpoint;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-
-use crate::agent::node::state::DriverNetwork;
 
 /// The option that passes a network's VNI from the Swarm's manager to its nodes.
 const VNI_OPTION: &str = "portolan.vni";

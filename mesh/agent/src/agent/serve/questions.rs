@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use portolan_api::{Arrived, TraceFrontend};
 use portolan_gossip::{Gossip, StreamError};
 use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -12,10 +13,7 @@ use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{encryption_trial, path_test, record_diff, views::Facts};
-use crate::{
-    agent::{kernel::floating::survey, shared::Shared},
-    api::{Arrived, TraceFrontend},
-};
+use crate::agent::{kernel::floating::survey, shared::Shared};
 
 /// The time for which a command on a worker waits for a manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,7 +23,7 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
     /// Asks how the node serves a service, or one port of it. The answer is a
-    /// [`crate::api::NodeService`].
+    /// [`portolan_api::NodeService`].
     Service { id: ServiceId, port: Option<TraceFrontend> },
     /// Asks for the node's records. The answer is a [`record_diff::Table`].
     Records { hash: u64 },

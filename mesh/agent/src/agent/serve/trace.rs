@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use portolan_api::{TraceClient, TraceFrontend, TraceLine, TraceStart, TracedFrontend};
 use portolan_ebpf::{EbpfError, TraceFilter, Tracer};
 use portolan_plane::{Frontend, FrontendAddress, FrontendSpec};
 use tokio::{
@@ -18,11 +19,7 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::{
-    agent::kernel::fast_path,
-    agent::shared::Shared,
-    api::{TraceClient, TraceFrontend, TraceLine, TraceStart, TracedFrontend},
-};
+use crate::agent::{kernel::fast_path, shared::Shared};
 use words::Names;
 
 /// The interval at which the programs are told to continue and the client gets a sign of life.

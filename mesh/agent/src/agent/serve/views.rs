@@ -20,6 +20,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use portolan_api::{Counts, Joining, Status};
+use portolan_config::Config;
 use portolan_docker::EngineView;
 use portolan_gossip::{KeyId, MemberState, View};
 use portolan_identity::message::Stage;
@@ -30,20 +32,16 @@ pub(in crate::agent) use explain::Subject;
 pub(in crate::agent) use rows::task_word;
 pub(in crate::agent) use swarm::SwarmReport;
 
-use crate::{
-    agent::{
-        identity,
-        kernel::{
-            docker_vips,
-            overlay::{OverlayStatus, TunnelPeers},
-            planes::PlanesStatus,
-        },
-        monitor::{reach::LostPeers, silence::Silence},
-        runner::Reasons,
-        shared::Shared,
+use crate::agent::{
+    identity,
+    kernel::{
+        docker_vips,
+        overlay::{OverlayStatus, TunnelPeers},
+        planes::PlanesStatus,
     },
-    api::{Counts, Joining, Status},
-    config::Config,
+    monitor::{reach::LostPeers, silence::Silence},
+    runner::Reasons,
+    shared::Shared,
 };
 
 /// A consistent set of everything that the agent knows at one moment.

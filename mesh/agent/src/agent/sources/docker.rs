@@ -2,12 +2,11 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use portolan_config::Config;
 use portolan_docker::{EngineLink, EngineView, KnownImages, Watcher};
 use portolan_gossip::Gossip;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::Config;
 
 /// Creates the watcher of the configured engine, and the receiver of its observations. Does not
 /// connect yet.

@@ -3,11 +3,10 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use portolan_config::Seed;
 use portolan_gossip::Gossip;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::Seed;
 
 /// The timeout of a DNS look-up.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);

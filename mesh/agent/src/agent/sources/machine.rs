@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::agent::node::origin::{Origin, hash_of};
+use portolan_node::origin::{Origin, hash_of};
 
 /// Files that exist only in containers of Docker and Podman, where the machine-id comes from the image.
 const CONTAINER_MARKS: [&str; 2] = ["/.dockerenv", "/run/.containerenv"];

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use portolan_api::{EncryptionReport, SwitchEncryption};
 
 use super::{
     job,
@@ -11,7 +12,6 @@ use super::{
     spec::Spec,
 };
 use crate::{
-    api::{EncryptionReport, SwitchEncryption},
     cli::encryption::{PATH, SWITCH_TIMEOUT},
     client::{Client, ClientError},
 };

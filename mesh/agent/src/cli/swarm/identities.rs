@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Result, anyhow, bail, ensure};
+use portolan_api::{IdentityList, Signed, SwitchToIdentities};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -16,10 +17,7 @@ use super::{
     spec::Spec,
     step::Report,
 };
-use crate::{
-    api::{IdentityList, Signed, SwitchToIdentities},
-    client::Client,
-};
+use crate::client::Client;
 
 /// The time that the agents have to tell a manager their ids in the Swarm.
 const PLACING: Duration = Duration::from_secs(20);

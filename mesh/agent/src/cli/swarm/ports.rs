@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use portolan_api::PortRow;
 use serde_json::Value;
 
 use super::{
@@ -10,7 +11,7 @@ use super::{
     printable, say,
     step::Report,
 };
-use crate::{api::PortRow, cli::table::Table};
+use crate::cli::table::Table;
 
 /// Prints the table.
 pub(super) async fn show(

@@ -3,6 +3,8 @@
 use std::{fs, io, net::IpAddr, os::unix::net::UnixStream, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use portolan_api::{IdentityList, PeerRow, PortRow, Status};
+use portolan_config::{Config, ConfigKey, DEFAULT_SOCKET, DockerChoice, Flags};
 use portolan_docker::Control;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,10 +24,8 @@ use super::{
 };
 use crate::{
     agent::{self, ClosedPorts},
-    api::{IdentityList, PeerRow, PortRow, Status},
-    cli::{args::Sources, check::configuration, print},
+    cli::{args::Sources, check::configuration, machine::ThisMachine, print},
     client::Client,
-    config::{Config, ConfigKey, DEFAULT_SOCKET, DockerChoice, Flags, ThisMachine},
 };
 
 /// The time after which a job ends by itself, if the command that started it was killed.

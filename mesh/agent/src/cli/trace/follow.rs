@@ -5,9 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use portolan_api::{TraceClient, TraceHop, TraceVerdict};
 use portolan_model::Protocol;
-
-use crate::api::{TraceClient, TraceHop, TraceVerdict};
 
 /// Follows the next flow of a client to its end, or all its flows.
 #[derive(Debug)]

@@ -1,8 +1,7 @@
 //! Formats a packet as one line.
 
+use portolan_api::{TraceHop, TraceSide, TraceVerdict};
 use portolan_model::Protocol;
-
-use crate::api::{TraceHop, TraceSide, TraceVerdict};
 
 /// Formats a packet for display.
 pub(super) fn line(hop: &TraceHop) -> String {

@@ -10,11 +10,11 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use portolan_config::Config;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 
 use super::election::CommandState;
-use crate::config::Config;
 
 /// The time after which a run has failed.
 const TIME_LIMIT: Duration = Duration::from_secs(30);

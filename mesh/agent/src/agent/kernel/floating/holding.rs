@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use portolan_config::Config;
 use portolan_model::{
     AddressMode, AddressOptions, AddressPart, AddressView, Claim, Fitness, NodeId, Snapshot,
 };
@@ -17,10 +18,7 @@ use super::{
     election::{Election, Situation},
     survey::{may_hold, no_socket},
 };
-use crate::{
-    agent::{now_ms, with_causes},
-    config::Config,
-};
+use crate::agent::{now_ms, with_causes};
 
 /// The time after which the kernel removes an address that the agent has not renewed.
 pub(super) const LEASE: Duration = Duration::from_secs(3);

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use portolan_config::Config;
 use portolan_model::{AddressMode, AddressOptions, MacAddress};
 use portolan_overlay::{Leases, Misfit, Neighbours};
 use serde::{Deserialize, Serialize};
 
 use super::election::QUICK;
-use crate::{agent::with_causes, config::Config};
+use crate::agent::with_causes;
 
 /// The number of probes. Only answers to the second half count, because a node may be giving the address up just now.
 const PROBES: u32 = 6;

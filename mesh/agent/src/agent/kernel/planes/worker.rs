@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use portolan_config::Config;
 use portolan_ebpf::EbpfPlane;
 use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot};
@@ -15,11 +16,8 @@ use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
 use super::{FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, Wishes, log};
-use crate::{
-    agent::kernel::{
-        fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
-    },
-    config::Config,
+use crate::agent::kernel::{
+    fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
 };
 
 /// The interval at which the thread asks whether the node's network has changed.

@@ -12,6 +12,7 @@ use axum::{
     http::StatusCode,
 };
 use futures_util::{StreamExt, future::join_all, stream};
+use portolan_api::{AddAddress, AddressRow};
 use portolan_model::{AddressOptions, MAX_ADDRESSES, Service, ServiceId, Snapshot, parse_floating};
 use tokio::time::timeout;
 
@@ -19,17 +20,14 @@ use super::{
     commands::{Answer, ask},
     refusal::{Body, Refusal},
 };
-use crate::{
-    agent::{
-        kernel::floating::{Survey, answered_by, survey},
-        runner::Command,
-        serve::{
-            questions::{self, Question},
-            views::{Facts, no_candidate},
-        },
-        shared::Shared,
+use crate::agent::{
+    kernel::floating::{Survey, answered_by, survey},
+    runner::Command,
+    serve::{
+        questions::{self, Question},
+        views::{Facts, no_candidate},
     },
-    api::{AddAddress, AddressRow},
+    shared::Shared,
 };
 
 /// The longest wait for one node's answer, and the number of nodes that are asked at once.

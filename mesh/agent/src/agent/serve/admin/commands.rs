@@ -7,21 +7,19 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
+use portolan_api::{
+    AddTask, Applied, Apply, Attach, GossipKey, Keys, Leave, Move, NetworkRow, NodeRow, Remove,
+    Removed, TaskLocator, TaskRow,
+};
 use portolan_gossip::{KeyEntry, KeyId};
 use portolan_model::{NodeState, Snapshot, TaskId, TaskState};
 use tokio::{sync::oneshot, time::timeout};
 
 use super::refusal::{Body, Refusal};
-use crate::{
-    agent::{
-        runner::{Command, Reply},
-        serve::views::Facts,
-        shared::{LeaveRequest, Shared},
-    },
-    api::{
-        AddTask, Applied, Apply, Attach, GossipKey, Keys, Leave, Move, NetworkRow, NodeRow, Remove,
-        Removed, TaskLocator, TaskRow,
-    },
+use crate::agent::{
+    runner::{Command, Reply},
+    serve::views::Facts,
+    shared::{LeaveRequest, Shared},
 };
 
 /// The time that a change has to show in the snapshot. After that the answer is sent anyway, and

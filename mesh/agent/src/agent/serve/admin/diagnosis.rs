@@ -7,24 +7,24 @@ use axum::{
     extract::{Query, State, rejection::QueryRejection},
 };
 use futures_util::future::join_all;
+use portolan_api::{
+    Arrived, Check, ExplainedService, Explanation, NodeService, PeerRow, TraceFrontend,
+};
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{NodeId, ServiceId};
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::refusal::Refusal;
-use crate::{
-    agent::{
-        serve::{
-            path_test,
-            questions::{self, Answer, Question, Reached},
-            record_diff::{self, Table},
-            views::{Facts, Subject},
-        },
-        shared::Shared,
-        sources::join,
+use crate::agent::{
+    serve::{
+        path_test,
+        questions::{self, Answer, Question, Reached},
+        record_diff::{self, Table},
+        views::{Facts, Subject},
     },
-    api::{Arrived, Check, ExplainedService, Explanation, NodeService, PeerRow, TraceFrontend},
+    shared::Shared,
+    sources::join,
 };
 
 #[derive(Deserialize)]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt, stream};
+use portolan_api::{EncryptionReport, SwitchEncryption};
 use portolan_model::{Node, NodeId, Setting, Snapshot, Stage};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -11,17 +12,14 @@ use super::{
     commands::{Answer, ask},
     refusal::{Body, Refusal},
 };
-use crate::{
-    agent::{
-        runner::Command,
-        serve::{
-            encryption_trial::{self, Outcome},
-            questions::{self, Question},
-            views::Facts,
-        },
-        shared::Shared,
+use crate::agent::{
+    runner::Command,
+    serve::{
+        encryption_trial::{self, Outcome},
+        questions::{self, Question},
+        views::Facts,
     },
-    api::{EncryptionReport, SwitchEncryption},
+    shared::Shared,
 };
 
 /// The longest trial. A first handshake may fail, the kernel repeats it after 5 s, and a node may try two endpoints.

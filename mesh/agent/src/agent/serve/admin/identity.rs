@@ -8,19 +8,16 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
+use portolan_api::{
+    IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed, SwitchToIdentities,
+};
 use portolan_identity::{Role, RosterError};
 
 use super::{
     commands::Answer,
     refusal::{Body, Refusal},
 };
-use crate::{
-    agent::{identity::IdentityError, serve::views::Facts, shared::Shared},
-    api::{
-        IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
-        SwitchToIdentities,
-    },
-};
+use crate::agent::{identity::IdentityError, serve::views::Facts, shared::Shared};
 
 pub(super) fn routes() -> Router<Shared> {
     Router::new()

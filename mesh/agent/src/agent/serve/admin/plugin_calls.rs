@@ -14,6 +14,7 @@ use axum::{
     http::StatusCode,
 };
 use portolan_model::{MacAddress, NetworkName, Snapshot, TaskId, claims};
+use portolan_node::{DriverChange, Joined, check_driver_network, state::DriverNetwork};
 use portolan_overlay::{AttachEndpoint, Plug};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -23,7 +24,6 @@ use super::{
     refusal::Refusal,
 };
 use crate::agent::{
-    node::{DriverChange, Joined, check_driver_network, state::DriverNetwork},
     runner::Command,
     serve::plugin_protocol::{self, Call, CallError},
     shared::Shared,

@@ -7,11 +7,12 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
+use portolan_api::ErrorBody;
 use portolan_gossip::KeyError;
 use serde::de::DeserializeOwned;
 
 use super::MAX_BODY;
-use crate::{agent::with_causes, api::ErrorBody};
+use crate::agent::with_causes;
 
 /// An error for the client: a status, and lines that say what is wrong and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]

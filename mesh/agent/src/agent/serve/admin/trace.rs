@@ -6,16 +6,14 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
+use portolan_api::TraceSyntax;
 use serde::Deserialize;
 
 use super::refusal::Refusal;
-use crate::{
-    agent::{
-        serve::trace::{self, Untraceable},
-        shared::Shared,
-        with_causes,
-    },
-    api::TraceSyntax,
+use crate::agent::{
+    serve::trace::{self, Untraceable},
+    shared::Shared,
+    with_causes,
 };
 
 #[derive(Deserialize)]

@@ -7,14 +7,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use portolan_api::{TraceHop, TraceSide, TraceVerdict};
 use portolan_ebpf::{Counter, Program, TaskLocation, TraceEvent, Verdict};
 use portolan_model::{Snapshot, ipv6_of};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::{
-    agent::shared::Shared,
-    api::{TraceHop, TraceSide, TraceVerdict},
-};
+use crate::agent::shared::Shared;
 
 /// The TCP flags and their bits.
 const FLAGS: [(u8, &str); 6] =

@@ -2,10 +2,10 @@
 
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
+use portolan_api::{AddressMove, AddressRow};
 use portolan_model::{AddressMode, AddressOptions, AddressView, Claim, Fitness, NodeId};
 
 use super::Facts;
-use crate::api::{AddressMove, AddressRow};
 
 /// The number of nodes whose problems with one address are listed.
 const LISTED: usize = 3;

@@ -5,15 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
+use portolan_api::{DockerRow, ServiceRow};
+use portolan_config::{Config, DockerChoice};
 use portolan_docker::{EngineLink, EngineState};
 use portolan_model::{NodeId, ServiceId, ServiceView};
 
 use super::Facts;
-use crate::{
-    agent::kernel::docker_vips::VipsStatus,
-    api::{DockerRow, ServiceRow},
-    config::{Config, DockerChoice},
-};
+use crate::agent::kernel::docker_vips::VipsStatus;
 
 /// The number of characters of a network's ID that Docker shows.
 const SHORT_ID: usize = 12;

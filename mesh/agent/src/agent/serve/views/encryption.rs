@@ -2,12 +2,12 @@
 
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
+use portolan_api::{EncryptionReport, TunnelRow};
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{Node, NodeId, Stage};
 use portolan_overlay::TUNNEL_LINK;
 
 use super::{Facts, members::titled};
-use crate::api::{EncryptionReport, TunnelRow};
 
 impl Facts {
     /// Returns the state of encryption, and of the way to each other node.

@@ -2,15 +2,15 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use portolan_api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend};
 use portolan_docker::is_of_swarm;
 use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView, TaskState};
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
 use super::{Facts, planes::DOCKERS};
-use crate::agent::serve::trace::is_asked;
-use crate::{
-    agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats},
-    api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend},
+use crate::agent::{
+    kernel::{docker_vips::VipsStatus, planes::PlanesStats},
+    serve::trace::is_asked,
 };
 
 /// The number of similar names and ports that are suggested.

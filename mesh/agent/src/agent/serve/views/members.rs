@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
+use portolan_api::Arrived;
 use portolan_firewall::Firewall;
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{NodeId, Protocol, Reach};
 
 use super::Facts;
-use crate::{agent::monitor::reach::Lost, api::Arrived};
+use crate::agent::monitor::reach::Lost;
 
 impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use portolan_api::{PlaneRow, PortRow};
 use portolan_model::{PlaneChoice, ServiceId};
 use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
 
 use super::Facts;
-use crate::{
-    agent::kernel::planes::summary,
-    api::{PlaneRow, PortRow},
-};
+use crate::agent::kernel::planes::summary;
 
 /// The name that is shown if Docker serves a port instead of a plane.
 pub(super) const DOCKERS: &str = "docker";

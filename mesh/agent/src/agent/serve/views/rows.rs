@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
+use portolan_api::{NetworkRow, NodeRow, ServiceRow, TaskRow};
 use portolan_gossip::MemberState;
 use portolan_model::{
     EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, PublishMode, ServiceView, Standing, TaskId,
@@ -9,7 +10,6 @@ use portolan_model::{
 };
 
 use super::{Facts, docker::Images, member_word, state_word};
-use crate::api::{NetworkRow, NodeRow, ServiceRow, TaskRow};
 
 impl Facts {
     /// Returns all members, and all nodes that have a record, sorted by name.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use portolan_config::{DockerChoice, LogFormat};
 use portolan_docker::LabelPolicy;
 use portolan_gossip::{Blocked, Member};
 use portolan_model::PlaneChoice;
@@ -12,7 +13,6 @@ use portolan_model::{
 use portolan_plane::{FakePlane, Frontend, FrontendStatus, PlaneKind, PlaneStatus, Planes, Server};
 
 use super::*;
-use crate::config::{DockerChoice, LogFormat};
 
 pub(in crate::agent) fn config() -> Config {
     Config {

@@ -1,5 +1,6 @@
 use std::net::Ipv4Addr;
 
+use portolan_config::Seed;
 use portolan_docker::{
     DesiredState, EngineLink, EngineState, Observed,
     observed::{Engine, Progress, Swarm, SwarmNode, SwarmTask},
@@ -15,7 +16,6 @@ use super::{
     testing::{self, facts, node, task, web},
     *,
 };
-use crate::config::Seed;
 
 /// Returns the facts after a change of some of the node's own records.
 fn facts_with(service: Service, own_task: Task) -> Facts {

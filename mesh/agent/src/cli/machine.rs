@@ -1,0 +1,73 @@
+//! Answers the configuration's questions about the machine.
+
+use std::{fs, io, net::IpAddr, os::unix::fs::PermissionsExt, path::Path};
+
+use portolan_config::Machine;
+use rustix::time::{ClockId, clock_gettime};
+
+/// The machine that this process runs on.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct ThisMachine {
+    /// Waits for a moment until the network may be up. With `None`, a machine without an address is
+    /// an error.
+    pub(super) wait: Option<fn()>,
+}
+
+impl Machine for ThisMachine {
+    fn host_name(&self) -> Option<String> {
+        nix::unistd::gethostname().ok()?.into_string().ok()
+    }
+
+    fn addresses(&self) -> Vec<(String, IpAddr)> {
+        portolan_overlay::outside_addresses().unwrap_or_default()
+    }
+
+    fn awaits_network(&self) -> bool {
+        self.wait.inspect(|wait| wait()).is_some()
+    }
+
+    fn has_just_booted(&self) -> bool {
+        clock_gettime(ClockId::Boottime).tv_sec < 60
+    }
+
+    fn swarm_address(&self, engine: &Path) -> Option<IpAddr> {
+        // The configuration is needed before the agent's runtime exists, so this call has its own.
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build().ok()?;
+        let asked = portolan_docker::swarm_address(engine);
+        runtime.block_on(asked).ok().flatten()
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+
+    fn read(&self, file: &Path) -> io::Result<(String, u32)> {
+        let mode = fs::metadata(file)?.permissions().mode();
+        Ok((fs::read_to_string(file)?, mode))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_config::{DEFAULT_BPF_DIR, DEFAULT_FLOWS, parse_toml, resolve};
+    use portolan_ebpf::OpenOptions;
+
+    use super::*;
+
+    #[test]
+    fn a_key_file_in_utf_16_is_to_be_saved_again() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, b"\xff\xfea\0b\0").unwrap();
+        let text = format!("docker = 'off'\nkey_file = '{}'", file.path().display());
+        let found = resolve([parse_toml(&text, "p.toml")], &ThisMachine::default());
+        assert!(format!("{found:?}").contains("save it as UTF-8"), "{found:?}");
+    }
+
+    /// The configuration does not depend on the fast path, whose build compiles C.
+    #[test]
+    fn the_configuration_has_the_defaults_of_the_fast_path() {
+        let configured = OpenOptions { pins: DEFAULT_BPF_DIR.into(), flows: DEFAULT_FLOWS };
+        assert_eq!(configured, OpenOptions::default());
+    }
+}

@@ -1,0 +1,179 @@
+//! The containers of a Docker engine as tasks of this node. They follow the engine's latest state.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use portolan_api::TaskLocator;
+use portolan_docker::{DesiredState, DesiredTask, Origin, Sandbox, is_of_swarm};
+use portolan_model::{NetworkName, Protocol, Service, TaskId, TaskState};
+
+use super::{
+    AttachState, Finding, Node,
+    state::{DockerTask, LocalTask},
+};
+
+/// The maximum number of ports of a task that are probed until one accepts connections.
+const TRIED: usize = 16;
+
+impl Node {
+    /// Turns this node's containers into tasks.
+    pub(crate) fn follow_containers(&mut self, wanted: &DesiredState) {
+        let snapshot = Arc::clone(&self.snapshot);
+        let gateway = snapshot
+            .networks
+            .get(&NetworkName::ingress())
+            .and_then(|view| view.gateway(&self.identity.id));
+        let mut here = BTreeSet::new();
+        let kept: Vec<DesiredTask> =
+            wanted.unproven.iter().filter_map(|task| self.as_before(task)).collect();
+        let proven = wanted.tasks.iter().filter(|task| kept.iter().all(|kept| kept.id != task.id));
+        for task in proven.chain(&kept) {
+            let service = task.service.as_ref();
+            let networks: Vec<NetworkName> = match service.map(|id| snapshot.services.get(id)) {
+                // The service is not one of ours, or not known yet.
+                Some(None) => continue,
+                Some(Some(view)) if is_intruder(task, &view.service) => {
+                    self.docker_refusals.push(intruder(task, &view.service));
+                    continue;
+                }
+                Some(Some(view)) => view.service.task_networks().collect(),
+                None => task.endpoints.iter().map(|e| e.network.clone()).collect(),
+            };
+            let place = match (&task.place, gateway) {
+                (Sandbox::Netns(path), _) => TaskLocator::Netns(path.clone()),
+                (Sandbox::Pid(pid), _) => TaskLocator::Pid(*pid),
+                (Sandbox::Node, Some(gateway)) => TaskLocator::Address(IpAddr::V4(gateway)),
+                (Sandbox::Node, None) => continue,
+            };
+            here.insert(task.id.clone());
+            self.follow_container(task, place, networks);
+        }
+        let tasks = &mut self.state.tasks;
+        tasks.retain(|id, task| task.docker.is_none() || here.contains(id));
+    }
+
+    /// Returns a container as the task that it has been so far. Returns `None` if it has been no task of a service.
+    fn as_before(&self, task: &DesiredTask) -> Option<DesiredTask> {
+        let before = self.state.tasks.get(&task.id).filter(|before| before.docker.is_some())?;
+        Some(DesiredTask {
+            service: Some(before.service.clone()?),
+            slot: Some(before.slot),
+            weight: Some(before.weight),
+            ..task.clone()
+        })
+    }
+
+    fn follow_container(
+        &mut self,
+        task: &DesiredTask,
+        place: TaskLocator,
+        networks: Vec<NetworkName>,
+    ) {
+        let docker = DockerTask {
+            name: task.name.clone(),
+            started_ms: task.started_ms,
+            given: task.endpoints.clone(),
+            addresses: task.docker.clone(),
+            state: task.state,
+            checked: task.checked,
+            reason: task.reason.clone(),
+        };
+        let slot = self.slot_of(task);
+        if let Some(present) = self.state.tasks.get_mut(&task.id) {
+            let before = present.docker.as_ref().map(|docker| docker.started_ms);
+            let again = present.place != place || before != Some(task.started_ms);
+            if again {
+                present.healthy = None;
+                let reason = "its container was restarted".to_owned();
+                let pending = AttachState::Pending(reason);
+                self.attach.insert(task.id.clone(), pending);
+            }
+            present.place = place;
+            present.recovered = false;
+            present.service.clone_from(&task.service);
+            present.slot = slot;
+            present.weight = task.weight.unwrap_or(1);
+            present.docker = Some(docker);
+            return;
+        }
+        // A new task that drains has no connections to finish.
+        if task.state == TaskState::Draining {
+            return;
+        }
+        let new = LocalTask {
+            service: task.service.clone(),
+            slot,
+            weight: task.weight.unwrap_or(1),
+            networks,
+            docker: Some(docker),
+            ..LocalTask::new(task.id.clone(), place)
+        };
+        self.state.tasks.insert(task.id.clone(), new);
+    }
+
+    /// Returns the slot of a task. Docker assigns no slots to tasks of global services, so the node
+    /// chooses one. If two nodes choose the same at once, the task with the greater ID gets another
+    /// one.
+    fn slot_of(&self, task: &DesiredTask) -> u32 {
+        let (Some(service), None) = (&task.service, task.slot) else {
+            return task.slot.unwrap_or_default();
+        };
+        let present = self.state.tasks.get(&task.id).map(|present| present.slot);
+        let taken = |slot: u32| {
+            let mut others = self.snapshot.tasks_of(service).map(|view| &view.task);
+            others.any(|other| other.slot == slot && other.id < task.id)
+        };
+        match present {
+            Some(slot) if !taken(slot) => slot,
+            _ => self.free_slot(service),
+        }
+    }
+
+    /// Returns the TCP ports of which one must accept connections before the task gets flows. This
+    /// applies only if neither the container has a HEALTHCHECK nor the service a health check. The
+    /// result is empty if the task is known to be ready, or if that cannot be found out.
+    pub fn awaited_ports(&self, task: &LocalTask) -> Vec<u16> {
+        let unchecked = task.docker.as_ref().is_some_and(|docker| !docker.checked);
+        let service = task.service.as_ref();
+        let view = service.and_then(|id| self.snapshot.services.get(id));
+        let Some(view) = view.filter(|_| unchecked && task.healthy != Some(true)) else {
+            return Vec::new();
+        };
+        if view.service.health.is_some() {
+            return Vec::new();
+        }
+        let ports = view.service.ports.iter();
+        let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
+        let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
+        targets.take(TRIED).collect()
+    }
+
+    /// Returns the reason why Docker or the task itself keeps a task of this node out of rotation.
+    pub fn why_waiting(&self, id: &TaskId) -> Option<String> {
+        let task = self.state.tasks.get(id)?;
+        let docker = task.docker.as_ref()?;
+        if let Some(reason) = &docker.reason {
+            return Some(reason.clone());
+        }
+        let ports = self.awaited_ports(task);
+        let first = ports.first()?;
+        Some(match ports.len() {
+            1 => format!("nothing accepts connections on its port {first} yet"),
+            _ => format!("nothing accepts connections on its port {first} or its other ports yet"),
+        })
+    }
+}
+
+/// Returns true if a container's label names a service of the Swarm although the Swarm did not
+/// start the container.
+fn is_intruder(task: &DesiredTask, service: &Service) -> bool {
+    task.origin == Origin::Engine && is_of_swarm(service.spec_version)
+}
+
+fn intruder(task: &DesiredTask, service: &Service) -> Finding {
+    let text = format!(
+        "container {}: its label portolan.service names service {} of the Swarm, but only the Swarm can start tasks of that service; \
+         change the label, or scale the service",
+        task.name, service.name
+    );
+    Finding { service: None, text }
+}

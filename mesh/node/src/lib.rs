@@ -1,0 +1,413 @@
+//! One node's part in the cluster: its declarations, its tasks, its claims, and the records that
+//! follow from them. It is a state machine without clock, disk or socket. The crate's
+//! `clippy.toml` bans these. It uses only the plain types of `portolan_docker` and `portolan_overlay`.
+//!
+//! [`Node::refresh`] updates everything after a change. It does nothing if everything is up to
+//! date.
+
+mod claim;
+mod clone;
+mod containers;
+mod declare;
+mod docker;
+mod encryption;
+mod floating;
+mod follow;
+pub mod origin;
+mod placement;
+mod plugin_networks;
+mod recover;
+mod removal;
+mod repeat;
+mod room;
+pub mod state;
+mod subnets;
+mod tasks;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
+
+use ipnetwork::Ipv4Network;
+use portolan_model::{
+    Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Protocol, Record, Snapshot,
+    Task, TaskId, TaskState,
+};
+
+pub use declare::{DeclareError, PortLimit};
+pub use docker::Finding;
+pub use plugin_networks::{DockerDriverError, DriverChange, Joined, check as check_driver_network};
+pub use tasks::{AttachState, TaskError};
+
+use state::{LocalState, LocalTask};
+
+/// The time that the members known before a restart have to publish their records, in milliseconds.
+const MISSED_MS: u64 = 5_000;
+
+/// The identity of the node.
+#[derive(Debug, Clone)]
+pub struct Identity {
+    /// The id, which is derived from the name.
+    pub id: NodeId,
+    /// The name, which is unique in the cluster.
+    pub name: String,
+    /// The address at which other nodes reach this one.
+    pub underlay: IpAddr,
+    /// The version of the agent.
+    pub version: String,
+}
+
+/// The state machine that this crate describes.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "facts of which each may be so or not")]
+pub struct Node {
+    identity: Identity,
+    catalog: Catalog,
+    state: LocalState,
+    /// True if the node is about to leave.
+    leaving: bool,
+    /// True if other nodes may send this node packets with the clients' own addresses.
+    fast_path: bool,
+    /// True if tasks on this node can have IPv6 addresses.
+    ipv6: bool,
+    /// The private ranges that this node uses outside the overlay.
+    ranges: Vec<Ipv4Network>,
+    /// The private ranges of the hosts to which this node had connections when the agent started.
+    used_ranges: Vec<Ipv4Network>,
+    /// The subnet for the ingress network if the cluster has none yet. With `None` the node chooses
+    /// one.
+    ingress_subnet: Option<Ipv4Network>,
+    /// The number of published ports that this node can serve. `None` means no limit.
+    port_limit: Option<PortLimit>,
+    /// The number of records of one node that this node can hold.
+    max_records: u32,
+    /// The first published ports at which clients cannot connect to this node.
+    unserved: Vec<(Protocol, u16)>,
+    own_end: encryption::OwnEnd,
+    zone: Option<String>,
+    /// The time of the first gossip exchange, in Unix milliseconds.
+    synced_ms: Option<u64>,
+    /// True once the catalog is complete, so that a missing record means a removed one.
+    settled: bool,
+    /// The state of each task's attachment.
+    attach: BTreeMap<TaskId, AttachState>,
+    /// The last address assigned on each network. An address that was just released is not reused
+    /// at once, because other nodes may not have heard of its release yet.
+    given: BTreeMap<NetworkName, Ipv4Addr>,
+    /// The last state of the Docker engine, and the parts of it that this node cannot provide.
+    docker: Option<Arc<portolan_docker::EngineState>>,
+    docker_refusals: Vec<Finding>,
+    snapshot: Arc<Snapshot>,
+    /// The revision of the catalog from which the snapshot was made.
+    revision: Option<u64>,
+    /// The time of the last call of [`Self::refresh`].
+    refreshed_ms: u64,
+}
+
+impl Node {
+    /// Creates a node that remembers `state` and knows no other node yet.
+    pub fn new(identity: Identity, mut state: LocalState) -> Self {
+        let id = identity.id;
+        repeat::decode_again(&mut state);
+        // The kernel still has the attachments of an earlier agent. If such a task counted as
+        // starting until it is attached again, its connections would end on every node.
+        let remembered = state.tasks.values().filter(|task| !task.endpoints.is_empty());
+        let attach = remembered.map(|task| (task.id.clone(), AttachState::Attached)).collect();
+        Self {
+            identity,
+            catalog: Catalog::new(id),
+            state,
+            leaving: false,
+            fast_path: false,
+            ipv6: false,
+            ranges: Vec::new(),
+            used_ranges: Vec::new(),
+            ingress_subnet: None,
+            port_limit: None,
+            max_records: u32::MAX,
+            unserved: Vec::new(),
+            own_end: encryption::OwnEnd::default(),
+            zone: None,
+            synced_ms: None,
+            settled: false,
+            attach,
+            given: BTreeMap::new(),
+            docker: None,
+            docker_refusals: Vec::new(),
+            snapshot: Arc::new(Snapshot::empty(id)),
+            revision: None,
+            refreshed_ms: 0,
+        }
+    }
+
+    /// Refuses declarations with which the cluster would exceed this limit.
+    #[must_use]
+    pub fn with_port_limit(self, limit: PortLimit) -> Self {
+        Self { port_limit: Some(limit), ..self }
+    }
+
+    /// Publishes the private ranges to which this node has connections.
+    #[must_use]
+    pub fn with_used_ranges(self, used_ranges: Vec<Ipv4Network>) -> Self {
+        Self { used_ranges, ..self }
+    }
+
+    /// Returns the cluster's state as this node knows it.
+    pub fn snapshot(&self) -> &Arc<Snapshot> {
+        &self.snapshot
+    }
+
+    /// Returns the state that must be saved.
+    pub fn state(&self) -> &LocalState {
+        &self.state
+    }
+
+    /// Restores an earlier state after a change that was refused or could not be saved.
+    pub fn restore(&mut self, state: LocalState) {
+        self.state = state;
+    }
+
+    /// Returns the catalog, which collects the records of the other nodes.
+    pub fn catalog(&mut self) -> &mut Catalog {
+        &mut self.catalog
+    }
+
+    /// Notes that gossip has had its first exchange.
+    pub fn set_synced(&mut self, now_ms: u64) {
+        self.synced_ms.get_or_insert(now_ms);
+    }
+
+    /// Returns true if gossip has had its first exchange. From then on this node may replace its
+    /// records on other nodes.
+    pub fn is_synced(&self) -> bool {
+        self.synced_ms.is_some()
+    }
+
+    /// Announces that the node is about to leave.
+    pub fn set_leaving(&mut self) {
+        self.leaving = true;
+    }
+
+    /// Sets whether other nodes may rely on this node's fast path.
+    pub fn set_fast_path(&mut self, fast_path: bool) {
+        self.fast_path = fast_path;
+    }
+
+    /// Sets whether tasks on this node can have IPv6 addresses.
+    pub fn set_ipv6(&mut self, ipv6: bool) {
+        self.ipv6 = ipv6;
+    }
+
+    /// Sets the private ranges that this node uses outside the overlay.
+    pub fn set_ranges(&mut self, ranges: Vec<Ipv4Network>) {
+        self.ranges = ranges;
+    }
+
+    /// Sets the published ports at which clients cannot connect to this node.
+    pub fn set_unserved(&mut self, ports: impl Iterator<Item = (Protocol, u16)>) {
+        self.unserved = ports.take(portolan_model::Node::MAX_UNSERVED).collect();
+    }
+
+    /// Starts or ends the node's drain.
+    pub fn set_draining(&mut self, draining: bool, now_ms: u64) {
+        let since = self.state.draining_since_ms;
+        self.state.draining_since_ms = draining.then(|| since.unwrap_or(now_ms));
+    }
+
+    /// Remembers that a stack file was applied.
+    pub fn note_stack_file(&mut self, path: String, hash: String) {
+        self.state.stack_files.insert(path, hash);
+    }
+
+    /// Stores the result of a health check. Returns true if it differs from the last one.
+    pub fn set_health(&mut self, task: &TaskId, healthy: bool) -> bool {
+        let task = self.state.tasks.get_mut(task);
+        task.is_some_and(|task| task.healthy.replace(healthy) != Some(healthy))
+    }
+
+    /// Updates everything according to the latest input.
+    pub fn refresh(&mut self, now_ms: u64) {
+        self.refreshed_ms = now_ms;
+        self.mind_the_clock(now_ms);
+        self.yield_ingress_while_alone();
+        // A claim changes the snapshot on which the next claim depends. A few rounds settle that.
+        // If two nodes keep contesting each other's claims, the next call continues.
+        for _ in 0..8 {
+            self.rebuild(now_ms);
+            self.settle(now_ms);
+            let before = self.state.clone();
+            self.follow_encryption(now_ms);
+            self.follow_addresses(now_ms);
+            self.follow_placements();
+            self.follow_docker(now_ms);
+            self.follow_declarations(now_ms);
+            self.trust_unchecked();
+            self.expire(now_ms);
+            self.make_room();
+            self.claim(now_ms);
+            if self.state == before {
+                break;
+            }
+        }
+        self.rebuild(now_ms);
+        self.remember_nodes(now_ms);
+    }
+
+    /// Returns the next time at which [`Self::refresh`] has work to do without other input, in Unix
+    /// milliseconds. Skips times up to the last refresh: their work is done, or waits for something
+    /// other than time.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.deadlines()
+            .chain(self.encryption_deadline_ms())
+            .filter(|at| *at > self.refreshed_ms)
+            .min()
+    }
+
+    /// Returns all records that this node publishes.
+    pub fn records(&self, now_ms: u64) -> Vec<Record> {
+        let state = match (self.leaving, self.state.draining_since_ms) {
+            (true, _) => NodeState::Leaving,
+            (false, Some(_)) => NodeState::Draining,
+            (false, None) => NodeState::Up,
+        };
+        let node = Record::Node(portolan_model::Node {
+            name: self.identity.name.clone(),
+            underlay: self.identity.underlay,
+            state,
+            version: self.identity.version.clone(),
+            fast_path: self.fast_path,
+            ipv6: self.ipv6,
+            ranges: self.ranges.clone(),
+            peers: self.used_ranges.clone(),
+            max_records: Some(self.max_records),
+            unserved: self.unserved.clone(),
+            local: self.own_end.local,
+            encryption: Some(self.encryption_record()),
+            zone: self.zone.clone(),
+        });
+        let attaches = self.state.slices.iter().map(|(network, held)| {
+            Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })
+        });
+        let networks = self.state.networks.values().cloned().map(Record::Network);
+        let services = self.state.services.values().cloned().map(Record::Service);
+        let tasks = self.state.tasks.values().filter(|task| !self.drained(task, now_ms));
+        let tasks: Vec<Task> = tasks.map(|task| self.task_record(task)).collect();
+        let joined = self.driver_records(&tasks);
+        let tasks = tasks.into_iter().chain(joined).map(Record::Task);
+        [node]
+            .into_iter()
+            .chain(attaches)
+            .chain(networks)
+            .chain(services)
+            .chain(self.repeats())
+            .chain(self.address_records())
+            .chain(self.state.placements.iter().cloned().map(Record::Placement))
+            .chain(tasks)
+            .collect()
+    }
+
+    /// Marks the catalog as complete once every remembered member has published its records, or
+    /// after [`MISSED_MS`]. The first gossip exchange is not enough: all agents may have been
+    /// restarted at once, and the other node may have known nothing yet.
+    fn settle(&mut self, now_ms: u64) {
+        let Some(synced_ms) = self.synced_ms.filter(|_| !self.settled) else {
+            return;
+        };
+        let here = |name: &String| self.snapshot.nodes.contains_key(&NodeId::of_name(name));
+        let all = self.state.nodes.iter().all(here);
+        if all || now_ms.saturating_sub(synced_ms) >= MISSED_MS {
+            self.settled = true;
+            self.revision = None;
+            self.rebuild(now_ms);
+        }
+    }
+
+    /// Remembers the present and the missing members. A missing member may come back with
+    /// declarations that were removed meanwhile.
+    fn remember_nodes(&mut self, now_ms: u64) {
+        if !self.settled {
+            return;
+        }
+        let nodes = self.snapshot.nodes.values();
+        let names: BTreeSet<String> = nodes.clone().map(|node| node.name.clone()).collect();
+        let here = |name: &String| self.snapshot.nodes.contains_key(&NodeId::of_name(name));
+        let state = &mut self.state;
+        for name in state.nodes.iter().filter(|name| !here(name)) {
+            state.missing.entry(name.clone()).or_insert(now_ms);
+        }
+        if state.missing.keys().any(here) {
+            state.missing.retain(|name, _| !here(name));
+            // The records of a returning node arrive in parts. Publish all removals for their full
+            // time again, so that they meet every part.
+            state.removals.values_mut().for_each(|since| *since = now_ms);
+        }
+        if state.nodes != names {
+            state.nodes = names;
+        }
+        let mut addresses = state.addresses.clone();
+        addresses.retain(|name, _| state.nodes.contains(name) || state.missing.contains_key(name));
+        let others = nodes.filter(|node| node.name != self.identity.name);
+        addresses.extend(others.map(|node| (node.name.clone(), node.underlay)));
+        if state.addresses != addresses {
+            state.addresses = addresses;
+        }
+    }
+
+    fn rebuild(&mut self, now_ms: u64) {
+        let records = self.records(now_ms);
+        self.catalog.set_owner(self.identity.id, true, records);
+        let revision = Some(self.catalog.revision());
+        if self.revision == revision {
+            return;
+        }
+        self.revision = revision;
+        let snapshot = self.catalog.snapshot(self.settled);
+        if *self.snapshot != snapshot {
+            self.snapshot = Arc::new(snapshot);
+        }
+    }
+
+    fn task_record(&self, task: &LocalTask) -> Task {
+        Task {
+            id: task.id.clone(),
+            service: task.service.clone(),
+            slot: task.slot,
+            endpoints: task.endpoints.clone(),
+            state: self.task_state(task),
+            weight: task.weight,
+            docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
+        }
+    }
+
+    fn task_state(&self, task: &LocalTask) -> TaskState {
+        let docker = task.docker.as_ref().map(|docker| docker.state);
+        if task.drain_until_ms.is_some() || docker == Some(TaskState::Draining) {
+            return TaskState::Draining;
+        }
+        if self.attach.get(&task.id) != Some(&AttachState::Attached) {
+            return TaskState::Starting;
+        }
+        if let Some(state @ (TaskState::Starting | TaskState::Unhealthy)) = docker {
+            return state;
+        }
+        if !self.awaited_ports(task).is_empty() {
+            return TaskState::Starting;
+        }
+        match (self.health_check(task), task.healthy) {
+            (None, _) | (_, Some(true)) => TaskState::Healthy,
+            (_, Some(false)) => TaskState::Unhealthy,
+            (_, None) => TaskState::Starting,
+        }
+    }
+
+    /// Returns the health check of a task's service.
+    pub fn health_check(&self, task: &LocalTask) -> Option<&HealthCheck> {
+        let service = self.snapshot.services.get(task.service.as_ref()?)?;
+        service.service.health.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests;
