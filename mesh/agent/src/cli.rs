@@ -5,6 +5,8 @@
 mod addresses;
 mod args;
 mod check;
+mod configuration;
+mod connection;
 mod diagnosis;
 mod encryption;
 mod failure;
@@ -14,6 +16,8 @@ mod keys;
 mod lists;
 mod machine;
 mod node;
+mod options;
+mod output;
 #[cfg(test)]
 mod reference;
 mod requests;
@@ -23,18 +27,14 @@ mod swarm;
 mod table;
 mod trace;
 
-use std::{
-    fs,
-    io::{self, Write},
-    path::Path,
-    process::ExitCode,
-};
+use std::{fs, path::Path, process::ExitCode};
 
 use clap::{CommandFactory, Parser};
 
-use crate::{terminal::printable, whoami};
+use crate::whoami;
 use args::{Cli, Command};
 use failure::Failure;
+use output::{complain, print};
 
 /// Runs the command of the command line. Blocks until it is done.
 pub fn main() -> ExitCode {
@@ -76,22 +76,4 @@ fn manual(dir: &Path) -> Result<(), Failure> {
     let written =
         fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(Cli::command(), dir));
     written.map_err(|error| Failure::failed(format!("{}: {error}", dir.display())))
-}
-
-/// Writes to standard output.
-fn print(text: &str) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    match out.write_all(printable(text).as_bytes()).and_then(|()| out.flush()) {
-        // The reader has closed the pipe, as in `portolan tasks | head`.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        done => done.map_err(|error| Failure::failed(format!("standard output: {error}"))),
-    }
-}
-
-/// Writes lines to standard error. Ignores errors, because they could be reported nowhere else.
-fn complain(lines: &[String]) {
-    let mut err = io::stderr().lock();
-    for line in lines {
-        let _ = writeln!(err, "{}", printable(line));
-    }
 }

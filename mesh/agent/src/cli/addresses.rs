@@ -10,9 +10,9 @@ use portolan_api::{AddAddress, AddressRow};
 use portolan_model::{AddressMode, AddressOptions, parse_floating};
 
 use super::{
-    args::Listing,
     failure::Failure,
-    requests::show,
+    options::Listing,
+    output::show,
     table::{Table, duration, shorten},
 };
 use crate::client::Client;

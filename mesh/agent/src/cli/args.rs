@@ -2,17 +2,18 @@
 
 use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use portolan_api::{TraceClient, TraceFrontend};
-use portolan_config::Flags;
 use portolan_demo::DemoArgs;
 
 use super::{
     addresses::AddressCommand,
+    configuration::Sources,
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
+    options::{Listing, duration},
     swarm::SwarmCommand,
 };
 use crate::whoami::WhoamiArgs;
@@ -168,34 +169,6 @@ pub(crate) struct AgentArgs {
     pub(crate) check_reload: Option<Vec<u16>>,
     #[command(flatten)]
     pub(crate) sources: Sources,
-}
-
-/// The sources of a configuration, except the environment.
-#[derive(Debug, Args)]
-pub(crate) struct Sources {
-    #[arg(
-        long,
-        value_name = "FILE",
-        help = "The configuration file (TOML) [env: PORTOLAN_CONFIG]"
-    )]
-    pub(crate) config: Option<PathBuf>,
-    #[command(flatten)]
-    pub(crate) flags: Flags,
-}
-
-/// The output format.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    #[default]
-    Table,
-    Json,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Listing {
-    /// Print a table, or JSON for scripts
-    #[arg(long, value_enum, default_value_t)]
-    pub(crate) format: Format,
 }
 
 #[derive(Debug, Args)]
@@ -452,12 +425,4 @@ pub(crate) struct TraceArgs {
     pub(crate) all: bool,
     #[command(flatten)]
     pub(crate) listing: Listing,
-}
-
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    match portolan_provider::parse_duration(text) {
-        Ok(0) => Err("the time must be longer than 0; give one such as 30s".to_owned()),
-        Ok(ms) => Ok(Duration::from_millis(ms.into())),
-        Err(error) => Err(error.to_string()),
-    }
 }

@@ -1,15 +1,14 @@
-//! Reads and checks the configuration and stack files. `portolan check` does only that.
+//! Reads and checks stack files. `portolan check` does that, and checks the configuration.
 
-use std::{fmt::Write as _, path::Path};
-
-use portolan_config::{Config, ConfigKey, Layer, parse_env, parse_toml, reason, remedy, resolve};
+use std::{
+    fmt::Write as _,
+    io::{self, Read},
+    path::Path,
+};
 
 use super::{
-    args::{CheckArgs, Sources},
-    failure::Failure,
-    machine::ThisMachine,
-    print,
-    requests::read_stack,
+    args::CheckArgs, configuration::configuration, failure::Failure, machine::ThisMachine,
+    output::print,
 };
 
 /// Checks stack files, and the configuration if one is given or there are no stack files.
@@ -61,43 +60,22 @@ pub(crate) fn stack_file(file: &Path) -> Result<String, Failure> {
     Ok(line)
 }
 
-impl Sources {
-    /// Returns true if there is a configuration file or a flag.
-    pub(crate) fn is_given(&self) -> bool {
-        self.config.is_some() || !self.flags.0.is_empty()
+/// Reads a stack file, or standard input for `-`. Returns its text and its name for messages.
+pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
+    if file == Path::new("-") {
+        let mut text = String::new();
+        let read = io::stdin().read_to_string(&mut text);
+        return read.map(|_| (text, "stdin".to_owned())).map_err(|error| {
+            let remedy = portolan_config::remedy(&error, "give the file's path");
+            Failure::input(format!("stdin: {error}; {remedy}"))
+        });
     }
-}
-
-/// Reads the configuration from the file, the environment and the flags.
-pub(crate) fn configuration(
-    socket: Option<String>,
-    sources: Sources,
-    machine: ThisMachine,
-) -> Result<Config, Failure> {
-    let variables = || {
-        // All our variables have UTF-8 names. Invalid bytes in a value are replaced, and its error
-        // shows them.
-        std::env::vars_os()
-            .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()))
-    };
-    let file = sources.config.or_else(|| {
-        let given = std::env::var_os("PORTOLAN_CONFIG").filter(|file| !file.is_empty());
-        given.map(Into::into)
-    });
-    let file = file.as_deref().map(read_config).transpose()?.unwrap_or_default();
-    let mut flags = sources.flags.0;
-    if let Some(socket) = socket {
-        flags.set_flag(ConfigKey::Socket, socket);
-    }
-    Ok(resolve([file, parse_env(variables()), flags], &machine)?)
-}
-
-fn read_config(file: &Path) -> Result<Layer, Failure> {
-    let shown = file.display().to_string();
-    let text = std::fs::read_to_string(file).map_err(|error| {
-        let reason = reason(&error);
-        let remedy = remedy(&error, "give the path of a TOML file");
-        Failure::input(format!("{shown}: cannot be read: {reason}; {remedy}"))
-    })?;
-    Ok(parse_toml(&text, &shown))
+    let source = file.display().to_string();
+    std::fs::read_to_string(file)
+        .map_err(|error| {
+            let reason = portolan_config::reason(&error);
+            let remedy = portolan_config::remedy(&error, "give the path of a stack file");
+            Failure::input(format!("{source}: cannot be read: {reason}; {remedy}"))
+        })
+        .map(|text| (text, source))
 }

@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use portolan_api::{EncryptionReport, SwitchEncryption};
 
 use super::{
-    args::Listing,
     failure::Failure,
-    requests::show,
+    options::Listing,
+    output::show,
     table::{Paint, Table, duration},
 };
 use crate::client::Client;

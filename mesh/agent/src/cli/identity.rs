@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use portolan_api::{IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities};
 
 use super::{
-    args::Listing,
     failure::Failure,
-    requests::show,
+    options::Listing,
+    output::show,
     table::{Table, shorten},
 };
 use crate::client::Client;

@@ -8,10 +8,9 @@ use portolan_gossip::Keyring;
 use portolan_model::with_causes;
 
 use super::{
-    args::{Format, Listing, duration},
     failure::Failure,
-    print,
-    requests::show,
+    options::{Format, Listing, duration},
+    output::{print, show},
     table,
 };
 use crate::client::Client;

@@ -10,7 +10,7 @@ use std::{
 use portolan_gossip::{Key, Keyring};
 use portolan_model::with_causes;
 
-use super::{failure::Failure, print};
+use super::{failure::Failure, output::print};
 
 /// Creates a key. Writes it to a new file that only its owner can read, or to standard output.
 /// Creates the file's directory if necessary.

@@ -6,13 +6,13 @@ use portolan_api::Leave;
 use portolan_config::{Config, ConfigKey, Flags};
 
 use super::{
-    args::{AgentArgs, LeaveArgs, Sources},
-    check::{configuration, stack_file},
-    complain,
+    args::{AgentArgs, LeaveArgs},
+    check::stack_file,
+    configuration::{Sources, configuration},
+    connection::{client, runtime},
     failure::Failure,
     machine::ThisMachine,
-    print,
-    requests::{client, runtime},
+    output::{complain, print},
 };
 use crate::{
     agent,

@@ -1,51 +1,34 @@
 //! The commands that send a request to the agent and show the answer.
 
-use std::{
-    fmt::Write as _,
-    io::{self, Read},
-    path::Path,
-};
+use std::{fmt::Write as _, path::Path};
 
 use portolan_api::{
     AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
     NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
 };
-use portolan_config::{ConfigKey, DEFAULT_SOCKET};
-use serde::Serialize;
 
 use super::{
     addresses,
     args::{
-        ApplyArgs, Command, Format, KeysArgs, KeysCommand, Listing, LocatorArgs, NetnsArgs,
-        NetworkCommand, NodeCommand, TaskCommand,
+        ApplyArgs, Command, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs, NetworkCommand,
+        NodeCommand, TaskCommand,
     },
+    check::read_stack,
+    connection::{client, runtime},
     diagnosis, encryption,
     failure::Failure,
-    identity, join, keys, lists, print, status, support,
+    identity, join, keys, lists,
+    options::Listing,
+    output::{complain, show},
+    status, support,
     table::Paint,
 };
 use crate::client::Client;
 
 /// Runs a command that asks the agent.
 pub(crate) fn run(socket: Option<String>, command: Command) -> Result<(), Failure> {
-    let client =
-        client(socket).with_warnings(|warning| super::complain(&[format!("warning: {warning}")]));
+    let client = client(socket).with_warnings(|warning| complain(&[format!("warning: {warning}")]));
     runtime()?.block_on(request(&client, command))
-}
-
-/// Returns a client for the socket from the flag, the environment or the default.
-pub(crate) fn client(socket: Option<String>) -> Client {
-    let variable = || std::env::var(ConfigKey::Socket.variable()).ok();
-    let socket = socket.or_else(variable).filter(|socket| !socket.is_empty());
-    Client::new(socket.unwrap_or_else(|| DEFAULT_SOCKET.to_owned()))
-}
-
-/// Returns a runtime with one thread, which is enough for one request.
-pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))
 }
 
 async fn request(client: &Client, command: Command) -> Result<(), Failure> {
@@ -235,24 +218,6 @@ async fn keys(client: &Client, args: KeysArgs) -> Result<(), Failure> {
     show(format, &keys, lists::keys)
 }
 
-/// Prints an answer as the agent gave it (JSON), or as a table.
-pub(super) fn show<T: Serialize>(
-    format: Format,
-    answer: &T,
-    table: impl Fn(&T) -> String,
-) -> Result<(), Failure> {
-    match format {
-        Format::Table => print(&table(answer)),
-        Format::Json => {
-            let mut text = serde_json::to_string_pretty(answer).map_err(|error| {
-                Failure::failed(format!("cannot write the answer as JSON: {error}"))
-            })?;
-            text.push('\n');
-            print(&text)
-        }
-    }
-}
-
 /// Escapes a value for a query (RFC 3986, section 2.1).
 fn escaped(value: &str) -> String {
     let escape = |byte: u8| match byte {
@@ -260,26 +225,6 @@ fn escaped(value: &str) -> String {
         byte => format!("%{byte:02X}"),
     };
     value.bytes().map(escape).collect()
-}
-
-/// Reads a stack file, or standard input for `-`. Returns its text and its name for messages.
-pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
-    if file == Path::new("-") {
-        let mut text = String::new();
-        let read = io::stdin().read_to_string(&mut text);
-        return read.map(|_| (text, "stdin".to_owned())).map_err(|error| {
-            let remedy = portolan_config::remedy(&error, "give the file's path");
-            Failure::input(format!("stdin: {error}; {remedy}"))
-        });
-    }
-    let source = file.display().to_string();
-    std::fs::read_to_string(file)
-        .map_err(|error| {
-            let reason = portolan_config::reason(&error);
-            let remedy = portolan_config::remedy(&error, "give the path of a stack file");
-            Failure::input(format!("{source}: cannot be read: {reason}; {remedy}"))
-        })
-        .map(|text| (text, source))
 }
 
 /// Makes a path absolute, because the agent has another working directory.

@@ -15,7 +15,7 @@ use portolan_api::Joining;
 use portolan_gossip::Keyring;
 use serde_json::Value;
 
-use super::{args::SupportArgs, failure::Failure, print};
+use super::{args::SupportArgs, failure::Failure, output::print};
 use crate::client::Client;
 use redact::Redactor;
 

@@ -10,10 +10,11 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    args::{Format, TraceArgs},
-    complain,
+    args::TraceArgs,
+    connection,
     failure::Failure,
-    print, requests,
+    options::Format,
+    output::{complain, print},
 };
 use crate::client::Client;
 use follow::Follow;
@@ -23,8 +24,8 @@ const LINGER: Duration = Duration::from_millis(300);
 
 /// Prints the packets that the agent reports, until the flow or the time ends.
 pub(crate) fn trace(socket: Option<String>, args: &TraceArgs) -> Result<(), Failure> {
-    let client = requests::client(socket);
-    requests::runtime()?.block_on(listen(&client, args))
+    let client = connection::client(socket);
+    connection::runtime()?.block_on(listen(&client, args))
 }
 
 async fn listen(client: &Client, args: &TraceArgs) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use std::{env, net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{args::duration, failure::Failure};
+use crate::cli::{failure::Failure, options::duration};
 
 /// The socket of Docker's engine, unless it is configured.
 pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";

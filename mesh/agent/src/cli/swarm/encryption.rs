@@ -7,8 +7,8 @@ use portolan_api::{EncryptionReport, SwitchEncryption};
 
 use super::{
     job,
+    lines::say,
     manager::{Manager, Node},
-    say,
     spec::Spec,
 };
 use crate::{

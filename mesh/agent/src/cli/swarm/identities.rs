@@ -3,41 +3,30 @@
 //! The agents start with the key in the secret, so that none of several managers has to found the cluster alone. One
 //! manager then moves them to identities. From then on the secret admits only nodes that the Swarm lists.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use portolan_api::{IdentityList, Signed, SwitchToIdentities};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    POLL,
-    job::{self, NoAnswer},
+    job::{self, NoAnswer, POLL},
+    lines::say,
     manager::{Manager, Node},
-    say,
     spec::Spec,
-    step::Report,
 };
 use crate::client::Client;
 
 /// The time that the agents have to tell a manager their ids in the Swarm.
 const PLACING: Duration = Duration::from_secs(20);
 
-/// Returns true if the agents should have identities and have none. The move is the last step of a first installation, so that
-/// one is unfinished.
-pub(super) fn are_due(spec: &Spec, reports: &BTreeMap<String, Report>) -> bool {
-    spec.wants_identities() && !reports.values().any(|report| report.has_identity)
-}
-
-/// Moves the agents to identities, unless they have them or the installation keeps its shared key.
+/// Moves the agents to identities, through the agent of one manager.
 pub(super) async fn switch(
     manager: &Manager,
     spec: &Spec,
-    (nodes, reports): (&[&Node], &BTreeMap<String, Report>),
+    nodes: &[&Node],
     timeout: Duration,
 ) -> Result<()> {
-    if !are_due(spec, reports) {
-        return Ok(());
-    }
     let Some(founder) = nodes.iter().find(|node| node.is_manager) else {
         say("The agents keep the shared key, because no manager runs one");
         return Ok(());

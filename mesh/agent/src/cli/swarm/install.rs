@@ -11,10 +11,12 @@ use super::{
     args::InstallArgs,
     encryption, identities,
     image::Image,
-    manager::{Manager, Node, Service, names, text},
+    json::text,
+    lines::say,
+    manager::{Manager, Node, Service, names},
     ports,
     preflight::{self, Plan},
-    rollout, say,
+    rollout,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
 };
@@ -37,7 +39,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let mut reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
     let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
     let deployed = Spec(service.spec.clone());
-    if (installed.is_none() || identities::are_due(&deployed, &reports))
+    if (installed.is_none() || identities_are_due(&deployed, &reports))
         && is_whole
         && !args.no_encryption
         && let Some(node) = fit.iter().find(|node| node.is_manager)
@@ -68,13 +70,21 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         names(cut_off)
     );
     say("");
-    identities::switch(&manager, &deployed, (&fit, &reports), args.target.timeout).await?;
+    if identities_are_due(&deployed, &reports) {
+        identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
+    }
     say(&format!(
         "Portolan runs on {} of {}. On a manager, `portolan status` shows more.",
         reports.len(),
         count(nodes.len(), "node")
     ));
     Ok(())
+}
+
+/// Returns true if the agents should have identities and have none. The move is the last step of a first installation, so that
+/// one is unfinished.
+fn identities_are_due(spec: &Spec, reports: &BTreeMap<String, Report>) -> bool {
+    spec.wants_identities() && !reports.values().any(|report| report.has_identity)
 }
 
 /// Creates or updates the service, and returns it as the Swarm has stored it.

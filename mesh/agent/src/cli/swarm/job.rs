@@ -9,11 +9,14 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{
-    POLL, last_line,
-    manager::{Manager, Node, Task, text},
+    json::text,
+    lines::last_line,
+    manager::{Manager, Node, Task},
     spec::{JOB_LABEL, Spec},
 };
 
+/// The time between two questions about something that is awaited.
+pub(super) const POLL: Duration = Duration::from_millis(250);
 /// The beginning of the line in which a step prints its answer.
 pub(super) const ANSWER: &str = "answer: ";
 /// The time after the first task within which Swarm has created all others.

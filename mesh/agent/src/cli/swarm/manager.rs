@@ -11,7 +11,7 @@ use portolan_docker::{Control, EngineError};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{say, spec::SERVICE};
+use super::{json::text, lines::say, spec::SERVICE};
 
 /// The engine of a Swarm's manager.
 #[derive(Debug, Clone)]
@@ -189,16 +189,6 @@ impl Node {
     pub(super) fn say(&self, state: &str) {
         say(&format!("{}   {state}", self.title));
     }
-}
-
-/// Returns the string at a JSON pointer, or an empty one.
-pub(super) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns the array at a JSON pointer, or an empty one.
-pub(super) fn items<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
-    object.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// Returns true if the answer to `/info` is that of a manager.

@@ -7,8 +7,9 @@ use portolan_api::PortRow;
 use serde_json::Value;
 
 use super::{
-    manager::{Manager, Node, Obstacle, items, names, text},
-    printable, say,
+    json::{items, text},
+    lines::{printable, say},
+    manager::{Manager, Node, Obstacle, names},
     step::Report,
 };
 use crate::cli::table::Table;

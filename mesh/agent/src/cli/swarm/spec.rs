@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     image::Image,
-    manager::{items, text},
+    json::{items, text},
 };
 
 const STACK_FILE: &str = include_str!("../../../../../deploy/portolan-stack.yml");

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream};
 use tokio::{io::AsyncWriteExt, process::Command};
 
 use super::{
-    last_line,
+    lines::last_line,
     manager::{Manager, Node},
 };
 

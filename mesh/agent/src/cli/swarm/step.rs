@@ -14,17 +14,21 @@ use tokio::{
 };
 
 use super::{
-    POLL,
     args::{DEFAULT_ENGINE, Step},
     encryption, identities, image,
-    job::ANSWER,
-    manager::{is_manager, text},
+    job::{ANSWER, POLL},
+    json::text,
+    manager::is_manager,
     program,
     spec::{NODE_USR, SERVICE, VOLUME},
 };
 use crate::{
     agent::{self, ClosedPorts},
-    cli::{args::Sources, check::configuration, machine::ThisMachine, print},
+    cli::{
+        configuration::{Sources, configuration},
+        machine::ThisMachine,
+        output::print,
+    },
     client::Client,
 };
 

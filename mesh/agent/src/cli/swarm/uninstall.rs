@@ -13,8 +13,10 @@ use super::{
     credentials,
     image::Image,
     job::{self, NoAnswer},
-    manager::{Manager, Node, Obstacle, items, names, text},
-    preflight, say,
+    json::{items, text},
+    lines::say,
+    manager::{Manager, Node, Obstacle, names},
+    preflight,
     spec::{SECRET, SERVICE, Spec},
     step::Checked,
 };

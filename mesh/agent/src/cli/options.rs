@@ -1,0 +1,28 @@
+//! The options that several commands have.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+/// The output format.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    #[default]
+    Table,
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct Listing {
+    /// Print a table, or JSON for scripts
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: Format,
+}
+
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    match portolan_provider::parse_duration(text) {
+        Ok(0) => Err("the time must be longer than 0; give one such as 30s".to_owned()),
+        Ok(ms) => Ok(Duration::from_millis(ms.into())),
+        Err(error) => Err(error.to_string()),
+    }
+}
