@@ -131,6 +131,29 @@ const IMPURE: &[&str] = &[
     "getrandom",
 ];
 
+/// The crates that do cryptography for the program, and the traits below them. Not `rand_core`: `imbl` has its own, for
+/// the pivots with which it sorts.
+const CRYPTOGRAPHIC: &[&str] = &[
+    "aead",
+    "chacha20",
+    "chacha20poly1305",
+    "cipher",
+    "crypto-common",
+    "curve25519-dalek",
+    "digest",
+    "ed25519-dalek",
+    "getrandom",
+    "hkdf",
+    "hmac",
+    "poly1305",
+    "sha2",
+    "snow",
+    "subtle",
+    "universal-hash",
+    "x25519-dalek",
+    "zeroize",
+];
+
 /// Names that say nothing about a file's contents.
 const NAMELESS: &[&str] = &["common", "util", "utils", "helper", "helpers", "types", "misc"];
 
@@ -178,6 +201,28 @@ fn crates_depend_in_one_direction() -> Result<()> {
                 "{name} does no I/O: why {dependency}?"
             );
         }
+    }
+    Ok(())
+}
+
+/// An advisory then concerns one copy, and one update removes it.
+#[test]
+fn the_program_links_one_version_of_each_cryptographic_crate() -> Result<()> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--locked", "--edges", "normal", "--prefix", "none"])
+        .args(["--package", "portolan-agent"])
+        .current_dir(root())
+        .output()
+        .context("cargo tree")?;
+    ensure!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout)?;
+    for name in CRYPTOGRAPHIC {
+        let lines = tree.lines().filter_map(|line| line.strip_prefix(&format!("{name} v")));
+        let versions: BTreeSet<&str> = lines.filter_map(|rest| rest.split(' ').next()).collect();
+        ensure!(
+            versions.len() == 1,
+            "{name} is linked as {versions:?}; see `cargo tree -i {name}`"
+        );
     }
     Ok(())
 }

@@ -33,5 +33,18 @@ impl Image {
 /// differently.
 pub(super) fn build(image: &Value) -> String {
     let layers: String = items(image, "/RootFS/Layers").iter().map(|it| text(it, "")).collect();
-    format!("{:.16x}", Sha256::digest(layers))
+    Sha256::digest(layers).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The step `check` of one version computes it for the command of another.
+    #[test]
+    fn a_build_is_the_beginning_of_the_sum_of_its_layers() {
+        let image = serde_json::json!({"RootFS": {"Layers": ["a", "bc"]}});
+        // The first example of FIPS 180.
+        assert_eq!(build(&image), "ba7816bf8f01cfea");
+    }
 }

@@ -48,7 +48,7 @@ fn own_checksum(usr: &Path) -> Option<String> {
 }
 
 fn checksum(program: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(program))
+    Sha256::digest(program).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
