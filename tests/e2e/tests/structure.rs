@@ -342,16 +342,50 @@ fn the_agents_modules_depend_in_one_direction() -> Result<()> {
         }
     }
     ensure!(parts.len() > 10, "only {} parts of the daemon found", parts.len());
-    // Remove parts that import none of the others until only circles are left.
-    loop {
-        let names: BTreeSet<String> = parts.keys().cloned().collect();
-        parts.retain(|_, imported| !imported.is_disjoint(&names));
-        if parts.len() == names.len() {
-            break;
-        }
-    }
+    let parts = circles(parts);
     ensure!(parts.is_empty(), "these parts of the daemon import one another: {parts:#?}");
     Ok(())
+}
+
+#[test]
+fn no_files_of_the_command_line_import_one_another() -> Result<()> {
+    let source = root().join("mesh/agent/src");
+    let is_file = |path: &String| source.join(format!("{path}.rs")).exists();
+    let mut files: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for file in rust_files()? {
+        let Ok(name) = file.strip_prefix(&source) else { continue };
+        let name = name.with_extension("").to_string_lossy().into_owned();
+        let module: Vec<&str> = name.split('/').collect();
+        if module[0] != "cli" || module.contains(&"tests") {
+            continue;
+        }
+        let text = std::fs::read_to_string(&file)?;
+        // An item is in the file with the longest path that leads to it.
+        let imported = imports(&module, &text).into_iter().filter_map(|path| {
+            (1..=path.len()).rev().map(|length| path[..length].join("/")).find(is_file)
+        });
+        let children = code(&text).lines().filter_map(|line| {
+            Some(format!("{name}/{}", line.strip_suffix(';')?.split_once("mod ")?.1))
+        });
+        let used = imported.chain(children).filter(|other| *other != name).collect();
+        files.insert(name, used);
+    }
+    ensure!(files.len() > 30, "only {} files of the command line found", files.len());
+    let files = circles(files);
+    ensure!(files.is_empty(), "these files import one another: {files:#?}");
+    Ok(())
+}
+
+/// Returns the modules that lie on circles of imports, or between them.
+fn circles(mut modules: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTreeSet<String>> {
+    loop {
+        let names: BTreeSet<String> = modules.keys().cloned().collect();
+        let used: BTreeSet<String> = modules.values().flatten().cloned().collect();
+        modules.retain(|name, imported| used.contains(name) && !imported.is_disjoint(&names));
+        if modules.len() == names.len() {
+            return modules;
+        }
+    }
 }
 
 #[test]
