@@ -1,13 +1,18 @@
 //! Counts the answers at a published port by task.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
-
-use anyhow::{Result, anyhow, bail, ensure};
-use portolan_testbed::{
-    Asked, Load, LoadOptions, Namespace, Protocol, Report, http_get, udp_exchange, wait_until,
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
-use crate::Cluster;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use portolan_testbed::{
+    Asked, Load, LoadOptions, Namespace, Process, Protocol, Report, binary, http_get, udp_exchange,
+    wait_until,
+};
+
+use crate::{Cluster, PATIENCE};
 
 /// The longest wait for an answer when nothing is broken.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -34,17 +39,7 @@ impl Cluster {
 
     /// Like [`Cluster::ask`], from any namespace.
     pub fn ask_from(&self, from: &Namespace, to: SocketAddr, protocol: Protocol) -> Result<String> {
-        let (client, answer) = match protocol {
-            Protocol::Tcp => {
-                let answer = http_get(from, &to.to_string())?;
-                ensure!(answer.status == 200, "{to}: status {}", answer.status);
-                (answer.client, answer.body)
-            }
-            Protocol::Udp => {
-                let (client, answer) = udp_exchange(from, to, b"who?", ANSWER)?;
-                (client, String::from_utf8(answer)?)
-            }
-        };
+        let (client, answer) = request(from, to, protocol)?;
         if self.keeps_client_addresses(to) {
             check_client_address(client, &answer)
                 .map_err(|error| anyhow!("{to}/{protocol}: {error}"))?;
@@ -81,6 +76,21 @@ impl Cluster {
         })
     }
 
+    /// Waits until a new flow takes the gate of the first node, and its task sees the client's address.
+    pub fn takes_gate(&self, to: SocketAddr, protocol: Protocol) -> Result<()> {
+        wait_until(PATIENCE, format!("{to}/{protocol} is reached through the gate"), || {
+            let before = self.counter(0, "gate_flow")?;
+            let [client, seen] = addresses_seen(&self.client, to, protocol)?;
+            ensure!(client == seen, "the task saw {seen}");
+            Ok((self.counter(0, "gate_flow")? > before).then_some(()))
+        })
+    }
+
+    /// Returns a packet counter of a node's fast path.
+    pub fn counter(&self, node: usize, reason: &str) -> Result<u64> {
+        Ok(self.fast_path_counters(node)?.get(reason).copied().unwrap_or(0))
+    }
+
     /// Starts a load from the client. A request also fails if the task should see the client's own address and saw
     /// another one.
     pub fn load(&self, to: SocketAddr, options: LoadOptions) -> Result<Load> {
@@ -95,6 +105,45 @@ impl Cluster {
             options
         };
         Load::start(&self.client, &format!("{to}{path}"), options)
+    }
+}
+
+/// Starts `portolan whoami` on a port of every address, TCP and UDP. It answers with this label.
+pub fn whoami_server(inside: &Namespace, label: &str, port: u16) -> Result<Process> {
+    let (mut command, number) = (inside.command(binary()?), port.to_string());
+    command.args(["whoami", "--name", label, "--http", &number, "--udp", &number]);
+    inside.spawn(&mut command)?.listening(port)?.bound(Protocol::Udp, port)
+}
+
+/// Asks `portolan whoami`, and returns the client's own address and the one that the task saw.
+pub fn addresses_seen(from: &Namespace, to: SocketAddr, protocol: Protocol) -> Result<[IpAddr; 2]> {
+    Ok(sockets_seen(from, to, protocol)?.map(|socket| socket.ip().to_canonical()))
+}
+
+/// Like [`addresses_seen`], with the ports.
+pub fn sockets_seen(
+    from: &Namespace,
+    to: SocketAddr,
+    protocol: Protocol,
+) -> Result<[SocketAddr; 2]> {
+    let (client, answer) = request(from, to, protocol)?;
+    let seen = answer.lines().find_map(|line| line.strip_prefix(CLIENT));
+    let seen: SocketAddr = seen.with_context(|| format!("no client in: {answer}"))?.parse()?;
+    Ok([client, seen])
+}
+
+/// Sends one request, and returns the client's address and the answer.
+fn request(from: &Namespace, to: SocketAddr, protocol: Protocol) -> Result<(SocketAddr, String)> {
+    match protocol {
+        Protocol::Tcp => {
+            let answer = http_get(from, &to.to_string())?;
+            ensure!(answer.status == 200, "{to}: status {}", answer.status);
+            Ok((answer.client, answer.body))
+        }
+        Protocol::Udp => {
+            let (client, answer) = udp_exchange(from, to, b"who?", ANSWER)?;
+            Ok((client, String::from_utf8(answer)?))
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod docker;
 mod machine;
+mod wait;
 
 use std::{
     collections::BTreeMap,
@@ -14,14 +15,15 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use portolan_testbed::{
-    Lab, Namespace, Node, Output, Process, Protocol, Signal, binary, http_get, wait_until,
+    Lab, Namespace, Node, Output, Process, Signal, binary, http_get, wait_until,
 };
 use serde_json::Value;
 
-use crate::Plane;
+use crate::{Plane, answers::whoami_server};
 use machine::{Machine, machines};
 
 pub use machine::Machines;
+pub use wait::rows;
 
 /// The deadline for things that must happen but may take a while.
 pub const PATIENCE: Duration = Duration::from_mins(1);
@@ -159,6 +161,29 @@ impl Cluster {
         }
         cluster.wait_ready()?;
         Ok(cluster)
+    }
+
+    /// Starts a cluster, and applies a stack file on n1.
+    pub fn with_stack(prefix: &str, options: Options, stack: &str) -> Result<Self> {
+        let cluster = Self::start(prefix, options)?;
+        cluster.apply(0, stack)?;
+        Ok(cluster)
+    }
+
+    /// Like [`Cluster::with_stack`]. Also starts a task of the service `web` on each of these nodes, and waits until
+    /// all nodes serve them. The task on n1 has the label `a1`, and so on.
+    pub fn with_web<const N: usize>(
+        prefix: &str,
+        options: Options,
+        stack: &str,
+        nodes: [usize; N],
+    ) -> Result<(Self, [Task; N])> {
+        let mut cluster = Self::with_stack(prefix, options, stack)?;
+        let tasks =
+            nodes.iter().map(|node| cluster.whoami(&format!("a{}", node + 1), *node, "web"));
+        let tasks = tasks.collect::<Result<Vec<_>>>()?;
+        cluster.wait_served("web", N)?;
+        Ok((cluster, tasks.try_into().ok().context("not one task for each node")?))
     }
 
     /// Creates the machines of a cluster without starting agents.
@@ -412,10 +437,7 @@ impl Cluster {
     /// Creates a task that runs `portolan whoami` on port 80, TCP and UDP.
     pub fn whoami(&mut self, label: &str, node: usize, service: &str) -> Result<Task> {
         let netns = self.lab.task(label)?;
-        let mut command = netns.command(binary()?);
-        command.args(["whoami", "--name", label, "--http", "80", "--udp", "80"]);
-        let program = netns.spawn(&mut command)?;
-        let program = program.listening(80)?.bound(Protocol::Udp, 80)?;
+        let program = whoami_server(&netns, label, 80)?;
         let task = self.add_task(netns, node, service)?;
         Ok(Task { program: Some(program), ..task })
     }
@@ -428,110 +450,6 @@ impl Cluster {
             rows.all(|row| row["id"] != *task.id)
         })?;
         task.remove()
-    }
-
-    /// Waits until every agent is ready and all are members.
-    pub fn wait_ready(&self) -> Result<()> {
-        for node in 0..self.len() {
-            if self.members[node].agent.is_some() {
-                self.wait_node_ready(node)?;
-            }
-        }
-        let running = self.members.iter().filter(|m| m.agent.is_some()).count();
-        for node in (0..self.len()).filter(|i| self.members[*i].agent.is_some()) {
-            self.wait_for(node, "all members", &["nodes"], |rows| {
-                let alive = rows.as_array().into_iter().flatten();
-                alive.filter(|row| row["membership"] == "alive" && row["state"] != "").count()
-                    == running
-            })?;
-        }
-        Ok(())
-    }
-
-    /// Waits until a node's agent is ready.
-    pub fn wait_node_ready(&self, node: usize) -> Result<()> {
-        let awaited = self.wait_for(node, "readiness", &["status"], |status| {
-            status["waiting_for"].as_array().is_some_and(Vec::is_empty)
-        });
-        let log = || self.members[node].agent.as_ref().map(Process::log_tail).unwrap_or_default();
-        awaited.with_context(log)?;
-        Ok(())
-    }
-
-    /// Waits until `right` accepts the JSON output of `portolan ARGS` on a node. Returns that output.
-    pub fn wait_for(
-        &self,
-        node: usize,
-        what: &str,
-        args: &[&str],
-        right: impl Fn(&Value) -> bool,
-    ) -> Result<Value> {
-        self.wait_within(PATIENCE, node, what, args, right)
-    }
-
-    /// Like [`Cluster::wait_for`], with another deadline.
-    pub fn wait_within(
-        &self,
-        within: Duration,
-        node: usize,
-        what: &str,
-        args: &[&str],
-        right: impl Fn(&Value) -> bool,
-    ) -> Result<Value> {
-        let mut last = Value::Null;
-        let found = wait_until(within, format!("n{}: {what}", node + 1), || {
-            last = match self.json(node, args) {
-                Ok(value) => value,
-                // The agent may not run yet.
-                Err(error) => Value::String(format!("{error:#}")),
-            };
-            Ok(right(&last).then(|| last.clone()))
-        });
-        found.with_context(|| format!("last seen: {last:#}"))
-    }
-
-    /// Waits until a node sees this many healthy tasks of a service, and its published ports lead to them.
-    pub fn wait_healthy(&self, node: usize, service: &str, count: usize) -> Result<()> {
-        let what = format!("{count} healthy tasks of {service}");
-        let rows = self.wait_for(node, &what, &["services"], |rows| {
-            let mut rows = rows.as_array().into_iter().flatten();
-            rows.any(|row| row["name"] == service && row["healthy"] == count)
-        })?;
-        // In host mode, or if another process holds the port, a node's port does not lead to all tasks.
-        let mut named = rows.as_array().into_iter().flatten();
-        let row = named.find(|row| row["name"] == service).context("no such service")?;
-        let ports = row["ports"].as_array().into_iter().flatten();
-        if ports.filter_map(Value::as_str).any(|port| port.ends_with("(host)")) {
-            return Ok(());
-        }
-        let what = format!("the ports of {service} lead to {count} tasks");
-        self.wait_for(node, &what, &["status"], |status| {
-            let rows = status["ports"].as_array().into_iter().flatten();
-            let mut rows = rows.filter(|row| row["service"] == service && is_published(row));
-            rows.all(|row| row["active"] == count || row["problem"].is_string())
-        })?;
-        Ok(())
-    }
-
-    /// Waits until every running node sees this many healthy tasks of a service.
-    pub fn wait_healthy_everywhere(&self, service: &str, count: usize) -> Result<()> {
-        let running = (0..self.len()).filter(|i| self.members[*i].agent.is_some());
-        running.into_iter().try_for_each(|node| self.wait_healthy(node, service, count))
-    }
-
-    /// Like [`Cluster::wait_healthy_everywhere`]. Also waits until the fast path, on nodes that have it, serves all
-    /// published ports of the service that lead to a task.
-    pub fn wait_served(&self, service: &str, count: usize) -> Result<()> {
-        self.wait_healthy_everywhere(service, count)?;
-        let running = (0..self.len()).filter(|i| self.members[*i].agent.is_some());
-        for node in running.filter(|node| self.plane(*node) == Plane::Ebpf) {
-            let what = format!("the fast path carries {service}");
-            self.wait_for(node, &what, &["status"], |status| {
-                let mut rows = status["ports"].as_array().into_iter().flatten();
-                rows.all(|row| row["service"] != service || is_carried(row))
-            })?;
-        }
-        Ok(())
     }
 
     /// Returns the number of packets that a node's VXLAN link has received. The programs of the fast path take others out
@@ -576,19 +494,6 @@ impl Cluster {
         let status = self.json(node, &["status"])?;
         Ok(status["table_hash"].as_str().context("no table hash")?.to_owned())
     }
-}
-
-/// Returns true if a row of `status` describes a published port, not a VIP.
-fn is_published(row: &Value) -> bool {
-    let at = row["frontend"].as_str().unwrap_or_default();
-    at.starts_with("*:") || at.starts_with("10.77.")
-}
-
-/// Returns true if the fast path serves the port in a row of `status`, or does not have to. It does not have to serve
-/// VIPs, ports without an active task, and ports with a problem, such as one that another process holds.
-fn is_carried(row: &Value) -> bool {
-    let relayed = row["active"] == 0 || row["problem"].is_string() || !is_published(row);
-    row["plane"] == "ebpf" || relayed
 }
 
 fn text(path: &Path) -> String {

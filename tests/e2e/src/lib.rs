@@ -1,9 +1,9 @@
 //! Clusters of real agents on one machine, for the end-to-end tests. Each agent is the built binary in a network
 //! namespace, controlled through its command line.
 //!
-//! [`Cluster`] creates the machines. [`answers`] counts which task answers at a published port. [`stream`] holds and
-//! watches single connections. [`on_both_planes!`] turns a function into a test for each plane. [`Shared`] runs checks
-//! with Docker on a common cluster.
+//! [`Cluster`] creates the machines. [`links`] gives them bridges and further links. [`answers`] counts which task
+//! answers at a published port. [`stream`] holds and watches single connections. [`on_both_planes!`] turns a function
+//! into a test for each plane. [`Shared`] runs checks with Docker on a common cluster.
 
 #![expect(
     clippy::indexing_slicing,
@@ -16,11 +16,12 @@ pub mod floating;
 pub mod installation;
 pub mod internet;
 mod kernel;
+pub mod links;
 mod plane;
 mod shared;
 pub mod stream;
 
-pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task};
+pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task, rows};
 pub use kernel::{Bpf, kernel};
 pub use plane::Plane;
 pub use shared::Shared;

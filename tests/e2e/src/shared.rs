@@ -57,7 +57,9 @@ impl<Start: Fn() -> Result<Cluster>> Shared<Start> {
                 // Print the error now, because the test may be killed before its end.
                 tell(&format!("{name}: FAILED after {took:.1} s: {error:#}\n"));
                 self.failed.push(name);
-                self.cluster = None;
+                if let Some(cluster) = self.cluster.take() {
+                    tell(&cluster.docker_state());
+                }
             }
         }
         self

@@ -2,21 +2,24 @@
 
 use std::{
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::{Receiver, RecvTimeoutError, channel},
     },
-    thread::{Builder, JoinHandle, park_timeout},
+    thread::{self, Builder, JoinHandle, park_timeout},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
 use portolan_testbed::{Namespace, Process, wait_until};
+use socket2::{Domain, Socket, Type};
+
+use crate::PATIENCE;
 
 /// The longest wait for a read when nothing is broken.
-const READ: Duration = Duration::from_secs(5);
+pub const READ: Duration = Duration::from_secs(5);
 /// The interval in which a paced stream sends.
 const PACE: Duration = Duration::from_millis(10);
 
@@ -68,6 +71,72 @@ pub fn both_ends(
     task.set_read_timeout(Some(READ))?;
     task.set_nodelay(true)?;
     Ok((client, task))
+}
+
+/// Connects from a port; 0 is any.
+pub fn tcp_from(inside: &Namespace, port: u16, to: SocketAddr) -> Result<TcpStream> {
+    let socket = bound(inside, Type::STREAM, to, port)?;
+    socket.connect_timeout(&to.into(), READ).with_context(|| format!("connect {to}"))?;
+    Ok(socket.into())
+}
+
+/// Connects a UDP socket from a port; 0 is any.
+pub fn udp_from(inside: &Namespace, port: u16, to: SocketAddr) -> Result<UdpSocket> {
+    let socket = bound(inside, Type::DGRAM, to, port)?;
+    socket.connect(&to.into())?;
+    Ok(socket.into())
+}
+
+/// Returns all TCP and UDP data that arrives at a port, over IPv4 and IPv6, until the test's process ends.
+pub fn echo_servers(inside: &Namespace, port: u16) -> Result<()> {
+    let listener = listen_v6(inside, port)?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || std::io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    let socket = inside.enter(|| Ok(UdpSocket::bind(("::", port))?))?;
+    thread::spawn(move || {
+        let mut data = vec![0; 65_536];
+        while let Ok((length, from)) = socket.recv_from(&mut data) {
+            drop(socket.send_to(data.split_at(length).0, from));
+        }
+    });
+    Ok(())
+}
+
+/// Sends this many bytes to an echo server, and reads them back.
+pub fn echoes(mut stream: &TcpStream, size: usize) -> Result<()> {
+    let (data, mut answer) = (vec![7; size], vec![0; size]);
+    thread::scope(|scope| {
+        scope.spawn(|| { stream }.write_all(&data));
+        let read = { stream }.read_exact(&mut answer);
+        // Let the writer end too.
+        read.inspect_err(|_| drop(stream.shutdown(std::net::Shutdown::Both)))
+    })?;
+    stream.flush()?;
+    ensure!(answer == data, "the data has changed");
+    Ok(())
+}
+
+/// Sends a datagram of this size to an echo server, and reads it back. Either end loses one for each narrow place, before it knows the path.
+pub fn datagram_echoes(socket: &UdpSocket, size: usize) -> Result<()> {
+    let (data, mut answer) = (vec![7; size], vec![0; 65_536]);
+    socket.set_read_timeout(Some(Duration::from_millis(300)))?;
+    wait_until(PATIENCE, format!("{size} bytes come back from {}", socket.peer_addr()?), || {
+        socket.send(&data)?;
+        Ok((socket.recv(&mut answer)? == size).then_some(()))
+    })
+}
+
+/// Opens a socket on all addresses of the IP version of `like`. Other sockets may have the same port.
+fn bound(inside: &Namespace, kind: Type, like: SocketAddr, port: u16) -> Result<Socket> {
+    let socket = inside.enter(|| Ok(Socket::new(Domain::for_address(like), kind, None)?))?;
+    let any: IpAddr = if like.is_ipv4() { [0; 4].into() } else { [0_u16; 8].into() };
+    socket.set_reuse_address(true)?;
+    socket.set_read_timeout(Some(READ))?;
+    socket.bind(&SocketAddr::new(any, port).into())?;
+    Ok(socket)
 }
 
 /// A connection to an echo server that sends a number every 10 ms and waits for its return.

@@ -137,6 +137,16 @@ impl Load {
         state.records.iter().filter(|r| r.outcome.is_ok()).count()
     }
 
+    /// Waits until the load has had this many further answers.
+    ///
+    /// # Errors
+    /// Fails if that takes longer than `within`.
+    pub fn wait_answers(&self, more: usize, within: Duration) -> Result<()> {
+        let enough = self.answers() + more;
+        let what = format!("{more} answers more");
+        crate::wait_until(within, what, || Ok((self.answers() >= enough).then_some(())))
+    }
+
     /// Stops, waits for the requests in progress, and returns the results.
     ///
     /// # Errors

@@ -98,6 +98,23 @@ impl Cluster {
         printed.with_context(|| format!("n{}: docker {line}", node + 1))
     }
 
+    /// Returns the containers and tasks that the engines and the agents list, for the message of a failure. It shows
+    /// whether an agent lags behind its engine, or an engine behind its Swarm.
+    pub fn docker_state(&self) -> String {
+        let shown = |output: Result<Output>| match output {
+            Ok(output) => output.stdout + &output.stderr,
+            Err(error) => format!("{error:#}\n"),
+        };
+        let of_node = |node: usize| {
+            let containers = shown(self.try_docker(node, "ps -a"));
+            let tasks = shown(self.try_cli(node, &["tasks"]));
+            format!("n{}:\n{containers}{tasks}", node + 1)
+        };
+        let services = shown(self.try_docker(0, "service ls -q")).replace('\n', " ");
+        let swarm = shown(self.try_docker(0, &format!("service ps {services}")));
+        format!("the Swarm:\n{swarm}{}", (0..self.len()).map(of_node).collect::<String>())
+    }
+
     /// Like [`Cluster::docker`], with any exit status.
     pub fn try_docker(&self, node: usize, line: &str) -> Result<Output> {
         self.engine(node)?.docker_output(&words(line))

@@ -26,11 +26,6 @@ fn wait_admitted(cluster: &Cluster, node: usize, expected: &str) -> Result<()> {
     cluster.wait_for(node, expected, &["identity"], right).map(drop)
 }
 
-fn wait_problem(cluster: &Cluster, node: usize, words: &str) -> Result<()> {
-    let has_it = |status: &Value| status["problems"].to_string().contains(words);
-    cluster.wait_for(node, words, &["status"], has_it).map(drop)
-}
-
 /// Waits until all nodes are members. An error shows the log of n3.
 fn wait_joined(cluster: &mut Cluster) -> Result<()> {
     let joined = cluster.wait_ready();
@@ -62,13 +57,13 @@ fn swarm(prefix: &str) -> Result<Cluster> {
 fn a_swarm_admits_and_removes_its_nodes() -> Result<()> {
     let mut cluster = swarm("pl-id")?;
     reinstall(&mut cluster, 2)?;
-    wait_problem(&cluster, 2, "`portolan node remove n3 --reinstalled`")?;
+    cluster.wait_problem(2, "`portolan node remove n3 --reinstalled`")?;
     cluster.cli(0, &["node", "remove", "n3", "--reinstalled"])?;
     wait_joined(&mut cluster)?;
 
     cluster.docker(0, "node rm --force n3")?;
     wait_admitted(&cluster, 1, "n1* n2")?;
-    wait_problem(&cluster, 2, "this node was removed")?;
+    cluster.wait_problem(2, "this node was removed")?;
 
     // The machine joins the Swarm again, and so has another id.
     cluster.docker(2, "swarm leave --force")?;
@@ -93,7 +88,7 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     cluster.engine_mut(1)?.stop()?;
     cluster.kill_agent(0)?;
     cluster.start_agent(0)?;
-    wait_problem(&cluster, 0, "leader")?;
+    cluster.wait_problem(0, "leader")?;
     wait_admitted(&cluster, 0, "n1* n2* n3")?;
     cluster.engine_mut(1)?.start_again()?;
     wait_until(PATIENCE, "the demotion", || cluster.docker(1, "node demote n1").map(Some))?;
@@ -102,6 +97,6 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     // The Swarm still lists a node that the operator has removed, but that does not bring it back.
     cluster.cli(1, &["node", "remove", "n3"])?;
     reinstall(&mut cluster, 2)?;
-    wait_problem(&cluster, 2, "this node of the Swarm was removed")?;
+    cluster.wait_problem(2, "this node of the Swarm was removed")?;
     wait_admitted(&cluster, 0, "n1 n2*")
 }

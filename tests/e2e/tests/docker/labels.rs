@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, Plane, answers::refused};
 use portolan_testbed::output_within;
 
@@ -40,8 +40,8 @@ fn neither_images_nor_forged_labels_take_the_traffic_of_services() -> Result<()>
     let run = format!("run -d --name forged {} web:green", forged.concat());
     cluster.docker(1, &run)?;
     // The agent has read a container's labels when it reports a problem with them.
-    complains(&cluster, 1, "container guest: labels of its image are ignored")?;
-    complains(&cluster, 1, "container forged: it has the labels of a Swarm task")?;
+    cluster.wait_problem(1, "container guest: labels of its image are ignored")?;
+    cluster.wait_problem(1, "container forged: it has the labels of a Swarm task")?;
     for (service, port) in [("web", 8080), ("shop_web", 8090)] {
         cluster.wait_served(service, 1)?;
         for node in 0..2 {
@@ -62,7 +62,7 @@ fn neither_images_nor_forged_labels_take_the_traffic_of_services() -> Result<()>
     let said = cluster.apply(0, "services:\n  shop_web:\n    ports: ['8095:80']\n")?;
     let counts = "service shop_web: this file now overrides the labels of its containers";
     ensure!(said.contains(counts), "{said}");
-    complains(&cluster, 1, "of container guest count")?;
+    cluster.wait_problem(1, "of container guest count")?;
     answered::by_all_nodes(&cluster, 8095, 1)?;
     refused(&cluster.client, cluster.node(1).at(9090))
 }
@@ -79,7 +79,7 @@ fn no_label_publishes_a_port_where_labels_are_off() -> Result<()> {
     let labels = "--label portolan.service=web --label portolan.publish=8080:80";
     cluster.docker(0, &format!("run -d --name web {labels} web:blue"))?;
     // The agent has read the container's labels when it reports a problem with them.
-    complains(&cluster, 0, "container web: its labels are ignored, because labels are off")?;
+    cluster.wait_problem(0, "container web: its labels are ignored, because labels are off")?;
     refused(&cluster.client, cluster.node(0).at(8080))?;
 
     cluster.kill_agent(0)?;
@@ -125,12 +125,4 @@ fn a_container_keeps_its_labels_when_its_image_is_built_again() -> Result<()> {
     let status = cluster.cli(0, &["status"])?;
     ensure!(status.contains("No problems"), "{status}");
     answered::by_all_nodes(&cluster, 8080, 1)
-}
-
-/// Waits until `portolan status` on a node shows a problem with these words.
-fn complains(cluster: &Cluster, node: usize, words: &str) -> Result<()> {
-    let told = cluster.wait_for(node, words, &["status"], |status| {
-        status["problems"].to_string().contains(words)
-    });
-    told.map(drop).context("nothing is said of the container")
 }

@@ -42,9 +42,7 @@ fn a_locked_manager_serves_again_once_it_is_unlocked() -> Result<()> {
     let engine = cluster.engine_mut(0)?;
     engine.stop()?;
     engine.start_again()?;
-    cluster.wait_for(0, "the lock", &["status"], |status| {
-        status["problems"].to_string().contains("swarm unlock")
-    })?;
+    cluster.wait_problem(0, "swarm unlock")?;
     let none = |rows: &Value| rows.as_array().is_some_and(Vec::is_empty);
     cluster.wait_for(0, "no task", &["tasks"], none)?;
     let services = cluster.json(0, &["services"])?;

@@ -11,16 +11,17 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, Plane, Task,
     answers::{by_task, each, failed_only_between},
-    kernel, on_both_planes,
+    kernel, on_both_planes, rows,
 };
 use portolan_testbed::{Load, LoadOptions, Protocol, wait_until};
-use serde_json::Value;
 
 const STACK: &str = "
 services:
   web:
     ports: ['8080:80']
 ";
+/// The time limit for the next answers to a load.
+const ANSWERED: Duration = Duration::from_secs(10);
 
 /// The longest time for an answer when nothing fails, on two cores that also do other work.
 const FULL_SPEED: Duration = Duration::from_millis(900);
@@ -34,18 +35,6 @@ const fn longest_wait(plane: Plane) -> Duration {
     }
 }
 
-/// Waits until a load has had this many further answers.
-fn answered(load: &Load, more: usize) -> Result<()> {
-    let enough = load.answers() + more;
-    wait_until(Duration::from_secs(10), format!("{more} answers more"), || {
-        Ok((load.answers() >= enough).then_some(()))
-    })
-}
-
-fn rows(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
 on_both_planes! {
     a_task_that_is_killed_takes_only_its_own_connections_along,
     a_task_whose_namespace_vanishes_takes_only_its_own_connections_along,
@@ -56,18 +45,17 @@ on_both_planes! {
 }
 
 fn a_task_that_is_killed_takes_only_its_own_connections_along(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("kill", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("kill", Options::nodes(3).plane(plane), STACK)?;
     let _stays = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
     let mut killed = cluster.whoami("a3", 2, "web")?;
     cluster.wait_served("web", 3)?;
     let load = cluster.load(cluster.node(0).at(8080), LoadOptions::workers(4))?;
-    answered(&load, 100)?;
+    load.wait_answers(100, ANSWERED)?;
     // Kill only the task's program. The namespace remains and refuses connections.
     let before = load.elapsed();
     killed.program.as_mut().context("no program")?.kill()?;
     let after = load.elapsed();
-    answered(&load, 200)?;
+    load.wait_answers(200, ANSWERED)?;
     let report = load.stop()?;
     ensure!(by_task(&report).contains_key("a3"), "it never answered: {report}");
     failed_only_between(&report, before, after)?;
@@ -79,18 +67,17 @@ fn a_task_that_is_killed_takes_only_its_own_connections_along(plane: Plane) -> R
 fn a_task_whose_namespace_vanishes_takes_only_its_own_connections_along(
     plane: Plane,
 ) -> Result<()> {
-    let mut cluster = Cluster::start("vanish", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("vanish", Options::nodes(3).plane(plane), STACK)?;
     let _stays = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
     let vanishes = cluster.whoami("a3", 2, "web")?;
     cluster.wait_served("web", 3)?;
     let load = cluster.load(cluster.node(0).at(8080), LoadOptions::workers(4))?;
-    answered(&load, 100)?;
+    load.wait_answers(100, ANSWERED)?;
     let before = load.elapsed();
     vanishes.remove()?;
     let after = load.elapsed();
     cluster.wait_served("web", 2)?;
-    answered(&load, 50)?;
+    load.wait_answers(50, ANSWERED)?;
     let report = load.stop()?;
     ensure!(by_task(&report).contains_key("a3"), "it never answered: {report}");
     failed_only_between(&report, before, after)?;
@@ -105,8 +92,7 @@ fn a_task_whose_namespace_vanishes_takes_only_its_own_connections_along(
 fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
     // Longer than the time after which the other nodes consider a silent node down (`mesh/gossip/src/config.rs`).
     let cut_for = Duration::from_secs(12);
-    let mut cluster = Cluster::start("cut", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("cut", Options::nodes(3).plane(plane), STACK)?;
     let mut tasks = vec![
         cluster.whoami("a1", 0, "web")?,
         cluster.whoami("a2", 1, "web")?,
@@ -115,7 +101,7 @@ fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
     cluster.wait_served("web", 3)?;
     let loads = [0, 1].map(|i| cluster.load(cluster.node(i).at(8080), LoadOptions::per_second(50)));
     let loads = loads.into_iter().collect::<Result<Vec<_>>>()?;
-    loads.iter().try_for_each(|load| answered(load, 30))?;
+    loads.iter().try_for_each(|load| load.wait_answers(30, ANSWERED))?;
 
     let before: Vec<Duration> = loads.iter().map(Load::elapsed).collect();
     cluster.lab.cut(cluster.node(2))?;
@@ -178,8 +164,11 @@ fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
 }
 
 fn udp_follows_a_replaced_task_within_a_second(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("udp", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, "services:\n  web:\n    ports: ['8080:80/udp']\n")?;
+    let mut cluster = Cluster::with_stack(
+        "udp",
+        Options::nodes(2).plane(plane),
+        "services:\n  web:\n    ports: ['8080:80/udp']\n",
+    )?;
     let mut old = cluster.whoami("old", 1, "web")?;
     cluster.wait_served("web", 1)?;
     // All datagrams belong to one flow, because the client never changes its port.
@@ -220,8 +209,7 @@ fn udp_follows_a_replaced_task_within_a_second(plane: Plane) -> Result<()> {
 
 #[test]
 fn a_port_is_published_by_one_service() -> Result<()> {
-    let cluster = Cluster::start("taken", Options::nodes(2))?;
-    cluster.apply(0, STACK)?;
+    let cluster = Cluster::with_stack("taken", Options::nodes(2), STACK)?;
     cluster.wait_for(1, "the service", &["services"], |all| rows(all).count() == 1)?;
     let stack = cluster.file(1, "second.yml");
     std::fs::write(&stack, "services:\n  api:\n    ports: ['8080:81', '8081:81']\n")?;
@@ -259,8 +247,7 @@ fn a_port_in_use_on_one_node_is_reported_there_and_taken_when_free(plane: Plane)
     let told = log.lines().filter(|line| line.contains(message)).count();
     ensure!(told == 1, "told {told} times:\n{log}");
     drop(holder);
-    cluster
-        .wait_for(1, "no problem", &["status"], |status| rows(&status["problems"]).count() == 0)?;
+    cluster.wait_no_problem(1)?;
     let seen = cluster.answers(cluster.node(1).at(8080), Protocol::Tcp, 3)?;
     ensure!(seen == each(&["a1"], 3), "n2: {seen:?}");
     Ok(())

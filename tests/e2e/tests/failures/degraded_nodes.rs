@@ -47,19 +47,6 @@ fn problems(status: &Value) -> Vec<&str> {
     problems.filter_map(Value::as_str).collect()
 }
 
-/// Waits until a node's status names a problem.
-fn wait_named(cluster: &Cluster, node: usize, problem: &str) -> Result<()> {
-    cluster.wait_for(node, problem, &["status"], |status| {
-        problems(status).iter().any(|found| found.contains(problem))
-    })?;
-    Ok(())
-}
-
-fn wait_well(cluster: &Cluster, node: usize) -> Result<()> {
-    cluster.wait_for(node, "no problem", &["status"], |status| problems(status).is_empty())?;
-    Ok(())
-}
-
 /// A small file system in memory. Drop unmounts it.
 struct SmallDisk(PathBuf);
 
@@ -103,13 +90,13 @@ fn a_full_or_read_only_disk_stops_no_agent() -> Result<()> {
     let ballast = disk.fill()?;
     cluster.start_agent(0)?;
     cluster.wait_node_ready(0)?;
-    wait_named(&cluster, 0, "changes are kept in memory only")?;
+    cluster.wait_problem(0, "changes are kept in memory only")?;
     let applied = cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
     ensure!(applied.contains("kept in memory only"), "{applied}");
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;
     fs::remove_file(ballast)?;
-    wait_well(&cluster, 0)?;
+    cluster.wait_no_problem(0)?;
 
     // The disk contains the last changes now. It is read-only when the next agent starts.
     cluster.kill_agent(0)?;
@@ -117,15 +104,15 @@ fn a_full_or_read_only_disk_stops_no_agent() -> Result<()> {
     cluster.start_agent(0)?;
     cluster.wait_node_ready(0)?;
     cluster.wait_served("web", 1)?;
-    wait_named(&cluster, 0, "Read-only file system")?;
+    cluster.wait_problem(0, "Read-only file system")?;
     disk.remount("rw")?;
-    wait_well(&cluster, 0)
+    cluster.wait_no_problem(0)
 }
 
 #[test]
 fn a_stuck_disk_delays_nothing() -> Result<()> {
-    let mut cluster = Cluster::start("stuck", Options::nodes(2))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
+    let mut cluster =
+        Cluster::with_stack("stuck", Options::nodes(2), "services: {web: {ports: ['8080:80']}}\n")?;
     let [first, _second] = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 0, "web")?];
     cluster.wait_served("web", 2)?;
 
@@ -134,22 +121,24 @@ fn a_stuck_disk_delays_nothing() -> Result<()> {
     output_within(Command::new("mkfifo").arg(&file), PATIENCE)?.success()?;
     first.remove()?;
     cluster.wait_served("web", 1)?;
-    wait_named(&cluster, 0, "the disk has not answered for 5 s")?;
+    cluster.wait_problem(0, "the disk has not answered for 5 s")?;
     let applied = cluster.apply(0, "services: {db: {}}\n")?;
     ensure!(applied.contains("in memory only"), "{applied}");
     cluster.wait_for(1, "the new service", &["services"], |services| {
         services.to_string().contains("db")
     })?;
     fs::read_to_string(&file)?;
-    wait_well(&cluster, 0)
+    cluster.wait_no_problem(0)
 }
 
 #[test]
 fn other_programs_that_change_the_overlays_links_cut_off_no_task() -> Result<()> {
-    let mut cluster = Cluster::start("links", Options::nodes(2))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
-    let _task = cluster.whoami("a1", 0, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (cluster, _task) = Cluster::with_web(
+        "links",
+        Options::nodes(2),
+        "services: {web: {ports: ['8080:80']}}\n",
+        [0],
+    )?;
     let node = cluster.node(0);
     // The fast path can do without some of the links for a while, so answers alone do not show that all is repaired.
     let repaired = |after: &str| {
@@ -250,8 +239,11 @@ fn an_agent_waits_for_its_address_and_follows_it() -> Result<()> {
 #[test]
 fn ports_beyond_the_limit_of_open_files_are_refused_or_named() -> Result<()> {
     let under = ["sh", "-c", FEW_FILES, "sh"].map(str::to_owned);
-    let mut cluster = Cluster::start("files", Options::nodes(2).under(under.into()))?;
-    cluster.apply(0, "services: {web: {ports: ['30080:80']}}\n")?;
+    let mut cluster = Cluster::with_stack(
+        "files",
+        Options::nodes(2).under(under.into()),
+        "services: {web: {ports: ['30080:80']}}\n",
+    )?;
     let _task = cluster.whoami("a1", 1, "web")?;
     cluster.wait_served("web", 1)?;
 
@@ -273,8 +265,8 @@ fn ports_beyond_the_limit_of_open_files_are_refused_or_named() -> Result<()> {
     let seen = cluster.answers(cluster.node(0).at(30080), Protocol::Tcp, 3)?;
     ensure!(seen == each(&["a1"], 3), "{seen:?}");
     cluster.cli(0, &["rm", "pbx"])?;
-    wait_well(&cluster, 0)?;
-    wait_well(&cluster, 1)
+    cluster.wait_no_problem(0)?;
+    cluster.wait_no_problem(1)
 }
 
 #[test]
@@ -291,9 +283,9 @@ fn a_firewall_that_drops_gossip_is_named_with_the_command_that_opens_the_port() 
         (1, format!("member n1 ({}): it accepts no TCP connection from this node", n1.ipv4())),
     ];
     for (node, problem) in &noticed {
-        wait_named(&cluster, *node, problem)?;
+        cluster.wait_problem(*node, problem)?;
     }
-    wait_well(&cluster, 2)?;
+    cluster.wait_no_problem(2)?;
     for (node, problem) in &noticed {
         let status = cluster.json(*node, &["status"])?;
         let problem = problems(&status).into_iter().find(|found| found.starts_with(problem));
@@ -301,8 +293,8 @@ fn a_firewall_that_drops_gossip_is_named_with_the_command_that_opens_the_port() 
         let (_, command) = command.with_context(|| format!("{status:#}"))?;
         n1.run(["sh", "-c", command])?;
     }
-    wait_well(&cluster, 0)?;
-    wait_well(&cluster, 1)
+    cluster.wait_no_problem(0)?;
+    cluster.wait_no_problem(1)
 }
 
 /// Returns nft rules for n1 that drop overlay packets from n2: all of them, or only large ones.
@@ -325,11 +317,11 @@ fn a_member_whose_overlay_packets_do_not_arrive_is_named() -> Result<()> {
         let rules = n1.dir().join("closed.nft");
         fs::write(&rules, losing(&n2.to_string(), more))?;
         n1.run(["nft", "-f", &rules.display().to_string()])?;
-        wait_named(&cluster, 0, &format!("{member}: {named}"))?;
+        cluster.wait_problem(0, &format!("{member}: {named}"))?;
         // The other direction still works.
-        wait_well(&cluster, 1)?;
+        cluster.wait_no_problem(1)?;
         n1.run(["nft", "delete table inet closed"])?;
-        wait_well(&cluster, 0)?;
+        cluster.wait_no_problem(0)?;
     }
     Ok(())
 }

@@ -36,12 +36,6 @@ fn under_shell(nodes: usize, script: &str) -> Options {
     Options::nodes(nodes).under(["sh", "-c", &script, "sh"].map(str::to_owned).into())
 }
 
-fn wait_problem(cluster: &Cluster, node: usize, text: &str) -> Result<()> {
-    cluster
-        .wait_for(node, text, &["status"], |status| status["problems"].to_string().contains(text))
-        .map(drop)
-}
-
 fn a_reload_closes_no_listener_and_ends_no_connection(plane: Plane) -> Result<()> {
     let mut cluster = Cluster::start("reload", Options::nodes(2).plane(plane))?;
     cluster.apply(1, STACK)?;
@@ -117,7 +111,7 @@ fn the_agent_stays_if_the_next_one_would_not_start() -> Result<()> {
     ] {
         fs::write(&config, text)?;
         refused(&mut cluster, reason)?;
-        wait_problem(&cluster, 0, reason)?;
+        cluster.wait_problem(0, reason)?;
     }
     fs::write(&config, "")?;
     fs::write(&key, "torn")?;
@@ -136,8 +130,7 @@ fn the_agent_stays_if_the_next_one_would_not_start() -> Result<()> {
 
 #[test]
 fn a_task_serves_although_attaching_it_again_fails() -> Result<()> {
-    let mut cluster = Cluster::start("again", Options::nodes(1))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("again", Options::nodes(1), STACK)?;
     let (netns, path) = (cluster.lab.task("a1")?, cluster.file(0, "netns"));
     let _echo = echo_server(&netns, 90)?;
     symlink(netns.path(), &path)?;
@@ -146,7 +139,7 @@ fn a_task_serves_although_attaching_it_again_fails() -> Result<()> {
     let mut stream = connect(&cluster.client, cluster.node(0).at(9000))?;
     fs::remove_file(&path)?;
     cluster.reload(0)?;
-    wait_problem(&cluster, 0, "task web.1")?;
+    cluster.wait_problem(0, "task web.1")?;
     cluster.wait_served("web", 1)?;
     echo(&mut stream, b"still open")
 }
@@ -180,8 +173,7 @@ fn a_log_that_is_full_or_not_read_stops_nothing() -> Result<()> {
 
 #[test]
 fn changes_that_the_disk_refuses_come_with_a_warning_and_outlive_a_reload() -> Result<()> {
-    let mut cluster = Cluster::start("disk", Options::nodes(1))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("disk", Options::nodes(1), STACK)?;
     cluster.apply(0, "services:\n  old:\n")?;
     let (netns, new) = (cluster.lab.task("a1")?, cluster.file(0, "state/node.json.new"));
     fs::create_dir(&new)?;
@@ -209,8 +201,7 @@ fn changes_that_the_disk_refuses_come_with_a_warning_and_outlive_a_reload() -> R
 
 #[test]
 fn tasks_outlive_a_torn_or_lost_state() -> Result<()> {
-    let mut cluster = Cluster::start("torn", Options::nodes(2))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("torn", Options::nodes(2), STACK)?;
     cluster.wait_healthy_everywhere("web", 0)?;
     let task = cluster.task("a2", 1, "web")?;
     let _echo = echo_server(&task.netns, 90)?;
@@ -226,7 +217,7 @@ fn tasks_outlive_a_torn_or_lost_state() -> Result<()> {
         }
         cluster.start_agent(1)?;
         cluster.wait_ready()?;
-        wait_problem(&cluster, 1, notice)?;
+        cluster.wait_problem(1, notice)?;
         cluster.wait_served("web", 1)?;
         echo(&mut stream, b"still open")?;
     }
@@ -235,7 +226,7 @@ fn tasks_outlive_a_torn_or_lost_state() -> Result<()> {
     let links = task.netns.run(["ip", "-4", "-o", "address"])?.stdout;
     cluster.start_agent(1)?;
     cluster.wait_ready()?;
-    wait_problem(&cluster, 1, "has lost its state")?;
+    cluster.wait_problem(1, "has lost its state")?;
     let again = cluster.add_task(task.netns, 1, "web")?;
     cluster.wait_served("web", 1)?;
     ensure!(

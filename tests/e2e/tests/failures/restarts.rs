@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, Plane, Task,
     answers::each,
-    on_both_planes,
+    on_both_planes, rows,
     stream::{PacedStream, echo_server},
 };
 use portolan_testbed::{Namespace, Process, Protocol};
@@ -29,10 +29,6 @@ networks:
 /// again.
 const STALL: Duration = Duration::from_secs(1);
 
-fn rows(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
 /// Attaches a namespace to the network `inner`, without a task. Returns it with its echo server and its address.
 fn guest(cluster: &Cluster, label: &str, node: usize) -> Result<(Namespace, Process, String)> {
     let netns = cluster.lab.task(label)?;
@@ -50,8 +46,7 @@ on_both_planes! {
 }
 
 fn a_killed_agent_ends_only_the_connections_that_it_relayed(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("kill9", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("kill9", Options::nodes(3).plane(plane), STACK)?;
     let task = cluster.whoami("a2", 1, "web")?;
     let _echo = echo_server(&task.netns, 90)?;
     cluster.wait_served("web", 1)?;
@@ -101,8 +96,7 @@ fn a_killed_agent_ends_only_the_connections_that_it_relayed(plane: Plane) -> Res
 }
 
 fn an_agent_remembers_over_its_restart(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("state", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("state", Options::nodes(3).plane(plane), STACK)?;
     let tasks: Vec<Task> = [("a1", 0), ("a2", 1), ("b2", 1)]
         .into_iter()
         .map(|(label, node)| cluster.whoami(label, node, "web"))
@@ -145,10 +139,8 @@ fn an_agent_remembers_over_its_restart(plane: Plane) -> Result<()> {
 }
 
 fn a_service_outlives_the_node_that_declared_it(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("outlive", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let _task = cluster.whoami("a2", 1, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (mut cluster, _task) =
+        Cluster::with_web("outlive", Options::nodes(3).plane(plane), STACK, [1])?;
     cluster.kill_agent(0)?;
     cluster.lab.cut(cluster.node(0))?;
     for node in [1, 2] {

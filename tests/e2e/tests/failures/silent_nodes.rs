@@ -12,10 +12,11 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, HTTP_PORT, Options, PATIENCE, Plane, Task,
     answers::each,
+    answers::whoami_server,
     on_both_planes,
     stream::{connect, echo, echo_server, listen},
 };
-use portolan_testbed::{Process, Protocol, Signal, binary, http_get, wait_until};
+use portolan_testbed::{Process, Protocol, Signal, http_get, wait_until};
 use serde_json::Value;
 
 const STACK: &str = "services:\n  web:\n    ports: ['8080:80', '8080:80/udp', '9000:90']\n";
@@ -226,9 +227,7 @@ mod without_an_agent_ports_go_to_other_listeners {
         cluster.agent(0)?.signal(Signal::QUIT)?;
         cluster.agent(0)?.wait(PATIENCE)?;
         let (ended, node) = (Instant::now(), cluster.node(0));
-        let mut command = node.command(binary()?);
-        command.args(["whoami", "--name", "other", "--http", "8080", "--udp", "8080"]);
-        let other = node.spawn(&mut command)?.listening(8080)?;
+        let other = whoami_server(node, "other", 8080)?;
         let by_other = |from, to: &str| {
             Ok::<_, anyhow::Error>(http_get(from, to)?.body.contains("hostname: other"))
         };

@@ -87,8 +87,7 @@ fn carried(
     blocks: usize,
     prepare: impl FnOnce(&Cluster, &Task) -> Result<()>,
 ) -> Result<Cluster> {
-    let cluster = Cluster::start("bulk", options)?;
-    cluster.apply(0, "services: {raw: {ports: ['9000:90']}}\n")?;
+    let cluster = Cluster::with_stack("bulk", options, "services: {raw: {ports: ['9000:90']}}\n")?;
     let netns = cluster.lab.task("r1")?;
     let listener = listen(&netns, 90)?;
     let task = cluster.add_task(netns, 1, "raw")?;
@@ -164,10 +163,12 @@ fn bulk_data_arrives_whole_both_ways_if_replies_leave_directly() -> Result<()> {
 /// Many clouds drop packets that have the address of another machine as their source.
 #[test]
 fn a_network_that_drops_direct_replies_is_reported_and_delays_clients_only() -> Result<()> {
-    let mut cluster = Cluster::start("cloud", with_direct_return())?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
-    let _task = cluster.whoami("w1", 1, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (cluster, _task) = Cluster::with_web(
+        "cloud",
+        with_direct_return(),
+        "services: {web: {ports: ['8080:80']}}\n",
+        [1],
+    )?;
     let (entry, other) = (cluster.node(0).ipv4(), cluster.node(1));
     let shown = other.run(["ip", "-o", "link", "show", other.underlay()])?.stdout;
     let card = shown.split("link/ether ").nth(1).context("no Ethernet address")?;
@@ -180,9 +181,7 @@ fn a_network_that_drops_direct_replies_is_reported_and_delays_clients_only() -> 
         ensure!(answer.status == 200, "{answer:?}");
     }
     let told = "direct_server_return does not work";
-    cluster.wait_for(1, "the problem", &["status"], |status| {
-        status["problems"].to_string().contains(told)
-    })?;
+    cluster.wait_problem(1, told)?;
     ensure!(!cluster.cli(0, &["status"])?.contains(told), "n1 has no task");
     Ok(())
 }

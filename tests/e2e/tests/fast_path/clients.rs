@@ -10,17 +10,6 @@ use portolan_e2e::{
 };
 use portolan_testbed::{Asked, Protocol, UdpClients, UdpWho, ask_from};
 
-/// Starts a cluster of three nodes with a task on each.
-fn started(prefix: &str, ports: &str) -> Result<(Cluster, Vec<Task>)> {
-    let mut cluster = Cluster::start(prefix, Options::nodes(3).plane(Plane::Ebpf))?;
-    cluster.apply(0, &format!("services: {{web: {{ports: [{ports}]}}}}\n"))?;
-    let tasks = (0..3)
-        .map(|node| cluster.whoami(&format!("a{}", node + 1), node, "web"))
-        .collect::<Result<_>>()?;
-    cluster.wait_served("web", 3)?;
-    Ok((cluster, tasks))
-}
-
 /// Returns clients on the client's machine: this many addresses, each with this many ports.
 fn clients(cluster: &Cluster, addresses: u16, ports: u16) -> Result<Vec<SocketAddr>> {
     let nodes = (0..cluster.len()).map(|i| cluster.node(i));
@@ -38,7 +27,12 @@ fn is_fair(answers: &Answers, tasks: usize) -> bool {
 
 #[test]
 fn a_thousand_clients_through_every_node_at_once_are_seen_as_themselves() -> Result<()> {
-    let (cluster, _tasks) = started("thousand", "'8080:80', '8080:80/udp'")?;
+    let (cluster, _tasks) = Cluster::with_web(
+        "thousand",
+        Options::nodes(3).plane(Plane::Ebpf),
+        "services: {web: {ports: ['8080:80', '8080:80/udp']}}",
+        [0, 1, 2],
+    )?;
     let clients: Vec<SocketAddr> = clients(&cluster, 1000, 1)?;
     // Let the kernel choose the ports. If a client used the same port through two nodes at once, the task would see a
     // single connection.

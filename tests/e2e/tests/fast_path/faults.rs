@@ -22,6 +22,8 @@ services:
   news:
     ports: ['9001:91']
 ";
+/// The time limit for the next answers to a load.
+const ANSWERED: Duration = Duration::from_secs(15);
 /// The time in seconds for which agents are killed and started under load. `PORTOLAN_LOAD_SECONDS` overrides it.
 const LOADED: u64 = 10;
 /// Less than the time after which a SYN is repeated (RFC 6298). A connection that took no longer has lost no packet.
@@ -45,19 +47,11 @@ impl Echoing {
     }
 }
 
-/// Waits until a load has had this many further answers.
-fn answered(load: &Load, more: usize) -> Result<()> {
-    let enough = load.answers() + more;
-    let what = format!("{more} answers more");
-    wait_until(Duration::from_secs(15), what, || Ok((load.answers() >= enough).then_some(())))
-}
-
 /// Programs like keepalived move an address to another node if its node fails.
 #[test]
 fn connections_follow_an_address_that_moves_to_another_node() -> Result<()> {
     const MOVING: &str = "10.77.0.200";
-    let mut cluster = Cluster::start("moving", Options::nodes(3).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("moving", Options::nodes(3).plane(Plane::Ebpf), STACK)?;
     let _tasks = [("a1", 1), ("a2", 2), ("a3", 2)]
         .map(|(label, node)| Echoing::start(&mut cluster, label, node));
     let news = cluster.whoami("a4", 2, "news")?;
@@ -99,8 +93,7 @@ fn connections_follow_an_address_that_moves_to_another_node() -> Result<()> {
 fn all_agents_are_killed_under_load_and_no_client_notices() -> Result<()> {
     let seconds = env::var("PORTOLAN_LOAD_SECONDS").ok().and_then(|text| text.parse().ok());
     let lasting = Duration::from_secs(seconds.unwrap_or(LOADED));
-    let mut cluster = Cluster::start("killall", Options::nodes(3).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("killall", Options::nodes(3).plane(Plane::Ebpf), STACK)?;
     let _tasks = (0..3)
         .map(|node| Echoing::start(&mut cluster, &format!("a{}", node + 1), node))
         .collect::<Result<Vec<_>>>()?;
@@ -113,7 +106,10 @@ fn all_agents_are_killed_under_load_and_no_client_notices() -> Result<()> {
         .map(|node| cluster.load(cluster.node(node).at(8080), LoadOptions::per_second(100)))
         .collect::<Result<Vec<_>>>()?;
     let all_go_on = |when: &str| {
-        loads.iter().try_for_each(|load| answered(load, 100)).context(when.to_owned())?;
+        loads
+            .iter()
+            .try_for_each(|load| load.wait_answers(100, ANSWERED))
+            .context(when.to_owned())?;
         streams.iter().try_for_each(|stream| stream.goes_on(20)).context(when.to_owned())
     };
     all_go_on("before")?;
@@ -171,10 +167,8 @@ enum By {
 /// Detaches a program from all links of a node under load. Checks that the agent repairs it in time, and that no new
 /// connection fails.
 fn detached(program: &str, node: usize) -> Result<()> {
-    let mut cluster = Cluster::start("detach", Options::nodes(2).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
-    let _task = cluster.whoami("a2", 1, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (mut cluster, _task) =
+        Cluster::with_web("detach", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let watch = cluster.client.dir().join("watch.nft");
     fs::write(&watch, WATCH)?;
     cluster.client.run(["nft", "-f", &watch.to_string_lossy()])?;
@@ -205,7 +199,7 @@ fn detached(program: &str, node: usize) -> Result<()> {
     }
     // Use a plain load, because the relay may serve requests for a while.
     let load = Load::start(&cluster.client, &to.to_string(), LoadOptions::per_second(50))?;
-    answered(&load, 50)?;
+    load.wait_answers(50, ANSWERED)?;
     let mut rounds = Vec::new();
     for (round, by) in [By::Pin, By::Detaching].into_iter().enumerate() {
         // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every ten.
@@ -230,7 +224,7 @@ fn detached(program: &str, node: usize) -> Result<()> {
             Ok(whole.then_some(()))
         })?;
         ensure!(begin.elapsed() < HEALED, "{by:?}: after {:?}", begin.elapsed());
-        answered(&load, 50)?;
+        load.wait_answers(50, ANSWERED)?;
         ensure!(cluster.ask(to, Protocol::Tcp)? == "a2");
     }
     for told in ["removed a pin", "detached an eBPF program"] {
@@ -321,7 +315,7 @@ fn nodes_with_and_without_the_fast_path_serve_together() -> Result<()> {
     cluster.retire(slow)?;
     cluster.wait_served("web", 2)?;
     let load = cluster.load(cluster.node(0).at(8080), LoadOptions::per_second(50))?;
-    answered(&load, 50)?;
+    load.wait_answers(50, ANSWERED)?;
     // A node gets the fast path under load. Then the other nodes reach it with their fast paths.
     cluster.kill_agent(1)?;
     cluster.set_plane(1, Plane::Ebpf);

@@ -86,8 +86,11 @@ fn memory(cluster: &mut Cluster, node: usize) -> Result<u64> {
 
 #[test]
 fn forged_connection_requests_disturb_no_client() -> Result<()> {
-    let mut cluster = Cluster::start("flood", Options::nodes(2).plane(Plane::Ebpf))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}, held: {ports: ['9000:90']}}\n")?;
+    let mut cluster = Cluster::with_stack(
+        "flood",
+        Options::nodes(2).plane(Plane::Ebpf),
+        "services: {web: {ports: ['8080:80']}, held: {ports: ['9000:90']}}\n",
+    )?;
     let _tasks = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
     let netns = cluster.lab.task("h1")?;
     let listener = listen(&netns, 90)?;

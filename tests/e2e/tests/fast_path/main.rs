@@ -5,5 +5,6 @@ mod clients;
 mod faults;
 mod flood;
 mod policies;
+mod proof;
 mod serving;
 mod trace;

@@ -3,7 +3,6 @@
 
 use std::{
     fs,
-    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -11,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, HTTP_PORT, Options, Plane,
+    answers::addresses_seen,
     answers::refused,
     stream::{PacedStream, connect, echo, echo_server},
 };
@@ -26,35 +26,9 @@ services:
 /// The maximum time for the agent to repair its fast path.
 const HEALED: Duration = Duration::from_secs(10);
 
-/// Starts a cluster with the fast path, and a task of `web` on n2.
-fn started(prefix: &str, nodes: usize) -> Result<(Cluster, portolan_e2e::Task)> {
-    let mut cluster = Cluster::start(prefix, Options::nodes(nodes).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
-    let task = cluster.whoami("web1", 1, "web")?;
-    cluster.wait_served("web", 1)?;
-    Ok((cluster, task))
-}
-
-/// Returns the client's address as the task sees it, for a request to port 8080 of a node.
-fn seen_by_task(cluster: &Cluster, node: usize, protocol: Protocol) -> Result<IpAddr> {
-    let to = cluster.node(node).at(8080);
-    let answer = match protocol {
-        Protocol::Tcp => http_get(&cluster.client, &to.to_string())?.body,
-        Protocol::Udp => {
-            let answer = udp_ask(&cluster.client, to, b"who?", Duration::from_secs(2))?;
-            String::from_utf8(answer)?
-        }
-    };
-    let client = answer
-        .lines()
-        .find_map(|line| line.strip_prefix("client: "))
-        .with_context(|| format!("no client in: {answer}"))?;
-    Ok(client.parse::<std::net::SocketAddr>()?.ip())
-}
-
 fn is_seen_itself(cluster: &Cluster, node: usize) -> Result<()> {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let seen = seen_by_task(cluster, node, protocol)?;
+        let [_, seen] = addresses_seen(&cluster.client, cluster.node(node).at(8080), protocol)?;
         ensure!(
             seen == cluster.client.ipv4(),
             "by n{}/{protocol} the task sees {seen}\n{:#}",
@@ -85,7 +59,8 @@ fn is_link(pin: &Path) -> bool {
 
 #[test]
 fn a_task_on_another_node_sees_the_client_itself() -> Result<()> {
-    let (cluster, _task) = started("fp-first", 3)?;
+    let (cluster, [_task]) =
+        Cluster::with_web("fp-first", Options::nodes(3).plane(Plane::Ebpf), STACK, [1])?;
     for node in 0..3 {
         let url = format!("http://{}/", cluster.node(node).at(8080));
         let answer = cluster.client.run(["curl", "-sS", "--max-time", "5", &url])?;
@@ -98,7 +73,8 @@ fn a_task_on_another_node_sees_the_client_itself() -> Result<()> {
 
 #[test]
 fn processes_of_a_node_are_connected_past_the_relay_also_while_no_agent_runs() -> Result<()> {
-    let (mut cluster, _task) = started("fp-socket", 2)?;
+    let (mut cluster, [_task]) =
+        Cluster::with_web("fp-socket", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     cluster.wait_served("web", 1)?;
     let status = cluster.json(0, &["status"])?;
     let pins = status["pins"].as_array().context("no pins")?;
@@ -214,7 +190,8 @@ services:
 
 #[test]
 fn a_program_that_someone_detaches_is_attached_again_with_no_connection_lost() -> Result<()> {
-    let (cluster, _task) = started("fp-detach", 2)?;
+    let (cluster, [_task]) =
+        Cluster::with_web("fp-detach", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let target = format!("{}/", cluster.node(0).at(8080));
     let load = Load::start(&cluster.client, &target, LoadOptions::per_second(100))?;
     let links = || pins(&cluster, 0).into_iter().filter(|pin| is_link(pin));
@@ -268,7 +245,8 @@ fn wait_down(cluster: &Cluster, node: usize, by: usize) -> Result<()> {
 
 #[test]
 fn agents_are_killed_and_started_again_and_no_flow_notices() -> Result<()> {
-    let (mut cluster, task) = started("fp-kill", 2)?;
+    let (mut cluster, [task]) =
+        Cluster::with_web("fp-kill", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let _echo = echo_server(&task.netns, 90)?;
     let stream = PacedStream::start(&cluster.client, cluster.node(0).at(9000))?;
     let target = format!("{}/", cluster.node(0).at(8080));
@@ -299,7 +277,8 @@ fn agents_are_killed_and_started_again_and_no_flow_notices() -> Result<()> {
 
 #[test]
 fn an_upgrade_in_place_is_noticed_by_no_flow_and_no_member() -> Result<()> {
-    let (mut cluster, task) = started("fp-hup", 2)?;
+    let (mut cluster, [task]) =
+        Cluster::with_web("fp-hup", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let _echo = echo_server(&task.netns, 90)?;
     let stream = PacedStream::start(&cluster.client, cluster.node(0).at(9000))?;
     let target = format!("{}/", cluster.node(0).at(8080));
@@ -330,7 +309,8 @@ fn an_upgrade_in_place_is_noticed_by_no_flow_and_no_member() -> Result<()> {
 
 #[test]
 fn leave_stops_forwarding_and_clean_removes_everything() -> Result<()> {
-    let (mut cluster, _task) = started("fp-leave", 3)?;
+    let (mut cluster, [_task]) =
+        Cluster::with_web("fp-leave", Options::nodes(3).plane(Plane::Ebpf), STACK, [1])?;
     ensure!(!pins(&cluster, 0).is_empty(), "nothing is pinned");
     cluster.stop_agent(0, Duration::from_secs(10))?;
     ensure!(pins(&cluster, 0).is_empty(), "{:?}", pins(&cluster, 0));
@@ -361,7 +341,8 @@ fn the_relay_serves_if_the_requested_fast_path_is_missing() -> Result<()> {
     let _task = cluster.whoami("web1", 1, "web")?;
     cluster.wait_healthy_everywhere("web", 1)?;
     for node in 0..2 {
-        let seen = seen_by_task(&cluster, node, Protocol::Tcp)?;
+        let [_, seen] =
+            addresses_seen(&cluster.client, cluster.node(node).at(8080), Protocol::Tcp)?;
         ensure!(seen != cluster.client.ipv4(), "n{}: {seen}", node + 1);
     }
     let ready = http_get(&cluster.client, &format!("{}/readyz", cluster.node(1).at(HTTP_PORT)))?;
@@ -380,21 +361,23 @@ fn the_relay_serves_if_the_requested_fast_path_is_missing() -> Result<()> {
 
 #[test]
 fn an_agent_with_the_relay_alone_removes_old_pins() -> Result<()> {
-    let (mut cluster, _task) = started("fp-relay", 2)?;
+    let (mut cluster, [_task]) =
+        Cluster::with_web("fp-relay", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     cluster.kill_agent(0)?;
     ensure!(!pins(&cluster, 0).is_empty(), "nothing is pinned");
     cluster.start_agent_with(0, &["--plane", "relay"])?;
     cluster.wait_node_ready(0)?;
     ensure!(pins(&cluster, 0).is_empty(), "{:?}", pins(&cluster, 0));
     cluster.wait_healthy(0, "web", 1)?;
-    let seen = seen_by_task(&cluster, 0, Protocol::Tcp)?;
+    let [_, seen] = addresses_seen(&cluster.client, cluster.node(0).at(8080), Protocol::Tcp)?;
     ensure!(seen != cluster.client.ipv4(), "{seen}");
     Ok(())
 }
 
 #[test]
 fn a_new_table_size_waits_until_no_flow_is_lost() -> Result<()> {
-    let (mut cluster, task) = started("fp-size", 2)?;
+    let (mut cluster, [task]) =
+        Cluster::with_web("fp-size", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let _echo = echo_server(&task.netns, 90)?;
     let mut held = connect(&cluster.client, cluster.node(0).at(9000))?;
     echo(&mut held, b"before")?;
@@ -411,8 +394,11 @@ fn a_new_table_size_waits_until_no_flow_is_lost() -> Result<()> {
 
 #[test]
 fn a_drain_waits_for_the_flows_of_the_fast_path() -> Result<()> {
-    let mut cluster = Cluster::start("fp-drain", Options::nodes(1).plane(Plane::Ebpf))?;
-    cluster.apply(0, &STACK.replace("drain: 1s", "drain: 1m"))?;
+    let mut cluster = Cluster::with_stack(
+        "fp-drain",
+        Options::nodes(1).plane(Plane::Ebpf),
+        &STACK.replace("drain: 1s", "drain: 1m"),
+    )?;
     let task = cluster.whoami("web1", 0, "web")?;
     let _echo = echo_server(&task.netns, 90)?;
     cluster.wait_for(0, "the plane", &["status"], |status| {
@@ -431,7 +417,8 @@ fn a_drain_waits_for_the_flows_of_the_fast_path() -> Result<()> {
 
 #[test]
 fn a_build_with_other_maps_replaces_a_running_one() -> Result<()> {
-    let (mut cluster, task) = started("fp-layout", 2)?;
+    let (mut cluster, [task]) =
+        Cluster::with_web("fp-layout", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let _echo = echo_server(&task.netns, 90)?;
     let stream = PacedStream::start(&cluster.client, cluster.node(0).at(9000))?;
     let target = format!("{}/", cluster.node(0).at(8080));

@@ -57,15 +57,9 @@ fn has(hop: &Value, flag: &str) -> bool {
     flags.any(|name| name == flag)
 }
 
-fn cluster(prefix: &str, nodes: usize) -> Result<Cluster> {
-    let cluster = Cluster::start(prefix, Options::nodes(nodes).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
-    Ok(cluster)
-}
-
 #[test]
 fn a_connection_is_told_on_both_nodes_from_its_syn_to_its_end() -> Result<()> {
-    let mut cluster = cluster("tr", 2)?;
+    let mut cluster = Cluster::with_stack("tr", Options::nodes(2).plane(Plane::Ebpf), STACK)?;
     let _task = cluster.whoami("web1", 1, "web")?;
     cluster.wait_healthy_everywhere("web", 1)?;
     curl(&cluster, 0, 8080)?;
@@ -123,7 +117,7 @@ fn a_connection_is_told_on_both_nodes_from_its_syn_to_its_end() -> Result<()> {
 
 #[test]
 fn packets_for_the_relay_are_shown_with_the_reason() -> Result<()> {
-    let mut cluster = cluster("tr", 1)?;
+    let mut cluster = Cluster::with_stack("tr", Options::nodes(1).plane(Plane::Ebpf), STACK)?;
     let _task = cluster.whoami("old1", 0, "old")?;
     cluster.wait_healthy_everywhere("old", 1)?;
     let mut process = trace(&cluster, 0, &[":8081", "--count", "1"])?;
@@ -151,7 +145,7 @@ fn packets_for_the_relay_are_shown_with_the_reason() -> Result<()> {
 
 #[test]
 fn only_one_trace_runs_at_a_time() -> Result<()> {
-    let cluster = cluster("tr", 1)?;
+    let cluster = Cluster::with_stack("tr", Options::nodes(1).plane(Plane::Ebpf), STACK)?;
     let client = cluster.client.ipv4().to_string();
     let mut first = trace(&cluster, 0, &["--for", "5m"])?;
     let refused = cluster.try_cli(0, &["trace", &client])?;

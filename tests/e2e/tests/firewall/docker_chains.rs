@@ -2,7 +2,7 @@
 //! tests create Docker's chains as Docker does, with both back ends of iptables.
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, Task, on_both_planes};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, on_both_planes};
 use portolan_testbed::{Node, Protocol, wait_until};
 
 const STACK: &str = "services: {web: {ports: ['8080:80', '8081:80']}}\n";
@@ -12,15 +12,6 @@ on_both_planes! {
     clients_that_docker_user_drops_get_no_answer,
     rules_that_only_the_kernel_can_apply_are_applied,
     a_port_that_docker_serves_has_the_list_of_its_service,
-}
-
-/// Starts two nodes with a task on the second one. Clients connect to the first one.
-fn started(plane: Plane) -> Result<(Cluster, Task)> {
-    let mut cluster = Cluster::start("duser", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let task = cluster.whoami("a2", 1, "web")?;
-    cluster.wait_served("web", 1)?;
-    Ok((cluster, task))
 }
 
 /// Runs a program on the first node. Spaces separate its arguments.
@@ -38,7 +29,7 @@ fn is_served(cluster: &Cluster, client: &Node, port: u16) -> Result<bool> {
 }
 
 fn clients_that_docker_user_drops_get_no_answer(plane: Plane) -> Result<()> {
-    let (cluster, _task) = started(plane)?;
+    let (cluster, _task) = Cluster::with_web("duser", Options::nodes(2).plane(plane), STACK, [1])?;
     let (one, other) = (&cluster.client, cluster.lab.client("c2")?);
     for program in BACK_ENDS {
         let iptables = |line: &str| run(&cluster, program, line);
@@ -75,7 +66,7 @@ fn reason(cluster: &Cluster, port: u16) -> Result<String> {
 }
 
 fn rules_that_only_the_kernel_can_apply_are_applied(plane: Plane) -> Result<()> {
-    let (cluster, _task) = started(plane)?;
+    let (cluster, _task) = Cluster::with_web("duser", Options::nodes(2).plane(plane), STACK, [1])?;
     let (one, other) = (&cluster.client, cluster.lab.client("c2")?);
     for program in BACK_ENDS {
         let iptables = |line: &str| run(&cluster, program, line);

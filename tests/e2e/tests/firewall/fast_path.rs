@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, answers::each};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, answers::each};
 use portolan_testbed::{Protocol, wait_until};
 
 const STACK: &str = "
@@ -12,15 +12,6 @@ services:
     ports: ['8080:80']
 ";
 const BOTH: [Plane; 2] = [Plane::Relay, Plane::Ebpf];
-
-/// Starts two nodes with a task on the second one.
-fn started(plane: Plane) -> Result<(Cluster, Task)> {
-    let mut cluster = Cluster::start("firewall", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let task = cluster.whoami("a2", 1, "web")?;
-    cluster.wait_served("web", 1)?;
-    Ok((cluster, task))
-}
 
 /// Adds a chain with one rule to a node's own firewall.
 fn rule(cluster: &Cluster, node: usize, family: &str, hook: &str, rule: &str) -> Result<()> {
@@ -61,7 +52,8 @@ fn closes(cluster: &Cluster) -> Result<()> {
 #[test]
 fn a_rule_that_drops_the_port_by_name_closes_it_on_either_plane() -> Result<()> {
     for plane in BOTH {
-        let (cluster, _task) = started(plane)?;
+        let (cluster, _task) =
+            Cluster::with_web("firewall", Options::nodes(2).plane(plane), STACK, [1])?;
         rule(&cluster, 0, "inet", "input", "tcp dport 8080 drop")?;
         closes(&cluster)?;
         no_rule(&cluster, 0, "inet")?;
@@ -89,7 +81,8 @@ fn a_rule_that_drops_the_port_by_name_closes_it_on_either_plane() -> Result<()> 
 
 #[test]
 fn a_rule_without_a_port_does_not_affect_the_fast_path() -> Result<()> {
-    let (cluster, _task) = started(Plane::Ebpf)?;
+    let (cluster, _task) =
+        Cluster::with_web("firewall", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let rules = "udp dport 4789 accept; tcp dport 7946 accept; udp dport 7946 accept; ct state established accept; drop";
     rule(&cluster, 0, "inet", "input", rules)?;
     let problem = wait_until(PATIENCE, "the rule has been read", || {
@@ -107,7 +100,8 @@ fn a_rule_without_a_port_does_not_affect_the_fast_path() -> Result<()> {
 #[test]
 fn the_fast_path_bypasses_the_egress_hook() -> Result<()> {
     for plane in BOTH {
-        let (cluster, _task) = started(plane)?;
+        let (cluster, _task) =
+            Cluster::with_web("firewall", Options::nodes(2).plane(plane), STACK, [1])?;
         // Packets that a program redirects skip this hook (`nf_skip_egress` in the kernel).
         rule(&cluster, 0, "netdev", "egress device eth0", "tcp sport 8080 drop")?;
         match plane {
@@ -121,7 +115,8 @@ fn the_fast_path_bypasses_the_egress_hook() -> Result<()> {
 #[test]
 fn the_hosts_firewall_has_to_allow_the_tunnel() -> Result<()> {
     for plane in BOTH {
-        let (cluster, _task) = started(plane)?;
+        let (cluster, _task) =
+            Cluster::with_web("firewall", Options::nodes(2).plane(plane), STACK, [1])?;
         wait_until(PATIENCE, "the fast path's programs unpack the packets", || {
             let before = cluster.unpacked_by_kernel(1)?;
             is_served(&cluster)?;
@@ -145,7 +140,8 @@ fn the_hosts_firewall_has_to_allow_the_tunnel() -> Result<()> {
 #[test]
 fn a_list_of_clients_closes_a_port_on_either_plane() -> Result<()> {
     for plane in BOTH {
-        let (cluster, _task) = started(plane)?;
+        let (cluster, _task) =
+            Cluster::with_web("firewall", Options::nodes(2).plane(plane), STACK, [1])?;
         cluster.apply(
             0,
             "services: {web: {ports: ['8080:80'], x-portolan: {allow: [192.0.2.0/24]}}}\n",

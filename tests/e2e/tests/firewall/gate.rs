@@ -3,10 +3,13 @@
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane, Task,
+    answers::addresses_seen,
+    links::{imitate_docker, run, vpn},
+    stream::{datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
+};
 use portolan_testbed::{Protocol, Signal, wait_until};
-
-use crate::world::*;
 
 const STACK: &str = "
 services:
@@ -44,7 +47,7 @@ fn is_closed(cluster: &Cluster, to: SocketAddr) -> Result<bool> {
 
 fn all_take_gate(cluster: &Cluster) -> Result<()> {
     for to in both_versions(cluster, 8080) {
-        PROTOCOLS.iter().try_for_each(|protocol| takes_gate(cluster, to, *protocol))?;
+        PROTOCOLS.iter().try_for_each(|protocol| cluster.takes_gate(to, *protocol))?;
     }
     Ok(())
 }
@@ -55,7 +58,7 @@ fn the_kernel_applies_bans_and_limits_and_the_task_sees_the_client() -> Result<(
         let (cluster, _tasks) = started(node)?;
         let (n1, client) = (cluster.node(0), cluster.client.ipv4());
         cluster.ask(n1.at(8080), Protocol::Tcp)?;
-        ensure!(count(&cluster, "gate_flow")? == 0, "no rule needs the gate");
+        ensure!(cluster.counter(0, "gate_flow")? == 0, "no rule needs the gate");
         run(n1, &["ipset create banned hash:ip"])?;
         run(n1, &["iptables-nft -A DOCKER-USER -m set --match-set banned src -j DROP"])?;
         let limit = "-p tcp --syn --dport 7007 -m connlimit --connlimit-above 2 -j REJECT";
@@ -99,7 +102,7 @@ fn the_kernel_applies_bans_and_limits_of_input_and_the_task_sees_the_client() ->
     }
     all_take_gate(&cluster)?;
     for protocol in PROTOCOLS {
-        takes_gate(&cluster, "100.64.0.11:8080".parse()?, protocol)?;
+        cluster.takes_gate("100.64.0.11:8080".parse()?, protocol)?;
     }
     let status = cluster.cli(0, &["status"])?;
     ensure!(status.contains("take the gate") && !status.contains("do not see"), "{status}");
@@ -112,7 +115,7 @@ fn the_kernel_applies_bans_and_limits_of_input_and_the_task_sees_the_client() ->
         socket.send(&vec![0; size])?;
         Ok(socket.recv(&mut [0]).is_ok().then_some(socket))
     };
-    let before = count(&cluster, "gate_flow")?;
+    let before = cluster.counter(0, "gate_flow")?;
     for to in both_versions(&cluster, 7007) {
         let held = [tcp_from(&cluster.client, 0, to)?, tcp_from(&cluster.client, 0, to)?];
         held.iter().try_for_each(|stream| echoes(stream, 300_000))?;
@@ -123,7 +126,7 @@ fn the_kernel_applies_bans_and_limits_of_input_and_the_task_sees_the_client() ->
         }
         ensure!(answered(to, 5)?.is_none(), "{to}: the limit has no effect");
     }
-    ensure!(count(&cluster, "gate_flow")? == before + 8);
+    ensure!(cluster.counter(0, "gate_flow")? == before + 8);
     cluster.cli(0, &["leave", "--clean"])?;
     cluster.agent(0)?.wait(PATIENCE)?;
     let left = cluster.node(0).run(["nft", "list", "ruleset"])?.stdout;
@@ -161,7 +164,7 @@ fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> 
     )?;
     ensure!(hidden()? > 1.0);
     wait_until(PATIENCE, "the relay serves", || {
-        let [client, seen] = seen(&cluster.client, n1.at(8080), Protocol::Tcp)?;
+        let [client, seen] = addresses_seen(&cluster.client, n1.at(8080), Protocol::Tcp)?;
         Ok((client != seen).then_some(()))
     })?;
     says(&["explain", &client], "tasks do not see its address").map(drop)
@@ -182,7 +185,7 @@ fn a_client_on_a_vpn_link_keeps_its_address_although_the_vpn_masquerades() -> Re
         iptables(&cluster, rule)?;
     }
     for protocol in PROTOCOLS {
-        takes_gate(&cluster, "100.64.0.11:8080".parse()?, protocol)?;
+        cluster.takes_gate("100.64.0.11:8080".parse()?, protocol)?;
     }
     echoes(&tcp_from(&cluster.client, 0, "100.64.0.11:7007".parse()?)?, 300_000)
 }
@@ -203,10 +206,10 @@ fn a_flow_stays_on_its_way_whatever_becomes_of_the_rules_and_the_agent() -> Resu
     iptables(&cluster, "-F DOCKER-USER")?;
     cluster.start_agent(0)?;
     wait_until(PATIENCE, "new flows need no gate", || {
-        let before = count(&cluster, "gate_flow")?;
+        let before = cluster.counter(0, "gate_flow")?;
         cluster.wait_served("web", 1)?;
         cluster.ask(cluster.node(0).at(8080), Protocol::Tcp)?;
-        Ok((count(&cluster, "gate_flow")? == before).then_some(()))
+        Ok((cluster.counter(0, "gate_flow")? == before).then_some(()))
     })?;
     both_work()?;
     // The client learns the end of its task without sending anything.

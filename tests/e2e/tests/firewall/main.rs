@@ -1,5 +1,4 @@
-//! Portolan beside a node's packet filter. It obeys every firewall, keeps every client's address, takes only its own
-//! packets, and passes what a router passes.
+//! Portolan obeys a node's firewall, and its tasks still see their clients' addresses.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
@@ -7,8 +6,4 @@ mod configured_node;
 mod docker_chains;
 mod fast_path;
 mod gate;
-mod own_packets;
-mod proof;
 mod rules;
-mod sizes;
-mod world;

@@ -2,10 +2,13 @@
 //! `mesh/firewall/tests` compares the two for random rules, without an agent.
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, on_both_planes};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane,
+    links::{imitate_docker, nft, on_bridge, run},
+    on_both_planes,
+    stream::echo_servers,
+};
 use portolan_testbed::wait_until;
-
-use crate::world::*;
 
 on_both_planes! {
     rules_of_hardening_guides_close_what_they_close_for_docker,
@@ -30,8 +33,11 @@ const RULES: [(&str, &str, bool); 10] = [
 ];
 
 fn rules_of_hardening_guides_close_what_they_close_for_docker(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("rules", Options::nodes(1).plane(plane))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80', '1000:80']}}")?;
+    let mut cluster = Cluster::with_stack(
+        "rules",
+        Options::nodes(1).plane(plane),
+        "services: {web: {ports: ['8080:80', '1000:80']}}",
+    )?;
     let (task, container) = (cluster.task("web", 0, "web")?, cluster.lab.task("docker")?);
     let node = cluster.node(0);
     imitate_docker(node)?;

@@ -59,10 +59,8 @@ on_both_planes! {
 }
 
 fn a_card_serves_soon_after_it_came_also_when_it_comes_back(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("card", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let _tasks = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
-    cluster.wait_served("web", 2)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("card", Options::nodes(2).plane(plane), STACK, [0, 1])?;
     // Clients of the first card must not notice the changes of the second one.
     let load = cluster.load(cluster.node(0).at(8080), LoadOptions::per_second(50))?;
     let client = cluster.lab.task("behind")?;
@@ -73,9 +71,7 @@ fn a_card_serves_soon_after_it_came_also_when_it_comes_back(plane: Plane) -> Res
     is_served(&cluster, &client)?;
     cluster.node(0).run(["ip", "link", "del", "eth1"])?;
     // A removed card is not reported as a problem.
-    cluster.wait_for(0, "no problem", &["status"], |status| {
-        status["problems"].as_array().is_some_and(Vec::is_empty)
-    })?;
+    cluster.wait_no_problem(0)?;
     load.stop()?.without_failures()?;
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! Tasks find one another by name, and reach one another's VIPs on any port, but only on common networks.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::Path,
@@ -131,8 +129,7 @@ on_both_planes! {
 }
 
 fn names_lead_to_tasks_on_shared_networks_only(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("names", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("names", Options::nodes(3).plane(plane), STACK)?;
     let tasks = tasks(&mut cluster)?;
     for service in ["web", "rr"] {
         cluster.wait_healthy_everywhere(service, 2)?;
@@ -235,8 +232,7 @@ while True:
 ";
 
 fn a_hit_counter_finds_redis_by_name(plane: Plane) -> Result<()> {
-    let cluster = Cluster::start("hits", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let cluster = Cluster::with_stack("hits", Options::nodes(2).plane(plane), STACK)?;
     let store = cluster.lab.task("redis1")?;
     let _redis = redis(&store, 6379)?;
     let _store = cluster.add_task(store, 0, "redis")?;
@@ -262,9 +258,9 @@ fn a_hit_counter_finds_redis_by_name(plane: Plane) -> Result<()> {
 fn the_relay_serves_a_virtual_address_without_a_hook_that_the_node_does_not_need(
     plane: Plane,
 ) -> Result<()> {
-    let mut cluster = Cluster::start("hook", Options::nodes(1).plane(plane))?;
-    cluster.apply(
-        0,
+    let mut cluster = Cluster::with_stack(
+        "hook",
+        Options::nodes(1).plane(plane),
         "{services: {web: {networks: [app], x-portolan: {plane: relay}}}, networks: {app: {}}}",
     )?;
     let _task = cluster.whoami("web1", 0, "web")?;
@@ -279,8 +275,7 @@ fn the_relay_serves_a_virtual_address_without_a_hook_that_the_node_does_not_need
 }
 
 fn a_name_is_known_again_at_once_after_the_agent_was_away(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("again", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("again", Options::nodes(2).plane(plane), STACK)?;
     let _task = cluster.whoami("web1", 1, "web")?;
     cluster.wait_healthy_everywhere("web", 1)?;
     let guest = guest(&cluster, "guest", 0, "app")?;

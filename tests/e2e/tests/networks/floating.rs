@@ -1,7 +1,5 @@
 //! Floating addresses and zones, as docs/addresses.md and docs/stack-file.md describe them.
 
-#![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
-
 mod cloud;
 mod connections;
 mod input;

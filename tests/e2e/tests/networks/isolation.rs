@@ -1,15 +1,13 @@
 //! A task reaches only its networks, and cannot send from others' addresses.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, Plane, Task, on_both_planes};
-use portolan_testbed::{Namespace, Process, Protocol, binary, http_get, udp_ask, wait_until};
+use portolan_e2e::{Cluster, Options, Plane, Task, answers::whoami_server, on_both_planes};
+use portolan_testbed::{Namespace, http_get, udp_ask, wait_until};
 use serde_json::Value;
 
 const STACK: &str = "
@@ -32,21 +30,6 @@ on_both_planes! {
     a_task_reaches_its_networks_and_nothing_that_a_node_keeps,
     a_task_cannot_send_from_a_clients_address,
     an_answer_arrives_however_long_the_flow_was_silent,
-}
-
-fn start(prefix: &str, plane: Plane) -> Result<Cluster> {
-    let cluster = Cluster::start(prefix, Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    Ok(cluster)
-}
-
-/// Starts a server on the port [`KEPT`] of a node.
-fn keep(node: &Namespace) -> Result<Process> {
-    let port = KEPT.to_string();
-    let mut command = node.command(binary()?);
-    command.args(["whoami", "--http", &port, "--udp", &port]);
-    let server = node.spawn(&mut command)?.listening(KEPT)?;
-    server.bound(Protocol::Udp, KEPT)
 }
 
 /// Returns whether a port answers over TCP, and over UDP.
@@ -75,13 +58,16 @@ fn gateways(cluster: &Cluster) -> Result<Vec<Ipv4Addr>> {
 }
 
 fn a_task_reaches_its_networks_and_nothing_that_a_node_keeps(plane: Plane) -> Result<()> {
-    let mut cluster = start("kept", plane)?;
+    let mut cluster = Cluster::with_stack("kept", Options::nodes(2).plane(plane), STACK)?;
     let task = cluster.whoami("web1", 0, "web")?;
     let far = cluster.whoami("web2", 1, "web")?;
     let other = cluster.whoami("other1", 1, "other")?;
     cluster.wait_served("web", 2)?;
     cluster.wait_healthy_everywhere("other", 1)?;
-    let _kept = [keep(cluster.node(0))?, keep(cluster.node(1))?];
+    let _kept = [
+        whoami_server(cluster.node(0), "kept", KEPT)?,
+        whoami_server(cluster.node(1), "kept", KEPT)?,
+    ];
     ensure!(answers(&cluster.client, cluster.node(1).at(KEPT)) == (true, true));
 
     let gateways = gateways(&cluster)?;
@@ -160,7 +146,7 @@ impl Flow {
 }
 
 fn a_task_cannot_send_from_a_clients_address(plane: Plane) -> Result<()> {
-    let mut cluster = start("forger", plane)?;
+    let mut cluster = Cluster::with_stack("forger", Options::nodes(2).plane(plane), STACK)?;
     let forger = cluster.task("other1", 0, "other")?;
     let flow = Flow::begin(&cluster)?;
     let routes = forger.netns.run(["ip", "-4", "route"])?.stdout;
@@ -182,7 +168,7 @@ fn a_task_cannot_send_from_a_clients_address(plane: Plane) -> Result<()> {
 }
 
 fn an_answer_arrives_however_long_the_flow_was_silent(plane: Plane) -> Result<()> {
-    let cluster = start("silent", plane)?;
+    let cluster = Cluster::with_stack("silent", Options::nodes(2).plane(plane), STACK)?;
     let flow = Flow::begin(&cluster)?;
     // The packet filter forgets the flow after a minute.
     let forget = "nft flush set inet portolan_overlay asked";

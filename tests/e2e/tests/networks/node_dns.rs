@@ -1,7 +1,5 @@
 //! DNS at the node address, for the node's processes and for containers of other software.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::time::Duration;
 
 use anyhow::{Result, ensure};

@@ -1,8 +1,8 @@
 //! A service publishes port 53, to which clients also send their DNS queries to Portolan.
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, Plane, on_both_planes};
-use portolan_testbed::{Namespace, Process, Protocol, binary};
+use portolan_e2e::{Cluster, Options, Plane, answers::whoami_server, on_both_planes};
+use portolan_testbed::{Namespace, Process, Protocol};
 
 const STACK: &str = include_str!("../../../../mesh/provider/tests/stacks/port-53.yml");
 const RESOLVER: &str = "169.254.77.53";
@@ -33,10 +33,10 @@ fn published_on_every_node_while_names_are_found(plane: Plane) -> Result<()> {
     }
     cluster.wait_ready()?;
     // Hold the port on n3, as Docker does for a port in host mode.
-    let holder = whoami(cluster.node(2), "n3")?;
+    let holder = whoami_server(cluster.node(2), "n3", 53)?;
     cluster.apply(0, STACK)?;
     let netns = cluster.lab.task("dns1")?;
-    let _program = whoami(&netns, "dns1")?;
+    let _program = whoami_server(&netns, "dns1", 53)?;
     let task = cluster.add_task(netns, 0, "resolver")?;
     cluster.wait_healthy_everywhere("resolver", 1)?;
 
@@ -73,14 +73,6 @@ fn published_on_every_node_while_names_are_found(plane: Plane) -> Result<()> {
 fn local_resolver(node: &Namespace) -> Result<Process> {
     let mut command = node.command("python3");
     let process = node.spawn(command.args(["-c", LOCAL_RESOLVER]))?;
-    process.listening(53)?.bound(Protocol::Udp, 53)
-}
-
-/// Starts a server that answers with a name, at every address.
-fn whoami(netns: &Namespace, name: &str) -> Result<Process> {
-    let mut command = netns.command(binary()?);
-    command.args(["whoami", "--name", name, "--http", "53", "--udp", "53"]);
-    let process = netns.spawn(&mut command)?;
     process.listening(53)?.bound(Protocol::Udp, 53)
 }
 

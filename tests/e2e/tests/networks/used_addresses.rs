@@ -1,8 +1,6 @@
 //! An agent does not take over addresses that are in use. A node still answers everything that it answered before it
 //! had an agent.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 use std::{
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -129,8 +127,7 @@ fn network(cluster: &Cluster, node: usize, name: &str) -> Result<(String, Vec<Ip
 }
 
 fn a_published_port_answers_while_its_network_moves(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("move", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("move", Options::nodes(3).plane(plane), STACK)?;
     let tasks = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
     let _echo = [echo_server(&tasks[0].netns, 90)?, echo_server(&tasks[1].netns, 90)?];
     cluster.wait_served("web", 2)?;
@@ -189,38 +186,18 @@ fn type_quoted(cluster: &Cluster, node: usize, text: &str) -> Result<String> {
     cluster.cli(node, &words[1..])
 }
 
-/// Waits until a node's status reports a problem that contains the text `of`. Returns the problem.
-fn problem(cluster: &Cluster, node: usize, of: &str) -> Result<String> {
-    wait_until(PATIENCE, format!("a problem of {of}"), || {
-        let status = cluster.json(node, &["status"])?;
-        let mut problems = status["problems"].as_array().into_iter().flatten();
-        let found = problems.find_map(|text| text.as_str().filter(|text| text.contains(of)));
-        Ok(found.map(str::to_owned))
-    })
-}
-
-fn wait_well(cluster: &Cluster, node: usize) -> Result<()> {
-    cluster.wait_for(node, "no problem", &["status"], |status| {
-        status["problems"].as_array().is_some_and(Vec::is_empty)
-    })?;
-    Ok(())
-}
-
 #[test]
 fn a_later_route_into_the_ingress_range_is_reported_with_a_remedy() -> Result<()> {
-    let mut cluster = Cluster::start("clash", Options::nodes(2))?;
-    cluster.apply(0, STACK)?;
-    let _task = cluster.whoami("a1", 0, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (cluster, _task) = Cluster::with_web("clash", Options::nodes(2), STACK, [0])?;
     for (name, route) in [("ingress", "10.208.0.0/12"), ("default", "10.224.0.0/12")] {
-        wait_well(&cluster, 0)?;
+        cluster.wait_no_problem(0)?;
         let way = format!("ip route add {route} via {}", cluster.client.ipv4());
         run(cluster.node(1), &way)?;
-        let named = problem(&cluster, 0, &format!("network {name}"))?;
+        let named = cluster.wait_problem(0, &format!("network {name}"))?;
         ensure!(named.contains("node n2") && named.contains(route), "{named}");
         type_quoted(&cluster, 0, &named)?;
         for node in 0..2 {
-            wait_well(&cluster, node)?;
+            cluster.wait_no_problem(node)?;
             cluster.answered_by(cluster.node(node).at(8080), Protocol::Tcp, "a1")?;
         }
     }
@@ -243,10 +220,10 @@ fn the_first_nodes_choice_holds_for_all() -> Result<()> {
     // An agent that does not hear from the others in time chooses a subnet itself, and drops it when it hears their
     // choice.
     wait_for_ingress(&cluster, &chosen)?;
-    wait_well(&cluster, 1)?;
-    let named = problem(&cluster, 2, "ingress_subnet is 192.168.0.0/17")?;
+    cluster.wait_no_problem(1)?;
+    let named = cluster.wait_problem(2, "ingress_subnet is 192.168.0.0/17")?;
     type_quoted(&cluster, 2, &named)?;
-    wait_well(&cluster, 2)?;
+    cluster.wait_no_problem(2)?;
     // A stack file can also set the subnet.
     let file = "networks: {ingress: {ipam: {config: [{subnet: 192.168.128.0/18}]}}}\n";
     cluster.apply(1, file)?;

@@ -12,10 +12,12 @@ on_both_planes! {
 }
 
 fn prometheus_accepts_the_metrics(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("promtool", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80', '8080:80/udp']}}\n")?;
-    let _task = cluster.whoami("web1", 1, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (cluster, _task) = Cluster::with_web(
+        "promtool",
+        Options::nodes(2).plane(plane),
+        "services: {web: {ports: ['8080:80', '8080:80/udp']}}\n",
+        [1],
+    )?;
     for _ in 0..5 {
         http_get(&cluster.client, &format!("{}/", cluster.node(0).at(8080)))?;
     }
@@ -162,8 +164,11 @@ fn one_file_on_all_nodes_is_a_whole_configuration() -> Result<()> {
 }
 
 fn no_request_fails_when_a_node_leaves(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("leave", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80'], x-portolan: {drain: 1s}}}\n")?;
+    let mut cluster = Cluster::with_stack(
+        "leave",
+        Options::nodes(3).plane(plane),
+        "services: {web: {ports: ['8080:80'], x-portolan: {drain: 1s}}}\n",
+    )?;
     let _tasks = [cluster.whoami("web1", 1, "web")?, cluster.whoami("web2", 2, "web")?];
     cluster.wait_served("web", 2)?;
     let load = cluster.load(cluster.node(0).at(8080), LoadOptions::workers(4))?;

@@ -56,8 +56,7 @@ impl Drop for Rules<'_> {
 #[test]
 fn one_command_names_each_fault_with_its_remedy() -> Result<()> {
     let options = Options::nodes(2).plane(Plane::Ebpf).args(&["--log", "info,db_password=debug"]);
-    let mut cluster = Cluster::start("diag", options)?;
-    cluster.apply(0, WEB)?;
+    let mut cluster = Cluster::with_stack("diag", options, WEB)?;
     let mut first = cluster.whoami("a1", 0, "web")?;
     let _second = cluster.whoami("a2", 1, "web")?;
     cluster.wait_served("web", 2)?;

@@ -117,9 +117,9 @@ fn the_alerts_pass_their_tests() -> Result<()> {
 
 #[test]
 fn every_panel_has_data_and_no_alert_fires_without_a_reason() -> Result<()> {
-    let mut cluster = Cluster::start("prom", Options::nodes(2).plane(Plane::Ebpf))?;
-    cluster.apply(
-        0,
+    let mut cluster = Cluster::with_stack(
+        "prom",
+        Options::nodes(2).plane(Plane::Ebpf),
         "services: {web: {ports: ['8080:80'], x-portolan: {health: {tcp: 80, interval: 200ms}}}}\n",
     )?;
     let task = cluster.whoami("web1", 1, "web")?;

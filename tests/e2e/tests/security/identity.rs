@@ -78,11 +78,6 @@ fn wait_members(cluster: &Cluster, node: usize, expected: &str) -> Result<()> {
     cluster.wait_for(node, expected, &["nodes"], right).map(drop)
 }
 
-fn wait_problem(cluster: &Cluster, node: usize, words: &str) -> Result<()> {
-    let has_it = |status: &Value| status["problems"].to_string().contains(words);
-    cluster.wait_for(node, words, &["status"], has_it).map(drop)
-}
-
 /// Returns the content of a node's identity file.
 fn identity_file(cluster: &Cluster, node: usize) -> Result<String> {
     fs::read_to_string(cluster.file(node, "state/identity.json")).context("no identity")

@@ -94,8 +94,11 @@ for i in range(50):
 
 #[test]
 fn repeated_and_forged_packets_are_counted_and_change_nothing() -> Result<()> {
-    let cluster = Cluster::start("replay", Options::nodes(2))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
+    let cluster = Cluster::with_stack(
+        "replay",
+        Options::nodes(2),
+        "services: {web: {ports: ['8080:80']}}\n",
+    )?;
     cluster.wait_healthy_everywhere("web", 0)?;
     let before = cluster.table_hash(0)?;
     let (capture, replay, packets) =
@@ -140,8 +143,11 @@ for _ in range(20):
 ";
 
 fn overlay_packets_of_strangers_are_dropped_and_counted(plane: Plane) -> Result<()> {
-    let cluster = Cluster::start("forged", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
+    let cluster = Cluster::with_stack(
+        "forged",
+        Options::nodes(2).plane(plane),
+        "services: {web: {ports: ['8080:80']}}\n",
+    )?;
     let netns = cluster.lab.task("web1")?;
     let _nginx = nginx(&netns, 80, "web1")?;
     let task = cluster.add_task(netns, 1, "web")?;

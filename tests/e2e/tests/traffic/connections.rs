@@ -173,8 +173,7 @@ services:
     x-portolan: {drain: 2s}
 ";
     let chosen = Duration::from_secs(2);
-    let mut cluster = Cluster::start("drain", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, stack)?;
+    let mut cluster = Cluster::with_stack("drain", Options::nodes(2).plane(plane), stack)?;
     let old = cluster.whoami("a1", 1, "web")?;
     let _echo = echo_server(&old.netns, 90)?;
     cluster.wait_served("web", 1)?;

@@ -15,8 +15,7 @@ on_both_planes! {
 }
 
 fn a_published_port_answers_on_every_node(plane: Plane) -> Result<()> {
-    let cluster = Cluster::start("first", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let cluster = Cluster::with_stack("first", Options::nodes(3).plane(plane), STACK)?;
     let netns = cluster.lab.task("web1")?;
     let _nginx = nginx(&netns, 80, "hello from nginx")?;
     let _task = cluster.add_task(netns, 1, "web")?;

@@ -13,12 +13,14 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
-    Cluster, Options, PATIENCE, Plane, Task,
+    Cluster, Options, PATIENCE, Plane,
+    answers::sockets_seen,
+    answers::whoami_server,
     answers::{each, refused},
     on_both_planes,
     stream::{both_ends, connect, echo, listen_v6},
 };
-use portolan_testbed::{Namespace, Protocol, http_get, udp_exchange, wait_until};
+use portolan_testbed::{Protocol, http_get, wait_until};
 use serde_json::Value;
 
 /// "Message too long" (errno(3)).
@@ -40,23 +42,6 @@ on_both_planes! {
     a_port_at_one_ipv6_address_is_served_only_there,
 }
 
-/// Returns a client's own address, and its address as the task sees it.
-fn seen(from: &Namespace, to: SocketAddr, protocol: Protocol) -> Result<(SocketAddr, SocketAddr)> {
-    let (client, answer) = match protocol {
-        Protocol::Tcp => {
-            let answer = http_get(from, &to.to_string())?;
-            (answer.client, answer.body)
-        }
-        Protocol::Udp => {
-            let (client, answer) = udp_exchange(from, to, b"who?", Duration::from_secs(2))?;
-            (client, String::from_utf8(answer)?)
-        }
-    };
-    let seen = answer.lines().find_map(|line| line.strip_prefix("client: "));
-    let seen = seen.with_context(|| format!("no client in: {answer}"))?;
-    Ok((client, seen.parse()?))
-}
-
 /// Waits until this plane serves a service's IPv6 clients on all nodes.
 fn wait_ipv6(cluster: &Cluster, service: &str, plane: Plane) -> Result<()> {
     for node in 0..cluster.len() {
@@ -76,7 +61,7 @@ fn ports<'a>(status: &'a Value, service: &'a str) -> impl Iterator<Item = &'a Va
 
 /// Checks the address that a task sees: the client's own on the fast path, and one of the overlay through the relay.
 fn is_seen(cluster: &Cluster, to: SocketAddr, protocol: Protocol, plane: Plane) -> Result<()> {
-    let (client, seen) = seen(&cluster.client, to, protocol)?;
+    let [client, seen] = sockets_seen(&cluster.client, to, protocol)?;
     let right = match plane {
         Plane::Ebpf => seen == client,
         Plane::Relay => seen.is_ipv4(),
@@ -85,19 +70,9 @@ fn is_seen(cluster: &Cluster, to: SocketAddr, protocol: Protocol, plane: Plane) 
     Ok(())
 }
 
-fn started(prefix: &str, plane: Plane, stack: &str) -> Result<(Cluster, Vec<Task>)> {
-    let mut cluster = Cluster::start(prefix, Options::nodes(3).plane(plane))?;
-    cluster.apply(0, stack)?;
-    // One task on the first node, one on the second, and none on the third.
-    let tasks = (0..2)
-        .map(|node| cluster.whoami(&format!("a{}", node + 1), node, "web"))
-        .collect::<Result<_>>()?;
-    cluster.wait_served("web", 2)?;
-    Ok((cluster, tasks))
-}
-
 fn every_task_answers_at_every_nodes_ipv6_address(plane: Plane) -> Result<()> {
-    let (cluster, _tasks) = started("six", plane, STACK)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("six", Options::nodes(3).plane(plane), STACK, [0, 1])?;
     wait_ipv6(&cluster, "web", plane)?;
     for protocol in BOTH {
         for node in (0..3).map(|i| cluster.node(i)) {
@@ -119,7 +94,12 @@ fn every_task_answers_at_every_nodes_ipv6_address(plane: Plane) -> Result<()> {
 }
 
 fn a_service_that_does_not_ask_for_it_is_relayed(plane: Plane) -> Result<()> {
-    let (cluster, _tasks) = started("six-no", plane, &STACK.replace("ipv6: true", "ipv6: false"))?;
+    let (cluster, _tasks) = Cluster::with_web(
+        "six-no",
+        Options::nodes(3).plane(plane),
+        &STACK.replace("ipv6: true", "ipv6: false"),
+        [0, 1],
+    )?;
     wait_ipv6(&cluster, "web", Plane::Relay)?;
     for protocol in BOTH {
         for node in (0..3).map(|i| cluster.node(i)) {
@@ -146,8 +126,11 @@ fn a_service_that_does_not_ask_for_it_is_relayed(plane: Plane) -> Result<()> {
 
 fn large_transfers_arrive_whole_both_ways(plane: Plane) -> Result<()> {
     const AMOUNT: usize = 32 << 20;
-    let cluster = Cluster::start("six-bulk", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, "services: {raw: {ports: ['9000:90'], x-portolan: {ipv6: true}}}\n")?;
+    let cluster = Cluster::with_stack(
+        "six-bulk",
+        Options::nodes(2).plane(plane),
+        "services: {raw: {ports: ['9000:90'], x-portolan: {ipv6: true}}}\n",
+    )?;
     let netns = cluster.lab.task("r1")?;
     let listener = listen_v6(&netns, 90)?;
     let _task = cluster.add_task(netns, 1, "raw")?;
@@ -173,7 +156,12 @@ fn large_transfers_arrive_whole_both_ways(plane: Plane) -> Result<()> {
 fn lists_of_clients_hold_for_ipv6(plane: Plane) -> Result<()> {
     let stack =
         |allowed: &str| STACK.replace("ipv6: true", &format!("ipv6: true, allow: ['{allowed}']"));
-    let (cluster, _tasks) = started("six-allow", plane, &stack("fd77::/64"))?;
+    let (cluster, _tasks) = Cluster::with_web(
+        "six-allow",
+        Options::nodes(3).plane(plane),
+        &stack("fd77::/64"),
+        [0, 1],
+    )?;
     wait_ipv6(&cluster, "web", plane)?;
     for protocol in BOTH {
         for node in (0..3).map(|i| cluster.node(i)) {
@@ -193,7 +181,8 @@ fn lists_of_clients_hold_for_ipv6(plane: Plane) -> Result<()> {
 }
 
 fn clients_that_ip6tables_drops_get_no_answer(plane: Plane) -> Result<()> {
-    let (cluster, _tasks) = started("six-rules", plane, STACK)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("six-rules", Options::nodes(3).plane(plane), STACK, [0, 1])?;
     wait_ipv6(&cluster, "web", plane)?;
     let (node, other) = (cluster.node(0), cluster.lab.client("c2")?);
     let wait_answers = |what: &str, expected: [bool; 2]| {
@@ -233,7 +222,8 @@ services:
     ports: ['[fd77::11]:8081:80', '[fd77::11]:8081:80/udp']
     x-portolan: {ipv6: true}
 ";
-    let (cluster, _tasks) = started("six-at", plane, stack)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("six-at", Options::nodes(3).plane(plane), stack, [0, 1])?;
     let (n1, client) = (cluster.node(0), &cluster.client);
     for protocol in BOTH {
         let answers = cluster.answers(n1.at_v6(8081), protocol, 8)?;
@@ -249,7 +239,8 @@ services:
 
 #[test]
 fn a_task_that_has_no_ipv6_address_makes_the_relay_serve_and_says_so() -> Result<()> {
-    let (cluster, _tasks) = started("six-addr", Plane::Ebpf, STACK)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("six-addr", Options::nodes(3).plane(Plane::Ebpf), STACK, [0, 1])?;
     wait_ipv6(&cluster, "web", Plane::Ebpf)?;
     // The new task is a process of the node itself, at the node's gateway address. The fast path reaches it only over
     // IPv4.
@@ -264,10 +255,7 @@ fn a_task_that_has_no_ipv6_address_makes_the_relay_serve_and_says_so() -> Result
         .and_then(|slice| slice[1][0].as_str())
         .context("no slice of n3")?;
     let gateway: IpAddr = slice.split('/').next().unwrap_or_default().parse()?;
-    let program = portolan_testbed::binary()?;
-    let mut command = cluster.node(2).command(program);
-    command.args(["whoami", "--name", "a3", "--http", "80", "--udp", "80"]);
-    let _program = cluster.node(2).spawn(&mut command)?.listening(80)?;
+    let _program = whoami_server(cluster.node(2), "a3", 80)?;
     cluster.cli(2, &["task", "add", "web", "--address", &gateway.to_string()])?;
     cluster.wait_healthy_everywhere("web", 3)?;
     wait_ipv6(&cluster, "web", Plane::Relay)?;
@@ -282,10 +270,8 @@ fn a_task_that_has_no_ipv6_address_makes_the_relay_serve_and_says_so() -> Result
 /// the next one, and the relay serves the fragments.
 #[test]
 fn a_datagram_that_does_not_fit_the_tunnel_is_sent_in_parts_the_next_time() -> Result<()> {
-    let mut cluster = Cluster::start("six-pmtu", Options::nodes(2).plane(Plane::Ebpf))?;
-    cluster.apply(0, STACK)?;
-    let _task = cluster.whoami("a1", 1, "web")?;
-    cluster.wait_served("web", 1)?;
+    let (cluster, _task) =
+        Cluster::with_web("six-pmtu", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     wait_ipv6(&cluster, "web", Plane::Ebpf)?;
     let to = cluster.node(0).at_v6(8080);
     let socket = cluster.client.enter(|| Ok(UdpSocket::bind("[::]:0")?))?;
@@ -308,7 +294,8 @@ fn a_datagram_that_does_not_fit_the_tunnel_is_sent_in_parts_the_next_time() -> R
 
 #[test]
 fn flows_outlive_the_agents() -> Result<()> {
-    let (mut cluster, tasks) = started("six-kill", Plane::Ebpf, STACK)?;
+    let (mut cluster, tasks) =
+        Cluster::with_web("six-kill", Options::nodes(3).plane(Plane::Ebpf), STACK, [0, 1])?;
     wait_ipv6(&cluster, "web", Plane::Ebpf)?;
     let mut servers = Vec::new();
     for task in &tasks {

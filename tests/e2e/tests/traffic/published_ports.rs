@@ -36,8 +36,7 @@ on_both_planes! {
 }
 
 fn every_node_reaches_every_task_in_exact_turns(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("turns", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("turns", Options::nodes(3).plane(plane), STACK)?;
     // Two tasks on one node, one on another, and none on the first.
     let _tasks = [
         cluster.whoami("a1", 1, "web")?,
@@ -67,12 +66,8 @@ fn turns_are_exact_also_for_clients_that_come_at_once(plane: Plane) -> Result<()
     const CLIENTS: usize = 8;
     const CONNECTIONS: usize = 30;
     const ROUNDS: usize = 3;
-    let mut cluster = Cluster::start("at-once", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let _tasks = (0..3)
-        .map(|node| cluster.whoami(&format!("a{}", node + 1), node, "web"))
-        .collect::<Result<Vec<_>>>()?;
-    cluster.wait_served("web", 3)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("at-once", Options::nodes(3).plane(plane), STACK, [0, 1, 2])?;
     let (client, to) = (&cluster.client, cluster.node(0).at(8080));
     let any = vec![(Ipv4Addr::UNSPECIFIED, 0).into(); CONNECTIONS];
     let fair = each(&["a1", "a2", "a3"], CLIENTS * CONNECTIONS / 3);
@@ -100,8 +95,7 @@ fn turns_are_exact_also_for_clients_that_come_at_once(plane: Plane) -> Result<()
 }
 
 fn an_answer_comes_from_the_very_address_asked(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("asked", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("asked", Options::nodes(2).plane(plane), STACK)?;
     let _task = cluster.whoami("a1", 1, "web")?;
     cluster.wait_served("web", 1)?;
     let node = cluster.node(0);
@@ -127,8 +121,7 @@ services:
       - {target: 80, published: 8081, mode: host}
       - {target: 80, published: 8081, mode: host, protocol: udp}
 ";
-    let mut cluster = Cluster::start("hostmode", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, stack)?;
+    let mut cluster = Cluster::with_stack("hostmode", Options::nodes(3).plane(plane), stack)?;
     let tasks = [
         cluster.whoami("a1", 1, "web")?,
         cluster.whoami("a2", 1, "web")?,
@@ -188,8 +181,7 @@ services:
   web:
     ports: ['8000-8002:80-82']
 ";
-    let cluster = Cluster::start("range", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, stack)?;
+    let cluster = Cluster::with_stack("range", Options::nodes(2).plane(plane), stack)?;
     let netns = cluster.lab.task("a1")?;
     let ports = 0..3;
     let _servers: Vec<_> = ports

@@ -34,13 +34,7 @@ impl Loads {
 
     /// Waits until each load has had twenty further answers, so that some requests came after the last change.
     fn answer_more(&self) -> Result<()> {
-        for load in &self.0 {
-            let enough = load.answers() + 20;
-            wait_until(Duration::from_secs(5), "twenty answers more", || {
-                Ok((load.answers() >= enough).then_some(()))
-            })?;
-        }
-        Ok(())
+        self.0.iter().try_for_each(|load| load.wait_answers(20, Duration::from_secs(5)))
     }
 
     /// Stops all loads, and fails if a request failed.
@@ -72,8 +66,7 @@ on_both_planes! {
 }
 
 fn two_tasks_become_six_and_one_under_load(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("scale", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("scale", Options::nodes(3).plane(plane), STACK)?;
     let mut tasks = vec![cluster.whoami("a1", 0, "web")?, cluster.whoami("a2", 1, "web")?];
     cluster.wait_served("web", 2)?;
     let loads = Loads::start(&cluster, 8080)?;
@@ -102,8 +95,7 @@ fn two_tasks_become_six_and_one_under_load(plane: Plane) -> Result<()> {
 }
 
 fn all_tasks_are_replaced_one_by_one_under_load(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("rolling", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
+    let mut cluster = Cluster::with_stack("rolling", Options::nodes(3).plane(plane), STACK)?;
     let old: Vec<Task> =
         (0..3).map(|i| cluster.whoami(&format!("old{i}"), i, "web")).collect::<Result<_>>()?;
     cluster.wait_served("web", 3)?;
@@ -120,14 +112,8 @@ fn all_tasks_are_replaced_one_by_one_under_load(plane: Plane) -> Result<()> {
 }
 
 fn a_node_is_drained_and_activated_under_load(plane: Plane) -> Result<()> {
-    let mut cluster = Cluster::start("nodedrain", Options::nodes(3).plane(plane))?;
-    cluster.apply(0, STACK)?;
-    let _tasks = [
-        cluster.whoami("a1", 0, "web")?,
-        cluster.whoami("a2", 1, "web")?,
-        cluster.whoami("a3", 2, "web")?,
-    ];
-    cluster.wait_served("web", 3)?;
+    let (cluster, _tasks) =
+        Cluster::with_web("nodedrain", Options::nodes(3).plane(plane), STACK, [0, 1, 2])?;
     let loads = Loads::start(&cluster, 8080)?;
     cluster.cli(1, &["node", "drain"])?;
     cluster.wait_served("web", 2)?;
@@ -151,8 +137,8 @@ fn a_node_is_drained_and_activated_under_load(plane: Plane) -> Result<()> {
 
 fn ports_come_and_go_by_applying_again_under_load(plane: Plane) -> Result<()> {
     let stack = |ports: &str| format!("services:\n  web:\n    ports: [{ports}]\n");
-    let mut cluster = Cluster::start("ports", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, &stack("'8080:80'"))?;
+    let mut cluster =
+        Cluster::with_stack("ports", Options::nodes(2).plane(plane), &stack("'8080:80'"))?;
     let task = cluster.whoami("a1", 1, "web")?;
     let _second = nginx(&task.netns, 81, "port 81")?;
     cluster.wait_served("web", 1)?;

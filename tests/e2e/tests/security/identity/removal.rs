@@ -9,7 +9,6 @@ use serde_json::json;
 
 use super::{
     WEB, does_not_start, founded, identity_file, join, names, refuses, restore_disk, wait_members,
-    wait_problem,
 };
 
 /// Waits until nothing of n3 and its task is in a node's lists, on its disk or in its kernel.
@@ -57,7 +56,7 @@ fn a_removed_node_is_refused_by_all_and_stays_out() -> Result<()> {
     ensure!(removed["unconfirmed"] == json!(["n4"]), "{removed:#}");
     has_forgotten(&cluster, 0, &task.id)?;
     has_forgotten(&cluster, 1, &task.id)?;
-    wait_problem(&cluster, 2, "this node was removed")?;
+    cluster.wait_problem(2, "this node was removed")?;
 
     // The signer is away now, the other members restart, and n3 has its disk from before the removal.
     (0..3).try_for_each(|node| cluster.kill_agent(node))?;
@@ -65,7 +64,7 @@ fn a_removed_node_is_refused_by_all_and_stays_out() -> Result<()> {
     cluster.start_agent(1)?;
     let seed = cluster.node(1).ipv4().to_string();
     cluster.start_agent_with(2, &["--join-token", &used, "--join", &seed])?;
-    wait_problem(&cluster, 2, "this node was removed")?;
+    cluster.wait_problem(2, "this node was removed")?;
     ensure!(cluster.metric(1, "portolan_gossip_drops_total", &["not_admitted"])? > 0.0);
     cluster.start_agent(3)?;
     cluster

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::{founded, join, names, refuses, token, wait_members, wait_problem};
+use super::{founded, join, names, refuses, token, wait_members};
 
 #[test]
 fn a_removed_signer_leaves_only_the_named_admissions() -> Result<()> {
@@ -26,9 +26,9 @@ fn a_removed_signer_leaves_only_the_named_admissions() -> Result<()> {
         "{removed:#}"
     );
     join(&mut cluster, 4, 1)?;
-    wait_problem(&cluster, 3, "admission is not valid any more")?;
+    cluster.wait_problem(3, "admission is not valid any more")?;
     cluster.lab.heal_all()?;
-    wait_problem(&cluster, 1, "this node was removed")?;
+    cluster.wait_problem(1, "this node was removed")?;
     for node in [0, 2] {
         wait_members(&cluster, node, "n1 n3")?;
         ensure!(names(&cluster.json(node, &["identity"])?["nodes"]) == "n1 n3");

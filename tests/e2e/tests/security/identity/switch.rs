@@ -10,12 +10,15 @@ use portolan_e2e::{
 use portolan_testbed::{LoadOptions, wait_until};
 use serde_json::json;
 
-use super::{WEB, refuses, restore_disk, wait_members, wait_problem};
+use super::{WEB, refuses, restore_disk, wait_members};
 
 #[test]
 fn one_command_moves_a_cluster_under_load() -> Result<()> {
-    let mut cluster = Cluster::start("id-switch", Options::nodes(3))?;
-    cluster.apply(0, "services: {web: {ports: ['8080:80']}, echo: {ports: ['9000:90']}}\n")?;
+    let mut cluster = Cluster::with_stack(
+        "id-switch",
+        Options::nodes(3),
+        "services: {web: {ports: ['8080:80']}, echo: {ports: ['9000:90']}}\n",
+    )?;
     let (_web, echo) = (cluster.whoami("web2", 1, "web")?, cluster.task("echo2", 1, "echo")?);
     let _echo = echo_server(&echo.netns, 90)?;
     cluster.wait_healthy_everywhere("web", 1)?;
@@ -55,7 +58,7 @@ fn one_command_moves_a_cluster_under_load() -> Result<()> {
     (0..3).try_for_each(|node| cluster.kill_agent(node))?;
     fs::remove_dir_all(cluster.file(2, "state"))?;
     (0..3).try_for_each(|node| cluster.start_agent(node))?;
-    wait_problem(&cluster, 2, "refuses the shared key")?;
+    cluster.wait_problem(2, "refuses the shared key")?;
     (0..2).try_for_each(|node| wait_members(&cluster, node, "n1 n2"))
 }
 
@@ -64,7 +67,7 @@ fn a_node_that_is_left_out_needs_a_token() -> Result<()> {
     let mut cluster = Cluster::start("id-without", Options::nodes(3))?;
     cluster.cli(1, &["identity", "on", "--without", "n3"])?;
     wait_members(&cluster, 0, "n1 n2")?;
-    wait_problem(&cluster, 2, "refuses the shared key")?;
+    cluster.wait_problem(2, "refuses the shared key")?;
     cluster.kill_agent(2)?;
     super::join(&mut cluster, 2, 1)?;
     (0..3).try_for_each(|node| wait_members(&cluster, node, "n1 n2 n3"))
@@ -88,8 +91,8 @@ fn a_move_that_a_full_disk_has_stopped_ends_by_itself() -> Result<()> {
     let mut command = cluster.node(0).command(cluster.program(0)?);
     let _command =
         cluster.node(0).spawn(command.args(["identity", "on", "--socket"]).arg(socket))?;
-    wait_problem(&cluster, 0, "not confirmed: n1, n2")?;
-    wait_problem(&cluster, 1, "identity.json")?;
+    cluster.wait_problem(0, "not confirmed: n1, n2")?;
+    cluster.wait_problem(1, "identity.json")?;
 
     // The two nodes still talk, also after the founder has crashed.
     cluster.kill_agent(0)?;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{
     WEB, does_not_start, founded, identity_file, join, machines, refuses, restore_disk, token,
-    wait_members, wait_problem,
+    wait_members,
 };
 
 const SPENT: &str = "was used before, has expired or was revoked";
@@ -81,7 +81,7 @@ fn reinstalled_and_cloned_machines_get_keys_of_their_own() -> Result<()> {
     let first = key(&cluster, 1)?;
     restore_disk(&cluster, 2, &identity_file(&cluster, 1)?)?;
     cluster.start_agent_with(2, &["--name", "n2"])?;
-    wait_problem(&cluster, 0, "has the same name and cannot join")?;
+    cluster.wait_problem(0, "has the same name and cannot join")?;
     cluster.kill_agent(2)?;
     does_not_start(&mut cluster, 2, &[], "belongs to node 'n2'")?;
     join(&mut cluster, 2, 0)?;

@@ -1,10 +1,12 @@
 //! The fast path serves only after a packet has passed it.
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane,
+    answers::addresses_seen,
+    links::{nft, run},
+};
 use portolan_testbed::{Protocol, wait_until};
-
-use crate::world::*;
 
 /// Drops the tunnel's packets from the fast path, which have other Ethernet addresses inside than those of the overlay.
 fn break_tunnel(cluster: &Cluster, node: usize, condition: &str) -> Result<()> {
@@ -15,11 +17,9 @@ fn break_tunnel(cluster: &Cluster, node: usize, condition: &str) -> Result<()> {
 
 /// Waits until the status of the first node names a problem, and checks that the relay serves until the fault is gone.
 fn relay_serves_while(cluster: &Cluster, problem: &str) -> Result<()> {
-    cluster.wait_for(0, problem, &["status"], |status| {
-        status["problems"].to_string().contains(problem)
-    })?;
+    cluster.wait_problem(0, problem)?;
     let to = cluster.node(0).at(8080);
-    let [client, hidden] = seen(&cluster.client, to, Protocol::Tcp)?;
+    let [client, hidden] = addresses_seen(&cluster.client, to, Protocol::Tcp)?;
     ensure!(client != hidden, "the fast path serves");
     run(cluster.node(0), &["nft delete table inet fault"])?;
     wait_until(PATIENCE, "the fast path serves", || cluster.ask(to, Protocol::Tcp).map(Some))?;

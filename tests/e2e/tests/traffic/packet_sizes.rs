@@ -3,11 +3,15 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, on_both_planes};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane, Task,
+    links::forward,
+    links::{run, wire},
+    on_both_planes,
+    stream::{datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
+};
 use portolan_testbed::{Namespace, wait_until};
 use socket2::{Domain, Protocol, Socket, Type};
-
-use crate::world::*;
 
 on_both_planes! {
     large_packets_pass_a_narrow_card_and_a_narrow_path,
@@ -16,9 +20,9 @@ on_both_planes! {
 
 /// Starts two nodes, with an echo server on the second one.
 fn started(plane: Plane) -> Result<(Cluster, Task)> {
-    let mut cluster = Cluster::start("sizes", Options::nodes(2).plane(plane))?;
-    cluster.apply(
-        0,
+    let mut cluster = Cluster::with_stack(
+        "sizes",
+        Options::nodes(2).plane(plane),
         "services: {echo: {ports: ['7007:7', '7007:7/udp'], x-portolan: {ipv6: true}}}",
     )?;
     let task = cluster.task("echo", 1, "echo")?;

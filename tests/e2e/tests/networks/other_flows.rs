@@ -3,10 +3,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, on_both_planes};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane,
+    links::{imitate_docker, on_bridge, run},
+    on_both_planes,
+    stream::{READ, datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
+};
 use portolan_testbed::{Protocol, wait_until};
-
-use crate::world::*;
 
 on_both_planes! {
     answers_reach_a_container_that_sends_from_a_published_port,
@@ -16,14 +19,12 @@ on_both_planes! {
     a_port_at_the_loopback_address_takes_nothing_from_outside,
 }
 
-fn started(plane: Plane, stack: &str) -> Result<Cluster> {
-    let cluster = Cluster::start("own", Options::nodes(2).plane(plane))?;
-    cluster.apply(0, stack)?;
-    Ok(cluster)
-}
-
 fn answers_reach_a_container_that_sends_from_a_published_port(plane: Plane) -> Result<()> {
-    let mut cluster = started(plane, "services: {web: {ports: ['50000:80', '50000:80/udp']}}")?;
+    let mut cluster = Cluster::with_stack(
+        "own",
+        Options::nodes(2).plane(plane),
+        "services: {web: {ports: ['50000:80', '50000:80/udp']}}",
+    )?;
     let container = cluster.lab.task("other")?;
     imitate_docker(cluster.node(0))?;
     on_bridge(cluster.node(0), &container, 3)?;
@@ -43,7 +44,11 @@ fn answers_reach_a_container_that_sends_from_a_published_port(plane: Plane) -> R
 }
 
 fn containers_and_tasks_reach_the_ports_of_their_own_node(plane: Plane) -> Result<()> {
-    let mut cluster = started(plane, "services: {web: {ports: ['8080:80', '8080:80/udp']}}")?;
+    let mut cluster = Cluster::with_stack(
+        "own",
+        Options::nodes(2).plane(plane),
+        "services: {web: {ports: ['8080:80', '8080:80/udp']}}",
+    )?;
     let (task, twin) = (cluster.lab.task("web")?, cluster.lab.task("twin")?);
     // The engines of both nodes hand out the same address.
     for (node, container) in [(0, &task), (1, &twin)] {
@@ -67,7 +72,7 @@ fn containers_and_tasks_reach_the_ports_of_their_own_node(plane: Plane) -> Resul
         // They do not depend on the agent.
         wait_until(PATIENCE, "the task takes the gate", || {
             echoes(&tcp_from(&task.netns, 0, n1)?, 5)?;
-            Ok((count(&cluster, "gate_flow")? > 0).then_some(()))
+            Ok((cluster.counter(0, "gate_flow")? > 0).then_some(()))
         })?;
         cluster.kill_agent(0)?;
         echoes(&tcp_from(&task.netns, 0, n1)?, 5)?;
@@ -76,7 +81,8 @@ fn containers_and_tasks_reach_the_ports_of_their_own_node(plane: Plane) -> Resul
 }
 
 fn one_port_reaches_a_virtual_address_and_its_task(plane: Plane) -> Result<()> {
-    let mut cluster = started(plane, "services: {db: {}, app: {}}")?;
+    let mut cluster =
+        Cluster::with_stack("own", Options::nodes(2).plane(plane), "services: {db: {}, app: {}}")?;
     let (db, app) = (cluster.task("db", 1, "db")?, cluster.task("app", 0, "app")?);
     echo_servers(&db.netns, 80)?;
     cluster.wait_served("db", 1)?;
@@ -101,22 +107,26 @@ fn one_port_reaches_a_virtual_address_and_its_task(plane: Plane) -> Result<()> {
 fn a_process_of_the_node_never_fails_on_a_task_that_does_not_listen_yet(
     plane: Plane,
 ) -> Result<()> {
-    let mut cluster = started(plane, "services: {web: {ports: ['8080:80']}}")?;
+    let mut cluster = Cluster::with_stack(
+        "own",
+        Options::nodes(2).plane(plane),
+        "services: {web: {ports: ['8080:80']}}",
+    )?;
     let _tasks = [cluster.whoami("ready", 0, "web")?, cluster.task("slow", 1, "web")?];
     cluster.wait_served("web", 2)?;
     let to = (Ipv4Addr::LOCALHOST, 8080).into();
     let answers = cluster.answers_from(cluster.node(0), to, Protocol::Tcp, 30)?;
     ensure!(answers == portolan_e2e::answers::each(&["ready"], 30), "{answers:?}");
-    ensure!(plane == Plane::Relay || count(&cluster, "socket_flow")? > 0, "all took the relay");
+    ensure!(plane == Plane::Relay || cluster.counter(0, "socket_flow")? > 0, "all took the relay");
     Ok(())
 }
 
 fn a_port_at_the_loopback_address_takes_nothing_from_outside(plane: Plane) -> Result<()> {
     let stack = "services: {log: {ports: ['127.0.0.1:5140:514/udp', '5141:514/udp']}}";
-    let mut cluster = started(plane, stack)?;
+    let mut cluster = Cluster::with_stack("own", Options::nodes(2).plane(plane), stack)?;
     let task = cluster.task("log", 0, "log")?;
     let server = task.netns.enter(|| Ok(std::net::UdpSocket::bind(("0.0.0.0", 514))?))?;
-    server.set_read_timeout(Some(ANSWER))?;
+    server.set_read_timeout(Some(READ))?;
     cluster.wait_served("log", 1)?;
     let (client, node) = (&cluster.client, cluster.node(0));
     client.set_sysctl("net.ipv4.conf.all.route_localnet", "1")?;
@@ -127,6 +137,9 @@ fn a_port_at_the_loopback_address_takes_nothing_from_outside(plane: Plane) -> Re
     let mut first = [0; 16];
     let length = server.recv(&mut first)?;
     ensure!(first.get(..length) == Some(b"public"), "{}", String::from_utf8_lossy(&first));
-    ensure!(plane == Plane::Relay || count(&cluster, "martian")? == 1, "it did not reach the node");
+    ensure!(
+        plane == Plane::Relay || cluster.counter(0, "martian")? == 1,
+        "it did not reach the node"
+    );
     Ok(())
 }
