@@ -76,7 +76,7 @@ demo: build ## Three nodes on this machine, until Ctrl-C; ARGS=--once checks the
 	@if [ "$$(id -u)" = 0 ]; then exec $(PORTOLAN) demo $(ARGS); else exec sudo $(PORTOLAN) demo $(ARGS); fi
 
 # The test programs that have tests without root. `make check` does not link the others.
-ROOT_TESTS := mesh/overlay/% %/real.rs %/kernel/main.rs %/running/main.rs
+ROOT_TESTS := mesh/overlay/% %/real.rs %/kernel/main.rs
 PLAIN_TESTS := structure $(notdir $(basename $(subst /main.rs,,\
     $(filter-out $(ROOT_TESTS),$(wildcard mesh/*/tests/*.rs mesh/*/tests/*/main.rs)))))
 

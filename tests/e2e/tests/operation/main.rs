@@ -2,5 +2,6 @@
 
 mod commands;
 mod diagnosis;
+mod http;
 mod monitoring;
 mod podman;

@@ -1,10 +1,11 @@
 //! Tests of tasks that start or end in an unusual way.
 
 use anyhow::{Context, Result, ensure};
+use portolan_e2e::PATIENCE;
 use portolan_testbed::wait_until;
 use serde_json::{Value, json};
 
-use crate::agent::{Agent, Answer, PATIENCE};
+use super::{Agent, Answer};
 
 const STACK: &str = "services:\n  web:\n    ports: ['8080:80']\n";
 
@@ -21,7 +22,7 @@ fn services(agent: &Agent) -> Result<Value> {
 fn a_stack_with_a_task_that_cannot_be_leaves_nothing_behind() -> Result<()> {
     let agent = Agent::start()?;
     apply(&agent, STACK)?.ok()?;
-    let address = agent.node.ipv4();
+    let address = agent.cluster.node(0).ipv4();
     let place = json!({ "service": "web", "place": { "address": address } });
     agent.ask("POST", "/v1/tasks", &place)?.ok()?;
     let tasks = format!("    x-portolan: {{ tasks: [{{ node: n1, address: {address} }}] }}\n");
@@ -39,7 +40,7 @@ fn a_stack_with_a_task_that_cannot_be_leaves_nothing_behind() -> Result<()> {
 fn tasks_that_outlive_the_state_stay_attached_until_they_are_removed() -> Result<()> {
     let mut agent = Agent::start()?;
     apply(&agent, STACK)?.ok()?;
-    let netns = agent.lab.task("orphan")?;
+    let netns = agent.cluster.lab.task("orphan")?;
     let place = json!({ "service": "web", "place": { "netns": netns.path() } });
     let row = agent.ask("POST", "/v1/tasks", &place)?.ok()?;
     let address = row["endpoints"][0][1].as_str().context("no address")?;

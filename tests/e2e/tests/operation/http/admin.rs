@@ -3,10 +3,11 @@
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use portolan_e2e::{Options, PATIENCE};
 use portolan_testbed::wait_until;
 use serde_json::{Value, json};
 
-use crate::agent::{Agent, Answer, write_key};
+use super::{Agent, Answer};
 
 const STACK: &str = "
 services:
@@ -89,7 +90,7 @@ fn a_service_and_its_task_come_and_go() -> Result<()> {
 
     add(&agent, "nobody", &json!({ "address": "10.77.0.11" }))?.refused(404)?;
     add(&agent, "web", &json!({ "address": "127.0.0.1" }))?.refused(400)?;
-    let own = json!({ "address": agent.node.ipv4() });
+    let own = json!({ "address": agent.cluster.node(0).ipv4() });
     let task = add(&agent, "web", &own)?.ok()?;
     let id = text(&task, "id");
     ensure!(text(&task, "state") == "healthy" && text(&task, "reason").is_empty(), "{task}");
@@ -126,7 +127,7 @@ fn a_service_and_its_task_come_and_go() -> Result<()> {
 fn a_namespace_is_attached_and_detached() -> Result<()> {
     let agent = Agent::start()?;
     apply(&agent, STACK)?.ok()?;
-    let netns = agent.lab.task("box")?;
+    let netns = agent.cluster.lab.task("box")?;
     let place = json!({ "netns": netns.path() });
     let attach = |network: &str, place: &Value| {
         agent.ask("POST", "/v1/attach", &json!({ "network": network, "place": place }))
@@ -152,31 +153,22 @@ fn a_namespace_is_attached_and_detached() -> Result<()> {
 
 #[test]
 fn a_node_drains_and_leaves() -> Result<()> {
-    let agent = Agent::start()?;
+    let mut agent = Agent::start()?;
     let post = |path: &str| agent.ask("POST", path, &Value::Null)?.ok();
     let node = post("/v1/node/drain")?;
     ensure!(text(&node, "state") == "draining" && node["me"] == true, "{node}");
     ensure!(text(&post("/v1/node/activate")?, "state") == "up");
     let refused = agent.ask("GET", "/v1/keys", &Value::Null)?.refused(409)?;
     ensure!(refused.contains("without keys"), "{refused}");
-    let socket = agent.socket();
-    // Keep the namespace until the check: dropping it removes the directory with the socket.
-    let node = std::sync::Arc::clone(&agent.node);
-    agent.leave()?;
-    ensure!(!socket.exists());
-    drop(node);
+    agent.end(true)?;
+    ensure!(!agent.socket().exists());
     Ok(())
 }
 
 #[test]
 fn a_key_is_rotated() -> Result<()> {
-    let agent = Agent::start_with(|node, config| {
-        let file = node.dir().join("key");
-        write_key(&file, "6b")?;
-        (config.key_file, config.insecure) = (Some(file), false);
-        Ok(())
-    })?;
-    wait_until(crate::agent::PATIENCE, "the agent answers", || {
+    let agent = Agent::start_with(Options::nodes(1))?;
+    wait_until(PATIENCE, "the agent answers", || {
         Ok(agent.ask("GET", "/v1/keys", &Value::Null).ok())
     })?;
     let change = |what: &str, key: &str| {

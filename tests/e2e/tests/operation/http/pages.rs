@@ -6,11 +6,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_config::Seed;
+use portolan_e2e::PATIENCE;
 use portolan_testbed::wait_until;
 use serde_json::Value;
 
-use crate::agent::{Agent, PATIENCE, request};
+use super::{Agent, request};
 
 #[test]
 fn the_pages_show_what_the_admin_api_shows() -> Result<()> {
@@ -60,11 +60,8 @@ fn nothing_can_be_changed_and_no_client_takes_too_much() -> Result<()> {
 
 #[test]
 fn a_node_that_waits_says_for_what() -> Result<()> {
-    let agent = Agent::start_with(|_, config| {
-        // Nobody answers there, and gossip waits for a while before it continues alone.
-        config.join = vec![Seed::Address(([10, 77, 0, 99], 7946).into())];
-        Ok(())
-    })?;
+    // Nobody answers there, and gossip waits for a while before it continues alone.
+    let agent = Agent::start_with(Agent::without_key().args(&["--join", "10.77.0.99"]))?;
     wait_until(PATIENCE, "it says what it waits for", || {
         let answer = agent.get("/readyz")?;
         ensure!(answer.status == 503, "{answer:?}");
