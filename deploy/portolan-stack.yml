@@ -38,6 +38,8 @@ services:
       - {type: bind, source: /sys/fs/cgroup, target: /host/cgroup, read_only: true}
       # The node's processes: shows who uses a port, and leads to containers that share another one's network.
       - {type: bind, source: /proc, target: /host/proc, read_only: true}
+      # The node's nft and its libraries. An older nft crashes on the sets of a newer one, such as those of fail2ban.
+      - {type: bind, source: /usr, target: /host/root/usr, read_only: true}
       # The settings of links. In a container, /proc/sys is read-only.
       - {type: bind, source: /proc/sys/net, target: /host/sysnet}
     # The agent ends without leaving the cluster. The fast path keeps working, and the next agent takes it over.

@@ -15,6 +15,7 @@ use portolan_model::{
     MacAddress, NetworkLink, NetworkView, Node as NodeRecord, NodeId, NodeState, Protocol, Slice,
     Snapshot, claims, ipv6_of,
 };
+use portolan_netfilter::Watch;
 use portolan_overlay::{
     AttachEndpoint, Attachment, Config, DEFAULT_PORT, NetnsRef, Overlay, PortRange,
 };
@@ -82,7 +83,8 @@ impl NodeThread {
         let work = move || {
             let dir = tempfile::tempdir().unwrap();
             private_bpffs(dir.path()).unwrap();
-            let (overlay, pins) = (Overlay::open(config).unwrap(), dir.path().join("portolan"));
+            let (overlay, pins) =
+                (Overlay::open(config, Watch::default()).unwrap(), dir.path().join("portolan"));
             let mut inside =
                 Inside { overlay, plane: None, pins, node_config: NodeConfig::default() };
             inside.open();

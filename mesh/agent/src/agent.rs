@@ -24,6 +24,7 @@ use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_gossip::{Keyring, Limits, Timing};
 use portolan_model::{NodeId, PlaneChoice, Snapshot, with_causes};
+use portolan_netfilter::Watch;
 use portolan_node::{Identity, Node, PortLimit};
 use portolan_overlay::{Looks, VipSockets};
 use portolan_relay::{Relay, RelayConfig};
@@ -103,10 +104,11 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let relay = relay.context("cannot open the sockets for virtual addresses")?;
     let vip_sockets =
         VipSockets { port: relay.transparent_port(), reply_mark: portolan_relay::REPLY_MARK };
+    let rules = Watch::default();
     let (overlay, overlay_thread) = overlay::start(
         overlay_config(&config, Some(vip_sockets)),
         config.bpf_dir.clone(),
-        Looks::with_filters()?,
+        (Looks::with_filters()?, rules.clone()),
     )?;
     let left = overlay.status().borrow().clone();
     let known = start::state(&state_dir, inheritance.state, |task| left.adopted.contains(task))?;
@@ -155,7 +157,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         relay,
         Arc::clone(&empty),
         overlay.status(),
-        Looks::new()?,
+        (Looks::new()?, rules),
     );
     let dns = Arc::new(DnsServer::new(dns_config(&config))?);
     let (commands, command_inbox) = mpsc::channel(64);
@@ -334,7 +336,7 @@ pub fn clean(config: &Config) -> Result<(), Vec<String>> {
     let _exclusive =
         StateDir::new(&config.state_dir).lock().map_err(|error| vec![with_causes(&error)])?;
     let mut errors = Vec::new();
-    match portolan_overlay::Overlay::open(overlay_config(config, None)) {
+    match portolan_overlay::Overlay::open(overlay_config(config, None), Watch::default()) {
         Ok(mut overlay) => {
             if let Err(failed) = overlay.clean() {
                 errors.extend(failed.iter().map(|e| with_causes(e)));

@@ -65,7 +65,7 @@ pub(crate) async fn check(held: [u16; 2]) -> Checked {
     } else if err.trim().is_empty() {
         Some(format!("{program} does not answer like Portolan ({})", output.status))
     } else {
-        Some(err.lines().take(5).collect::<Vec<_>>().join("; "))
+        Some(format!("{} ({})", err.lines().take(5).collect::<Vec<_>>().join("; "), output.status))
     };
     Checked { inherits: out.lines().any(|line| line == INHERITS), refusal }
 }

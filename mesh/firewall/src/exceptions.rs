@@ -18,7 +18,7 @@ const TO_GATE: &str = "-o ptg0";
 const EARLIER: [&str; 3] = ["-i pt+ -o pt+", "-i pt+", "-o pt+"];
 
 /// The packets that need exceptions.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// The DNS server's address for containers.
     pub resolver: Option<Ipv4Addr>,

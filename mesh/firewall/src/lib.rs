@@ -15,6 +15,7 @@ mod exceptions;
 mod iptables;
 mod nft;
 mod rule;
+mod translation;
 mod verdict;
 mod walk;
 
@@ -25,6 +26,7 @@ use std::{
 
 pub use clients::Clients;
 pub use exceptions::{Edit, Traffic};
+pub use translation::Translation;
 pub use verdict::{Firewall, Link, Node, Verdict};
 
 use rule::{Base, Hook, Rule, Table};
@@ -80,6 +82,11 @@ impl Rules {
         nft::tables(output, true).map(|tables| self.add_unknown(tables))
     }
 
+    /// Returns true if a table has a named set or map. Without any, the terse output of `nft` is complete.
+    pub fn has_named_sets(&self) -> bool {
+        self.tables.iter().any(|table| table.has_sets)
+    }
+
     /// Returns the chains that all forwarded packets pass before Docker's own, such as `DOCKER-USER`, in the tables
     /// of one program, such as `ip6tables-legacy`.
     pub fn chains_before_docker(&self, program: &str) -> Vec<String> {
@@ -112,7 +119,7 @@ impl Rules {
 impl Table {
     fn new(back_end: BackEnd, family: &str, name: &str) -> Self {
         let (family, name) = (family.to_owned(), name.to_owned());
-        Self { back_end, family, name, chains: BTreeMap::new(), bases: Vec::new() }
+        Self { back_end, family, name, chains: BTreeMap::new(), bases: Vec::new(), has_sets: false }
     }
 
     /// Returns the program that changes the table.

@@ -49,6 +49,7 @@ fn table(mut table: Table, objects: &[(&str, &Value)], is_terse: bool) -> Table 
             && !has_flag(set, "dynamic")
             && list(get(set, "stmt")).iter().all(|one| tagged(one).0 == "counter")
     };
+    table.has_sets = all("set").chain(all("map")).next().is_some();
     let sets = all("set").chain(all("map")).filter(is_plain);
     let mut sets: Sets<'_> = sets.map(|set| (text(set, "name"), list(get(set, "elem")))).collect();
     // Some versions of `nft` do not print that a set is dynamic.

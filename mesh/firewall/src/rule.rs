@@ -22,6 +22,8 @@ pub(crate) struct Table {
     pub(crate) name: String,
     pub(crate) chains: BTreeMap<String, Vec<Rule>>,
     pub(crate) bases: Vec<Base>,
+    /// True if the table has a named set or map.
+    pub(crate) has_sets: bool,
 }
 
 /// A base chain, where packets enter a table.

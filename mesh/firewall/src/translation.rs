@@ -4,64 +4,63 @@
 //!
 //! The Swarm tells which ports are its own. The node's rules only tell whether Docker serves one at the moment.
 
-use std::{net::SocketAddr, path::Path};
+use std::net::SocketAddr;
 
-use portolan_firewall::Clients;
 use portolan_model::Protocol;
 use serde_json::Value;
 
+use crate::Clients;
+
 /// A rule that replaces the destination of the packets to one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Translation {
-    pub(crate) port: (Protocol, u16),
+pub struct Translation {
+    /// The published port.
+    pub port: (Protocol, u16),
     /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
     to: Option<SocketAddr>,
 }
 
 impl Translation {
     /// Returns true if the rule leads to Swarm's mesh, which has an address in `gateway` and expects the published port.
-    pub(crate) fn leads_to_mesh(&self, gateway: &Clients) -> bool {
+    pub fn leads_to_mesh(&self, gateway: &Clients) -> bool {
         self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
     }
-}
 
-/// Returns true if the kernel has IPVS. Docker loads it if it can. With IPVS, Docker's own mesh and
-/// virtual addresses work.
-pub(crate) fn has_ipvs() -> bool {
-    Path::new("/proc/thread-self/net/ip_vs").exists()
-}
+    /// Returns the translations in the output of `iptables-save`.
+    pub fn in_iptables(rules: &str) -> impl Iterator<Item = Self> {
+        rules.lines().filter(|rule| rule.contains(" -j DNAT ")).filter_map(|rule| {
+            let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
+            let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
+            let to = value("--to-destination")?.parse().ok()?;
+            Some(Self { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
+        })
+    }
 
-/// Returns the translations in the output of `iptables-save`.
-pub(crate) fn in_iptables(rules: &str) -> impl Iterator<Item = Translation> {
-    rules.lines().filter(|rule| rule.contains(" -j DNAT ")).filter_map(|rule| {
-        let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
-        let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
-        let to = value("--to-destination")?.parse().ok()?;
-        Some(Translation { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
-    })
-}
-
-/// Returns the translations in the output of `nft -j list ruleset`.
-pub(crate) fn in_nft(rules: &str) -> Vec<Translation> {
-    // The output may have millions of banned addresses.
-    let rules = rules.split("{\"rule\": ").skip(1).filter(|rule| rule.contains("\"dnat\": "));
-    let rules = rules.filter_map(|text| {
-        serde_json::Deserializer::from_str(text).into_iter::<Value>().next()?.ok()
-    });
-    let translation = |rule: Value| {
-        let statements = || rule.get("expr").and_then(Value::as_array).into_iter().flatten();
-        let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
-        let port = statements().find_map(|statement| {
-            let field = statement.pointer("/match/left/payload")?;
-            let protocol = protocol(field.get("protocol")?.as_str()?);
-            let port = number(statement.pointer("/match/right")?);
-            protocol.zip(port).filter(|_| field.get("field").is_some_and(|name| name == "dport"))
-        })?;
-        let to = statements().find_map(|statement| statement.get("dnat"))?;
-        let to = SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-        Some(Translation { port, to: Some(to) })
-    };
-    rules.filter_map(translation).collect()
+    /// Returns the translations in the output of `nft -j list ruleset`.
+    pub fn in_nft(rules: &str) -> Vec<Self> {
+        // The output may have millions of banned addresses.
+        let rules = rules.split("{\"rule\": ").skip(1).filter(|rule| rule.contains("\"dnat\": "));
+        let rules = rules.filter_map(|text| {
+            serde_json::Deserializer::from_str(text).into_iter::<Value>().next()?.ok()
+        });
+        let translation = |rule: Value| {
+            let statements = || rule.get("expr").and_then(Value::as_array).into_iter().flatten();
+            let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
+            let port = statements().find_map(|statement| {
+                let field = statement.pointer("/match/left/payload")?;
+                let protocol = protocol(field.get("protocol")?.as_str()?);
+                let port = number(statement.pointer("/match/right")?);
+                protocol
+                    .zip(port)
+                    .filter(|_| field.get("field").is_some_and(|name| name == "dport"))
+            })?;
+            let to = statements().find_map(|statement| statement.get("dnat"))?;
+            let to =
+                SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
+            Some(Self { port, to: Some(to) })
+        };
+        rules.filter_map(translation).collect()
+    }
 }
 
 fn protocol(name: &str) -> Option<Protocol> {
@@ -95,7 +94,7 @@ mod tests {
                      -A DOCKER -p tcp -m tcp --dport 82 -j DNAT --to-destination 172.18.0.3:80\nCOMMIT\n\
                      *filter\n-A DOCKER-INGRESS -p tcp -m tcp --dport 8082 -j ACCEPT\nCOMMIT\n";
         let expected = [(Protocol::Tcp, 8080), (Protocol::Udp, 53), (Protocol::Tcp, 443)];
-        assert_eq!(of_mesh(in_iptables(rules)), expected);
+        assert_eq!(of_mesh(Translation::in_iptables(rules)), expected);
     }
 
     #[test]
@@ -110,6 +109,6 @@ mod tests {
         };
         let rules =
             format!(r#"{{"nftables": [{}, {}]}}"#, rule(53, "172.18.0.2"), rule(54, "172.17.0.2"));
-        assert_eq!(of_mesh(in_nft(&rules)), [(Protocol::Udp, 53)]);
+        assert_eq!(of_mesh(Translation::in_nft(&rules)), [(Protocol::Udp, 53)]);
     }
 }

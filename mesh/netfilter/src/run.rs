@@ -1,135 +1,131 @@
-//! nftables in the network namespace of the calling thread.
+//! Runs the programs of the packet filter, within a time limit.
 
 use std::{
-    cell::Cell,
     collections::BTreeMap,
     fs::File,
-    hash::{DefaultHasher, Hasher},
     io::{self, Seek as _, Write as _},
-    process::{Command, Stdio},
+    process::{Command, ExitStatus, Output, Stdio},
     sync::{Mutex, PoisonError, mpsc},
     thread,
     time::{Duration, Instant},
 };
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-use super::legacy_tables;
-use crate::netlink::Asker;
-
-/// The name of the program.
-pub(crate) const PROGRAM: &str = "nft";
-
-/// The request for the generation of nftables: the subsystem and the message from
-/// `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
-const GET_GENERATION: u16 = 10 << 8 | 16;
-
-/// The time that a program has to change or list the overlay's rules.
+/// The time that a program has to change or list rules.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The time that it has for [`SUSPICION`] after it hung. The callers have other work, which must not wait each time.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const SUSPICION: Duration = Duration::from_mins(1);
+/// The time that a program has if nobody waits for it. Sets with millions of addresses take minutes to print.
+const LONG_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The time at which each program last used up [`TIMEOUT`].
 static HUNG: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
 
-/// The shortest time for which a packet filter remembers a UDP flow after its last packet, in seconds.
-pub(crate) const FLOW_SECONDS: u32 = 60;
-
-/// Returns the seconds for which a packet filter remembers a UDP flow with this idle timeout. The margin covers the time
-/// that a plane needs to notice an idle flow.
-pub(crate) fn flow_seconds(idle_ms: u32) -> u32 {
-    FLOW_SECONDS.max(idle_ms.div_ceil(1000) + 30)
+/// The reason why rules cannot be listed or changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The program with this name is not in the `PATH`.
+    #[error("{0} is not installed")]
+    Missing(String),
+    /// The program with this name has used up its time, and was killed.
+    #[error("{0} does not answer")]
+    Hung(String),
+    /// The program has exited with another code than 0, or a signal has ended it.
+    #[error("{program} has failed ({status}){}{detail}", if detail.is_empty() { "" } else { ": " })]
+    Failed {
+        /// The name of the program.
+        program: String,
+        /// The exit code or the signal.
+        status: ExitStatus,
+        /// The first line of the program's message, or the cause of a crash.
+        detail: String,
+    },
+    /// The program cannot be started, its output is malformed, or the kernel refuses a request.
+    #[error("{0}")]
+    Other(String),
 }
 
-/// Runs a program of the packet filter and returns its output. A script for `nft -f -` is one transaction.
-///
-/// # Errors
-/// The kind is [`io::ErrorKind::NotFound`] if the program is not installed, and [`io::ErrorKind::TimedOut`] if it hangs.
-/// Otherwise the error is the first line of the program's own message.
-pub fn run(program: &str, args: &[&str], input: &str) -> io::Result<String> {
-    let hung = || HUNG.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_suspect = hung().get(program).is_some_and(|at| at.elapsed() < SUSPICION);
-    let output = run_within(program, args, input, if is_suspect { SHORT_TIMEOUT } else { TIMEOUT });
-    if !is_suspect && output.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
-        hung().insert(program.to_owned(), Instant::now());
-    }
-    output
+/// The time limit of a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Limit {
+    /// The caller has other work.
+    Usual,
+    /// The caller is a thread that only waits for the program.
+    Long,
 }
 
-/// Does the same as [`run`], and kills the program after `timeout`.
-///
-/// # Errors
-/// See [`run`].
-pub fn run_within(
+/// Runs a program of the `PATH`, and returns its output.
+pub(crate) fn run(program: &str, args: &[&str], input: &str) -> Result<String, Error> {
+    run_command(program, Command::new(program).args(args), input, Limit::Usual)
+}
+
+/// Runs a command, and returns its output. Errors call it `program`.
+pub(crate) fn run_command(
     program: &str,
-    args: &[&str],
+    command: &mut Command,
     input: &str,
-    timeout: Duration,
-) -> io::Result<String> {
+    limit: Limit,
+) -> Result<String, Error> {
+    let hung = || HUNG.lock().unwrap_or_else(PoisonError::into_inner);
+    let timeout = match limit {
+        Limit::Long => LONG_TIMEOUT,
+        _ if hung().get(program).is_some_and(|at| at.elapsed() < SUSPICION) => SHORT_TIMEOUT,
+        Limit::Usual => TIMEOUT,
+    };
+    let program = program.to_owned();
+    match output_within(command, input, timeout) {
+        Ok(output) if output.status.success() => {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        }
+        Ok(Output { status, stderr, .. }) => {
+            let said = String::from_utf8_lossy(&stderr);
+            let detail = said.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
+            Err(Error::Failed { program, status, detail: detail.to_owned() })
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Error::Missing(program)),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => {
+            if timeout == TIMEOUT {
+                hung().insert(program.clone(), Instant::now());
+            }
+            Err(Error::Hung(program))
+        }
+        Err(error) => Err(Error::Other(format!("cannot run {program}: {error}"))),
+    }
+}
+
+/// Kills the program after `timeout`.
+fn output_within(command: &mut Command, input: &str, timeout: Duration) -> io::Result<Output> {
     // A file in memory takes the whole script at once, and a pipe would block on a program that does not read.
     let mut script = File::from(memfd_create("script", MemfdFlags::CLOEXEC)?);
     script.write_all(input.as_bytes())?;
     script.rewind()?;
-    let child = Command::new(program)
-        .args(args)
-        .stdin(script)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(|error| match error.kind() {
-            kind @ io::ErrorKind::NotFound => {
-                io::Error::new(kind, format!("{program} is not installed"))
-            }
-            _ => error,
-        })?;
+    let child = command.stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     // The descriptor cannot come to mean another process, as the number can.
     let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
     let (done, ended) = mpsc::sync_channel(1);
     thread::Builder::new().spawn(move || drop(done.send(child.wait_with_output())))?;
-    let Ok(output) = ended.recv_timeout(timeout) else {
+    ended.recv_timeout(timeout).unwrap_or_else(|_| {
         // It may have ended just now.
         let _ = process.and_then(|process| pidfd_send_signal(process, Signal::KILL));
-        return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{program} does not answer")));
-    };
-    let output = output?;
-    if !output.status.success() {
-        let words = String::from_utf8_lossy(&output.stderr);
-        return Err(io::Error::other(words.lines().next().unwrap_or_default()));
+        Err(io::ErrorKind::TimedOut.into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_the_exit_code_or_the_signal() {
+        let error = |script| run("sh", &["-c", script], "").unwrap_err().to_string();
+        assert_eq!(error("echo no >&2; exit 3"), "sh has failed (exit status: 3): no");
+        assert_eq!(error("kill -KILL $$"), "sh has failed (signal: 9 (SIGKILL))");
+        let missing = run("portolan-no-such-program", &[], "").unwrap_err();
+        assert_eq!(missing.to_string(), "portolan-no-such-program is not installed");
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// Returns a value that changes with the rules of nftables and of legacy iptables. A thread has to call this always in the
-/// same network namespace.
-///
-/// # Errors
-/// The kernel has no nftables, or does not answer.
-pub fn fingerprint() -> io::Result<u64> {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(&generation()?);
-    legacy_tables::hash(&mut hasher)?;
-    Ok(hasher.finish())
-}
-
-thread_local! {
-    /// The socket of [`generation`], which is called every second.
-    static ASKER: Cell<Option<Asker>> = const { Cell::new(None) };
-}
-
-/// Returns a value that differs after each change of nftables in a network namespace. That is the namespace in which the
-/// calling thread first called this function.
-///
-/// # Errors
-/// The kernel has no nftables, or the socket fails.
-fn generation() -> io::Result<Vec<u8>> {
-    let asker = ASKER.take().map_or_else(|| Asker::open(NETLINK_NETFILTER), Ok)?;
-    let answer = asker.ask(GET_GENERATION)?;
-    ASKER.set(Some(asker));
-    // Behind the two headers is the generation's id. The name and the number of the calling thread follow.
-    Ok(answer.get(20..28).unwrap_or_default().to_vec())
 }

@@ -48,13 +48,7 @@ pub use crate::{
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::{NetlinkError, conntrack::forget_udp_flows, sock_diag::abort_connections},
     overlay::{Overlay, leftovers::LeftLink},
-    packet_filter::{
-        Counters,
-        nft::{
-            fingerprint as filter_fingerprint, run as run_filter_program,
-            run_within as run_filter_program_within,
-        },
-    },
+    packet_filter::Counters,
     probe::{PROBE_PORT, probe_socket, vxlan_datagram},
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},

@@ -214,32 +214,6 @@ impl Netlink {
     }
 }
 
-/// A socket for requests to parts of the kernel that the other functions do not know.
-#[derive(Debug)]
-pub(crate) struct Asker(Socket);
-
-impl Asker {
-    /// Opens a socket in the network namespace of the calling thread. `protocol` is a `NETLINK_*` of netlink(7).
-    pub(crate) fn open(protocol: isize) -> io::Result<Self> {
-        let mut socket = Socket::new(protocol)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Self(socket))
-    }
-
-    /// Sends a request with four zero bytes as its payload, and returns the answer with its header.
-    pub(crate) fn ask(&self, message: u16) -> io::Result<Vec<u8>> {
-        let mut request = Vec::from(20_u32.to_ne_bytes());
-        request.extend(message.to_ne_bytes());
-        request.extend(NLM_F_REQUEST.to_ne_bytes());
-        request.extend([0; 12]);
-        self.0.send(&request, 0)?;
-        let mut answer = Vec::with_capacity(4096);
-        self.0.recv(&mut answer, 0)?;
-        Ok(answer)
-    }
-}
-
 /// Parses an `NLMSG_ERROR`: the error code, the request's header (after an error the whole request), then attributes.
 /// The code zero is an acknowledgement.
 fn refusal(payload: &[u8]) -> Option<NetlinkError> {

@@ -12,6 +12,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{NodeId, TaskId};
+use portolan_netfilter::Watch;
 
 use crate::{
     Config, Counters, OverlayError, Tunnel, TunnelPeer,
@@ -23,7 +24,7 @@ use crate::{
     },
     netlink::{Link, Netlink},
     networks::{desired::DesiredNetwork, links::Settings, mtu::IPV6_MIN_MTU},
-    packet_filter::{PacketFilter, nft},
+    packet_filter::PacketFilter,
     tasks::attach,
     tunnel::TunnelLink,
 };
@@ -72,14 +73,14 @@ pub struct Overlay {
 
 impl Overlay {
     /// Opens the overlay in the calling thread's network namespace. It finds attachments of an earlier run and changes
-    /// nothing.
+    /// nothing. `watch` lists the rules of that namespace.
     ///
     /// # Errors
     /// Fails without root or `CAP_NET_ADMIN`, or if the kernel does not list its links.
-    pub fn open(config: Config) -> Result<Self, OverlayError> {
+    pub fn open(config: Config, watch: Watch) -> Result<Self, OverlayError> {
         let mut overlay = Self {
             netlink: Netlink::open().map_err(OverlayError::Open)?,
-            filter: PacketFilter::new(nft::PROGRAM, config.node_address),
+            filter: PacketFilter::new(watch, config.node_address),
             mtu: FALLBACK_MTU,
             plain_mtu: FALLBACK_MTU,
             tunnel_mtu: FALLBACK_TUNNEL_MTU,

@@ -3,25 +3,21 @@
 //! The filter keeps networks apart where routing cannot: a node accepts packets to any of its own addresses, whichever
 //! link they come through. The `nft` program changes it in one transaction, and only if the rules differ.
 
-mod exceptions;
 pub(crate) mod exclusive;
-mod legacy_tables;
 mod mask;
-pub(crate) mod nft;
 pub(crate) mod rules;
 pub(crate) mod senders;
 pub(crate) mod tunnel;
 
 use std::{
     collections::BTreeSet,
-    io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr},
     path::Path,
-    time::{Duration, Instant},
 };
 
 use ipnetwork::IpNetwork;
 use portolan_firewall::{GATE, Link, Traffic};
+use portolan_netfilter::{Error, Exceptions, Table, Watch};
 
 use crate::{
     OverlayError, netlink,
@@ -38,8 +34,14 @@ const NON_MEMBER: &str = "non_member";
 const MISDIRECTED: &str = "misdirected";
 const FORGED_SOURCE: &str = "forged_source";
 
-/// The shortest interval between two looks at what other programs have changed.
-const FRESH: Duration = Duration::from_secs(2);
+/// The shortest time for which a packet filter remembers a UDP flow after its last packet, in seconds.
+pub(crate) const FLOW_SECONDS: u32 = 60;
+
+/// Returns the seconds for which a packet filter remembers a UDP flow with this idle timeout. The margin covers the time
+/// that a plane needs to notice an idle flow.
+pub(crate) fn flow_seconds(idle_ms: u32) -> u32 {
+    FLOW_SECONDS.max(idle_ms.div_ceil(1000) + 30)
+}
 
 /// The packets that the packet filter has dropped since its table was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,8 +59,8 @@ pub struct Counters {
 /// The packet filter, as it was last programmed.
 #[derive(Debug)]
 pub(crate) struct PacketFilter {
-    /// The name of the `nft` program.
-    program: &'static str,
+    table: Table,
+    exceptions: Exceptions,
     /// The DNS server's address for containers.
     node_address: Option<Ipv4Addr>,
     /// The rules that were last applied, and true if all other rules were removed.
@@ -66,14 +68,7 @@ pub(crate) struct PacketFilter {
     sender_filter: SenderFilter,
     /// The rules as `nft` listed them when they were programmed.
     listed: Option<String>,
-    last_look: Option<Instant>,
     counters: Counters,
-    /// Chains of other programs that drop the overlay's packets and refuse an exception, with the error.
-    blocking_chains: Vec<(String, String)>,
-    /// The fingerprint of all rules at the last look that found nothing wrong.
-    fingerprint: Option<u64>,
-    /// The error of the attempt to create the overlay's table again after another program removed it.
-    restore_error: Option<String>,
     /// True once the node has had a bridge.
     pub(crate) has_bridge: bool,
     /// True if the fast path's programs are on the tasks' links. They lead packets past `br_netfilter`.
@@ -86,18 +81,15 @@ pub(crate) struct PacketFilter {
 
 impl PacketFilter {
     /// Creates a packet filter that is not yet programmed.
-    pub(crate) fn new(program: &'static str, node_address: Option<Ipv4Addr>) -> Self {
+    pub(crate) fn new(watch: Watch, node_address: Option<Ipv4Addr>) -> Self {
         Self {
-            program,
+            table: Table::new(&[TABLE]),
+            exceptions: Exceptions::new(watch),
             node_address,
             applied: None,
-            sender_filter: SenderFilter::default(),
+            sender_filter: SenderFilter::new(),
             listed: None,
-            last_look: None,
             counters: Counters::default(),
-            blocking_chains: Vec::new(),
-            fingerprint: None,
-            restore_error: None,
             has_bridge: false,
             has_fast_path: false,
             gate: None,
@@ -122,8 +114,9 @@ impl PacketFilter {
     }
 
     fn program(&mut self, rules: Rules, complete: bool) -> Result<(), OverlayError> {
+        let is_lost = self.table.is_lost();
         let mut script = rules.clone();
-        if let Some((applied, whole)) = &self.applied {
+        if let Some((applied, whole)) = self.applied.as_ref().filter(|_| !is_lost) {
             if *applied == rules && (*whole || !complete) {
                 return Ok(());
             }
@@ -131,14 +124,17 @@ impl PacketFilter {
                 script.networks.retain(|vni, _| !applied.networks.contains_key(vni));
             }
         }
-        match nft::run(self.program, &["-f", "-"], &script.script(complete)) {
-            Ok(_) => {
-                self.restore_error = None;
-                self.applied = Some((rules, complete));
-                self.listed = None;
+        let script = script.script(complete);
+        let is_new = is_lost || (complete && self.table.is_harmful());
+        match if is_new { self.table.replace(&script) } else { self.table.change(&script) } {
+            Ok(()) => {
+                (self.applied, self.listed) = (Some((rules, complete)), None);
                 Ok(())
             }
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(OverlayError::NoNft),
+            Err(Error::Missing(_)) => Err(OverlayError::NoNft),
+            Err(error) if is_lost => {
+                Err(OverlayError::Filter(format!("another program has removed it, and {error}")))
+            }
             Err(error) => Err(OverlayError::Filter(error.to_string())),
         }
     }
@@ -163,12 +159,12 @@ impl PacketFilter {
 
     /// Lets each task send only from its own address. [`Self::problems`] reports a failure.
     pub(crate) fn allow_senders(&mut self, senders: Senders) {
-        self.sender_filter.update(self.program, senders);
+        self.sender_filter.update(senders);
     }
 
     /// Does the same for one task. Call this for a new link before it goes up.
     pub(crate) fn allow_sender(&mut self, link: &str, address: Ipv4Addr) {
-        self.sender_filter.allow(self.program, link, address);
+        self.sender_filter.allow(link, address);
     }
 
     /// Updates the node's addresses outside the overlay. Packets may reach them through any link.
@@ -194,12 +190,13 @@ impl PacketFilter {
 
     /// Returns the counters. If they cannot be read, returns the last ones.
     pub(crate) fn counters(&mut self) -> Counters {
-        if let Ok(text) = self.list_counters() {
-            self.counters = Counters {
-                non_member_packets: packets(&text, NON_MEMBER),
-                misdirected_packets: packets(&text, MISDIRECTED),
-                forged_source_packets: packets(&text, FORGED_SOURCE),
-            };
+        let counted = self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE]);
+        if let Ok([non_member_packets, misdirected_packets, forged]) = counted
+            && let Ok(of_tasks) = self.sender_filter.forged_packets()
+        {
+            let forged_source_packets = forged + of_tasks;
+            self.counters =
+                Counters { non_member_packets, misdirected_packets, forged_source_packets };
         }
         self.counters
     }
@@ -217,61 +214,37 @@ impl PacketFilter {
             let subnets = own.filter_map(|address| IpNetwork::new(address.ip, address.prefix).ok());
             Link { name: link.name.clone(), clients: subnets.collect() }
         });
-        let gate = links.iter().any(|link| link.name == GATE).then(|| bridges.collect());
-        if self.gate != gate {
-            (self.gate, self.fingerprint, self.last_look) = (gate, None, None);
-        }
+        self.gate = links.iter().any(|link| link.name == GATE).then(|| bridges.collect());
     }
 
-    /// Looks at what other programs have changed. Creates the tables again if they are gone, for example because a
-    /// firewall was reloaded.
-    pub(crate) fn follow(&mut self) {
-        if self.applied.is_none() || self.last_look.is_some_and(|last| last.elapsed() < FRESH) {
-            return;
-        }
-        // Docker may load `br_netfilter` at any time. The next pass reports an error.
-        let _ = self.follow_bridge_filters();
-        let fingerprint = nft::fingerprint().ok();
-        if fingerprint.is_some() && self.fingerprint == fingerprint {
-            return;
-        }
-        self.last_look = Some(Instant::now());
-        if self.list_counters().is_err_and(|error| error.kind() != ErrorKind::TimedOut)
-            && let Some((rules, complete)) = self.applied.take()
-        {
-            let restored = self.apply(rules.clone(), complete);
-            if restored.is_err() {
-                self.applied = Some((rules, complete));
-            }
-            self.restore_error = restored.err().map(|error| error.to_string());
-            self.sender_filter.renew(self.program);
-        }
-        if self.listed.is_none() && self.applied.is_some() {
-            self.listed = self.list().ok();
-        }
-        let networks = self.applied.iter().flat_map(|(rules, _)| rules.networks.values());
+    /// Looks at what other programs have changed. Creates the tables and the exceptions again if they are gone, for example
+    /// because a firewall was reloaded.
+    pub(crate) fn follow(&mut self) -> Result<(), OverlayError> {
+        // Docker may load `br_netfilter` at any time. This also restores the table.
+        let restored = self.follow_bridge_filters();
+        let Some((rules, _)) = &self.applied else { return restored };
+        self.sender_filter.restore();
+        let networks = rules.networks.values().flatten();
         let traffic = Traffic {
             resolver: self.node_address,
-            networks: Some(networks.flatten().map(|range| IpNetwork::V4(*range).into()).collect()),
+            networks: Some(networks.map(|range| IpNetwork::V4(*range).into()).collect()),
             has_gate: self.gate.is_some(),
             containers: self.gate.clone().unwrap_or_default(),
         };
-        if let Ok(blocking_chains) = exceptions::replace(self.program, &traffic) {
-            let is_well = blocking_chains.is_empty() && self.restore_error.is_none();
-            // A reload that removes new exceptions from legacy iptables would bring back the earlier fingerprint.
-            self.fingerprint =
-                fingerprint.filter(|_| is_well && nft::fingerprint().ok() == fingerprint);
-            self.blocking_chains = blocking_chains;
+        if self.exceptions.are_due(&traffic) {
+            self.listed = self.listed.take().or_else(|| self.table.rules().ok());
+            // The planes report that the rules cannot be listed.
+            drop(self.exceptions.replace(traffic));
         }
+        restored
     }
 
     /// Returns a difference between the table and the rules that were programmed, worded for the user.
     pub(crate) fn difference(&self) -> Option<String> {
         self.applied.as_ref()?;
-        match (self.list(), &self.listed) {
-            (Err(error), _) if error.kind() != ErrorKind::NotFound => {
-                Some(format!("nftables table {TABLE}: {error}"))
-            }
+        match (self.table.rules(), &self.listed) {
+            (Err(Error::Missing(_)), _) => None,
+            (Err(error), _) => Some(format!("nftables table {TABLE}: {error}")),
             (Ok(now), Some(listed)) if now != *listed => {
                 Some(format!("another program has changed the nftables table {TABLE}"))
             }
@@ -279,108 +252,34 @@ impl PacketFilter {
         }
     }
 
-    /// Lists the counters of both tables. Fails if a table does not exist.
-    fn list_counters(&self) -> io::Result<String> {
-        // Two runs, because nft 1.1.3 does not find the first table if it lists two of them in one run.
-        let list =
-            |table| nft::run(self.program, &["-f", "-"], &format!("list counters table {table}\n"));
-        let listed = list(TABLE)?;
-        Ok(listed + &self.sender_filter.table().map_or(Ok(String::new()), list)?)
-    }
-
-    /// Lists the table without counters and without the elements of sets.
-    fn list(&self) -> io::Result<String> {
-        nft::run(self.program, &["-s", "-t", "list", "table", "inet", "portolan_overlay"], "")
-    }
-
-    /// Removes the table, and the overlay's exceptions in the chains of other programs.
+    /// Removes the tables, and the overlay's exceptions in the chains of other programs.
     pub(crate) fn remove(&mut self) -> Result<(), OverlayError> {
         self.applied = None;
-        self.sender_filter.remove(self.program);
-        let script = remove(TABLE) + &remove(FORMER_RELAY_TABLE);
-        let removed = nft::run(self.program, &["-f", "-"], &script).map(drop);
+        self.table = Table::new(&[TABLE]);
+        let removed =
+            Table::new(&[TABLE, FORMER_RELAY_TABLE]).remove().and(self.sender_filter.remove());
         let traffic = Traffic { resolver: self.node_address, ..Traffic::default() };
-        let refused = exceptions::replace(self.program, &traffic).map(|mut refused| refused.pop());
-        match removed.and(refused) {
-            Ok(Some((chain, error))) => {
+        match (removed.and(self.exceptions.replace(traffic)), self.exceptions.refusals().last()) {
+            (Ok(()), Some((chain, error))) => {
                 Err(OverlayError::Filter(format!("chain {chain}: {error}")))
             }
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(OverlayError::Filter(error.to_string()))
-            }
-            _ => Ok(()),
+            (Ok(()) | Err(Error::Missing(_)), _) => Ok(()),
+            (Err(error), _) => Err(OverlayError::Filter(error.to_string())),
         }
     }
 
     /// Returns problems of this filter and of other programs' filters, worded for the user.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        let blocking_chains = self.blocking_chains.iter().map(|(chain, error)| {
+        let blocking_chains = self.exceptions.refusals().iter().map(|(chain, error)| {
             format!(
                 "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx, with firewalld by `firewall-cmd --permanent --zone=trusted --add-interface=ptbr+ --add-interface=ptvx+` and `firewall-cmd --reload`"
             )
-        });
-        let restore_error = self.restore_error.iter().map(|error| {
-            format!("another program removed the overlay's packet filter, and it cannot be restored: {error}")
         });
         let no_tproxy = self.no_tproxy.iter().map(|error| {
             format!(
                 "virtual addresses do not work where the relay serves them, because the kernel refuses TPROXY: {error}; install the kernel module nft_tproxy, and restart the agent"
             )
         });
-        blocking_chains.chain(restore_error).chain(no_tproxy).chain(self.sender_filter.problem())
-    }
-}
-
-/// Returns the commands that remove a table. Adding the table first avoids an error if it does not exist.
-fn remove(table: &str) -> String {
-    format!("add table {table}\ndelete table {table}\n")
-}
-
-/// Sums a counter over all tables in the output of `nft list counters`, which looks like `counter NAME {`, then
-/// `packets N bytes M`.
-fn packets(listing: &str, counter: &str) -> u64 {
-    let name = format!("counter {counter} {{");
-    let counters = listing.split(&name).skip(1);
-    let packets = counters.filter_map(|rest| rest.split_whitespace().nth(1)?.parse::<u64>().ok());
-    packets.sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{fs, os::unix::fs::PermissionsExt};
-
-    use super::*;
-
-    #[test]
-    fn counters_are_read_from_the_listing() {
-        let listing = "table inet portolan_overlay {\n\tcounter non_member {\n\t\tpackets 7 bytes 700\n\t}\n\
-                       \tcounter misdirected {\n\t\tpackets 0 bytes 0\n\t}\n}\n";
-        assert_eq!(packets(listing, NON_MEMBER), 7);
-        assert_eq!(packets(listing, MISDIRECTED), 0);
-        assert_eq!(packets(listing, FORGED_SOURCE), 0);
-    }
-
-    #[test]
-    fn without_tproxy_only_virtual_addresses_are_missing() {
-        let dir = Path::new("/tmp").join(format!("portolan-nft-{}", std::process::id()));
-        let script = "#!/bin/sh\n! grep -q tproxy || { echo 'No such file' >&2; exit 1; }\n";
-        fs::write(&dir, script).unwrap();
-        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).unwrap();
-        let mut filter = PacketFilter::new(dir.to_str().unwrap().to_owned().leak(), None);
-        filter.apply(rules::tests::rules(), true).unwrap();
-        fs::remove_file(&dir).unwrap();
-        assert!(filter.is_in_force());
-        let problems: Vec<_> = filter.problems().collect();
-        assert!(problems.len() == 1 && problems[0].contains("nft_tproxy"), "{problems:?}");
-    }
-
-    #[test]
-    fn without_the_program_the_filter_is_not_in_force() {
-        let mut filter = PacketFilter::new("portolan-no-such-nft", None);
-        let error = filter.apply(rules::tests::rules(), true).unwrap_err();
-        assert!(error.to_string().contains("install the package nftables"), "{error}");
-        assert!(!filter.is_in_force());
-        filter.remove().unwrap();
-        assert_eq!(filter.counters(), Counters::default());
+        blocking_chains.chain(no_tproxy).chain(self.sender_filter.problem())
     }
 }

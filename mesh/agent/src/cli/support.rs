@@ -83,7 +83,11 @@ fn log() -> String {
     let [program, args @ ..] = LOG;
     match Command::new(program).args(args).output() {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into(),
-        Ok(output) => format!("{program}: {}\n", String::from_utf8_lossy(&output.stderr).trim()),
+        Ok(output) => format!(
+            "{program} has failed ({}): {}\n",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        ),
         Err(error) => format!("{program}: {error}; add the agent's log yourself\n"),
     }
 }

@@ -4,93 +4,80 @@
 //! Portolan's chain sends the packets of certain ports to Docker's chain, and to the others that
 //! precede Docker's own rules, such as Tailscale's `ts-forward`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use portolan_model::Protocol;
-use portolan_overlay::run_filter_program;
 
-use super::{
-    Port,
-    reading::{BACK_ENDS, BackEnd, Reading, USER_CHAIN},
-};
+use crate::{Error, Reading, run::run};
 
-/// The rules that send the relay's packets to Docker's chain.
+/// The name of the chain.
+const CHAIN: &str = "PORTOLAN";
+
+type Port = (Protocol, u16);
+
+/// The chain that sends the relay's packets to Docker's chain for users, in each back end of iptables that has that.
 #[derive(Debug, Default)]
-pub(super) struct DockerUser {
-    /// The ports for which the rules were created, and the chains that they lead to in each back end.
-    made: (BTreeSet<Port>, BTreeMap<usize, Vec<String>>),
-    pub(super) problem: Option<String>,
+pub struct UserChain {
+    /// The ports for which the rules were created, and the chains that they lead to, by the program of their back end.
+    made: (BTreeSet<Port>, BTreeMap<&'static str, Vec<String>>),
 }
 
-impl DockerUser {
-    /// Sends the packets of exactly these ports through the chain. Returns the ports for which this
-    /// is certain.
-    pub(super) fn install(&mut self, ports: BTreeSet<Port>, reading: &Reading) -> BTreeSet<Port> {
-        let wanted = if ports.is_empty() { BTreeMap::new() } else { reading.docker_user.clone() };
-        // If another program has removed the chain, the reading does not contain it.
-        if self.made == (ports.clone(), wanted.clone())
-            && reading.via_docker_user.iter().eq(wanted.keys())
-        {
-            return ports;
-        }
-        let mut done = if ports.is_empty() || !wanted.is_empty() {
+impl UserChain {
+    /// Sends the packets of exactly these ports through the chain. Restores it if the reading lacks it.
+    ///
+    /// # Errors
+    /// The packets of any port may miss the chain.
+    pub fn install(&mut self, ports: &BTreeSet<Port>, reading: &Reading) -> Result<(), Error> {
+        let back_ends = reading.iptables().filter(|_| !ports.is_empty());
+        let wanted =
+            back_ends.map(|(program, _)| (program, reading.rules.chains_before_docker(program)));
+        let wanted = (ports.clone(), wanted.filter(|(_, to)| !to.is_empty()).collect());
+        let is_same = self.made == wanted;
+        let mut done = if ports.is_empty() || !BTreeMap::is_empty(&wanted.1) {
             Ok(())
         } else {
-            Err(io::Error::other("iptables is not installed"))
+            Err(Error::Missing("iptables".to_owned()))
         };
-        for (number, back_end) in BACK_ENDS.iter().enumerate() {
-            if let Some(chains) = wanted.get(&number) {
-                done = done.and(back_end.lead(&ports, chains));
-            } else if reading.via_docker_user.contains(&number) {
-                done = done.and(back_end.forget());
-            }
+        for (program, rules) in reading.iptables() {
+            let has = |beginning: String| rules.lines().any(|line| line.starts_with(&beginning));
+            // `iptables -F` leaves the chain, and removes its rules and the jump to it.
+            let is_whole = || has(format!("-A {CHAIN} ")) && has(format!("-A INPUT -j {CHAIN}"));
+            done = done.and(match wanted.1.get(program) {
+                Some(chains) if !is_same || !is_whole() => lead(program, ports, chains),
+                None if self.made.1.contains_key(program) || has(format!(":{CHAIN} ")) => {
+                    forget(program)
+                }
+                _ => Ok(()),
+            });
         }
-        self.problem = done.err().map(|error| {
-            format!("cannot apply the rules in DOCKER-USER to packets for the relay: {error}")
-        });
-        if self.problem.is_some() {
-            return BTreeSet::new();
-        }
-        self.made = (ports.clone(), wanted);
-        ports
+        done.inspect(|()| self.made = wanted)
     }
 }
 
-impl BackEnd {
-    fn lead(&self, ports: &BTreeSet<Port>, chains: &[String]) -> io::Result<()> {
-        let [iptables, restore] = self.editors();
-        let rules: String = ranges(ports)
-            .iter()
-            .flat_map(|range| chains.iter().map(move |chain| (range, chain)))
-            .map(|((protocol, first, last), chain)| {
-                format!(
-                    "-A {USER_CHAIN} -p {protocol} -m {protocol} --dport {first}:{last} -j {chain}\n"
-                )
-            })
-            .collect();
-        let script = format!("*filter\n:{USER_CHAIN} - [0:0]\n{rules}COMMIT\n");
-        run_filter_program(&restore, &["--noflush", "-w", "5"], &script)?;
-        let jump = |action| {
-            run_filter_program(&iptables, &["-w", "5", action, "INPUT", "-j", USER_CHAIN], "")
-        };
-        // Insert the jump before all rules that accept packets.
-        jump("-C").or_else(|_| jump("-I")).map(drop)
-    }
+fn lead(iptables: &str, ports: &BTreeSet<Port>, chains: &[String]) -> Result<(), Error> {
+    let rules: String = ranges(ports)
+        .iter()
+        .flat_map(|range| chains.iter().map(move |chain| (range, chain)))
+        .map(|((protocol, first, last), chain)| {
+            format!("-A {CHAIN} -p {protocol} -m {protocol} --dport {first}:{last} -j {chain}\n")
+        })
+        .collect();
+    let script = format!("*filter\n:{CHAIN} - [0:0]\n{rules}COMMIT\n");
+    run(&format!("{iptables}-restore"), &["--noflush", "-w", "5"], &script)?;
+    let jump = |action| run(iptables, &["-w", "5", action, "INPUT", "-j", CHAIN], "");
+    // Insert the jump before all rules that accept packets.
+    jump("-C").or_else(|_| jump("-I")).map(drop)
+}
 
-    fn forget(&self) -> io::Result<()> {
-        let [iptables, _] = self.editors();
-        let run = |args: &[&str]| run_filter_program(&iptables, &[&["-w", "5"], args].concat(), "");
-        // Another program may have removed the jump, or the chain too.
-        let _missing = run(&["-D", "INPUT", "-j", USER_CHAIN]);
-        if run(&["-S", USER_CHAIN]).is_err() {
-            return Ok(());
-        }
-        run(&["-F", USER_CHAIN])?;
-        run(&["-X", USER_CHAIN]).map(drop)
+fn forget(iptables: &str) -> Result<(), Error> {
+    let run = |args: &[&str]| run(iptables, &[&["-w", "5"], args].concat(), "");
+    // Another program may have removed the jump, or the chain too.
+    let _missing = run(&["-D", "INPUT", "-j", CHAIN]);
+    if run(&["-S", CHAIN]).is_err() {
+        return Ok(());
     }
+    run(&["-F", CHAIN])?;
+    run(&["-X", CHAIN]).map(drop)
 }
 
 /// Combines consecutive ports.

@@ -5,44 +5,80 @@
 //! companies ask for this. The overlay adds an exception for its own packets to such chains. Its own filter judges these
 //! packets too, and is stricter.
 
-use std::{fs, io};
+use std::time::{Duration, Instant};
 
-use portolan_firewall::{Family, Rules, Traffic};
+use portolan_firewall::{Edit, Traffic};
 
-use super::nft;
+use crate::{
+    Error, Watch, fingerprint, nft,
+    run::{Limit, run},
+    watch::reading::NFT,
+};
 
-/// Adds the exceptions to chains that drop this traffic, and removes them from the rest. Returns the chains that
-/// refuse a change, with the error.
-///
-/// # Errors
-/// Fails if the chains cannot be listed.
-pub(super) fn replace(program: &str, traffic: &Traffic) -> io::Result<Vec<(String, String)>> {
-    let (mut rules, mut refused) = (Rules::default(), Vec::new());
-    for (family, ip) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
-        // Without this program, `nft` shows the same tables with fewer details.
-        let saved = nft::run(&format!("{ip}tables-nft-save"), &[], "");
-        rules.add_iptables_nft(family, &saved.unwrap_or_default());
-        // The legacy program would load the kernel's modules, which would start to filter.
-        let tables = fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names"));
-        if tables.is_ok_and(|tables| tables.lines().any(|table| table != "nat")) {
-            match nft::run(&format!("{ip}tables-legacy-save"), &[], "") {
-                Ok(saved) => rules.add_legacy(family, &saved),
-                Err(error) => refused.push(("of legacy iptables".to_owned(), error.to_string())),
-            }
+/// The shortest interval between two looks at the chains, while the traffic stays the same.
+const FRESH: Duration = Duration::from_secs(2);
+
+/// The exceptions in all chains of the node.
+#[derive(Debug, Default)]
+pub struct Exceptions {
+    watch: Watch,
+    /// The traffic and the time of the last look.
+    last_look: Option<(Traffic, Instant)>,
+    /// The fingerprint of all rules at the last look that found nothing to do.
+    fingerprint: Option<u64>,
+    refusals: Vec<(String, Error)>,
+}
+
+impl Exceptions {
+    /// Changes nothing yet.
+    pub fn new(watch: Watch) -> Self {
+        Self { watch, ..Self::default() }
+    }
+
+    /// Returns true if it is time for [`Self::replace`], because the traffic or the node's rules have changed.
+    pub fn are_due(&self, traffic: &Traffic) -> bool {
+        self.last_look.as_ref().is_none_or(|(last, at)| {
+            let is_same = || self.fingerprint.is_some() && self.fingerprint == fingerprint().ok();
+            last != traffic || (at.elapsed() >= FRESH && !is_same())
+        })
+    }
+
+    /// Adds the exceptions to chains that drop this traffic, and removes them from the rest.
+    ///
+    /// # Errors
+    /// Fails if the chains cannot be listed. [`Self::refusals`] has the chains that cannot be changed.
+    pub fn replace(&mut self, traffic: Traffic) -> Result<(), Error> {
+        let before = fingerprint().ok();
+        let reading = self.watch.chains(Limit::Usual);
+        let edits = reading.rules.exceptions(&traffic);
+        (self.last_look, self.fingerprint) = (Some((traffic, Instant::now())), None);
+        if let Some(error) = reading.errors.get(NFT) {
+            return Err(error.clone());
         }
+        // `nft` has listed the tables of the other back end.
+        let unread = reading.errors.iter().filter(|(program, _)| program.ends_with("legacy"));
+        let unread = unread.map(|(_, error)| ("of legacy iptables".to_owned(), error.clone()));
+        let refused = edits.into_iter().filter_map(|edit| Some((apply(&edit).err()?, edit.chain)));
+        self.refusals = unread.chain(refused.map(|(error, chain)| (chain, error))).collect();
+        // A reload that removes new exceptions from legacy iptables would bring back the earlier fingerprint.
+        self.fingerprint =
+            before.filter(|_| self.refusals.is_empty() && fingerprint().ok() == before);
+        Ok(())
     }
-    rules.add_terse_nft(&nft::run(program, &["-j", "-t", "list", "ruleset"], "")?)?;
-    for edit in rules.exceptions(traffic) {
-        let done = if edit.program == "nft" {
-            nft::run(program, &["-f", "-"], &(edit.commands.join("\n") + "\n")).map(drop)
-        } else {
-            edit.commands.iter().try_for_each(|command| {
-                // Another program, such as Docker, may hold the lock.
-                let args: Vec<&str> = ["-w", "5"].into_iter().chain(command.split(' ')).collect();
-                nft::run(&edit.program, &args, "").map(drop)
-            })
-        };
-        refused.extend(done.err().map(|error| (edit.chain, error.to_string())));
+
+    /// Returns the chains that need a change and refuse it, with the error.
+    pub fn refusals(&self) -> &[(String, Error)] {
+        &self.refusals
     }
-    Ok(refused)
+}
+
+fn apply(edit: &Edit) -> Result<(), Error> {
+    if edit.program == NFT {
+        return nft::apply(&(edit.commands.join("\n") + "\n"));
+    }
+    edit.commands.iter().try_for_each(|command| {
+        // Another program, such as Docker, may hold the lock.
+        let args: Vec<&str> = ["-w", "5"].into_iter().chain(command.split(' ')).collect();
+        run(&edit.program, &args, "").map(drop)
+    })
 }

@@ -3,184 +3,169 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{self, ErrorKind},
+    process::Command,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use portolan_firewall::{Family, Rules};
-use portolan_overlay::{filter_fingerprint, run_filter_program_within};
+use portolan_firewall::{Family, Rules, Translation};
 
-use crate::agent::kernel::swarm_mesh::{self, Translation};
+use crate::{
+    Error, fingerprint, nft,
+    run::{Limit, run_command},
+};
 
-/// The agent's table of nftables, which restricts the clients of Docker's ports.
-pub(super) const PORTS_TABLE: &str = "portolan_docker";
-/// The agent's tables that lead clients to the relay at the ports of a Swarm's services.
-pub(super) const DETOURS_TABLE: &str = "portolan_swarm";
-/// The agent's chain in iptables, which sends packets to `DOCKER-USER`.
-pub(super) const USER_CHAIN: &str = "PORTOLAN";
-/// The back ends of iptables, with the programs that print their rules. A node may use several at
-/// once.
-pub(super) const BACK_ENDS: [BackEnd; 4] = [
+/// The back ends of iptables. A node may use several at once.
+const BACK_ENDS: [BackEnd; 4] = [
+    BackEnd { program: "iptables-nft", family: Family::V4, legacy_tables: None },
+    BackEnd { program: "ip6tables-nft", family: Family::V6, legacy_tables: None },
     BackEnd {
-        program: "iptables-nft-save",
+        program: "iptables-legacy",
         family: Family::V4,
-        add: Rules::add_iptables_nft,
-        tables: None,
+        legacy_tables: Some("/proc/thread-self/net/ip_tables_names"),
     },
     BackEnd {
-        program: "ip6tables-nft-save",
+        program: "ip6tables-legacy",
         family: Family::V6,
-        add: Rules::add_iptables_nft,
-        tables: None,
-    },
-    BackEnd {
-        program: "iptables-legacy-save",
-        family: Family::V4,
-        add: Rules::add_legacy,
-        tables: Some("/proc/thread-self/net/ip_tables_names"),
-    },
-    BackEnd {
-        program: "ip6tables-legacy-save",
-        family: Family::V6,
-        add: Rules::add_legacy,
-        tables: Some("/proc/thread-self/net/ip6_tables_names"),
+        legacy_tables: Some("/proc/thread-self/net/ip6_tables_names"),
     },
 ];
-/// A back end of iptables.
-#[derive(Debug)]
-pub(super) struct BackEnd {
-    /// The program that prints the rules.
-    program: &'static str,
-    family: Family,
-    add: fn(&mut Rules, Family, &str),
-    /// A file that lists the back end's tables, or `None` if it always has tables.
-    tables: Option<&'static str>,
-}
+pub(crate) const NFT: &str = "nft";
 
-/// The time that a program has to print the rules. Sets with millions of addresses take minutes.
-const TIMEOUT: Duration = Duration::from_mins(5);
-/// The same time in the first reading, for which the planes wait.
-const FIRST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wait between two readings because of expired elements, as a multiple of the duration of a reading.
 const REST: u32 = 100;
 
-/// The rules as they were last read.
+/// A back end of iptables.
+#[derive(Debug)]
+struct BackEnd {
+    /// The program that changes single rules. With `-save` behind it, it prints them all.
+    program: &'static str,
+    family: Family,
+    /// The file that lists the tables of a legacy back end.
+    legacy_tables: Option<&'static str>,
+}
+
+/// The node's rules at one time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Reading {
-    pub(super) rules: Rules,
-    /// The reasons why some rules could not be read.
-    pub(super) problems: Vec<String>,
-    /// The last output of each program.
-    outputs: BTreeMap<&'static str, Arc<str>>,
-    /// The chains that forwarded packets pass before Docker's own, by the index of their back end in [`BACK_ENDS`].
-    pub(super) docker_user: BTreeMap<usize, Vec<String>>,
-    /// The back ends that send the relay's packets to these chains.
-    pub(super) via_docker_user: Vec<usize>,
+pub struct Reading {
+    /// The rules of all other programs.
+    pub rules: Rules,
     /// The rules that may lead to Docker Swarm's own mesh.
-    pub(super) translations: Vec<Translation>,
-    /// The number of tables with the name [`DETOURS_TABLE`].
-    pub(super) detours: usize,
-    /// True if the table with the clients of Docker's ports exists.
-    pub(super) lists: bool,
+    pub translations: Vec<Translation>,
+    /// The rules as they were printed, by the program that changes them.
+    outputs: BTreeMap<&'static str, Arc<str>>,
+    /// The reasons why some rules could not be read, by the same programs.
+    pub(crate) errors: BTreeMap<&'static str, Error>,
     fingerprint: Option<u64>,
     /// The time at which the rules have to be read again although their fingerprint is the same. For example, the ban
     /// of a client may expire, which the kernel does not count as a change.
     expires: Option<Instant>,
 }
 
-impl BackEnd {
-    /// Returns the program that changes single rules, and the one that changes many at once.
-    pub(super) fn editors(&self) -> [String; 2] {
-        let name = self.program.trim_end_matches("-save");
-        [name.to_owned(), format!("{name}-restore")]
-    }
-}
-
 impl Reading {
+    /// Returns the reasons why some rules are not known, worded for the user.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        self.errors.values().map(|error| format!(
+            "cannot read the rules of the node's firewall, so published ports may be open although a rule closes them: {error}"
+        ))
+    }
+
+    /// Returns the output of each back end of iptables, with the program that changes its rules.
+    pub(crate) fn iptables(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        BACK_ENDS.iter().filter_map(|it| Some((it.program, &**self.outputs.get(it.program)?)))
+    }
+
     /// Returns true if the rules of the calling thread's network namespace may differ from these.
     pub(super) fn is_outdated(&self) -> bool {
-        self.fingerprint.is_none()
-            || self.fingerprint != filter_fingerprint().ok()
+        // A program that is not installed does not appear soon.
+        self.errors.values().any(|error| !matches!(error, Error::Missing(_)))
+            || self.fingerprint.is_none()
+            || self.fingerprint != fingerprint().ok()
             || self.expires.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Reads the rules of the calling thread's network namespace. `before` is the last reading.
-    pub(super) fn new(before: Option<&Self>) -> Self {
-        let begun = Instant::now();
-        let fingerprint = filter_fingerprint().ok();
-        let mut reading = Self { fingerprint, ..Self::default() };
-        for (number, back_end) in BACK_ENDS.iter().enumerate() {
-            // The legacy programs would load their kernel modules, which would start to filter.
-            if back_end.tables.is_some() && !back_end.has_legacy_tables() {
-                continue;
-            }
-            // Without this program, `nft` shows the same rules with fewer details.
-            let optional = back_end.tables.is_none();
-            let Some(output) = reading.output(back_end.program, &[], optional, before) else {
-                continue;
-            };
-            reading.translations.extend(swarm_mesh::in_iptables(&output));
-            (back_end.add)(&mut reading.rules, back_end.family, &output);
-            let chains = reading.rules.chains_before_docker(&back_end.editors()[0]);
-            if !chains.is_empty() {
-                reading.docker_user.insert(number, chains);
-            }
-            if output.contains(&format!("\n:{USER_CHAIN} ")) {
-                reading.via_docker_user.push(number);
+    /// Reads the rules without the elements of named sets. `before` is the last such reading.
+    pub(super) fn of_chains(before: Option<&Self>, limit: Limit) -> Self {
+        let (begun, at_first) = (Instant::now(), fingerprint().ok());
+        let mut reading = Self { fingerprint: at_first, ..Self::default() };
+        // The legacy programs would load their kernel modules, which would start to filter.
+        for back_end in BACK_ENDS.iter().filter(|it| it.legacy_tables.is_none() || it.has_tables())
+        {
+            let save = format!("{}-save", back_end.program);
+            match run_command(&save, &mut Command::new(&save), "", limit) {
+                // Without this program, `nft` shows the same rules with fewer details.
+                Err(Error::Missing(_)) if back_end.legacy_tables.is_none() => {}
+                output => reading.note(back_end.program, output),
             }
         }
-        if let Some(output) = reading.output("nft", &["-j", "list", "ruleset"], false, before) {
-            reading.lists = output.contains(PORTS_TABLE);
-            reading.detours = output.matches(&format!("\"name\": \"{DETOURS_TABLE}\"")).count();
-            reading.translations.extend(swarm_mesh::in_nft(&output));
-            reading.expires = first_expiry(&output)
-                .map(|after| Instant::now() + after.max(begun.elapsed() * REST));
-            if let Err(error) = reading.rules.add_nft(&output) {
-                reading.problems.push(unread("nft", &error.into()));
-            }
-        }
+        reading.note(NFT, nft::run(&["-j", "-t", "list", "ruleset"], "", limit));
         // Rules of legacy iptables that change during a reading, and then change back, have their old fingerprint again. So a
         // reading counts only if the rules stood still since the previous one.
-        if BACK_ENDS.iter().any(BackEnd::has_legacy_tables)
-            && (before.is_none_or(|last| last.fingerprint != fingerprint)
-                || filter_fingerprint().ok() != fingerprint)
+        if BACK_ENDS.iter().any(BackEnd::has_tables)
+            && (before.is_none_or(|last| last.fingerprint != at_first)
+                || fingerprint().ok() != at_first)
         {
             reading.expires = Some(begun);
         }
-        reading
+        reading.parsed(true)
     }
 
-    /// Returns the rules that a program prints. If it fails, returns what it printed last, so that a
+    /// Adds the elements of named sets. If a program has failed, adds what it printed for the reading `before`, so that a
     /// failure opens no port that a rule has closed.
-    fn output(
-        &mut self,
-        program: &'static str,
-        args: &[&str],
-        optional: bool,
-        before: Option<&Self>,
-    ) -> Option<Arc<str>> {
-        let timeout = if before.is_some() { TIMEOUT } else { FIRST_TIMEOUT };
-        let output = match run_filter_program_within(program, args, "", timeout) {
-            Ok(output) => Arc::from(output),
-            Err(error) if optional && error.kind() == ErrorKind::NotFound => return None,
-            Err(error) => {
-                self.problems.push(unread(program, &error));
-                // Try again soon, unless the program is not installed.
-                if error.kind() != ErrorKind::NotFound {
-                    self.fingerprint = None;
-                }
-                Arc::clone(before?.outputs.get(program)?)
+    pub(super) fn completed(self: Arc<Self>, before: Option<&Self>, limit: Limit) -> Arc<Self> {
+        if self.errors.is_empty() && !self.rules.has_named_sets() {
+            return self;
+        }
+        let mut reading = Arc::unwrap_or_clone(self);
+        if reading.rules.has_named_sets() {
+            let begun = Instant::now();
+            let output = nft::run(&["-j", "list", "ruleset"], "", limit);
+            let expiry = output.as_deref().ok().and_then(first_expiry);
+            let expiry = expiry.map(|after| Instant::now() + after.max(begun.elapsed() * REST));
+            reading.expires = reading.expires.or(expiry);
+            reading.note(NFT, output);
+        }
+        for program in reading.errors.keys() {
+            let last = before.and_then(|before| before.outputs.get(program));
+            reading.outputs.extend(last.map(|output| (*program, Arc::clone(output))));
+        }
+        Arc::new(reading.parsed(false))
+    }
+
+    fn note(&mut self, program: &'static str, output: Result<String, Error>) {
+        self.outputs.remove(program);
+        match output {
+            Ok(output) => drop(self.outputs.insert(program, output.into())),
+            Err(error) => drop(self.errors.insert(program, error)),
+        }
+    }
+
+    /// Derives the rules from the outputs.
+    fn parsed(mut self, is_terse: bool) -> Self {
+        (self.rules, self.translations) = (Rules::default(), Vec::new());
+        for BackEnd { program, family, legacy_tables } in BACK_ENDS {
+            let Some(output) = self.outputs.get(program) else { continue };
+            self.translations.extend(Translation::in_iptables(output));
+            let add =
+                if legacy_tables.is_some() { Rules::add_legacy } else { Rules::add_iptables_nft };
+            add(&mut self.rules, family, output);
+        }
+        if let Some(output) = self.outputs.get(NFT) {
+            self.translations.extend(Translation::in_nft(output));
+            let add = if is_terse { Rules::add_terse_nft } else { Rules::add_nft };
+            if let Err(error) = add(&mut self.rules, output) {
+                self.errors
+                    .insert(NFT, Error::Other(format!("nft has printed wrong JSON: {error}")));
             }
-        };
-        self.outputs.insert(program, Arc::clone(&output));
-        Some(output)
+        }
+        self
     }
 }
 
 impl BackEnd {
-    fn has_legacy_tables(&self) -> bool {
-        let names = self.tables.map(fs::read_to_string);
+    /// Returns true if this is a legacy back end, and it has tables.
+    fn has_tables(&self) -> bool {
+        let names = self.legacy_tables.map(fs::read_to_string);
         names.is_some_and(|names| names.is_ok_and(|names| !names.trim().is_empty()))
     }
 }
@@ -189,8 +174,9 @@ impl BackEnd {
 /// to which packets add elements all the time.
 fn first_expiry(output: &str) -> Option<Duration> {
     let sets = output.split("\"set\": {").filter_map(|set| set.split_once("\"elem\":"));
-    let sets =
-        sets.filter(|(head, _)| !head.contains("\"dynamic\"") && !head.contains("\"portolan_"));
+    let sets = sets.filter(|(head, _)| {
+        !head.contains("\"dynamic\"") && !head.contains("\"table\": \"portolan_")
+    });
     let elements = sets.flat_map(|(_, elements)| elements.split("\"expires\":").skip(1));
     let seconds = elements.filter_map(|rest| {
         let number = rest.trim_start().split(|c: char| !c.is_ascii_digit()).next()?;
@@ -198,12 +184,6 @@ fn first_expiry(output: &str) -> Option<Duration> {
     });
     // The kernel removes the element a moment later.
     seconds.min().map(|seconds: u64| Duration::from_secs(seconds + 1))
-}
-
-fn unread(program: &str, error: &io::Error) -> String {
-    format!(
-        "cannot read the rules of the node's firewall, so published ports may be open although a rule closes them: {program}: {error}"
-    )
 }
 
 #[cfg(test)]
@@ -214,7 +194,7 @@ mod tests {
     fn the_next_ban_that_ends_is_found() {
         let set = |table: &str, expires: u32| {
             format!(
-                r#"{{"set": {{"family": "inet", "name": "s", "table": "{table}", "flags": ["timeout"],
+                r#"{{"set": {{"family": "inet", "name": "portolan_bans", "table": "{table}", "flags": ["timeout"],
                 "elem": [{{"elem": {{"val": "192.0.2.1", "timeout": 3600, "expires": {expires}}}}}]}}}}"#
             )
         };
@@ -225,17 +205,18 @@ mod tests {
 
     #[test]
     fn a_program_that_fails_leaves_its_last_rules_in_force_and_is_asked_again() {
-        let new = || Reading { fingerprint: Some(1), ..Reading::default() };
-        let mut first = new();
-        let rules = first.output("echo", &["rules"], false, None).unwrap();
-        assert_eq!(&*rules, "rules\n");
-        assert!(first.problems.is_empty() && first.fingerprint.is_some());
-        // `false` stands for the same program, which fails now.
-        first.outputs.insert("false", rules);
-        let mut second = new();
-        assert_eq!(second.output("false", &[], false, Some(&first)).as_deref(), Some("rules\n"));
-        assert_eq!((second.problems.len(), &second.fingerprint), (1, &None));
-        assert_eq!(new().output("false", &[], false, Some(&second)).as_deref(), Some("rules\n"));
-        assert_eq!(new().output("false", &[], false, None), None);
+        let read = |output, before: Option<&Reading>| {
+            let mut reading = Reading::default();
+            reading.note("iptables-nft", output);
+            Arc::new(reading.parsed(true)).completed(before, Limit::Usual)
+        };
+        let fails = || Err(Error::Hung("iptables-nft-save".into()));
+        let first = read(Ok("*filter\n:INPUT DROP [0:0]\nCOMMIT\n".into()), None);
+        assert!(first.rules != Rules::default() && first.problems().count() == 0);
+        let second = read(fails(), Some(&first));
+        assert!(second.rules == first.rules && second.problems().count() == 1);
+        assert!(Reading { fingerprint: fingerprint().ok(), ..(*second).clone() }.is_outdated());
+        assert_eq!(read(fails(), Some(&second)).rules, first.rules);
+        assert_eq!(read(fails(), None).rules, Rules::default());
     }
 }

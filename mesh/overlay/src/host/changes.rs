@@ -8,7 +8,7 @@ use std::{
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
-use crate::{netlink::is_renewal, packet_filter::nft};
+use crate::netlink::is_renewal;
 
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
 /// `forwarding` (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
@@ -114,5 +114,5 @@ impl Looks {
 
 /// Returns the fingerprint of the packet filters, or 0 if they cannot be read.
 fn filters() -> u64 {
-    nft::fingerprint().unwrap_or_default()
+    portolan_netfilter::fingerprint().unwrap_or_default()
 }

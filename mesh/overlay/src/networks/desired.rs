@@ -11,7 +11,7 @@ use portolan_model::{
     Snapshot, claims,
 };
 
-use crate::{AttachEndpoint, Tunnel, names, packet_filter::nft};
+use crate::{AttachEndpoint, Tunnel, names, packet_filter};
 
 /// The desired state of a node's overlay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -212,8 +212,8 @@ impl DesiredNetwork {
 pub(crate) fn lasting_flows(snapshot: &Snapshot) -> BTreeMap<u32, BTreeSet<Ipv4Addr>> {
     let mut lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for view in snapshot.services.values() {
-        let seconds = nft::flow_seconds(view.service.udp_idle_ms);
-        if seconds > nft::FLOW_SECONDS
+        let seconds = packet_filter::flow_seconds(view.service.udp_idle_ms);
+        if seconds > packet_filter::FLOW_SECONDS
             && view.ports.iter().any(|port| port.protocol == Protocol::Udp)
         {
             let tasks = snapshot.tasks_of(&view.service.id);

@@ -32,8 +32,7 @@ impl Overlay {
         let (followed, errors) = mtu::follow(&mut self.netlink, &links, self.mtu);
         self.follow_errors = errors;
         self.filter.follow_gate(&links, &addresses);
-        self.filter.follow();
-        let spared = self.filter.spare(&seen.addresses);
+        let spared = self.filter.follow().and_then(|()| self.filter.spare(&seen.addresses));
         let routed = self.set_rules();
         self.follow_errors.extend(spared.and(routed).err().map(|e| e.to_string()));
         if followed {

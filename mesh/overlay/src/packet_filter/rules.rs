@@ -54,16 +54,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::{Display, Write as _},
+    fmt::Write as _,
     net::{IpAddr, Ipv4Addr},
 };
 
 use ipnetwork::Ipv4Network;
+use portolan_netfilter::{list, removal};
 
-use super::nft::FLOW_SECONDS;
 use super::{
-    FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE, exclusive::Exclusive,
-    mask::AddressMask, remove, tunnel::TunnelRules,
+    FLOW_SECONDS, FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE,
+    exclusive::Exclusive, mask::AddressMask, tunnel::TunnelRules,
 };
 use crate::{
     PROBE_PORT, VipSockets,
@@ -153,9 +153,6 @@ impl Rules {
             .node_address
             .map(|address| format!("ip daddr {address} iifname != lo jump to_node_address"));
         let node_address = node_address.unwrap_or_default();
-        let marks = self.vnis.iter().map(|vni| format!("{vni} : {vni}"));
-        let marks = list(marks).map(|marks| format!("meta mark set @th,96,24 map {marks} accept"));
-        let marks = marks.unwrap_or_default();
         let Dns { untracked, queries, answers, to_server, from_server } =
             self.resolver_port.map(Dns::at).unwrap_or_default();
         let Vips { from_node, to_relay } = self.vip_sockets.map(Vips::at).unwrap_or_default();
@@ -178,14 +175,17 @@ impl Rules {
             r"add counter {TABLE} {NON_MEMBER}
 add counter {TABLE} {MISDIRECTED}
 add counter {TABLE} {FORGED_SOURCE}
-add set {TABLE} members4 {{ type ipv4_addr; }}
-add set {TABLE} members6 {{ type ipv6_addr; }}
-add set {TABLE} resolvers {{ type ipv4_addr; }}
-add set {TABLE} processes {{ type ipv4_addr; }}
-add set {TABLE} vips {{ type ipv4_addr; }}
+add set {TABLE} members4 {{ typeof ip saddr; }}
+add set {TABLE} members6 {{ typeof ip6 saddr; }}
+add set {TABLE} resolvers {{ typeof ip daddr; }}
+add set {TABLE} processes {{ typeof ip daddr; }}
+add set {TABLE} vips {{ typeof ip daddr; }}
 # The ranges of each network, by VNI.
 add set {TABLE} ranges {{ type mark . ipv4_addr; flags interval; }}
-add map {TABLE} bridges {{ type ifname : mark; }}
+add map {TABLE} bridges {{ typeof iifname : meta mark; }}
+# The key is a VNI and the zero byte behind it. All versions of nft agree on the byte order of this type.
+add map {TABLE} vnis {{ typeof tcp sequence : meta mark; }}
+flush map {TABLE} vnis
 add set {TABLE} asked {{
   type ipv4_addr . inet_service . ipv4_addr . inet_service
   size {FLOWS}; flags dynamic,timeout; timeout {FLOW_SECONDS}s;
@@ -224,6 +224,7 @@ table {TABLE} {{
             ("resolvers", list(&self.open.resolvers)),
             ("processes", list(&self.open.processes)),
             ("vips", list(&self.open.vips)),
+            ("vnis", list(self.vnis.iter().map(|vni| format!("{} : {vni}", vni << 8)))),
         ] {
             if let Some(elements) = elements {
                 let _ = writeln!(script, "add element {TABLE} {set} {elements}");
@@ -317,7 +318,7 @@ table {TABLE} {{
   }}
   chain marks {{
     # Before the VNI are 64 bits of UDP's header, and 32 of VXLAN's.
-    {marks}
+    meta mark set @th,96,32 map @vnis accept
     drop
   }}
   chain to_node_address {{
@@ -402,7 +403,7 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
         }
         if complete {
             unused.push("networks");
-            script += &(remove(FORMER_RELAY_TABLE) + &self.exclusive.script());
+            script += &(removal(FORMER_RELAY_TABLE) + &self.exclusive.script());
         }
         for chain in unused {
             for verb in ["add", "flush", "delete"] {
@@ -505,17 +506,11 @@ fn disjoint<'a>(ranges: impl Iterator<Item = &'a Ipv4Network> + Clone) -> BTreeS
     ranges.filter(|range| !others.clone().any(|other| within(range, other))).copied().collect()
 }
 
-/// Returns the elements in the syntax of an `nft` set, or `None` if there are none.
-fn list(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
-    let elements: Vec<String> = elements.into_iter().map(|e| e.to_string()).collect();
-    (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
-}
-
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
 
-    pub(in crate::packet_filter) fn rules() -> Rules {
+    fn rules() -> Rules {
         Rules {
             port: 4789,
             node_address: Some(Ipv4Addr::new(169, 254, 77, 53)),
@@ -548,7 +543,7 @@ pub(super) mod tests {
     fn incomplete_rules_flush_no_set_and_no_network() {
         let added = rules().script(false);
         assert!(!added.contains("flush set"));
-        assert!(!added.contains("flush map"));
+        assert!(!added.contains(&format!("flush map {TABLE} bridges")));
         assert!(!added.contains("flush table"));
         assert!(!added.contains(&format!("flush chain {TABLE} strangers")));
         let whole = rules().script(true);

@@ -6,10 +6,11 @@
 //! A chain exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
 //! neither IP nor ARP. The fast path's program runs before this filter, and checks the packets that it takes itself.
 
-use std::{collections::BTreeMap, io, net::Ipv4Addr, path::Path};
+use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
+
+use portolan_netfilter::{Error, Table};
 
 use super::FORGED_SOURCE;
-use super::nft;
 use crate::{netlink::Link, tasks::alias::Alias};
 
 const TABLE: &str = "netdev portolan_overlay";
@@ -27,80 +28,90 @@ pub(crate) fn attached(links: &[Link]) -> Senders {
 }
 
 /// The filter, as it was last programmed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SenderFilter {
+    table: Table,
     senders: Senders,
-    /// True if the table has the chains of `senders` and no others.
+    /// True if the table had the chains of `senders` and no others after the last change.
     is_complete: bool,
-    in_force: bool,
-    refused: Option<String>,
+    refused: Option<Error>,
 }
 
 impl SenderFilter {
+    pub(super) const fn new() -> Self {
+        Self {
+            table: Table::new(&[TABLE]),
+            senders: Senders::new(),
+            is_complete: false,
+            refused: None,
+        }
+    }
+
     /// Programs the filter for exactly these tasks.
-    pub(super) fn update(&mut self, program: &str, senders: Senders) {
-        if !self.is_complete {
+    pub(super) fn update(&mut self, senders: Senders) {
+        if !self.is_complete || self.table.is_lost() {
             // One transaction replaces what an earlier agent has left, so the tasks are never without a filter.
-            let replace = format!("add table {TABLE}\ndelete table {TABLE}\n");
-            self.program(program, &replace, &senders);
-            self.is_complete = self.in_force;
+            let mut present = senders.clone();
+            present.retain(|link, _| exists(link));
+            let replaced = self.table.replace(&script(&present));
+            self.is_complete = replaced.is_ok();
+            self.finish(replaced, &senders);
         } else if self.senders != senders {
             for link in self.senders.keys().filter(|link| !senders.contains_key(*link)) {
                 // Linux before 6.16 removes the chain together with its link.
-                drop(nft::run(program, &["-f", "-"], &format!("delete chain {TABLE} {link}\n")));
+                drop(self.table.change(&format!("delete chain {TABLE} {link}\n")));
             }
             let mut new = senders.clone();
             new.retain(|link, address| self.senders.get(link) != Some(address));
-            self.program(program, "", &new);
+            self.add(&new);
         }
         self.senders = senders;
     }
 
     /// Programs the filter for one task. Call this for a new link before it goes up.
-    pub(super) fn allow(&mut self, program: &str, link: &str, address: Ipv4Addr) {
-        self.program(program, "", &Senders::from([(link.to_owned(), address)]));
+    pub(super) fn allow(&mut self, link: &str, address: Ipv4Addr) {
+        self.add(&Senders::from([(link.to_owned(), address)]));
         self.senders.insert(link.to_owned(), address);
     }
 
-    /// Programs the filter again after another program has removed it.
-    pub(super) fn renew(&mut self, program: &str) {
-        self.is_complete = false;
-        let senders = std::mem::take(&mut self.senders);
-        self.update(program, senders);
+    /// Programs the filter again if another program has removed it.
+    pub(super) fn restore(&mut self) {
+        if self.table.is_lost() {
+            self.update(self.senders.clone());
+        }
     }
 
-    /// Creates the chains of these tasks, after the commands in `before`.
-    fn program(&mut self, program: &str, before: &str, senders: &Senders) {
-        let run = |senders: &Senders| nft::run(program, &["-f", "-"], &script(senders)).map(drop);
-        let all = format!("{before}{}", script(senders));
-        let done = nft::run(program, &["-f", "-"], &all).map(drop).or_else(|_| {
+    /// Creates the chains of these tasks.
+    fn add(&mut self, senders: &Senders) {
+        let added = self.table.change(&script(senders));
+        self.finish(added, senders);
+    }
+
+    /// Notes the result of a transaction for these tasks.
+    fn finish(&mut self, done: Result<(), Error>, senders: &Senders) {
+        let done = done.or_else(|_| {
             // A link may have disappeared meanwhile. The others still need their chains.
-            let one = |(link, address): (&String, &Ipv4Addr)| {
-                let exists = Path::new("/proc/sys/net/ipv4/conf").join(link).exists();
-                if exists { run(&Senders::from([(link.clone(), *address)])) } else { Ok(()) }
-            };
-            senders.iter().map(one).fold(run(&Senders::new()), io::Result::and)
+            let present = senders.iter().filter(|(link, _)| exists(link));
+            let each = present.map(|(link, address)| Senders::from([(link.clone(), *address)]));
+            let done = each.chain([Senders::new()]).map(|one| self.table.change(&script(&one)));
+            done.reduce(Result::and).unwrap_or(Ok(()))
         });
-        self.in_force = done.is_ok();
-        self.is_complete &= self.in_force;
+        self.is_complete &= done.is_ok();
         // The overlay's other filter reports that `nft` is not installed.
-        let refused = done.err().filter(|error| error.kind() != io::ErrorKind::NotFound);
-        self.refused = refused.map(|error| error.to_string());
+        self.refused = done.err().filter(|error| !matches!(error, Error::Missing(_)));
     }
 
-    pub(super) fn remove(&mut self, program: &str) {
-        *self = Self::default();
-        // `nft` refuses this if the kernel has no tables of this family. Then there is nothing to remove.
-        drop(nft::run(
-            program,
-            &["-f", "-"],
-            &format!("add table {TABLE}\ndelete table {TABLE}\n"),
-        ));
+    pub(super) fn remove(&mut self) -> Result<(), Error> {
+        *self = Self::new();
+        Self::new().table.remove()
     }
 
-    /// Returns the filter's table, or `None` if the filter is not in force.
-    pub(super) fn table(&self) -> Option<&'static str> {
-        self.in_force.then_some(TABLE)
+    /// Returns the packets with a forged source that the filter has dropped.
+    pub(super) fn forged_packets(&self) -> Result<u64, Error> {
+        if !self.table.exists() {
+            return Ok(0);
+        }
+        self.table.packets([FORGED_SOURCE]).map(|[packets]| packets)
     }
 
     /// Returns the reason why the filter is not in force, worded for the user.
@@ -110,6 +121,10 @@ impl SenderFilter {
             "tasks of this node can send packets with other tasks' addresses, because nft cannot filter single links: {error}"
         ))
     }
+}
+
+fn exists(link: &str) -> bool {
+    Path::new("/proc/sys/net/ipv4/conf").join(link).exists()
 }
 
 /// Returns the transaction that creates or replaces the chains of these tasks.

@@ -13,6 +13,7 @@ use portolan_model::{
     EndpointMode, MacAddress, Network, NetworkName, NetworkView, Node as NodeRecord, NodeId,
     NodeState, Slice, Snapshot, TaskId, claims,
 };
+use portolan_netfilter::Watch;
 use portolan_overlay::{
     AttachEndpoint, Attachment, Config, DEFAULT_PORT, NetnsRef, Overlay, VipSockets,
 };
@@ -44,15 +45,18 @@ impl OverlayThread {
                     std::os::fd::AsFd::as_fd(&file),
                     Some(rustix::thread::LinkNameSpaceType::Network),
                 )?;
-                Ok(Overlay::open(Config {
-                    underlay,
-                    data_path_port: DEFAULT_PORT,
-                    node_address: Some(NODE_ADDRESS),
-                    resolver_port: None,
-                    public_address: None,
-                    gossip_port: None,
-                    vip_sockets: Some(VIP_SOCKETS),
-                })?)
+                Ok(Overlay::open(
+                    Config {
+                        underlay,
+                        data_path_port: DEFAULT_PORT,
+                        node_address: Some(NODE_ADDRESS),
+                        resolver_port: None,
+                        public_address: None,
+                        gossip_port: None,
+                        vip_sockets: Some(VIP_SOCKETS),
+                    },
+                    Watch::default(),
+                )?)
             };
             match open() {
                 Ok(mut overlay) => {

@@ -388,7 +388,7 @@ fn the_gate_has_exceptions_behind_dockers_rules_while_its_link_exists() -> Resul
 fn the_fingerprint_follows_legacy_rules_and_ignores_their_counters() -> Result<()> {
     let cluster = Cluster::new("ov", 1)?;
     let node = &cluster.nodes[0];
-    let fingerprint = || cluster.overlays[0].run(|_| portolan_overlay::filter_fingerprint());
+    let fingerprint = || cluster.overlays[0].run(|_| portolan_netfilter::fingerprint());
     for (program, own) in [("iptables-legacy", "127.0.0.1"), ("ip6tables-legacy", "::1")] {
         // The last two changes leave the table's size as it is.
         for change in

@@ -23,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{bpf_fs, cgroup::Cgroup, link_changes::LinkChanges, swarm_mesh};
+use super::{bpf_fs, cgroup::Cgroup, ipvs::has_ipvs, link_changes::LinkChanges};
 
 /// The name of this part of the agent.
 pub(crate) const PART: &str = "Docker's virtual addresses";
@@ -175,7 +175,7 @@ impl Server {
     /// Reads the current state of Docker on this node.
     fn look(&mut self, sandboxes: &Path) {
         self.attached = false;
-        self.seen = Some(if swarm_mesh::has_ipvs() {
+        self.seen = Some(if has_ipvs() {
             Seen::Ipvs
         } else if sandboxes.exists() {
             match containers(sandboxes) {

@@ -1,41 +1,32 @@
 //! The node's firewall, which the planes obey. The agent reads its rules and never changes them.
 //!
 //! The planes cannot apply all rules themselves. In that case the kernel sends the relay's packets
-//! through Docker's chain for users ([`docker_user`]). If Docker serves a port, the kernel applies
+//! through Docker's chain for users ([`UserChain`]). If Docker serves a port, the kernel applies
 //! the service's list of clients, which Docker does not know ([`docker_ports`]). If the port is a Swarm's and
 //! Docker does not serve a client, the kernel leads it to the relay ([`detours`]).
 
 mod detours;
 mod docker_ports;
-mod docker_user;
-mod reading;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    sync::{
-        Arc,
-        mpsc::{self, TryRecvError},
-    },
-    time::{Duration, Instant},
+    sync::Arc,
 };
 
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use portolan_firewall::{Clients, Family, Firewall, Link, Node};
 use portolan_model::{Protocol, Snapshot};
+use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Detours;
 
 use docker_ports::DockerPorts;
-use docker_user::DockerUser;
-use reading::Reading;
 
-use super::swarm_mesh;
+use super::ipvs::has_ipvs;
 
-/// The shortest pause after a check or a reading of the rules.
-const PAUSE: Duration = Duration::from_millis(500);
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
@@ -44,59 +35,26 @@ type Port = (Protocol, u16);
 
 /// The firewall as the thread of the planes sees it.
 pub(crate) struct Watcher {
-    reading: Arc<Reading>,
-    paused_at: Instant,
-    /// The next reading. A separate thread makes it, because it takes seconds if there are many rules.
-    reader: Option<mpsc::Receiver<Reading>>,
+    pub(crate) reader: Reader,
     /// The rules and the node from which the current firewall was made.
     known: Option<(Arc<Reading>, Node)>,
-    docker_user: DockerUser,
+    user_chain: UserChain,
+    user_chain_error: Option<Error>,
     docker_ports: DockerPorts,
     detours: detours::Tables,
 }
 
 impl Watcher {
     /// Reads the rules of the calling thread's network namespace.
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(watch: Watch) -> Self {
         Self {
-            reading: Arc::new(Reading::new(None)),
-            paused_at: Instant::now(),
-            reader: None,
+            reader: Reader::start(watch),
             known: None,
-            docker_user: DockerUser::default(),
-            docker_ports: DockerPorts::default(),
-            detours: detours::Tables::default(),
+            user_chain: UserChain::default(),
+            user_chain_error: None,
+            docker_ports: DockerPorts::new(),
+            detours: detours::Tables::new(),
         }
-    }
-
-    /// Starts to read the rules if they have changed. Call this every second.
-    pub(crate) fn check(&mut self) {
-        if self.is_reading() || self.paused_at.elapsed() < PAUSE {
-            return;
-        }
-        self.paused_at = Instant::now();
-        if self.reading.is_outdated() {
-            let (before, (done, reader)) = (Arc::clone(&self.reading), mpsc::channel());
-            crate::agent::spawn(c"firewall", move || drop(done.send(Reading::new(Some(&before)))));
-            self.reader = Some(reader);
-        }
-    }
-
-    /// Returns true while the rules are being read. Call [`Self::finish_reading`] soon then.
-    pub(crate) const fn is_reading(&self) -> bool {
-        self.reader.is_some()
-    }
-
-    /// Takes the new rules if they have been read, and returns true then. Does not wait.
-    pub(crate) fn finish_reading(&mut self) -> bool {
-        match self.reader.as_ref().map(mpsc::Receiver::try_recv) {
-            None | Some(Err(TryRecvError::Empty)) => return false,
-            Some(Ok(reading)) => self.reading = Arc::new(reading),
-            // The next check tries again.
-            Some(Err(TryRecvError::Disconnected)) => {}
-        }
-        (self.reader, self.paused_at) = (None, Instant::now());
-        true
     }
 
     /// Returns the firewall if its rules or the node's links have changed since the last call.
@@ -105,11 +63,11 @@ impl Watcher {
         if self
             .known
             .as_ref()
-            .is_some_and(|known| Arc::ptr_eq(&known.0, &self.reading) && known.1 == node)
+            .is_some_and(|known| Arc::ptr_eq(&known.0, self.reader.reading()) && known.1 == node)
         {
             return None;
         }
-        let reading = Arc::clone(&self.reading);
+        let reading = Arc::clone(self.reader.reading());
         let firewall = Firewall::new(reading.rules.clone(), node.clone());
         self.known = Some((reading, node));
         Some(Arc::new(firewall))
@@ -142,7 +100,7 @@ impl Watcher {
         let resolvers = node_network.into_iter().flat_map(|node| {
             node.networks.values().map(|network| network.gateway).chain(node.resolver)
         });
-        self.detours.program(detours, &self.dockers_ports(), &resolvers.collect(), &self.reading);
+        self.detours.program(detours, &self.dockers_ports(), &resolvers.collect());
     }
 
     /// Sends packets through the rules that only the kernel can apply, and restricts the clients of
@@ -159,7 +117,7 @@ impl Watcher {
         };
         let (mut via_docker_user, mut lists) = (BTreeSet::new(), BTreeMap::new());
         // Docker's mesh may take a port of its services at any moment.
-        let has_ipvs = swarm_mesh::has_ipvs();
+        let has_ipvs = has_ipvs();
         let published = desired
             .values()
             .filter(|spec| !matches!(spec.frontend.address, FrontendAddress::Vip(..)));
@@ -186,20 +144,18 @@ impl Watcher {
             lists.insert(port, clients);
         }
         lists.retain(|_, list| *list != Clients::all());
-        self.docker_ports.limit(lists, reading);
-        self.docker_user.install(via_docker_user, reading)
+        self.docker_ports.limit(&lists);
+        self.user_chain_error = self.user_chain.install(&via_docker_user, reading).err();
+        if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
     }
 
     /// Returns the reasons why some rules are not obeyed.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let unread = self.reading.problems.clone();
-        let own = self
-            .docker_user
-            .problem
-            .iter()
-            .chain(&self.docker_ports.problem)
-            .chain(&self.detours.problem);
-        unread.into_iter().chain(own.cloned()).collect()
+        let user_chain = self.user_chain_error.as_ref().map(|error| {
+            format!("cannot apply the rules in DOCKER-USER to packets for the relay: {error}")
+        });
+        let tables = self.docker_ports.problem.iter().chain(&self.detours.problem).cloned();
+        self.reader.reading().problems().chain(user_chain).chain(tables).collect()
     }
 }
 
@@ -208,16 +164,10 @@ impl Watcher {
 /// # Errors
 /// Returns what could not be removed.
 pub(crate) fn clean() -> Result<(), String> {
-    let reading = Reading::new(None);
-    let (mut user, mut ports) = (DockerUser::default(), DockerPorts::default());
-    user.install(BTreeSet::new(), &reading);
-    ports.limit(BTreeMap::new(), &reading);
-    let mut detours = detours::Tables::default();
-    detours.program(&Detours::new(), &BTreeSet::new(), &BTreeSet::new(), &reading);
-    match user.problem.or(ports.problem).or(detours.problem) {
-        Some(problem) => Err(problem),
-        None => Ok(()),
-    }
+    let reader = Reader::start(Watch::default());
+    let chain = UserChain::default().install(&BTreeSet::new(), reader.reading());
+    let tables = DockerPorts::new().table.remove().and(detours::Tables::new().table.remove());
+    chain.and(tables).map_err(|error| error.to_string())
 }
 
 /// The subnets of the node's links, by name.

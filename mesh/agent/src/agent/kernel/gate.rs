@@ -6,7 +6,6 @@ mod rules;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Instant,
@@ -16,16 +15,18 @@ use ipnetwork::IpNetwork;
 use portolan_ebpf::{EbpfPlane, Intake};
 use portolan_firewall::{Clients, Family, Verdict};
 use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
-use portolan_overlay::{NodeNetwork, forget_udp_flows, run_filter_program};
+use portolan_netfilter::Table;
+use portolan_overlay::{NodeNetwork, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
 use socket2::{Domain, Socket, Type};
 
 use super::fast_path::RENEWAL;
-use rules::{Entrance, RENEWAL_MARK, Rules, TABLE};
+use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
 
 /// The rules of the gate. They belong to the thread that drives the planes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Gate {
+    table: Table,
     /// The rules that this agent has programmed, unless another program has removed them.
     applied: Option<Rules>,
     /// True if the table has existed, or `None` until the agent has looked. It stays even if no port needs it, because open
@@ -64,7 +65,15 @@ struct Port<'a> {
 impl Gate {
     /// Creates a gate whose rules are not known yet.
     pub(crate) fn new(direct_return: bool) -> Self {
-        Self { direct_return, ..Self::default() }
+        Self {
+            table: Table::new(&TABLES),
+            applied: None,
+            is_open: None,
+            udp: BTreeSet::new(),
+            renewed: None,
+            direct_return,
+            problem: None,
+        }
     }
 
     /// Makes the rules fit the planes' last step. Returns the frontends whose outside clients can take the gate.
@@ -117,7 +126,7 @@ impl Gate {
                 frontends.insert(frontend.clone());
             }
         }
-        let was_open = *self.is_open.get_or_insert_with(exists);
+        let was_open = *self.is_open.get_or_insert_with(|| self.table.exists());
         if !was_open && frontends.is_empty() {
             return frontends;
         }
@@ -155,7 +164,7 @@ impl Gate {
 
     /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
     pub(crate) fn check(&mut self) {
-        self.applied.take_if(|_| !exists());
+        self.applied.take_if(|_| self.table.is_lost());
     }
 
     /// Renews the lease of the rules if that is due. Call this at least every second.
@@ -178,7 +187,7 @@ impl Gate {
     /// Removes the rules, because the node has no fast path or no gate. Does nothing if they are known to be gone.
     pub(crate) fn close(&mut self, node: Option<&NodeNetwork>) {
         let Some(node) = node.filter(|_| self.is_open != Some(false)) else { return };
-        self.problem = clean().err();
+        self.problem = self.table.remove().err().map(|error| error.to_string());
         if let Some(links) = &node.gate {
             forget(&links.ranges, |_| true);
         }
@@ -194,10 +203,10 @@ impl Gate {
         if self.applied.as_ref() == Some(&rules) {
             return Ok(());
         }
-        if let Err(error) = nft(&rules.script()) {
+        if let Err(error) = self.table.replace(&rules.script()) {
             // Screening needs more modules, and the other clients must not depend on them.
             rules.without_screening().map(|rest| self.apply(rest)).transpose()?;
-            return Err(format!("nft: {error}"));
+            return Err(error.to_string());
         }
         (self.applied, self.is_open) = (Some(rules), Some(true));
         Ok(())
@@ -209,30 +218,17 @@ impl Gate {
 /// # Errors
 /// Returns why they stay.
 pub(crate) fn clean() -> Result<(), String> {
-    if !exists() {
-        return Ok(());
-    }
-    let removed = nft(&rules::removal());
-    removed.map_err(|error| format!("cannot remove the table {TABLE}: nft: {error}"))
+    Table::new(&TABLES).remove().map_err(|error| error.to_string())
 }
 
 /// Ends the lease of the rules, so that Swarm's mesh and other listeners get new flows.
 pub(crate) fn end_lease() -> Result<(), String> {
-    if !exists() {
+    let mut table = Table::new(&[TABLE]);
+    if !table.exists() {
         return Ok(());
     }
-    let ended = nft(&format!("flush set {TABLE} lease\n"));
-    ended.map_err(|error| format!("cannot change the table {TABLE}: nft: {error}"))
-}
-
-fn exists() -> bool {
-    let listed = nft(&format!("list set {TABLE} lease\n"));
-    // A program that hangs says nothing about the table.
-    listed.map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |()| true)
-}
-
-fn nft(script: &str) -> io::Result<()> {
-    run_filter_program("nft", &["-f", "-"], script).map(drop)
+    let ended = table.change(&format!("flush set {TABLE} lease\n"));
+    ended.map_err(|error| format!("cannot change the table {TABLE}: {error}"))
 }
 
 /// Lets the UDP flows to some ports leave the gate, so that the relay or Docker gets their next datagram.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use portolan_config::Config;
 use portolan_model::{Protocol, with_causes};
+use portolan_netfilter::Watch;
 use serde::{Deserialize, Serialize};
 
 use super::{firewall::Watcher, gate};
@@ -23,7 +24,7 @@ pub(crate) struct ClosedPorts {
 
 /// Evaluates the node's firewall for gossip and overlay packets from other nodes.
 pub(crate) fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
-    let firewall = Watcher::start().changed(None).unwrap_or_default();
+    let firewall = Watcher::start(Watch::default()).changed(None).unwrap_or_default();
     let mut closed = ClosedPorts::default();
     let ports = [
         (Protocol::Tcp, config.gossip_port),

@@ -11,6 +11,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{NetworkName, NodeId, Setting, Snapshot, TaskId};
+use portolan_netfilter::Watch;
 use portolan_overlay::{
     Attachment, Counters, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
     Subject, TunnelPeer,
@@ -110,14 +111,14 @@ pub(crate) struct OverlayHandle {
 pub(crate) fn start(
     config: portolan_overlay::Config,
     pins: PathBuf,
-    looks: Looks,
+    (looks, rules): (Looks, Watch),
 ) -> Result<(OverlayHandle, JoinHandle<()>), OverlayError> {
     let (mailbox, inbox) = mailbox();
     let (counters, counted) = watch::channel(Counters::default());
     let (peers, tunnel_peers) = watch::channel(TunnelPeers::new());
     let (status, watcher) = watch::channel(OverlayStatus::default());
     let (ready, opened) = mpsc::sync_channel(1);
-    let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config) {
+    let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config, rules) {
         Ok(mut overlay) => {
             status.send_modify(|status| {
                 status.adopted = overlay.attachments();

@@ -10,6 +10,7 @@ use portolan_config::Config;
 use portolan_ebpf::Counter;
 use portolan_firewall::Firewall;
 use portolan_model::Snapshot;
+use portolan_netfilter::Watch;
 use portolan_overlay::Looks;
 use portolan_plane::{
     FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus, Server,
@@ -112,14 +113,19 @@ pub(crate) fn start(
     relay: Relay,
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
-    looks: Looks,
+    (looks, rules): (Looks, Watch),
 ) -> (PlaneHandle, JoinHandle<Relay>) {
     let (mailbox, inbox) = mailbox();
     let (unanswered_sender, unanswered) = watch::channel(0);
     let (status, watcher) = watch::channel(None);
     let thread = crate::agent::spawn(c"planes", move || {
-        Worker::new(&config, (relay, snapshot), (overlay, looks), (status, unanswered_sender))
-            .run(inbox)
+        Worker::new(
+            &config,
+            (relay, snapshot),
+            (overlay, looks, rules),
+            (status, unanswered_sender),
+        )
+        .run(inbox)
     });
     let handle = PlaneHandle { mailbox, unanswered, status: watcher };
     (handle, thread)

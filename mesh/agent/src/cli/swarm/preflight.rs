@@ -166,6 +166,9 @@ fn sort<'a>(
 ) -> Result<Plan<'a>> {
     let (mut plan, mut endangered, mut silent) = (Plan::default(), Vec::new(), Vec::new());
     for (node, outcome) in outcomes {
+        let outcome = outcome.and_then(|checked| {
+            checked.nft_error.clone().map_or(Ok(checked), |error| Err(NoAnswer::Failed(error)))
+        });
         match outcome {
             Ok(checked) => {
                 plan.fit.push((node, checked));

@@ -69,6 +69,11 @@ async fn load(node: &Node, user: &str, packed: &[u8]) -> Result<()> {
     let ((), output) = tokio::join!(send, child.wait_with_output());
     let output = output?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{}", last_line(&said).unwrap_or("ssh has failed"));
+    ensure!(
+        output.status.success(),
+        "{} ({})",
+        last_line(&said).unwrap_or("ssh has failed"),
+        output.status
+    );
     Ok(())
 }

@@ -54,6 +54,8 @@ pub(super) struct Checked {
     /// True if an agent runs that is not a task of the service.
     pub(super) has_other_agent: bool,
     pub(super) firewall: ClosedPorts,
+    /// The reason why an agent could not program its packet filter.
+    pub(super) nft_error: Option<String>,
 }
 
 /// The answer of the step `report`.
@@ -87,8 +89,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         Step::Check { image, peers } => {
             let (checked, own) = runtime.block_on(check(&engine, &config, image))?;
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
+            let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = agent::closed_ports(&config, &peers);
-            serde_json::to_string(&Checked { firewall, ..checked })?
+            serde_json::to_string(&Checked { firewall, nft_error, ..checked })?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);

@@ -12,10 +12,13 @@
 
 use std::{
     fmt::Write as _,
+    io,
     net::{IpAddr, Ipv4Addr},
 };
 
-use crate::{host::sysctl, netlink::Family, packet_filter::nft, tasks::netns::Netns};
+use portolan_netfilter::removal;
+
+use crate::{host::sysctl, netlink::Family, packet_filter::flow_seconds, tasks::netns::Netns};
 
 /// The maximum number of remembered flows per address family.
 const FLOWS: u32 = 1 << 18;
@@ -38,10 +41,10 @@ pub(super) fn program(
         let table = table(family, task);
         match address {
             Some(address) => add(&mut script, family, &table, link, *address, idle_ms),
-            None => remove(&mut script, &table),
+            None => script += &removal(&table),
         }
         // Earlier builds had one table for all tasks in a namespace.
-        remove(&mut script, &format!("{} portolan_task", word(family)));
+        script += &removal(&format!("{} portolan_task", word(family)));
     }
     run(netns, script)
 }
@@ -80,18 +83,13 @@ fn add(
     let from = format!("{ip} saddr . udp sport . udp dport");
     let to = format!("{ip} daddr . udp dport . udp sport");
     // The rules have the timeout, because that of a set cannot change.
-    let timeout = format!("timeout {}s", nft::flow_seconds(idle_ms));
+    let timeout = format!("timeout {}s", flow_seconds(idle_ms));
     let _ = writeln!(
         script,
         "add rule {table} came iif \"{link}\" {ip} daddr {address} update @asked {{ {from} {timeout} }}\n\
          add rule {table} leaves {ip} saddr != {address} {to} @asked update @asked {{ {to} {timeout} }} \
          {ip} saddr set {address}"
     );
-}
-
-/// Removes a table. Adding it first avoids an error if it does not exist.
-fn remove(script: &mut String, table: &str) {
-    let _ = writeln!(script, "add table {table}\ndelete table {table}");
 }
 
 /// Returns the name of a task's table. Several tasks can share a namespace.
@@ -109,6 +107,6 @@ fn word(family: Family) -> &'static str {
 
 /// Runs a script in a namespace.
 fn run(netns: &Netns, script: String) -> Result<(), String> {
-    let done = netns.run(move || nft::run(nft::PROGRAM, &["-f", "-"], &script));
-    done.map(drop).map_err(|error| error.to_string())
+    let done = netns.run(move || portolan_netfilter::apply(&script).map_err(io::Error::other));
+    done.map_err(|error| error.to_string())
 }

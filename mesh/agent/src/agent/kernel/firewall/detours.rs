@@ -9,24 +9,25 @@ use std::{
 };
 
 use portolan_model::Protocol;
-use portolan_overlay::run_filter_program;
+use portolan_netfilter::{Table, list, map};
 use portolan_relay::{DETOUR_MARK, Detours};
 
-use super::{
-    Port,
-    reading::{DETOURS_TABLE, Reading},
-};
-use crate::agent::kernel::nft::{list, removal};
+use super::Port;
+
+const TABLES: [&str; 2] = ["ip portolan_swarm", "ip6 portolan_swarm"];
 
 /// The tables that lead to the relay.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Tables {
-    /// The definitions that were last programmed.
-    applied: String,
+    pub(super) table: Table,
     pub(super) problem: Option<String>,
 }
 
 impl Tables {
+    pub(super) const fn new() -> Self {
+        Self { table: Table::new(&TABLES), problem: None }
+    }
+
     /// Leads to these sockets. Swarm's mesh serves the IPv4 clients of the ports in `dockers`. The agent's DNS server
     /// answers at the addresses in `resolvers`.
     pub(super) fn program(
@@ -34,27 +35,13 @@ impl Tables {
         detours: &Detours,
         dockers: &BTreeSet<Port>,
         resolvers: &BTreeSet<Ipv4Addr>,
-        reading: &Reading,
     ) {
         let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let tables = loopback.map(|ip| table(ip, detours, dockers, resolvers));
-        let (count, tables) =
-            (tables.iter().flatten().count(), tables.into_iter().flatten().collect::<String>());
-        // If another program has removed a table, the reading does not contain it.
-        if self.applied == tables && reading.detours == count {
-            return;
-        }
-        let done = run_filter_program(
-            "nft",
-            &["-f", "-"],
-            &(removal(&["ip", "ip6"], DETOURS_TABLE) + &tables),
-        );
-        self.problem = done.as_ref().err().map(|error| {
-            format!("cannot lead clients to the relay at the ports of Swarm's services: nft: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
+        let done = self.table.replace(&tables.into_iter().flatten().collect::<String>());
+        self.problem = done.err().map(|error| {
+            format!("cannot lead clients to the relay at the ports of Swarm's services: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
         });
-        if done.is_ok() {
-            self.applied = tables;
-        }
     }
 }
 
@@ -66,8 +53,9 @@ fn table(
     resolvers: &BTreeSet<Ipv4Addr>,
 ) -> Option<String> {
     let v4 = loopback.is_ipv4();
-    let (ip, to) = if v4 { ("ip", loopback.to_string()) } else { ("ip6", format!("[{loopback}]")) };
-    let [mut ports, mut leads, mut output] = [const { String::new() }; 3];
+    let (name, to) =
+        if v4 { (TABLES[0], loopback.to_string()) } else { (TABLES[1], format!("[{loopback}]")) };
+    let [mut maps, mut ports, mut leads, mut output] = [const { String::new() }; 4];
     // Writing to a string does not fail.
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         let all = detours
@@ -77,7 +65,7 @@ fn table(
             Some((port.1, sockets.iter().find(|at| at.ip() == loopback)?.port()))
         });
         let Some(published) = list(pairs.clone().map(|(published, _)| published)) else { continue };
-        let there = list(pairs.clone().map(|(published, own)| format!("{published} : {own}")))?;
+        maps += &map(&format!("{protocol}_sockets"), "tcp dport : tcp dport", pairs.clone())?;
         let _ = writeln!(ports, "{protocol} dport {published} goto published");
         // Before 29.8 Docker holds the port for IPv6 too, and accepts no connection. Other processes keep their clients.
         let idle = pairs.clone().filter(|(published, _)| dockers.contains(&(protocol, *published)));
@@ -85,13 +73,14 @@ fn table(
             .map(|idle| format!("{protocol} dport != {idle} "));
         let _ = writeln!(
             leads,
-            "meta l4proto {protocol} {}socket transparent 0 accept\nmeta l4proto {protocol} tproxy to {to}:{protocol} dport map {there}",
+            "meta l4proto {protocol} {}socket transparent 0 accept\nmeta l4proto {protocol} tproxy to {to}:{protocol} dport map @{protocol}_sockets",
             not_idle.unwrap_or_default()
         );
         if protocol == Protocol::Udp {
-            let back = list(pairs.map(|(published, own)| format!("{own} : {published}")))?;
+            let back = pairs.map(|(published, own)| (own, published));
+            maps += &map("udp_ports", "udp sport : udp sport", back)?;
             output = format!(
-                "chain output {{\ntype filter hook output priority -301\nmeta mark {DETOUR_MARK:#x} udp sport set udp sport map {back} meta mark set 0\n}}\n"
+                "chain output {{\ntype filter hook output priority -301\nmeta mark {DETOUR_MARK:#x} udp sport set udp sport map @udp_ports meta mark set 0\n}}\n"
             );
         }
     }
@@ -108,8 +97,8 @@ fn table(
     // A socket with an address of its own belongs to a connection, to a virtual address, or to another process.
     (!ports.is_empty()).then(|| {
         format!(
-            "table {ip} {DETOURS_TABLE} {{
-chain published {{
+            "table {name} {{
+{maps}chain published {{
 iifname \"ptbr*\" accept\niifname ptvx accept\n{queries}
 socket wildcard 0 accept\nfib daddr type != local accept\n{leads}}}
 chain ports {{\n{ports}}}

@@ -5,47 +5,46 @@
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use portolan_firewall::Clients;
-use portolan_overlay::run_filter_program;
+use portolan_netfilter::Table;
 
-use super::{
-    Port,
-    reading::{PORTS_TABLE, Reading},
-};
-use crate::agent::kernel::nft::removal;
+use super::Port;
+
+const TABLE: &str = "inet portolan_docker";
 
 /// The lists of clients for Docker's ports.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct DockerPorts {
-    lists: BTreeMap<Port, Clients>,
+    pub(super) table: Table,
+    /// The last lists, and their table's definition. A list of bans can be long.
+    lists: (BTreeMap<Port, Clients>, String),
     pub(super) problem: Option<String>,
 }
 
 impl DockerPorts {
+    pub(super) const fn new() -> Self {
+        Self { table: Table::new(&[TABLE]), lists: (BTreeMap::new(), String::new()), problem: None }
+    }
+
     /// Restricts these ports to the given clients. All other ports stay open.
-    pub(super) fn limit(&mut self, lists: BTreeMap<Port, Clients>, reading: &Reading) {
-        // If another program has removed the table, the reading does not contain it.
-        if self.lists == lists && reading.lists != lists.is_empty() {
-            return;
+    pub(super) fn limit(&mut self, lists: &BTreeMap<Port, Clients>) {
+        if self.lists.0 != *lists {
+            self.lists = (lists.clone(), script(lists));
         }
-        let done = run_filter_program("nft", &["-f", "-"], &script(&lists));
-        self.problem = done.as_ref().err().map(|error| {
-            format!("cannot apply the `allow` lists of services to the ports that Docker serves, so these are open to all clients: nft: {error}")
+        self.problem = self.table.replace(&self.lists.1).err().map(|error| {
+            format!("cannot apply the `allow` lists of services to the ports that Docker serves, so these are open to all clients: {error}")
         });
-        if done.is_ok() {
-            self.lists = lists;
-        }
     }
 }
 
 fn script(lists: &BTreeMap<Port, Clients>) -> String {
-    let mut script = removal(&["inet"], PORTS_TABLE);
+    let mut script = String::new();
     if lists.is_empty() {
         return script;
     }
     // The chain comes after connection tracking, and before Docker replaces the destination.
     let _ = writeln!(
         script,
-        "table inet {PORTS_TABLE} {{\nchain lists {{\ntype filter hook prerouting priority mangle; policy accept;\n\
+        "table {TABLE} {{\nchain lists {{\ntype filter hook prerouting priority mangle; policy accept;\n\
          iif lo accept\nct state established,related accept\nfib daddr type != local accept"
     );
     for ((protocol, port), clients) in lists {

@@ -13,14 +13,13 @@ use std::{
 
 use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
+use portolan_netfilter::{list, map};
 
-use crate::agent::kernel::{
-    fast_path::LEASE,
-    nft::{self, list},
-};
+use crate::agent::kernel::fast_path::LEASE;
 
 pub(super) const TABLE: &str = "inet portolan_gate";
 const NAME: &str = "portolan_gate";
+pub(super) const TABLES: [&str; 3] = [TABLE, "ip portolan_gate", "ip6 portolan_gate"];
 /// Connection tracking also takes a packet from the middle of a TCP connection for a new flow.
 const ONLY_FIRST: &str = "tcp flags & (syn | ack) != syn accept";
 /// The mark of the packets that renew the lease: `ptgt` in ASCII. Only privileged processes can set a mark.
@@ -94,7 +93,7 @@ impl Entrance {
 }
 
 impl Rules {
-    /// Returns the transaction that replaces the table.
+    /// Returns the definition of the tables.
     pub(super) fn script(&self) -> String {
         let (gate, seconds) = (&self.links.near_end, LEASE.as_secs());
         let [mut arriving, mut leaving, mut own, mut chains, mut tables] =
@@ -108,14 +107,16 @@ impl Rules {
             let _ = writeln!(own, "{ip} daddr {range} goto renewal");
             let pairs = || self.addresses.iter().filter(|(own, _)| own.is_ipv4() == v4);
             let forwards = |card: &Card| if v4 { card.forwards_ipv4 } else { card.forwards_ipv6 };
+            let types = format!("{ip} daddr : {ip} daddr");
             let (Some(there), Some(back)) = (
-                list(pairs().map(|(own, gate)| format!("{own} : {gate}"))),
-                list(pairs().map(|(own, gate)| format!("{gate} : {own}"))),
+                map(&format!("there_{ip}"), &types, pairs()),
+                map(&format!("back_{ip}"), &types, pairs().map(|(own, gate)| (gate, own))),
             ) else {
                 continue;
             };
+            chains += &(there + &back);
             // A server may speak after connection tracking has forgotten its UDP flow.
-            let _ = writeln!(leaving, "iifname {gate} snat {ip} to {ip} saddr map {back}");
+            let _ = writeln!(leaving, "iifname {gate} snat {ip} to {ip} saddr map @back_{ip}");
             // Every engine hands out the same addresses, so a task may have that of its client.
             if let Some(bridges) = self.links_that(|card| card.has_containers) {
                 let underlay = self.underlay.filter(|underlay| underlay.is_ipv4() == v4);
@@ -138,16 +139,16 @@ impl Rules {
             }
             let _ = writeln!(
                 chains,
-                "chain enter_{ip} {{\nmeta pkttype != @lease jump abandoned\ndnat {ip} to {ip} daddr map {there}\n}}\n\
+                "chain enter_{ip} {{\nmeta pkttype != @lease jump abandoned\ndnat {ip} to {ip} daddr map @there_{ip}\n}}\n\
                  chain ports_{ip} {{\n{ONLY_FIRST}\n{ports}}}"
             );
         }
         let shared: String = by_protocol(&self.shared).map(|ports| ports + " accept\n").collect();
         // The lease is an element that expires. Without it, Swarm's mesh and other listeners get new flows, as in
         // `ebpf/bpf/lease.h`.
-        removal() + &tables + &format!(
+        tables + &format!(
             "table {TABLE} {{
-set lease {{ type pkt_type; size 4; flags dynamic,timeout; timeout {seconds}s; elements = {{ host }} }}
+set lease {{ typeof meta pkttype; size 4; flags dynamic,timeout; timeout {seconds}s; elements = {{ host }} }}
 chain renewal {{\nmeta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }}\ndrop\n}}
 chain abandoned {{\n{shared}socket transparent 0 accept\n}}
 {chains}chain prerouting {{\ntype nat hook prerouting priority -101\n{arriving}}}
@@ -176,16 +177,16 @@ chain output {{\ntype nat hook output priority -101\n{own}}}
         let gate = ranges.iter().find(|range| range.is_ipv4() == v4 && !ports.is_empty())?.ip();
         let mark = |card: &Card| format!("{:#x}", SCREENED_MARK | card.index);
         let marks = list(self.links().map(|(_, card)| mark(card)))?;
-        let by_link =
-            list(self.links().map(|(name, card)| format!("\"{name}\" : {}", mark(card))))?;
+        let by_link = self.links().map(|(name, card)| (format!("\"{name}\""), mark(card)));
+        let by_link = map(&format!("marks_{ip}"), "iifname : meta mark", by_link)?;
         let address = if v4 { "ipv4_addr" } else { "ipv6_addr" };
         let (flow, passed) =
             (format!("{ip} saddr . meta l4proto . th sport . th dport"), format!("passed_{ip}"));
         // A packet that does not return, or that does not fit the gate or the set, goes on to the relay.
         let chains = format!(
-            "set {passed} {{ type {address} . inet_proto . inet_service . inet_service; size 65535; flags dynamic,timeout; timeout 3s; }}
+            "{by_link}set {passed} {{ type {address} . inet_proto . inet_service . inet_service; size 65535; flags dynamic,timeout; timeout 3s; }}
 chain screen_{ip} {{\nmeta pkttype != @lease jump abandoned
-{flow} != @{passed} meta length <= {mtu} add @{passed} {{ {flow} }} meta mark set iifname map {by_link}\n}}
+{flow} != @{passed} meta length <= {mtu} add @{passed} {{ {flow} }} meta mark set iifname map @marks_{ip}\n}}
 chain screened_{ip} {{\n{ONLY_FIRST}\n{ports}}}
 chain input_{ip} {{\ntype filter hook input priority {END_OF_INPUT}\nct state new {is_forwarded} goto screened_{ip}\n}}\n"
         );
@@ -211,11 +212,6 @@ meta mark {marks} ct state new dup to {gate} device {near_end} drop\n}}\n}}\n",
             self.links().filter(|(_, card)| is_wanted(card)).map(|(name, _)| format!("\"{name}\"")),
         )
     }
-}
-
-/// Returns the transaction that removes the tables.
-pub(super) fn removal() -> String {
-    nft::removal(&["inet", "ip", "ip6"], NAME)
 }
 
 const fn family(v4: bool) -> Family {

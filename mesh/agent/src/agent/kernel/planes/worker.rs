@@ -10,6 +10,7 @@ use portolan_config::Config;
 use portolan_ebpf::EbpfPlane;
 use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot};
+use portolan_netfilter::Watch;
 use portolan_overlay::{Looks, NodeNetwork};
 use portolan_plane::{DataPlane, FrontendSpec, PlaneKind, Planes};
 use portolan_relay::Relay;
@@ -74,7 +75,7 @@ impl Worker {
     pub(super) fn new(
         config: &Config,
         (relay, snapshot): (Relay, Arc<Snapshot>),
-        (overlay, looks): (watch::Receiver<OverlayStatus>, Looks),
+        (overlay, looks, rules): (watch::Receiver<OverlayStatus>, Looks, Watch),
         (status, unanswered): (watch::Sender<Option<PlanesStatus>>, watch::Sender<u64>),
     ) -> Self {
         Self {
@@ -84,7 +85,7 @@ impl Worker {
             overlay,
             status,
             unanswered,
-            firewall: firewall::Watcher::start(),
+            firewall: firewall::Watcher::start(rules),
             gate: Gate::new(config.direct_server_return),
             looks,
             deadlines: Deadlines {
@@ -135,7 +136,7 @@ impl Worker {
 
     fn time_until_due(&self) -> Duration {
         let Deadlines { check, retry, sweep } = self.deadlines;
-        let poll = self.firewall.is_reading().then(|| Instant::now() + POLL_INTERVAL);
+        let poll = self.firewall.reader.is_reading().then(|| Instant::now() + POLL_INTERVAL);
         let next = [retry, sweep, poll].into_iter().flatten().fold(check, Instant::min);
         next.saturating_duration_since(Instant::now())
     }
@@ -168,13 +169,13 @@ impl Worker {
         if self.deadlines.retry.is_some_and(|at| at <= now) {
             pass.work = pass.work.max(Work::Retry);
         }
-        pass.configures |= self.firewall.finish_reading();
+        pass.configures |= self.firewall.reader.finish();
         if self.deadlines.check > now + SLACK {
             return Duration::ZERO;
         }
         self.deadlines.check = now + CHECK_INTERVAL;
         pass.configures |= self.looks.are_due() || !self.fast.is_settled();
-        self.firewall.check();
+        self.firewall.reader.check();
         self.count_unanswered();
         SLACK
     }

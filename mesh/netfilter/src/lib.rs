@@ -1,0 +1,30 @@
+//! All I/O with nftables and iptables. No other crate runs their programs.
+//!
+//! - A [`Table`] is one of Portolan's own tables. It notices its loss.
+//! - [`Exceptions`] and [`UserChain`] are Portolan's rules in the chains of other programs.
+//! - A [`Watch`] lists the node's rules once for each change. A [`Reader`] follows them in the background.
+//!
+//! Everything works in the network namespace of the calling thread, and blocks.
+//!
+//! This crate does not know what the rules say. Their texts stay with their subjects, and `portolan_firewall` evaluates
+//! the rules of other programs.
+
+mod chains;
+mod fingerprint;
+mod legacy_tables;
+mod netlink;
+mod nft;
+mod run;
+mod syntax;
+mod table;
+mod watch;
+
+pub use crate::{
+    chains::{docker_user::UserChain, exceptions::Exceptions},
+    fingerprint::fingerprint,
+    nft::{apply, check},
+    run::Error,
+    syntax::{list, map, removal},
+    table::Table,
+    watch::{Reader, Watch, reading::Reading},
+};

@@ -1,0 +1,170 @@
+//! The few requests to nftables that must work whatever `nft` does. The numbers are from `linux/netfilter/nfnetlink.h`
+//! and `nf_tables.h`.
+
+use std::{cell::Cell, io};
+
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NlasIterator,
+};
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+
+const SUBSYSTEM: u16 = 10;
+const BEGIN_BATCH: u16 = 16;
+const END_BATCH: u16 = 17;
+const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
+const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
+const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
+const GET_SET: u16 = SUBSYSTEM << 8 | 10;
+const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
+
+/// The attribute of tables, rules and sets that has the table's name.
+const TABLE_NAME: u16 = 1;
+const TABLE_HANDLE: u16 = 4;
+const SET_USER_DATA: u16 = 13;
+const GENERATION: u16 = 1;
+
+/// The families of tables, by their names in `nft`.
+const FAMILIES: [(&str, u8); 6] =
+    [("inet", 1), ("ip", 2), ("arp", 3), ("netdev", 5), ("bridge", 7), ("ip6", 10)];
+
+/// A table as the kernel has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Instance {
+    /// A number that differs each time that the table is created.
+    handle: u64,
+    has_rules: bool,
+}
+
+thread_local! {
+    /// The socket of [`generation`], which is called every second.
+    static SOCKET: Cell<Option<Socket>> = const { Cell::new(None) };
+}
+
+/// Returns a number that differs after each change of nftables in a network namespace. That is the namespace in which the
+/// calling thread first called this function.
+pub(crate) fn generation() -> io::Result<u32> {
+    let socket = SOCKET.take().map_or_else(open, Ok)?;
+    let answers = exchange(&socket, &message(GET_GENERATION, 0, None)?, 1)?;
+    SOCKET.set(Some(socket));
+    let id = answers.first().and_then(|answer| attribute(answer, GENERATION)?.try_into().ok());
+    id.map(u32::from_be_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// Looks up a table such as `ip filter`.
+pub(crate) fn instance(table: &str) -> io::Result<Option<Instance>> {
+    let socket = open()?;
+    let tables = match exchange(&socket, &message(GET_TABLE, 0, Some(table))?, 1) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        tables => tables?,
+    };
+    let handle = tables.first().and_then(|table| attribute(table, TABLE_HANDLE)?.try_into().ok());
+    let handle = u64::from_be_bytes(handle.ok_or(io::ErrorKind::InvalidData)?);
+    let rules = exchange(&socket, &message(GET_RULE, NLM_F_DUMP, Some(table))?, 1)?;
+    Ok(Some(Instance { handle, has_rules: !rules.is_empty() }))
+}
+
+/// Deletes a table such as `ip filter`, if it exists.
+pub(crate) fn delete(table: &str) -> io::Result<()> {
+    let batch = [
+        message(BEGIN_BATCH, 0, None)?,
+        message(DELETE_TABLE, NLM_F_ACK, Some(table))?,
+        message(END_BATCH, 0, None)?,
+    ];
+    match exchange(&open()?, &batch.concat(), 1) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the tables that have a set on which `nft` before 1.1.2 crashes, such as `inet f2b-table`.
+pub(crate) fn harmful_tables() -> io::Result<Vec<String>> {
+    let sets = exchange(&open()?, &message(GET_SET, NLM_F_DUMP, None)?, usize::MAX)?;
+    let harmful =
+        sets.iter().filter(|set| attribute(set, SET_USER_DATA).is_some_and(|it| is_harmful(&it)));
+    let tables = harmful.filter_map(|set| {
+        let (family, _) = FAMILIES.iter().find(|(_, number)| set.first() == Some(number))?;
+        let name = attribute(set, TABLE_NAME)?;
+        Some(format!("{family} {}", String::from_utf8_lossy(&name).trim_end_matches('\0')))
+    });
+    let mut tables: Vec<String> = tables.collect();
+    tables.dedup();
+    Ok(tables)
+}
+
+/// Returns true if a set's user data describe its key or its value as a constant, which earlier versions cannot parse.
+/// The data are items of a kind, a length and a value (`libnftnl/udata.h`).
+fn is_harmful(mut data: &[u8]) -> bool {
+    /// `NFTNL_UDATA_SET_KEY_TYPEOF` and `NFTNL_UDATA_SET_DATA_TYPEOF`.
+    const TYPEOF: [u8; 2] = [3, 4];
+    /// The first item in these: the kind of expression is `EXPR_VALUE`.
+    const CONSTANT: u32 = 4;
+    while let [kind, length, rest @ ..] = data
+        && let Some((value, rest)) = rest.split_at_checked(usize::from(*length))
+    {
+        let expression = value.strip_prefix(&[0, 4]);
+        if TYPEOF.contains(kind)
+            && expression.is_some_and(|it| it.starts_with(&CONSTANT.to_ne_bytes()))
+        {
+            return true;
+        }
+        data = rest;
+    }
+    false
+}
+
+fn open() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+/// Encodes a request, perhaps about a table such as `ip filter`.
+fn message(kind: u16, flags: u16, table: Option<&str>) -> io::Result<Vec<u8>> {
+    let (mut family, mut attributes) = (0, Vec::new());
+    if let Some(table) = table {
+        let (word, name) = table.split_once(' ').ok_or(io::ErrorKind::InvalidInput)?;
+        let known = FAMILIES.iter().find(|(known, _)| *known == word);
+        family = known.ok_or(io::ErrorKind::InvalidInput)?.1;
+        let length = 4 + name.len() + 1;
+        attributes.extend([length as u16, TABLE_NAME].map(u16::to_ne_bytes).as_flattened());
+        attributes.extend(name.as_bytes());
+        attributes.resize(length.next_multiple_of(4), 0);
+    }
+    let mut message = Vec::from((20 + attributes.len() as u32).to_ne_bytes());
+    message.extend([kind, NLM_F_REQUEST | flags].map(u16::to_ne_bytes).as_flattened());
+    message.extend([0; 8]);
+    message.extend([family, 0]);
+    message.extend(SUBSYSTEM.to_be_bytes());
+    message.extend(attributes);
+    Ok(message)
+}
+
+/// Sends a request, and returns the payloads of the first answers. If there are more than `limit`, the socket is of no
+/// further use.
+fn exchange(socket: &Socket, request: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
+    socket.send(request, 0)?;
+    let mut answers = Vec::new();
+    while answers.len() < limit {
+        let (datagram, _) = socket.recv_from_full()?;
+        let mut rest = datagram.as_slice();
+        while !rest.is_empty() {
+            let answer = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+            if matches!(answer.message_type(), NLMSG_ERROR | NLMSG_DONE) {
+                return match answer.payload().first_chunk().copied().map_or(0, i32::from_ne_bytes) {
+                    0 => Ok(answers),
+                    errno => Err(io::Error::from_raw_os_error(-errno)),
+                };
+            }
+            answers.push(answer.payload().to_vec());
+            rest = rest.get((answer.length() as usize).next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+    Ok(answers)
+}
+
+/// Returns the value of an attribute. They follow the four bytes of `nfgenmsg`.
+fn attribute(payload: &[u8], kind: u16) -> Option<Vec<u8>> {
+    let mut all = NlasIterator::new(payload.get(4..)?).map_while(Result::ok);
+    all.find(|attribute| attribute.kind() == kind).map(|attribute| attribute.value().to_vec())
+}

@@ -1,0 +1,95 @@
+//! Runs the right `nft`.
+//!
+//! Versions from 1.1.2 on write data into most sets on which all earlier versions crash, whatever their command is. These
+//! sets are called *harmful* here. The node's other programs write with the node's `nft`, so only that one can certainly
+//! read the rules. An agent in a container therefore prefers it to the image's.
+
+mod of_node;
+
+use std::{os::unix::process::ExitStatusExt, process::Command};
+
+use crate::{
+    Error, netlink,
+    run::{Limit, run_command},
+    syntax::has_harmful_set,
+};
+
+const PROGRAM: &str = "nft";
+/// The beginning of the names of Portolan's tables.
+const OWN: &str = "portolan_";
+
+/// Runs a script as one transaction. [`crate::Table`] has the rules for its sets.
+///
+/// # Errors
+/// Nothing has changed, unless `nft` hangs.
+pub fn apply(script: &str) -> Result<(), Error> {
+    debug_assert!(!has_harmful_set(script), "this script can crash an older nft: {script}");
+    let apply = || run(&["-f", "-"], script, Limit::Usual).map(drop);
+    match apply() {
+        // The release 0.2 may have written the tables with a later version. No `nft` that crashes can delete them.
+        Err(error) if is_crash(&error) => {
+            for table in own_harmful_tables().ok_or(error)? {
+                tracing::info!("replacing the nftables table {table}, on which nft crashes");
+                netlink::delete(&table)
+                    .map_err(|error| Error::Other(format!("cannot delete {table}: {error}")))?;
+            }
+            apply()
+        }
+        done => done,
+    }
+}
+
+/// Checks that an agent could program its rules here. Changes nothing.
+///
+/// # Errors
+/// `nft` is missing or fails, and an agent could not help that.
+pub fn check() -> Result<(), Error> {
+    match run(&["-t", "list", "ruleset"], "", Limit::Usual) {
+        Err(error) if is_crash(&error) && own_harmful_tables().is_some() => Ok(()),
+        listed => listed.map(drop),
+    }
+}
+
+/// Runs `nft`, and returns its output.
+pub(crate) fn run(args: &[&str], input: &str, limit: Limit) -> Result<String, Error> {
+    let run = |mut command: Command| run_command(PROGRAM, command.args(args), input, limit);
+    let done = match of_node::command().map(run) {
+        // A container with a later version may have written a set.
+        Some(Err(error)) if is_crash(&error) => {
+            run(Command::new(PROGRAM)).inspect(|_| of_node::avoid(&explain(error).to_string()))
+        }
+        Some(done) => done,
+        None => run(Command::new(PROGRAM)),
+    };
+    done.map_err(explain)
+}
+
+fn is_crash(error: &Error) -> bool {
+    matches!(error, Error::Failed { status, .. } if status.signal() == Some(libc::SIGSEGV))
+}
+
+/// Adds the cause and the remedy to the error of a crash, if they are known.
+fn explain(mut error: Error) -> Error {
+    if is_crash(&error)
+        && let Error::Failed { detail, .. } = &mut error
+        && let Ok(tables) = netlink::harmful_tables()
+        && !tables.is_empty()
+    {
+        let remedy = if of_node::is_out_of_reach() {
+            "run `portolan swarm install`, which lets the agent use the node's nft"
+        } else {
+            "install nftables 1.1.2 or later on the node"
+        };
+        let tables = tables.join(", ");
+        *detail = format!(
+            "versions before 1.1.2 crash on the sets that a later one has written into the table {tables}; {remedy}"
+        );
+    }
+    error
+}
+
+/// Returns the tables with harmful sets, if there are some and all are Portolan's.
+fn own_harmful_tables() -> Option<Vec<String>> {
+    let is_own = |table: &String| table.split_once(' ').is_some_and(|it| it.1.starts_with(OWN));
+    netlink::harmful_tables().ok().filter(|tables| !tables.is_empty() && tables.iter().all(is_own))
+}

@@ -1,0 +1,188 @@
+//! Portolan's own tables of nftables.
+
+use std::io;
+
+use crate::{
+    Error,
+    netlink::{self, Instance},
+    nft,
+    run::Limit,
+    syntax::removal,
+};
+
+/// A table of Portolan, or several that always change together. It belongs to the network namespace of one thread.
+///
+/// No table may have a set that can crash another version of `nft`. So a script declares its sets and maps with `typeof`,
+/// unless they are concatenations, and gives each map a name ([`crate::map`]). Debug builds check this.
+#[derive(Debug)]
+pub struct Table {
+    /// The family and the name of each table, such as `inet portolan_gate`.
+    names: &'static [&'static str],
+    /// The argument of [`Self::replace`], while that was the last change.
+    definition: Option<String>,
+    /// The tables after the last change, or `None` if that is not known.
+    written: Option<Vec<Option<Instance>>>,
+    /// The generation of nftables at the last comparison with `written`.
+    compared: Option<u32>,
+    is_lost: bool,
+    /// True once the tables are known to have no harmful set.
+    is_harmless: bool,
+}
+
+impl Table {
+    /// Names the tables, as in `inet portolan_gate`. Changes nothing.
+    pub const fn new(names: &'static [&'static str]) -> Self {
+        Self {
+            names,
+            definition: None,
+            written: None,
+            compared: None,
+            is_lost: false,
+            is_harmless: false,
+        }
+    }
+
+    /// Replaces the tables in one transaction by those that a script creates. Does nothing if they are the result of the
+    /// same script, and are not lost. An empty script removes them.
+    ///
+    /// # Errors
+    /// The tables stay as they were.
+    pub fn replace(&mut self, definition: &str) -> Result<(), Error> {
+        if self.definition.as_deref() == Some(definition) && !self.is_lost() {
+            return Ok(());
+        }
+        if definition.is_empty() {
+            for name in self.names.iter().filter(|name| may_exist(name)) {
+                netlink::delete(name).map_err(|error| {
+                    Error::Other(format!("cannot remove the nftables table {name}: {error}"))
+                })?;
+            }
+        } else {
+            let removals: String = self.names.iter().map(|name| removal(name)).collect();
+            nft::apply(&(removals + definition))?;
+        }
+        (self.definition, self.is_lost, self.is_harmless) =
+            (Some(definition.to_owned()), false, true);
+        self.remember(!definition.is_empty());
+        Ok(())
+    }
+
+    /// Runs a script that creates or changes the tables, and keeps their counters and the elements that packets have added.
+    /// A lost table stays lost.
+    ///
+    /// # Errors
+    /// The tables stay as they were.
+    pub fn change(&mut self, script: &str) -> Result<(), Error> {
+        self.is_lost();
+        nft::apply(script)?;
+        self.definition = None;
+        self.remember(true);
+        Ok(())
+    }
+
+    /// Removes the tables. This needs no `nft`.
+    ///
+    /// # Errors
+    /// The kernel refuses it.
+    pub fn remove(&mut self) -> Result<(), Error> {
+        self.replace("")
+    }
+
+    /// Returns true if another program has removed, flushed or replaced a table since [`Self::replace`], or since the
+    /// first [`Self::change`]. This is cheap while no rule of the node changes.
+    pub fn is_lost(&mut self) -> bool {
+        if self.is_lost || self.written.is_none() {
+            return self.is_lost;
+        }
+        let generation = netlink::generation().ok();
+        if generation != self.compared
+            && let Some(now) = self.instances()
+        {
+            (self.compared, self.is_lost) = (generation, Some(now) != self.written);
+        }
+        self.is_lost
+    }
+
+    /// Returns true if an earlier release has left a set in the tables on which some versions of `nft` crash. Only
+    /// [`Self::replace`] removes it.
+    pub fn is_harmful(&mut self) -> bool {
+        if !self.is_harmless {
+            let Ok(harmful) = netlink::harmful_tables() else { return false };
+            self.is_harmless = harmful.iter().all(|table| !self.names.contains(&table.as_str()));
+        }
+        !self.is_harmless
+    }
+
+    /// Returns true if one of the tables exists, whoever has created it.
+    pub fn exists(&self) -> bool {
+        self.names.iter().any(|name| may_exist(name))
+    }
+
+    /// Returns the rules as `nft` prints them, without counters and without the elements of sets.
+    ///
+    /// # Errors
+    /// Fails if a table does not exist.
+    pub fn rules(&self) -> Result<String, Error> {
+        self.list("table")
+    }
+
+    /// Returns the packets that each of some named counters has counted.
+    ///
+    /// # Errors
+    /// Fails if a table does not exist.
+    pub fn packets<const N: usize>(&self, counters: [&str; N]) -> Result<[u64; N], Error> {
+        let listing = self.list("counters table")?;
+        Ok(counters.map(|counter| packets(&listing, counter)))
+    }
+
+    fn list(&self, objects: &str) -> Result<String, Error> {
+        let options: &[&str] = if objects == "table" { &["-s", "-t"] } else { &[] };
+        // One run for each table, because nft 1.1.3 does not find the first table if it lists two of them in one run.
+        let list = |name: &&str| {
+            let command = format!("list {objects} {name}");
+            nft::run(&[options, &[&command]].concat(), "", Limit::Usual)
+        };
+        self.names.iter().map(list).collect()
+    }
+
+    fn remember(&mut self, must_exist: bool) {
+        (self.written, self.compared) = (self.instances(), None);
+        // Another program may have been faster.
+        self.is_lost |=
+            must_exist && self.written.as_ref().is_some_and(|all| all.iter().all(Option::is_none));
+    }
+
+    fn instances(&self) -> Option<Vec<Option<Instance>>> {
+        self.names.iter().map(|name| netlink::instance(name).ok()).collect()
+    }
+}
+
+/// Returns false if the kernel lacks the table, or all of nftables.
+fn may_exist(table: &str) -> bool {
+    let is_refused = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    netlink::instance(table).map_or_else(is_refused, |instance| instance.is_some())
+}
+
+/// Sums a counter over all tables in the output of `nft list counters`, which looks like `counter NAME {`, then
+/// `packets N bytes M`.
+fn packets(listing: &str, counter: &str) -> u64 {
+    let name = format!("counter {counter} {{");
+    let counters = listing.split(&name).skip(1);
+    let packets = counters.filter_map(|rest| rest.split_whitespace().nth(1)?.parse::<u64>().ok());
+    packets.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_are_read_from_the_listing() {
+        let listing = "table inet portolan_overlay {\n\tcounter non_member {\n\t\tpackets 7 bytes 700\n\t}\n\
+                       \tcounter misdirected {\n\t\tpackets 0 bytes 0\n\t}\n}\n";
+        assert_eq!(
+            ["non_member", "misdirected", "other"].map(|it| packets(listing, it)),
+            [7, 0, 0]
+        );
+    }
+}
