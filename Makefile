@@ -100,10 +100,19 @@ test: root deps lint build ## Run the lints, all tests on this kernel, and the d
 
 .PHONY: test-docker
 test-docker: root build ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
-	@.ci/deps demo test
+	@.ci/deps demo test && $(FETCH_NFT)
 	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
 	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="-p portolan-e2e --test docker --run-ignored all" || exit; \
 	done
+
+NFT_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/nft
+FETCH_NFT = .ci/deps debian && tests/fetch-nft $(NFT_DIR) bullseye bookworm trixie forky
+export PORTOLAN_TEST_NFT = $(NFT_DIR)
+
+.PHONY: test-nft
+test-nft: root build ## Test the image beside the nft of each release of Debian, and beside fail2ban
+	@.ci/deps demo test && $(FETCH_NFT)
+	@$(MAKE) --no-print-directory nextest ONLY='--run-ignored only nft_versions::'
 
 .PHONY: test-kernels
 test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
@@ -172,7 +181,7 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run
-	shellcheck .ci/list-flaky bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker
+	shellcheck .ci/list-flaky bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-nft
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet

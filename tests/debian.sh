@@ -43,3 +43,25 @@ unpack() {
         done
     )
 }
+
+# unpack_nft DIR SUITE: unpacks nft and iptables of a release with their libraries, all below DIR/usr. DIR/bin/nft starts it.
+unpack_nft() {
+    # shellcheck disable=SC2046 # names of packages
+    unpack "$1" -t "$2" $(apt-cache depends -o APT::Default-Release="$2" --recurse --no-recommends --no-suggests \
+        --no-conflicts --no-breaks --no-replaces --no-enhances nftables iptables | grep '^[a-z]')
+    (
+        cd "$1.part" || exit
+        [ ! -d lib ] || cp -a lib usr
+        rm -rf bin lib lib64 sbin usr/lib64
+        mkdir bin
+        loader=$(find usr/lib/*-linux-gnu -name 'ld-linux-*.so.*')
+        # This nft needs its own C library, and therefore its own loader.
+        cat >bin/nft <<END
+#!/bin/sh
+root=\${0%/bin/nft}
+exec "\$root/$loader" --library-path "\$root/${loader%/*}" "\$root/usr/sbin/nft" "\$@"
+END
+        chmod 755 bin/nft
+    )
+    mv "$1.part" "$1"
+}

@@ -14,7 +14,7 @@ const END_BATCH: u16 = 17;
 const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
 const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
 const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
-const GET_SET: u16 = SUBSYSTEM << 8 | 10;
+const GET_SET: u16 = SUBSYSTEM << 8 | 0xa;
 const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
 
 /// The attribute of tables, rules and sets that has the table's name.

@@ -76,7 +76,7 @@ fn explain(mut error: Error) -> Error {
         && !tables.is_empty()
     {
         let remedy = if of_node::is_out_of_reach() {
-            "run `portolan swarm install`, which lets the agent use the node's nft"
+            "give the agent the node's nft: run `portolan swarm install`, or mount /usr at /host/root/usr"
         } else {
             "install nftables 1.1.2 or later on the node"
         };

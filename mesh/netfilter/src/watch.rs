@@ -4,7 +4,7 @@ pub(crate) mod reading;
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         mpsc::{self, TryRecvError},
     },
     thread,
@@ -23,15 +23,23 @@ pub struct Watch(Arc<Mutex<Option<Arc<Reading>>>>);
 impl Watch {
     /// Returns the current rules without the elements of named sets, which can take minutes to list.
     pub(crate) fn chains(&self, limit: Limit) -> Arc<Reading> {
-        let shared = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // The lock is free while the programs run, so a thread with a long limit holds up no other.
-        let last = shared().clone();
+        let last = self.shared().clone();
         if let Some(current) = last.clone().filter(|last| !last.is_outdated()) {
             return current;
         }
         let reading = Arc::new(Reading::of_chains(last.as_deref(), limit));
-        *shared() = Some(Arc::clone(&reading));
+        *self.shared() = Some(Arc::clone(&reading));
         reading
+    }
+
+    /// Makes the next call of [`Self::chains`] list the rules, whatever their fingerprint is.
+    pub(crate) fn forget(&self) {
+        self.shared().take();
+    }
+
+    fn shared(&self) -> MutexGuard<'_, Option<Arc<Reading>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

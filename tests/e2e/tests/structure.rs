@@ -412,6 +412,27 @@ fn only_one_folder_changes_the_kernel() -> Result<()> {
 }
 
 #[test]
+fn only_one_crate_runs_the_programs_of_the_packet_filter() -> Result<()> {
+    let mut runners = BTreeSet::new();
+    for file in rust_files()? {
+        let Ok(module) = file.strip_prefix(root().join("mesh")) else { continue };
+        let text = std::fs::read_to_string(&file)?;
+        let has = |words: &[&str]| words.iter().any(|word| code(&text).contains(word));
+        if has(&["Command"]) && has(&["\"nft\"", "\"iptables", "\"ip6tables"]) {
+            runners.extend(
+                module
+                    .iter()
+                    .next()
+                    .filter(|_| module.iter().nth(1) == Some("src".as_ref()))
+                    .map(ToOwned::to_owned),
+            );
+        }
+    }
+    ensure!(runners.iter().eq(["netfilter"]), "{runners:?} run nft or iptables");
+    Ok(())
+}
+
+#[test]
 fn files_fit_in_the_head_and_have_names() -> Result<()> {
     let files = rust_files()?;
     ensure!(files.len() > 50, "only {} files found", files.len());

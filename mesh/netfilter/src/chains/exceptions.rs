@@ -48,6 +48,10 @@ impl Exceptions {
     /// # Errors
     /// Fails if the chains cannot be listed. [`Self::refusals`] has the chains that cannot be changed.
     pub fn replace(&mut self, traffic: Traffic) -> Result<(), Error> {
+        // The kernel does not count it as a change if a table ends with the process that owns it.
+        if !self.refusals.is_empty() {
+            self.watch.forget();
+        }
         let before = fingerprint().ok();
         let reading = self.watch.chains(Limit::Usual);
         let edits = reading.rules.exceptions(&traffic);

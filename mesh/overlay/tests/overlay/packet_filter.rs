@@ -215,7 +215,13 @@ fn a_filter_that_someone_flushed_comes_back() -> Result<()> {
         cluster.overlays[0].run(Overlay::node_network)?;
         let rules = node.run(["nft", "list", "ruleset"])?.stdout;
         Ok(rules.contains("portolan_overlay").then_some(()))
-    })
+    })?;
+    // The chains stay, and lose their rules.
+    node.run(["nft", "flush table inet portolan_overlay; delete table netdev portolan_overlay"])?;
+    cluster.overlays[0].run(Overlay::node_network)?;
+    let rules = node.run(["nft", "list", "ruleset"])?.stdout;
+    ensure!(rules.contains("goto from_task") && rules.contains("table netdev"), "{rules}");
+    Ok(())
 }
 
 /// Returns the rules of a chain that concern the overlay, without counters, after the overlay has looked at them.

@@ -14,6 +14,7 @@ mod labels;
 mod names;
 mod nested_engines;
 mod next_swarm;
+mod nft_versions;
 mod outages;
 mod own_mesh;
 mod plain;

@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::Write,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -324,4 +325,28 @@ fn a_member_whose_overlay_packets_do_not_arrive_is_named() -> Result<()> {
         cluster.wait_no_problem(0)?;
     }
     Ok(())
+}
+
+#[test]
+fn an_nft_that_is_missing_crashes_or_lacks_tproxy_is_named() -> Result<()> {
+    let only_own_programs = ["sh", "-c", r#"PATH=${4%/key} exec "$@""#, "sh"].map(str::to_owned);
+    let mut cluster = Cluster::prepare("nonft", Options::nodes(1).under(only_own_programs.into()))?;
+    let (nft, next) = (cluster.file(0, "nft"), cluster.file(0, "nft.next"));
+    let install = |script: &str| -> Result<()> {
+        fs::write(&next, format!("#!/bin/sh\nPATH='{}'\n{script}\n", std::env::var("PATH")?))?;
+        fs::set_permissions(&next, fs::Permissions::from_mode(0o755))?;
+        Ok(fs::rename(&next, &nft)?)
+    };
+    cluster.start_agent(0)?;
+    cluster.wait_problem(0, "install the package nftables")?;
+    ensure!(!cluster.node(0).run(["ip", "link"])?.stdout.contains("ptbr"), "a network is open");
+    install("kill -ABRT $$")?;
+    cluster.wait_problem(0, "cannot program the packet filter: nft has failed (signal: 6")?;
+    install(r#"rules=$(cat); case $rules in *tproxy*) exit 3 ;; esac; echo "$rules" | nft "$@""#)?;
+    cluster
+        .wait_problem(0, "nft has failed (exit status: 3); install the kernel module nft_tproxy")?;
+    cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
+    let _task = cluster.whoami("a1", 0, "web")?;
+    cluster.wait_served("web", 1)?;
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
 }

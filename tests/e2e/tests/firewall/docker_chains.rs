@@ -86,6 +86,13 @@ fn rules_that_only_the_kernel_can_apply_are_applied(plane: Plane) -> Result<()> 
         iptables(&format!("-A DOCKER-USER -s {} -m mark --mark 0x0 -j DROP", one.ipv4()))?;
         ensure!(!is_served(&cluster, one, 8080)?, "{program}: the rule is not applied");
         cluster.ask_from(&other, cluster.node(0).at(8080), Protocol::Tcp)?;
+        // A reload of the firewall flushes chains, and does not delete them.
+        for chain in ["INPUT", "PORTOLAN"] {
+            iptables(&format!("-F {chain}"))?;
+            wait_until(PATIENCE, format!("{program}: {chain} has its rule again"), || {
+                Ok((!is_served(&cluster, one, 8080)?).then_some(()))
+            })?;
+        }
         iptables("-F DOCKER-USER")?;
         wait_until(PATIENCE, "the port is open, and the way to the rules is gone", || {
             let chains = cluster.node(0).run([program, "-S"])?.stdout;
@@ -119,11 +126,26 @@ fn a_port_that_docker_serves_has_the_list_of_its_service(plane: Plane) -> Result
         "service create -d --name web -p 8080:80 --label portolan.allow=192.0.2.0/24 web:blue",
     )?;
     cluster.wait_healthy(0, "web", 1)?;
-    wait_until(PATIENCE, "no client gets in that is not on the list", || {
-        let served = ways_in(&cluster)?;
-        ensure!(served == [false; 3], "{served:?}");
-        Ok(Some(()))
-    })?;
+    let wait_closed = |cluster: &Cluster| {
+        wait_until(PATIENCE, "no client gets in that is not on the list", || {
+            let served = ways_in(cluster)?;
+            ensure!(served == [false; 3], "{served:?}");
+            Ok(Some(()))
+        })
+    };
+    wait_closed(&cluster)?;
+    // The table comes back, whatever the user's rules say about it.
+    let comment = "add table inet own; add chain inet own notes; \
+        add rule inet own notes accept comment \"see portolan_docker\"";
+    cluster.node(0).run(["nft", comment])?;
+    for verb in ["delete", "flush"] {
+        cluster.node(0).run(["nft", verb, "table inet portolan_docker"])?;
+        wait_until(PATIENCE, format!("the table is back after `nft {verb}`"), || {
+            let rules = cluster.node(0).run(["nft", "list table inet portolan_docker"])?.stdout;
+            Ok(rules.contains("drop").then_some(()))
+        })?;
+    }
+    wait_closed(&cluster)?;
     // The next agent keeps the list in force until it has read the current one.
     cluster.kill_agent(0)?;
     cluster.start_agent(0)?;

@@ -1,4 +1,4 @@
-//! `portolan swarm install` and `uninstall` on kernels with IPVS and with `AppArmor`.
+//! `portolan swarm install` and `uninstall` as most users run them: with IPVS, `AppArmor` and WireGuard.
 
 use std::{
     env,
@@ -10,7 +10,7 @@ use portolan_e2e::{
     Cluster, Machines, Options,
     installation::{self, DOCKER_RUN, IMAGE, sh},
 };
-use portolan_testbed::{Load, LoadOptions, http_get};
+use portolan_testbed::{Engine, Load, LoadOptions, http_get};
 
 use crate::swarm::{load_ipvs, served};
 
@@ -56,19 +56,34 @@ fn sees_client(cluster: &Cluster, expected: bool) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs a kernel with IPVS: `make test-kernels KERNELS=install` runs it on one"]
+#[ignore = "needs IPVS, AppArmor and WireGuard: `make test-kernels KERNELS=install` runs it on a kernel with them"]
 fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_request() -> Result<()> {
     let cluster = swarm("inst", 3)?;
+    let manager = cluster.engine(0)?;
+    // The nft of an image from Debian 12 crashes on this set, so the agent has to start the node's under AppArmor.
+    cluster
+        .node(0)
+        .run(["nft", "add table inet f2b; add set inet f2b bans { type ipv4_addr; }"])?;
+    // The agent reaches the second container only through its process, which the profile has to allow.
+    cluster.docker(0, "run -d --name first web:green sleep 3600")?;
+    cluster
+        .docker(0, "run -d --network container:first --label portolan.publish=8070:80 web:green")?;
     let loads = (0..cluster.len()).map(|node| {
         let page = format!("{}/page", cluster.node(node).at(8080));
         Load::start(&cluster.client, &page, LoadOptions::per_second(5))
     });
     let loads: Vec<Load> = loads.collect::<Result<_>>()?;
+
     let there = command(&cluster, "install")?;
     sees_client(&cluster, true)?;
-    let status = sh(cluster.engine(0)?, "/usr/local/bin/portolan status")?;
-    println!("{status}");
-    ensure!(status.contains("overlay on") && status.contains("Docker's network ingress"));
+    let status = sh(manager, "/usr/local/bin/portolan status")?;
+    println!("{status}{}", sh(manager, "dmesg | grep 'apparmor=\"DENIED\"' || true")?);
+    for words in ["ebpf serves", "overlay on", "Docker's network ingress", "No problems"] {
+        ensure!(status.contains(words), "{status}");
+    }
+    is_confined(manager)?;
+    is_encrypted(&cluster)?;
+
     let back = command(&cluster, "uninstall")?;
     sees_client(&cluster, false)?;
     for (node, load) in loads.into_iter().enumerate() {
@@ -80,30 +95,32 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     Ok(())
 }
 
-#[test]
-#[ignore = "needs a kernel with AppArmor: `make test-kernels KERNELS=apparmor` runs it on one"]
-fn the_service_has_the_fast_path_under_apparmor() -> Result<()> {
-    let cluster = swarm("aa", 1)?;
-    let manager = cluster.engine(0)?;
-    // The agent reaches the second container only through its process, which the profile has to allow.
-    cluster.docker(0, "run -d --name first web:green sleep 3600")?;
-    cluster
-        .docker(0, "run -d --network container:first --label portolan.publish=8070:80 web:green")?;
-    command(&cluster, "install")?;
+/// Checks that the agent runs under Docker's profile, and still pins its programs on the node.
+fn is_confined(node: &Engine) -> Result<()> {
     let profile = "cat /proc/$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=portolan_agent))/attr/current";
-    let profile = sh(manager, profile)?;
+    let profile = sh(node, profile)?;
     ensure!(profile.trim() == "docker-default (enforce)", "the agent runs under {profile}");
-    let status = sh(manager, "/usr/local/bin/portolan status")?;
-    println!("{status}{}", sh(manager, "dmesg | grep 'apparmor=\"DENIED\"' || true")?);
-    ensure!(status.contains("ebpf serves") && status.contains("No problems"), "{status}");
-    ensure!(status.contains("overlay on"), "{status}");
-    sees_client(&cluster, true)?;
-    let beside = http_get(&cluster.client, &format!("{}/page", cluster.node(0).at(8070)))?.body;
-    ensure!(beside.starts_with("page: green"), "{beside}");
-    let pins = sh(manager, "ls /sys/fs/bpf/portolan/*")?;
+    let pins = sh(node, "ls /sys/fs/bpf/portolan/*")?;
     ensure!(pins.contains("flows"), "the pins are not on the node: {pins}");
-    command(&cluster, "uninstall")?;
-    installation::is_clean(manager)?;
-    println!("\nplane: ebpf under AppArmor");
-    sees_client(&cluster, false)
+    Ok(())
+}
+
+/// Checks that a request through the second node reaches a container of the first one, and only by WireGuard.
+fn is_encrypted(cluster: &Cluster) -> Result<()> {
+    let node = cluster.node(1);
+    let counters = format!(
+        "add table inet wire; add counter inet wire plain; add counter inet wire encrypted; \
+         add chain inet wire out {{ type filter hook postrouting priority 0; }}; \
+         add rule inet wire out oifname {0} udp dport 4799 counter name plain; \
+         add rule inet wire out oifname {0} udp dport 7949 counter name encrypted",
+        node.underlay()
+    );
+    node.run(["nft", &counters])?;
+    let page = http_get(&cluster.client, &format!("{}/page", node.at(8070)))?.body;
+    ensure!(page.starts_with("page: green"), "{page}");
+    for (counter, is_zero) in [("plain", true), ("encrypted", false)] {
+        let listed = node.run(["nft", "list counter inet wire", counter])?.stdout;
+        ensure!(listed.contains("packets 0 ") == is_zero, "{listed}");
+    }
+    Ok(())
 }
