@@ -169,8 +169,10 @@ impl Fleet<'_> {
 
     fn run_installer(&self, machine: &Machine, version: &str, options: &str) -> Result<()> {
         let from = format!("http://{}/{version}", self.client.at(7000));
-        let script =
-            format!("busybox wget -qO- {from}/install.sh | sh -s -- --from {from} {options}");
+        let files = "install.sh SHA256SUMS portolan_amd64.deb";
+        let script = format!(
+            "cd $(mktemp -d); for file in {files}; do busybox wget -q {from}/$file; done; sh install.sh {options}"
+        );
         machine.sh(&script).map(drop)
     }
 

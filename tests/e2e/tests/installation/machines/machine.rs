@@ -52,8 +52,9 @@ impl<'a> Machine<'a> {
              -netdev tap,id=net,ifname={name},script=no,downscript=no \
              -device virtio-net-pci,netdev=net,romfile=,mac=02:00:0a:4d:00:{host:02x}"
         );
+        // With `norandmaps`, QEMU translates a program once, and not for each process.
         let kernel = format!(
-            "console=ttyS0 quiet no_timer_check tsc=reliable nowatchdog mitigations=off net.ifnames=0 \
+            "console=ttyS0 quiet no_timer_check tsc=reliable nowatchdog mitigations=off norandmaps net.ifnames=0 \
              ip={address}:::24:{name}:eth0:off systemd.hostname={name} systemd.machine_id={host:032} \
              systemd.firstboot=off systemd.default_timeout_start_sec=600 systemd.journald.forward_to_console"
         );
