@@ -54,7 +54,8 @@ impl<'a> Machine<'a> {
         );
         // With `norandmaps`, QEMU translates a program once, and not for each process.
         let kernel = format!(
-            "console=ttyS0 quiet no_timer_check tsc=reliable nowatchdog mitigations=off norandmaps net.ifnames=0 \
+            "console=ttyS0 quiet no_timer_check tsc=reliable nowatchdog mitigations=off norandmaps \
+             cryptomgr.notests net.ifnames=0 \
              ip={address}:::24:{name}:eth0:off systemd.hostname={name} systemd.machine_id={host:032} \
              systemd.firstboot=off systemd.default_timeout_start_sec=600 systemd.journald.forward_to_console"
         );
