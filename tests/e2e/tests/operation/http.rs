@@ -1,7 +1,5 @@
 //! The admin API and the pages of a single agent, with plain HTTP requests.
 
-#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
-
 mod admin;
 mod pages;
 mod tasks;
