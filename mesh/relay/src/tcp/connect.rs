@@ -70,6 +70,7 @@ pub(super) async fn to_backend(
             attempt_delay = LATER_ATTEMPT_DELAY.min(engine.config.attempt_delay);
         }
         tokio::select! {
+            biased;
             Some(attempt) = pending.next() => match attempt.result {
                 Ok(stream) => {
                     lock(&engine.connect_times).add(attempt.time);
@@ -90,7 +91,7 @@ pub(super) async fn to_backend(
                     next = candidates.next();
                 }
             },
-            () = sleep_until(next_attempt), if !exhausted => {
+            () = overdue(next_attempt), if !exhausted => {
                 next = candidates.next();
                 exhausted = next.is_none();
             }
@@ -100,6 +101,13 @@ pub(super) async fn to_backend(
             return Err(Refusal::AllBackendsFailed);
         }
     }
+}
+
+/// Waits until a deadline, and until the runtime has taken the events that came before it. After a stall of the thread,
+/// timers may fire before those events. Then a backend that answered in time would lose its turn, and be quarantined.
+async fn overdue(deadline: Deadline) {
+    sleep_until(deadline).await;
+    tokio::task::yield_now().await;
 }
 
 fn failed(engine: &Engine, live: &LiveBackend, fault: Option<Fault>) {
@@ -147,4 +155,41 @@ async fn dial_from(from: Option<Ipv4Addr>, to: SocketAddr) -> io::Result<Stream>
         sources::bind(&socket, from)?;
     }
     Stream::connect(socket, to).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::TcpListener, pin::pin};
+
+    use futures_util::FutureExt;
+    use portolan_plane::contract;
+    use tokio::runtime::Handle;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::RelayConfig;
+
+    #[tokio::test]
+    #[expect(clippy::disallowed_methods, reason = "the sleep is the stall under test")]
+    async fn a_stalled_worker_does_not_blame_a_backend_that_has_answered() {
+        const DELAY: Duration = Duration::from_millis(10);
+        let config = RelayConfig { attempt_delay: DELAY, ..RelayConfig::default() };
+        let engine = Engine::new(config, Handle::current());
+        let ips = [Ipv4Addr::LOCALHOST, Ipv4Addr::new(127, 0, 0, 2)];
+        let listeners = ips.map(|ip| TcpListener::bind((ip, 0)).unwrap());
+        let mut spec = contract::spec(8080, Protocol::Tcp, &ips);
+        for (backend, listener) in spec.backends.iter_mut().zip(&listeners) {
+            backend.port = listener.local_addr().unwrap().port();
+        }
+        let served = Served::new(&Arc::new(spec), &CancellationToken::new());
+        for (turn, listener) in listeners.iter().cycle().take(30).enumerate() {
+            let mut connecting = pin!(to_backend(&engine, &served, ips[0].into(), 8080));
+            assert!(connecting.as_mut().now_or_never().is_none());
+            let _accepted = listener.accept().unwrap();
+            std::thread::sleep(2 * DELAY);
+            let connected = connecting.await.unwrap();
+            assert_eq!(connected.address, listener.local_addr().unwrap());
+            assert_eq!(served.turn.load(Ordering::Relaxed), turn + 1, "it took a second turn");
+        }
+    }
 }
