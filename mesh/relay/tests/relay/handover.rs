@@ -18,12 +18,12 @@ fn a_transfer_with_full_buffers_loses_no_byte() {
     const WORDS: u64 = 4 << 20;
     let (mut rig, spec) = (Rig::new(), spec(Protocol::Tcp, &[echo()]));
     rig.serve(&spec);
+    // On a busy machine this takes longer than a read may wait.
+    let data: Vec<u8> = (0..WORDS).flat_map(u64::to_be_bytes).collect();
     let client = connect(at(&spec));
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            (&client)
-                .write_all(&(0..WORDS).flat_map(u64::to_be_bytes).collect::<Vec<_>>())
-                .unwrap();
+            (&client).write_all(&data).unwrap();
             client.shutdown(Shutdown::Write).unwrap();
         });
         // The reader is slower than the writer, so the relay holds bytes in buffers first, and later in pipes.
