@@ -37,6 +37,19 @@ fn a_stack_with_a_task_that_cannot_be_leaves_nothing_behind() -> Result<()> {
 }
 
 #[test]
+fn a_drain_that_is_over_before_its_answer_succeeds() -> Result<()> {
+    let agent = Agent::start()?;
+    apply(&agent, &format!("{STACK}    x-portolan: {{drain: 0s}}\n"))?.ok()?;
+    let place = json!({ "service": "web", "place": { "address": agent.cluster.node(0).ipv4() } });
+    let added = agent.ask("POST", "/v1/tasks", &place)?.ok()?;
+    let drained = agent.ask("POST", "/v1/tasks/web.1/drain", &Value::Null)?.ok()?;
+    ensure!(drained["id"] == added["id"] && drained["state"] == "draining", "{drained}");
+    let left = agent.ask("GET", "/v1/tasks", &Value::Null)?.ok()?;
+    ensure!(left == json!([]), "{left}");
+    agent.leave()
+}
+
+#[test]
 fn tasks_that_outlive_the_state_stay_attached_until_they_are_removed() -> Result<()> {
     let mut agent = Agent::start()?;
     apply(&agent, STACK)?.ok()?;

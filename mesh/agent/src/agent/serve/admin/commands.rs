@@ -126,11 +126,17 @@ pub(super) async fn drain_task(
     State(shared): State<Shared>,
     Path(name): Path<String>,
 ) -> Answer<TaskRow> {
-    let before = shared.snapshot();
+    let before = Facts::gather(&shared).await;
     let id = ask(&shared, |reply| Command::DrainTask(name.clone(), reply)).await?;
-    let id = id.map_err(|errors| no_task(&before, &name, errors))?;
+    let id = id.map_err(|errors| no_task(&before.snapshot, &name, errors))?;
     shows(&shared, |s| s.tasks.get(&id).is_none_or(|task| task.state == TaskState::Draining)).await;
-    Facts::gather(&shared).await.task(&id).map(Json).ok_or_else(|| not_shown(&id))
+    // A short drain may be over already.
+    let drained = || {
+        let (state, reason) = ("draining".to_owned(), "its drain has ended".to_owned());
+        Some(TaskRow { state, reason, ..before.task(&id)? })
+    };
+    let row = Facts::gather(&shared).await.task(&id).or_else(drained);
+    row.map(Json).ok_or_else(|| not_shown(&id))
 }
 
 pub(super) async fn drain_node(State(shared): State<Shared>) -> Answer<NodeRow> {
