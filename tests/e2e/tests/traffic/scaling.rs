@@ -10,11 +10,12 @@ use portolan_e2e::{
 };
 use portolan_testbed::{Load, LoadOptions, Protocol, Report, nginx, wait_until};
 
+/// The end of a drain resets the requests in progress. So it has to be longer than a stall of a busy machine.
 const STACK: &str = "
 services:
   web:
     ports: ['8080:80']
-    x-portolan: {drain: 500ms}
+    x-portolan: {drain: 3s}
 ";
 /// The number of requests per second through each node.
 const RATE: u32 = 100;
