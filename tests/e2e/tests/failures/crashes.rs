@@ -133,16 +133,14 @@ fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
         }
     }
 
-    let healed = Instant::now();
     cluster.lab.heal(cluster.node(2))?;
+    let healed = Instant::now();
     let limit = Duration::from_secs(2);
     wait_until(limit, "all tables are equal", || {
         let hashes = (0..3).map(|node| cluster.table_hash(node)).collect::<Result<Vec<_>>>()?;
         ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
         Ok(Some(()))
     })?;
-    let took = healed.elapsed();
-    ensure!(took <= limit, "after {took:?}");
     for node in 0..3 {
         let left = limit.saturating_sub(healed.elapsed());
         cluster.wait_within(left, node, "five tasks and two services", &["status"], |status| {

@@ -3,7 +3,7 @@
 use std::{
     env, fs,
     io::{Read, Write},
-    time::{Duration, Instant},
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -216,14 +216,18 @@ fn detached(program: &str, node: usize) -> Result<()> {
                 By::Detaching => detach_link(pin)?,
             }
         }
-        let begin = Instant::now();
+        let begin = SystemTime::now();
         rounds.push((from, load.elapsed()));
-        wait_until(HEALED, format!("{program} is attached again"), || {
+        wait_until(PATIENCE, format!("{program} is attached again"), || {
             let noted = cluster.metric(node, metric, &[])?;
             let whole = pins()?.len() == before.len() && noted >= before.len() as f64;
             Ok(whole.then_some(()))
         })?;
-        ensure!(begin.elapsed() < HEALED, "{by:?}: after {:?}", begin.elapsed());
+        // The new pins tell the time of the repair. The wait also includes its own pauses and requests.
+        for pin in pins()? {
+            let took = pin.metadata()?.modified()?.duration_since(begin).unwrap_or_default();
+            ensure!(took < HEALED, "{by:?}: after {took:?}");
+        }
         load.wait_answers(50, ANSWERED)?;
         ensure!(cluster.ask(to, Protocol::Tcp)? == "a2");
     }
