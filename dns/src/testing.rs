@@ -59,6 +59,7 @@ impl World {
             ranges: Vec::new(),
             peers: Vec::new(),
             max_records: None,
+            capabilities: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

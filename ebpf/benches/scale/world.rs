@@ -96,6 +96,7 @@ fn node(n: u8) -> [Record; 2] {
         ranges: Vec::new(),
         peers: Vec::new(),
         max_records: None,
+        capabilities: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,

@@ -160,6 +160,7 @@ impl Cluster {
                 ranges: Vec::new(),
                 peers: Vec::new(),
                 max_records: None,
+                capabilities: None,
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,

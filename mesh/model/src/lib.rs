@@ -5,6 +5,7 @@
 //! milliseconds since the Unix epoch. Nothing is random. The functions in [`claims`] choose
 //! addresses, VNIs and ports. They give the same answer on every node that sees the same snapshot.
 
+mod capability;
 mod catalog;
 mod causes;
 mod cbor;
@@ -23,6 +24,7 @@ pub mod shares;
 mod snapshot;
 mod standing;
 
+pub use capability::Capability;
 pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};

@@ -147,6 +147,11 @@ pub struct Node {
     #[n(12)]
     #[serde(default)]
     pub zone: Option<String>,
+    /// The numbers of the agent's capabilities, also of those that only later versions know. 0.1 and 0.2 publish
+    /// none, so ask [`Self::has`].
+    #[n(13)]
+    #[serde(default)]
+    pub capabilities: Option<Vec<u32>>,
 }
 
 impl Node {

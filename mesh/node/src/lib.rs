@@ -32,8 +32,8 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Protocol, Record, Snapshot,
-    Task, TaskId, TaskState,
+    Capability, Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Protocol, Record,
+    Snapshot, Task, TaskId, TaskState,
 };
 
 pub use declare::{DeclareError, PortLimit};
@@ -286,6 +286,7 @@ impl Node {
             local: self.own_end.local,
             encryption: Some(self.encryption_record()),
             zone: self.zone.clone(),
+            capabilities: Some(Capability::own()),
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })

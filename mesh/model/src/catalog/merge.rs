@@ -9,8 +9,8 @@ use imbl::OrdMap;
 
 use super::{Held, Owner, floating};
 use crate::{
-    Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach, Service,
-    ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
+    Capability, Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach,
+    Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
 };
 
 /// A task with its node.
@@ -292,13 +292,13 @@ fn merge_services(
     (services, removed)
 }
 
-/// Reports a node that does not know [`Service::proxy_every_datagram`]. The release a160b14 is the
-/// one whose node records have no `max_records`.
+/// Reports a node that does not know [`Service::proxy_every_datagram`].
 fn header_only_in_first_datagram(service: &Service, snapshot: &Snapshot) -> Option<Problem> {
     if !service.proxy_every_datagram {
         return None;
     }
-    let older = snapshot.nodes.values().find(|node| node.max_records.is_none())?;
+    let older =
+        snapshot.nodes.values().find(|node| !node.has(Capability::HeaderInEveryDatagram))?;
     Some(Problem(format!(
         "node {} runs an older version, which sends the PROXY header only in the first datagram of a flow; upgrade it",
         older.name

@@ -190,6 +190,7 @@ fn used(ranges: &[&str]) -> Snapshot {
             ranges: vec![range.parse().unwrap()],
             peers: Vec::new(),
             max_records: None,
+            capabilities: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -12,6 +12,7 @@ fn node(name: &str) -> Record {
         ranges: Vec::new(),
         peers: Vec::new(),
         max_records: None,
+        capabilities: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,

@@ -70,6 +70,7 @@ fn node() -> impl Strategy<Value = Record> {
             ranges: Vec::new(),
             peers: Vec::new(),
             max_records: None,
+            capabilities: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -5,8 +5,8 @@
 use std::net::Ipv4Addr;
 
 use portolan_model::{
-    Catalog, Endpoint, MAX_RECORD_BYTES, Node, NodeId, NodeState, Protocol, ProxyProtocol,
-    PublishedPort, Record, RecordKey, Service, ServiceNetwork, Task, TaskState,
+    Capability, Catalog, Endpoint, MAX_RECORD_BYTES, Node, NodeId, NodeState, Protocol,
+    ProxyProtocol, PublishedPort, Record, RecordKey, Service, ServiceNetwork, Task, TaskState,
 };
 use proptest::prelude::*;
 
@@ -29,6 +29,7 @@ fn node(name: &str, state: NodeState) -> Record {
         ranges: Vec::new(),
         peers: Vec::new(),
         max_records: None,
+        capabilities: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,
@@ -98,6 +99,63 @@ fn a_node_of_an_older_version_has_what_it_knew() {
     assert_eq!(decoded(6), (true, true, false));
     assert_eq!(decoded(5), (true, false, false));
     assert_eq!(decoded(4), (false, false, false));
+}
+
+#[test]
+fn a_node_has_the_capabilities_that_it_lists_or_those_of_its_release() {
+    let Record::Node(of_0_1) = node("n1", NodeState::Up) else { unreachable!() };
+    let of_0_2 = Node { max_records: Some(9), ..of_0_1.clone() };
+    let own = Node { capabilities: Some(Capability::own()), ..of_0_2.clone() };
+    let later = Node { capabilities: Some(vec![1, 70_000]), ..of_0_2.clone() };
+    let received = |node: &Node| {
+        let sent = Record::Node(node.clone());
+        let bytes = sent.encode().unwrap();
+        let record = Record::decode(&RecordKey::Node, &bytes).unwrap();
+        assert_eq!((&record, record.encode().unwrap()), (&sent, bytes));
+        let Record::Node(node) = record else { unreachable!() };
+        [Capability::RepliesThroughGate, Capability::Probes, Capability::HeaderInEveryDatagram]
+            .map(|capability| node.has(capability))
+    };
+    assert_eq!(received(&of_0_1), [false; 3]);
+    assert_eq!(received(&of_0_2), [true; 3]);
+    assert_eq!(received(&own), [true; 3]);
+    assert_eq!(received(&later), [false, true, false]);
+}
+
+#[test]
+fn an_earlier_version_skips_the_capabilities() {
+    /// The first and the last field that 0.2 decodes.
+    #[derive(minicbor::Decode)]
+    struct Earlier {
+        #[n(0)]
+        name: String,
+        #[n(12)]
+        zone: Option<String>,
+    }
+    let Record::Node(n1) = node("n1", NodeState::Up) else { unreachable!() };
+    let own = Node { capabilities: Some(Capability::own()), zone: Some("a".into()), ..n1 };
+    let read: Earlier = minicbor::decode(&Record::Node(own).encode().unwrap()).unwrap();
+    assert_eq!((read.name.as_str(), read.zone.as_deref()), ("n1", Some("a")));
+}
+
+#[test]
+fn a_cluster_has_a_capability_once_every_member_is_known_to_have_it() {
+    let with = |name, capabilities| {
+        let Record::Node(node) = node(name, NodeState::Up) else { unreachable!() };
+        [Record::Node(Node { capabilities, ..node })]
+    };
+    let (n1, n2) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
+    let mut catalog = Catalog::new(n1);
+    catalog.set_owner(n1, true, with("n1", Some(Capability::own())));
+    assert!(!catalog.snapshot(false).all_have(Capability::Probes), "others may be unknown");
+    assert!(catalog.snapshot(true).all_have(Capability::Probes));
+    catalog.set_owner(n2, true, with("n2", None));
+    let mut snapshot = catalog.snapshot(true);
+    assert!(!snapshot.all_have(Capability::Probes));
+    snapshot.away.extend(snapshot.nodes.remove_entry(&n2));
+    assert!(!snapshot.all_have(Capability::Probes), "it may come back");
+    catalog.set_owner(n2, true, with("n2", Some(Capability::own())));
+    assert!(catalog.snapshot(true).all_have(Capability::Probes));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_ebpf::{EbpfPlane, Intake};
 use portolan_firewall::{Clients, Family, Verdict};
-use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
+use portolan_model::{Capability, INGRESS_NETWORK, Protocol, Snapshot};
 use portolan_netfilter::Table;
 use portolan_overlay::{NodeNetwork, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
@@ -92,9 +92,9 @@ impl Gate {
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
         let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
-        // The release a160b14, whose records have no `max_records`, would send replies past connection tracking.
         let mut nodes = snapshot.nodes.values();
-        let is_usable = !self.direct_return || nodes.all(|node| node.max_records.is_some());
+        let is_usable =
+            !self.direct_return || nodes.all(|node| node.has(Capability::RepliesThroughGate));
         for (frontend, spec) in planes.desired_state().iter().filter(|_| is_usable) {
             let address = match frontend.address {
                 FrontendAddress::Node => None,

@@ -37,6 +37,7 @@ fn world() -> Snapshot {
             ranges: Vec::new(),
             peers: Vec::new(),
             max_records: None,
+            capabilities: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -145,6 +145,7 @@ mod tests {
                 ranges: Vec::new(),
                 peers: Vec::new(),
                 max_records: None,
+                capabilities: None,
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,

@@ -62,6 +62,7 @@ pub(super) fn node(name: &str, state: NodeState) -> Record {
         ranges: Vec::new(),
         peers: Vec::new(),
         max_records: None,
+        capabilities: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,
