@@ -4,6 +4,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+/// A line of the refusal of a switch whose causes are known and do not pass, such as a kernel without WireGuard.
+pub const LASTING_CAUSES: &str = "another try helps only after these causes are removed";
+
 /// A request to switch the encryption of the overlay in the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -20,6 +23,9 @@ pub struct SwitchEncryption {
 pub struct EncryptionReport {
     /// `on` or `off`. During a switch it is `trial`, `starting` or `stopping`.
     pub state: String,
+    /// True if the last command was `portolan encryption off`.
+    #[serde(default)]
+    pub turned_off: bool,
     /// The other nodes. Empty while there is no tunnel.
     pub nodes: Vec<TunnelRow>,
     /// The traffic between nodes that Docker carries in clear text, each with its remedy.

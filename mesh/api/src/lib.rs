@@ -52,7 +52,7 @@ pub use addresses::{AddAddress, AddressMove, AddressRow};
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };
-pub use encryption::{EncryptionReport, SwitchEncryption, TunnelRow};
+pub use encryption::{EncryptionReport, LASTING_CAUSES, SwitchEncryption, TunnelRow};
 pub use identity::{
     IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
     SwitchToIdentities,

@@ -130,6 +130,18 @@ impl Setting {
         self.at(Stage::Off).next_trial().at(Stage::Starting)
     }
 
+    /// Returns the setting by which an operator keeps encryption off that is not on. It loses to a trial of this round
+    /// that passes.
+    #[must_use]
+    pub const fn declined(self) -> Self {
+        Self { trial: self.trial.saturating_add(1), stage: Stage::Off, ..self }
+    }
+
+    /// Returns true if the last command was to turn encryption off.
+    pub fn is_turned_off(self) -> bool {
+        self.stage >= Stage::Opening && self != Self::default()
+    }
+
     /// Returns the setting of a later stage.
     #[must_use]
     pub fn at(self, stage: Stage) -> Self {
@@ -258,6 +270,19 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_command_turns_encryption_off() {
+        let (new, trial) = (Setting::default(), Setting::default().next_trial());
+        let (failed, on) = (trial.at(Stage::Failed), trial.at(Stage::On));
+        assert!(![new, trial, failed, on].into_iter().any(Setting::is_turned_off));
+        assert!(on.at(Stage::Off).is_turned_off());
+        for before in [new, trial, failed] {
+            let declined = before.declined();
+            assert!(declined.is_turned_off() && before < declined && declined < on, "{before:?}");
+            assert!(declined.next_trial() > declined && !declined.next_trial().is_turned_off());
+        }
+    }
 
     /// A node that is one stage ahead must neither refuse what the others send, nor send what they refuse.
     #[test]

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::client::Client;
 
-/// The longest wait for a switch: a trial, and the confirmations of all nodes.
-pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_mins(3);
+/// The longest wait for a switch: a trial, and the confirmations of all nodes. The agent ends both earlier.
+pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_mins(15);
 pub(super) const PATH: &str = "/v1/encryption";
 
 #[derive(Debug, Args)]

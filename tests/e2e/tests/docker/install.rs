@@ -40,6 +40,21 @@ fn containers(engines: [&Engine; 2]) -> Result<Vec<String>> {
     engines.iter().map(|engine| engine.docker(&["ps", "-qf", "name=portolan_agent"])).collect()
 }
 
+/// Checks the runs after a finished installation. Only on a kernel without WireGuard is there something to try again.
+fn later_runs_encrypt_unless_told_not_to(manager: &Engine) -> Result<()> {
+    let tries = |line: &str| anyhow::Ok(sh(manager, line)?.contains("The overlay is "));
+    let is_on = sh(manager, "$PORTOLAN encryption")?.contains("overlay: on");
+    let printed = sh(manager, INSTALL)?;
+    ensure!(printed.contains("2 of 2 nodes, without encryption.") != is_on, "{printed}");
+    sh(manager, "$PORTOLAN encryption off")?;
+    ensure!(!tries(INSTALL)?, "encryption was turned off");
+    let running = containers([manager; 2])?;
+    ensure!(!tries(&format!("{INSTALL} --no-encryption"))?, "the flag is ignored");
+    ensure!(spec(manager)?["Labels"]["org.portolan.encryption"] == "false");
+    ensure!(containers([manager; 2])? == running, "the agent has restarted");
+    Ok(())
+}
+
 #[test]
 #[ignore = "slow: `make test-docker` runs it"]
 fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
@@ -86,6 +101,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     drop(squatter);
     // This run finishes the installation. The outcome of encryption depends on the kernel.
     says(&sh(manager, INSTALL)?, &["is up to date", "The overlay is ", "runs on 2 of 2 nodes"])?;
+    later_runs_encrypt_unless_told_not_to(manager)?;
 
     // No rule of a node shows what the network between the nodes drops.
     let cloud = "nft 'add table bridge cloud; add chain bridge cloud between { type filter hook forward priority 0; }; \

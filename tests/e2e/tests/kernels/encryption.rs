@@ -150,6 +150,9 @@ fn a_closed_port_changes_nothing(cluster: &Cluster) -> Result<()> {
     println!("{}", output.stderr);
     ensure!(output.status.code() == Some(1));
     ensure!(output.stderr.contains("node n3: no WireGuard packet arrives from member n1"));
+    let blames = |line: &&str| line.contains("firewall") || line.contains("this node's rule");
+    let blamed: Vec<&str> = output.stderr.lines().filter(blames).collect();
+    ensure!(!blamed.is_empty() && blamed.iter().all(|line| line.contains("node n3: ")));
     ensure!(!cluster.node(0).run(["ip", "link"])?.stdout.contains("ptvxwg"));
     cluster.node(2).run(["nft", "add rule inet own in udp dport 7949 accept"]).map(drop)
 }

@@ -21,6 +21,8 @@ use crate::agent::{
 /// The time for which one answer waits for the packets of the other nodes.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(400);
 
+const NOT_READY: &str = "its agent has not set up the test yet; run `portolan status` there";
+
 /// The state of a trial on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outcome {
@@ -28,20 +30,32 @@ pub(crate) struct Outcome {
     pub problems: Vec<String>,
     /// True if waiting does not help.
     pub is_final: bool,
+    /// True if the node has not set up its end of the test yet. The other nodes miss its packets meanwhile.
+    #[serde(default)]
+    pub is_preparing: bool,
+    /// True if the node's own firewall explains a problem.
+    #[serde(default)]
+    pub is_closed: bool,
+}
+
+impl Outcome {
+    /// Returns the outcome of a node that has not set up its end yet, or does not say whether it has.
+    pub(crate) fn preparing(problem: String) -> Self {
+        Self { problems: vec![problem], is_preparing: true, ..Self::default() }
+    }
 }
 
 /// Sends this node's packets once more, and returns the state of the trial.
 pub(crate) async fn take_part(shared: &Shared, trial: Setting) -> Outcome {
     let (snapshot, status) = (shared.snapshot(), shared.overlay_status().encryption);
     if let Some((_, flaw)) = status.flaw.filter(|(setting, _)| *setting == trial) {
-        return Outcome { problems: vec![flaw], is_final: true };
+        return Outcome { problems: vec![flaw], is_final: true, ..Outcome::default() };
     }
     let own = snapshot.node(&snapshot.me).and_then(|me| me.encryption);
     let (Some(address), true) =
         (own.and_then(|own| own.address), own.is_some_and(|own| own.applied >= trial))
     else {
-        let problem = "its kernel is not ready for the test; run `portolan status` there";
-        return Outcome { problems: vec![problem.to_owned()], is_final: false };
+        return Outcome::preparing(NOT_READY.to_owned());
     };
     let others: Vec<NodeId> =
         snapshot.nodes.keys().copied().filter(|id| *id != snapshot.me).collect();
@@ -67,7 +81,14 @@ pub(crate) async fn take_part(shared: &Shared, trial: Setting) -> Outcome {
         return Outcome::default();
     }
     let facts = Facts::gather(shared).await;
-    Outcome { problems: facts.trial_problems(&missing, is_plain), is_final: false }
+    // A node can add a peer only after that one has published its key.
+    let is_due = |node: &NodeId| ends.get(node).is_some_and(|end| end.key.is_some());
+    let lacks = |node: &NodeId| !facts.tunnel_peers.contains_key(node);
+    if !is_plain && missing.iter().any(|node| is_due(node) && lacks(node)) {
+        return Outcome::preparing(NOT_READY.to_owned());
+    }
+    let (problems, is_closed) = facts.trial_problems(&missing, is_plain);
+    Outcome { problems, is_closed, ..Outcome::default() }
 }
 
 /// Sends a datagram in VXLAN to each node, at the given address. If that fails, the others report it.

@@ -1,12 +1,13 @@
-//! Turns encryption on in a new installation, through the agent of one manager.
+//! Turns encryption on in a new installation, through the agent of one manager. Later runs try again until it is on.
 
 use std::time::Duration;
 
 use anyhow::Result;
-use portolan_api::{EncryptionReport, SwitchEncryption};
+use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
+use serde::{Deserialize, Serialize};
 
 use super::{
-    job,
+    job::{Job, NoAnswer, Outcome},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
@@ -16,31 +17,75 @@ use crate::{
     client::{Client, ClientError},
 };
 
-/// Returns true if the overlay is encrypted now. Otherwise prints the reasons: the Swarm works without encryption too.
+/// A line in the step's answer if its obstacles may pass. The answer is a list of lines, because 0.2 reads it too.
+const MAY_PASS: &str = "the cause may pass";
+
+/// The encryption of the overlay, as a node reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    /// The overlay is encrypted.
+    On,
+    /// An operator has run `portolan encryption off`.
+    TurnedOff,
+    /// No attempt was made, or the last one has failed.
+    Pending,
+}
+
+/// The end of an attempt to encrypt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Attempt {
+    Encrypted,
+    /// A node cannot encrypt, for a known reason. The Swarm works without encryption too.
+    Impossible,
+    /// The attempt has ended without a known reason, so the installation is not finished.
+    Unfinished,
+}
+
+/// Returns true if the nodes are in clear text, and nobody has chosen that. Agents of 0.2 report no state, so they
+/// get an attempt only while their installation is `unfinished`.
+pub(super) fn is_due(
+    wanted: Option<bool>,
+    is_unfinished: bool,
+    states: impl IntoIterator<Item = Option<State>>,
+) -> bool {
+    let known: Vec<State> = states.into_iter().flatten().collect();
+    // An installation of 0.2, or one by hand, does not say what it wants.
+    wanted.unwrap_or(is_unfinished)
+        && (is_unfinished || !known.is_empty())
+        && known.iter().all(|state| *state == State::Pending)
+}
+
+/// Tries to encrypt the overlay, and prints the result with its reasons.
 pub(super) async fn turn_on(
     manager: &Manager,
     spec: &Spec,
     node: &Node,
     timeout: Duration,
-) -> Result<bool> {
+) -> Result<Attempt> {
     let mut spec = spec.clone();
     spec.place_on(&node.id);
-    let outcomes =
-        job::run::<Vec<String>>(manager, &spec, ("encrypt", &[]), &[node], timeout).await?;
-    let obstacles = outcomes.into_iter().flat_map(|(node, outcome)| {
-        outcome.unwrap_or_else(|reason| vec![format!("node {}: {reason}", node.name)])
-    });
-    let obstacles: Vec<String> = obstacles.collect();
+    let mut job = Job::start(manager, &spec.job("encrypt", &[]), &[node], timeout).await?;
+    job.allow(SWITCH_TIMEOUT);
+    let outcome = loop {
+        if let Some((_, outcome)) = job.poll().await?.pop() {
+            break outcome;
+        }
+    };
+    job.remove().await?;
+    let (attempt, obstacles) = judge(&node.name, outcome);
     say("");
-    if obstacles.is_empty() {
-        say("The overlay is encrypted with WireGuard");
-    } else {
-        say("The overlay is not encrypted. Remove these causes, and run `portolan encryption on`:");
-    }
-    for obstacle in obstacles.iter().filter(|line| *line != "nothing has changed") {
+    say(match attempt {
+        Attempt::Encrypted => "The overlay is encrypted with WireGuard",
+        Attempt::Impossible => {
+            "The overlay is not encrypted. Remove these causes, and run `portolan encryption on`:"
+        }
+        Attempt::Unfinished => "The overlay is not encrypted on all nodes yet:",
+    });
+    for obstacle in obstacles {
         say(&format!("  {obstacle}"));
     }
-    Ok(obstacles.is_empty())
+    Ok(attempt)
 }
 
 /// Does the job on its node. Returns the obstacles.
@@ -48,7 +93,74 @@ pub(super) async fn step(client: Client) -> Result<Vec<String>> {
     let on = SwitchEncryption { on: true, force: false };
     match client.with_timeout(SWITCH_TIMEOUT).post::<EncryptionReport>(PATH, &on).await {
         Ok(_) => Ok(Vec::new()),
-        Err(ClientError::Refused(body)) => Ok(body.errors),
+        Err(ClientError::Refused(body)) => Ok(answer(body.errors)),
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Asks the node's agent for the state.
+pub(super) async fn state(client: &Client) -> Option<State> {
+    let report: EncryptionReport = client.get(PATH).await.ok()?;
+    Some(match report.state.as_str() {
+        _ if report.turned_off => State::TurnedOff,
+        "starting" | "on" => State::On,
+        _ => State::Pending,
+    })
+}
+
+/// Turns the agent's refusal into the step's answer.
+fn answer(mut errors: Vec<String>) -> Vec<String> {
+    let are_lasting = errors.iter().any(|line| line == LASTING_CAUSES);
+    errors.retain(|line| line != LASTING_CAUSES);
+    errors.extend((!are_lasting).then(|| MAY_PASS.to_owned()));
+    errors
+}
+
+/// Returns the end of the attempt on a node, and the obstacles to show.
+fn judge(node: &str, outcome: Outcome<Vec<String>>) -> (Attempt, Vec<String>) {
+    let mut lines = match outcome {
+        Ok(lines) if lines.is_empty() => return (Attempt::Encrypted, lines),
+        Ok(lines) => lines,
+        Err(NoAnswer::OldImage) => vec!["the agents' version cannot encrypt".to_owned()],
+        Err(reason) => return (Attempt::Unfinished, vec![format!("node {node}: {reason}")]),
+    };
+    let may_pass = lines.iter().any(|line| line == MAY_PASS);
+    lines.retain(|line| line != MAY_PASS && line != "nothing has changed");
+    (if may_pass { Attempt::Unfinished } else { Attempt::Impossible }, lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        State::{On, Pending, TurnedOff},
+        *,
+    };
+
+    #[test]
+    fn a_later_run_tries_again_unless_somebody_chose_clear_text() {
+        assert!(is_due(Some(true), false, [Some(Pending); 2]));
+        for is_unfinished in [false, true] {
+            assert!(!is_due(Some(false), is_unfinished, [Some(Pending); 2]));
+            assert!(!is_due(Some(true), is_unfinished, [Some(Pending), Some(TurnedOff)]));
+            assert!(!is_due(Some(true), is_unfinished, [Some(On); 2]));
+            // The upgrade of a finished installation of 0.2 changes nothing, and neither does its image.
+            assert_eq!(is_due(None, is_unfinished, [Some(Pending); 2]), is_unfinished);
+            assert_eq!(is_due(Some(true), is_unfinished, [None; 2]), is_unfinished);
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_cause_finishes_an_installation_without_encryption() {
+        let refused = |lines: &[&str]| {
+            judge("n1", Ok(answer(lines.iter().map(|line| (*line).to_owned()).collect())))
+        };
+        let cause = vec!["why".to_owned()];
+        assert_eq!(
+            refused(&["why", "nothing has changed", LASTING_CAUSES]),
+            (Attempt::Impossible, cause.clone())
+        );
+        assert_eq!(refused(&["why", "nothing has changed"]), (Attempt::Unfinished, cause));
+        assert_eq!(judge("n1", Err(NoAnswer::Late("running".into()))).0, Attempt::Unfinished);
+        assert_eq!(judge("n1", Ok(Vec::new())).0, Attempt::Encrypted);
     }
 }

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::{
     args::InstallArgs,
-    encryption, identities,
+    encryption::{self, Attempt},
+    identities,
     image::Image,
     json::text,
     lines::say,
@@ -39,12 +40,17 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let mut reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
     let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
     let deployed = Spec(service.spec.clone());
-    if (installed.is_none() || identities_are_due(&deployed, &reports))
-        && is_whole
+    let is_unfinished = installed.is_none() || identities_are_due(&deployed, &reports);
+    let states = reports.values().map(|report| report.encryption);
+    let mut attempt = None;
+    if is_whole
         && !args.no_encryption
+        && encryption::is_due(deployed.wants_encryption(), is_unfinished, states)
         && let Some(node) = fit.iter().find(|node| node.is_manager)
-        && encryption::turn_on(&manager, &spec, node, args.target.timeout).await?
     {
+        attempt = Some(encryption::turn_on(&manager, &spec, node, args.target.timeout).await?);
+    }
+    if attempt == Some(Attempt::Encrypted) {
         for report in reports.values_mut() {
             report.problems.retain(|problem| !problem.ends_with("run `portolan encryption on`"));
         }
@@ -73,11 +79,13 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if identities_are_due(&deployed, &reports) {
         identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
     }
-    say(&format!(
-        "Portolan runs on {} of {}. On a manager, `portolan status` shows more.",
-        reports.len(),
-        count(nodes.len(), "node")
-    ));
+    let runs = format!("Portolan runs on {} of {}", reports.len(), count(nodes.len(), "node"));
+    ensure!(
+        attempt != Some(Attempt::Unfinished),
+        "{runs}, but the switch to encryption has not finished; run the command again, or with --no-encryption to stay in clear text"
+    );
+    let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };
+    say(&format!("{runs}{caveat}. On a manager, `portolan status` shows more."));
     Ok(())
 }
 
@@ -100,6 +108,9 @@ async fn deploy(
     spec.exclude(&plan.excluded.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
     if let Some((_, checked)) = plan.fit.first() {
         spec.set_version(&checked.version);
+    }
+    if installed.is_none() || (args.no_encryption && spec.wants_encryption() == Some(true)) {
+        spec.set_wants_encryption(!args.no_encryption);
     }
     match installed {
         None => {

@@ -61,6 +61,9 @@ pub(super) struct Job<'a> {
     /// The nodes that have not answered yet, by id, with the last known states of their tasks.
     awaited: BTreeMap<String, String>,
     timeout: Duration,
+    /// The further time of a step that runs.
+    allowance: Duration,
+    is_running: bool,
     progress_at: Instant,
     scheduled_at: Option<Instant>,
 }
@@ -79,9 +82,16 @@ impl<'a> Job<'a> {
             id: text(&created, "/ID").to_owned(),
             awaited: nodes.iter().map(|node| (node.id.clone(), "no task".to_owned())).collect(),
             timeout,
+            allowance: Duration::ZERO,
+            is_running: false,
             progress_at: Instant::now(),
             scheduled_at: None,
         })
+    }
+
+    /// Gives more time to a step that watches the progress itself, once it runs.
+    pub(super) fn allow(&mut self, allowance: Duration) {
+        self.allowance = allowance;
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -104,7 +114,8 @@ impl<'a> Job<'a> {
     /// Fails if the manager has not answered until the timeout. A new leader's election only delays the job.
     pub(super) async fn poll<T: DeserializeOwned>(&mut self) -> Result<Vec<(String, Outcome<T>)>> {
         tokio::time::sleep(POLL).await;
-        let is_late = self.progress_at.elapsed() > self.timeout;
+        let allowance = if self.is_running { self.allowance } else { Duration::ZERO };
+        let is_late = self.progress_at.elapsed() > self.timeout + allowance;
         let mut tasks = match self.manager.tasks(&self.id).await {
             Ok(tasks) => tasks,
             Err(_) if !is_late => return Ok(Vec::new()),
@@ -115,6 +126,7 @@ impl<'a> Job<'a> {
         }
         tasks.retain(|task| self.awaits(&task.node));
         for task in &tasks {
+            self.is_running |= task.status.state == "running";
             let state = format!("its task is {} {}", task.status.state, task.status.err);
             self.awaited.insert(task.node.clone(), state.trim_end().to_owned());
         }

@@ -32,6 +32,8 @@ const VERSION_LABEL: &str = "org.portolan.version";
 const EXCLUDED_LABEL: &str = "org.portolan.excluded";
 /// The label of an installation whose agents get identities. It lets a later run finish an installation that failed.
 const IDENTITIES_LABEL: &str = "org.portolan.identities";
+/// The label that says whether an installation is to be encrypted. It lets a later run try again.
+const ENCRYPTION_LABEL: &str = "org.portolan.encryption";
 /// The label that makes Swarm replace the agents if an image changes and keeps its name.
 const BUILD_LABEL: &str = "org.portolan.build";
 
@@ -93,6 +95,15 @@ impl Spec {
 
     pub(super) fn set_wants_identities(&mut self, wants: bool) {
         self.set(&format!("/Labels/{IDENTITIES_LABEL}"), wants.then(|| json!("true")));
+    }
+
+    /// Returns `None` for an installation by hand or of 0.2.
+    pub(super) fn wants_encryption(&self) -> Option<bool> {
+        self.label(ENCRYPTION_LABEL).parse().ok()
+    }
+
+    pub(super) fn set_wants_encryption(&mut self, wants: bool) {
+        self.set(&format!("/Labels/{ENCRYPTION_LABEL}"), Some(json!(wants.to_string())));
     }
 
     /// Keeps the agents off some nodes. Swarm would try for ever to start them there, and an update would stop there.

@@ -70,6 +70,8 @@ pub(super) struct Report {
     pub(super) gossip_port: u16,
     /// True if the agent has a key of its own.
     pub(super) has_identity: bool,
+    /// The encryption of the overlay. The step of 0.2 reports none.
+    pub(super) encryption: Option<encryption::State>,
     /// The ports that are published on all addresses of the node.
     pub(super) ports: Vec<PortRow>,
     /// The packets of other agents that do not arrive, with remedies.
@@ -170,6 +172,7 @@ async fn report(
             .get::<IdentityList>("/v1/identity")
             .await
             .is_ok_and(|it| it.cluster.is_some()),
+        encryption: encryption::state(&client).await,
         losses,
         ports: status.ports.into_iter().filter(is_published).collect(),
         version: status.version,

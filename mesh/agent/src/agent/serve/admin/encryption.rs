@@ -1,10 +1,12 @@
 //! The requests that switch the encryption of the overlay.
 
-use std::time::Duration;
+mod progress;
+
+use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt, stream};
-use portolan_api::{EncryptionReport, SwitchEncryption};
+use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
 use portolan_model::{Node, NodeId, Setting, Snapshot, Stage};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -21,9 +23,8 @@ use crate::agent::{
     },
     shared::Shared,
 };
+use progress::{Obstacles, PREPARATION_TIMEOUT, Progress};
 
-/// The longest trial. A first handshake may fail, the kernel repeats it after 5 s, and a node may try two endpoints.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The shortest time between two questions to one node.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of nodes that are asked at once.
@@ -32,6 +33,9 @@ const AT_ONCE: usize = 64;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
 /// The same for the end of a failed trial.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(3);
+/// The refusal of a command whose setting is no longer the latest.
+const OVERTAKEN: &str =
+    "another command has switched encryption meanwhile; see `portolan encryption`";
 /// The number of problems that a refusal lists.
 const LISTED: usize = 20;
 
@@ -70,19 +74,25 @@ async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
         setting = setting.closed_again();
         advance(shared, setting).await?;
     } else if !setting.stage.encrypts() {
-        let mut obstacles = Facts::gather(shared).await.obstacles_to_encryption();
-        if obstacles.is_empty() {
+        let mut obstacles = absentees(shared).await;
+        if obstacles.lines.is_empty() {
             setting = setting.next_trial();
             advance(shared, setting).await?;
-            obstacles = run_trial(shared, setting).await;
-            let stage = if obstacles.is_empty() { Stage::Starting } else { Stage::Failed };
+            obstacles = run_trial(shared, setting, false).await;
+            let stage = if obstacles.lines.is_empty() { Stage::Starting } else { Stage::Failed };
             advance(shared, setting.at(stage)).await?;
         }
-        if !obstacles.is_empty() {
+        if !obstacles.lines.is_empty() {
             // The obstacles say more than the names of nodes that do not confirm.
             drop(confirmed(shared, shared.snapshot().encryption(), UNDO_TIMEOUT).await);
-            return Err(unchanged(obstacles));
+            let mut refusal = unchanged(obstacles.lines);
+            refusal.errors.extend(obstacles.are_lasting.then(|| LASTING_CAUSES.to_owned()));
+            return Err(refusal);
         }
+        // All nodes have just shown that they can, so one that is late and not away is only slow.
+        let is_over =
+            |now: &Arc<Snapshot>| has_reached(now, setting.at(Stage::On)) || !now.away.is_empty();
+        drop(timeout(PREPARATION_TIMEOUT, shared.snapshots.clone().wait_for(is_over)).await);
     }
     confirmed(shared, setting.at(Stage::On), CONFIRM_TIMEOUT).await
 }
@@ -91,9 +101,11 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
     let snapshot = shared.snapshot();
     let setting = snapshot.encryption();
     let (next, last) = match setting.stage {
-        Stage::Failed | Stage::Off => return Ok(()),
-        Stage::Trial => (Stage::Failed, Stage::Failed),
-        _ => (Stage::Stopping, Stage::Off),
+        Stage::Off if setting.is_turned_off() => return Ok(()),
+        // No kernel changes, but `swarm install` must not try again.
+        Stage::Failed | Stage::Off => return advance(shared, setting.declined()).await,
+        Stage::Trial => (setting.declined(), setting.declined()),
+        _ => (setting.at(Stage::Stopping), setting.at(Stage::Off)),
     };
     if !force && setting.stage.encrypts() && !snapshot.away.is_empty() {
         let away = snapshot.away.values().map(|node| {
@@ -107,7 +119,7 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
     if setting.stage.encrypts() {
         let opening = setting.at(Stage::Opening);
         advance(shared, opening).await?;
-        let mut obstacles = run_trial(shared, opening).await;
+        let mut obstacles = run_trial(shared, opening, force).await.lines;
         if !force && !obstacles.is_empty() {
             let back = opening.closed_again();
             advance(shared, back).await?;
@@ -116,41 +128,45 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
             return Err(unchanged(obstacles));
         }
     }
-    advance(shared, setting.at(next)).await?;
-    match confirmed(shared, setting.at(last), CONFIRM_TIMEOUT).await {
+    advance(shared, next).await?;
+    match confirmed(shared, last, CONFIRM_TIMEOUT).await {
         Err(_) if force => Ok(()),
         result => result,
     }
 }
 
-/// Asks all nodes until they hear each other on the new way. Returns the problems that remain.
-async fn run_trial(shared: &Shared, setting: Setting) -> Vec<String> {
-    let end = Instant::now() + TRIAL_TIMEOUT;
+/// Asks all nodes until they hear each other on the new way, or make no more progress.
+async fn run_trial(shared: &Shared, setting: Setting, is_hurried: bool) -> Obstacles {
+    let (begin, mut progress) = (Instant::now(), Progress::default());
     loop {
         let (snapshot, next) = (shared.snapshot(), Instant::now() + TRIAL_INTERVAL);
+        if snapshot.encryption() > setting {
+            return Obstacles { lines: vec![OVERTAKEN.to_owned()], are_lasting: false };
+        }
         let nodes: Vec<_> =
-            snapshot.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
-        let asked = stream::iter(nodes).map(|(id, name)| async move {
-            let outcome = ask_node(shared, id, &name, setting).await;
-            (name, outcome)
+            snapshot.nodes.iter().map(|(id, node)| (*id, Arc::clone(node))).collect();
+        let asked = stream::iter(nodes).map(|(id, node)| async move {
+            let mut outcome = ask_node(shared, id, &node.name, setting).await;
+            // An agent of 0.2 does not say that it prepares.
+            let is_behind = node.encryption.is_some_and(|own| own.applied < setting);
+            outcome.is_preparing |= is_behind && !outcome.problems.is_empty();
+            (node.name.clone(), outcome)
         });
-        let mut outcomes: Vec<(String, Outcome)> = asked.buffered(AT_ONCE).collect().await;
-        // The other nodes only miss the one that cannot take part.
-        let is_final = outcomes.iter().any(|(_, outcome)| outcome.is_final);
-        outcomes.retain(|(_, outcome)| outcome.is_final || !is_final);
-        let problems = outcomes.iter().flat_map(|(name, outcome)| {
-            outcome.problems.iter().map(move |problem| format!("node {name}: {problem}"))
-        });
-        let problems: Vec<String> = problems.collect();
-        if problems.is_empty() {
+        let outcomes: Vec<(String, Outcome)> = asked.buffered(AT_ONCE).collect().await;
+        match progress.judge(&outcomes, begin.elapsed(), is_hurried) {
             // A node may have come or gone meanwhile.
-            return Facts::gather(shared).await.obstacles_to_encryption();
+            Some(obstacles) if obstacles.lines.is_empty() => return absentees(shared).await,
+            Some(obstacles) => return obstacles,
+            None => sleep_until(next).await,
         }
-        if is_final || Instant::now() >= end {
-            return problems;
-        }
-        sleep_until(next).await;
     }
+}
+
+/// Names the nodes that cannot take part in a trial now.
+async fn absentees(shared: &Shared) -> Obstacles {
+    let facts = Facts::gather(shared).await;
+    let are_lasting = facts.snapshot.nodes.values().any(|node| node.encryption.is_none());
+    Obstacles { lines: facts.obstacles_to_encryption(), are_lasting }
 }
 
 async fn ask_node(shared: &Shared, id: NodeId, name: &str, setting: Setting) -> Outcome {
@@ -164,7 +180,7 @@ async fn ask_node(shared: &Shared, id: NodeId, name: &str, setting: Setting) -> 
         }
         None => Err("it is no member any more; try again".to_owned()),
     };
-    answer.unwrap_or_else(|problem| Outcome { problems: vec![problem], is_final: false })
+    answer.unwrap_or_else(Outcome::preparing)
 }
 
 async fn advance(shared: &Shared, setting: Setting) -> Result<(), Refusal> {
@@ -174,15 +190,17 @@ async fn advance(shared: &Shared, setting: Setting) -> Result<(), Refusal> {
 
 /// Waits until the kernels and disks of all nodes have a setting.
 async fn confirmed(shared: &Shared, wanted: Setting, within: Duration) -> Result<(), Refusal> {
-    let is_done = |snapshot: &Snapshot| {
-        let now = snapshot.encryption();
-        now > wanted || (now == wanted && snapshot.behind_in_encryption().next().is_none())
-    };
-    drop(timeout(within, shared.snapshots.clone().wait_for(|snapshot| is_done(snapshot))).await);
+    drop(
+        timeout(
+            within,
+            shared.snapshots.clone().wait_for(|snapshot| has_reached(snapshot, wanted)),
+        )
+        .await,
+    );
     let snapshot = shared.snapshot();
     let errors = if snapshot.encryption() > wanted {
-        vec!["another command has switched encryption meanwhile; see `portolan encryption`".into()]
-    } else if is_done(&snapshot) {
+        vec![OVERTAKEN.to_owned()]
+    } else if has_reached(&snapshot, wanted) {
         return Ok(());
     } else {
         let state = if wanted.stage == Stage::On { "on" } else { "off" };
@@ -196,6 +214,12 @@ async fn confirmed(shared: &Shared, wanted: Setting, within: Duration) -> Result
         [first].into_iter().chain(snapshot.behind_in_encryption().map(late).take(LISTED)).collect()
     };
     Err(Refusal { status: StatusCode::CONFLICT, errors })
+}
+
+/// Returns true if all nodes have a setting, or a later one has replaced it.
+fn has_reached(snapshot: &Snapshot, wanted: Setting) -> bool {
+    let now = snapshot.encryption();
+    now > wanted || (now == wanted && snapshot.behind_in_encryption().next().is_none())
 }
 
 fn unchanged(mut errors: Vec<String>) -> Refusal {

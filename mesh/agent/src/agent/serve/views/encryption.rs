@@ -4,10 +4,12 @@ use std::{net::IpAddr, time::UNIX_EPOCH};
 
 use portolan_api::{EncryptionReport, TunnelRow};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{Node, NodeId, Stage};
+use portolan_model::{Node, NodeId, Protocol, Stage};
 use portolan_overlay::TUNNEL_LINK;
 
 use super::{Facts, members::titled};
+
+const BEHIND_ROUTERS: &str = "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and set --public-address";
 
 impl Facts {
     /// Returns the state of encryption, and of the way to each other node.
@@ -32,7 +34,12 @@ impl Facts {
         let mut nodes: Vec<TunnelRow> = rows.collect();
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         let state = self.encryption_word().to_owned();
-        EncryptionReport { state, nodes, unencrypted: self.unencrypted() }
+        EncryptionReport {
+            state,
+            turned_off: setting.is_turned_off(),
+            nodes,
+            unencrypted: self.unencrypted(),
+        }
     }
 
     pub(super) fn encryption_word(&self) -> &'static str {
@@ -84,34 +91,55 @@ impl Facts {
         away.chain(starting).chain(older).collect()
     }
 
-    /// Describes the nodes whose test packets do not arrive: through the tunnel, or in clear text.
-    pub(crate) fn trial_problems(&self, missing: &[NodeId], is_plain: bool) -> Vec<String> {
-        let members = missing.iter().filter_map(|id| Some((id, self.view.members.get(id)?)));
-        let problems = members.map(|(id, member)| {
-            let name = titled(member);
-            if is_plain {
-                let remedy = self.let_in(member.addr.ip(), self.config.data_path_port);
-                format!("no plain overlay packet arrives from {name}, as between nodes of which one is behind a home router; otherwise {remedy}")
-            } else if self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some()) {
+    /// Describes the nodes whose test packets do not arrive: through the tunnel, or in clear text. Also returns true if
+    /// this node's firewall explains a loss.
+    pub(crate) fn trial_problems(&self, missing: &[NodeId], is_plain: bool) -> (Vec<String>, bool) {
+        let (mut problems, mut is_closed) = (Vec::new(), false);
+        for (id, member) in missing.iter().filter_map(|id| Some((id, self.view.members.get(id)?))) {
+            let (name, from) = (titled(member), member.addr.ip());
+            if !is_plain && self.tunnel_peers.get(id).is_some_and(|it| it.handshake_s.is_some()) {
                 let port = self.config.data_path_port;
-                format!("{name} answers in the tunnel, but its packets of full size do not arrive; let UDP port {port} in on the link {TUNNEL_LINK}, and check the MTU with `portolan netcheck`")
-            } else {
-                format!("no WireGuard packet arrives from {name}; {}", self.tunnel_remedy(member))
+                problems.push(format!("{name} answers in the tunnel, but its packets of full size do not arrive; `portolan netcheck` tests the MTU, and `tcpdump -ni {TUNNEL_LINK} udp port {port}` shows whether they reach this node"));
+                continue;
             }
-        });
-        problems.collect()
+            let (problem, port) = if is_plain {
+                (
+                    format!(
+                        "no plain overlay packet arrives from {name}, as between nodes of which one is behind a home router"
+                    ),
+                    self.config.data_path_port,
+                )
+            } else {
+                (format!("no WireGuard packet arrives from {name}"), self.config.wireguard_port)
+            };
+            let remedy = if !self.firewall().verdict(Protocol::Udp, port).let_in.contains(from) {
+                is_closed = true;
+                self.let_in(from, port)
+            } else if !is_plain && self.may_be_behind_routers(member) {
+                BEHIND_ROUTERS.to_owned()
+            } else {
+                format!(
+                    "no rule of this node closes UDP port {port}; `tcpdump -ni any udp port {port}` on both nodes shows whether the network between them, such as a cloud's, loses the packets"
+                )
+            };
+            problems.push(format!("{problem}; {remedy}"));
+        }
+        (problems, is_closed)
     }
 
     /// Says how to open a way for a member's WireGuard packets.
     pub(super) fn tunnel_remedy(&self, member: &Member) -> String {
         let firewall = self.let_in(member.addr.ip(), self.config.wireguard_port);
-        let is_outside = is_public(member.addr.ip()) || is_public(self.config.announced());
-        if is_outside || !member.blocked.datagrams {
-            return firewall;
+        if self.may_be_behind_routers(member) {
+            format!("{BEHIND_ROUTERS}; otherwise {firewall}")
+        } else {
+            firewall
         }
-        format!(
-            "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and set --public-address; otherwise {firewall}"
-        )
+    }
+
+    fn may_be_behind_routers(&self, member: &Member) -> bool {
+        let is_outside = is_public(member.addr.ip()) || is_public(self.config.announced());
+        !is_outside && member.blocked.datagrams
     }
 
     pub(super) fn encryption_problems(&self) -> Vec<String> {
@@ -158,4 +186,33 @@ fn is_public(ip: IpAddr) -> bool {
         IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
     };
     !is_inside && !ip.is_loopback()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use portolan_firewall::{Clients, Family, Firewall, Link, Rules};
+
+    use super::{super::testing::facts, *};
+
+    #[test]
+    fn a_trial_blames_only_a_firewall_that_closes_the_port() {
+        let (mut facts, missing) = (facts(), [NodeId::of_name("n2")]);
+        for is_plain in [false, true] {
+            let (problems, is_closed) = facts.trial_problems(&missing, is_plain);
+            assert!(!is_closed && !problems[0].contains("firewall"), "{problems:?}");
+            assert!(problems[0].contains("no rule of this node closes UDP port"), "{problems:?}");
+        }
+        let rules =
+            "*filter\n:INPUT ACCEPT [0:0]\n-A INPUT -p udp -m udp --dport 7949 -j DROP\nCOMMIT\n";
+        let mut all = Rules::default();
+        all.add_legacy(Family::V4, rules);
+        let links = vec![Link { name: "eth0".to_owned(), clients: Clients::all() }];
+        let node = portolan_firewall::Node { links, ..Default::default() };
+        facts.planes.as_mut().unwrap().firewall = Arc::new(Firewall::new(all, node));
+        let (problems, is_closed) = facts.trial_problems(&missing, false);
+        assert!(is_closed && problems[0].contains("--dport 7949"), "{problems:?}");
+        assert!(!facts.trial_problems(&missing, true).1, "the overlay's port is open");
+    }
 }

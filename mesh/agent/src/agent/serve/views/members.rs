@@ -176,7 +176,7 @@ impl Facts {
     }
 
     /// Returns the node's firewall, or one without rules until it has been read.
-    fn firewall(&self) -> Arc<Firewall> {
+    pub(super) fn firewall(&self) -> Arc<Firewall> {
         self.planes.as_ref().map(|planes| Arc::clone(&planes.firewall)).unwrap_or_default()
     }
 }
