@@ -120,7 +120,7 @@ test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual 
 	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= a160b14
+PREVIOUS ?= 5d6d6446
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: previous
@@ -129,14 +129,18 @@ previous:
 	    echo 'This clone has no commit $(PREVIOUS), the version to upgrade from: git fetch --unshallow' >&2; exit 1; }
 	@mkdir -p $(PREVIOUS_DIR)/source
 	@git archive $(PREVIOUS) | tar -x -C $(PREVIOUS_DIR)/source
-	$(CARGO) build --locked -p portolan-agent --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml \
-	    --target-dir $(PREVIOUS_DIR)
+	@# Cargo checks these copies of the built dependencies. In one directory, the two versions would replace each other.
+	@[ -d $(PREVIOUS_DIR)/debug ] || ! cd $(or $(CARGO_TARGET_DIR),target) || [ ! -d debug/deps ] || \
+	    find debug/.fingerprint debug/build debug/deps -mindepth 1 -maxdepth 1 ! -name '*portolan*' \
+	        \( -type d -o -name 'lib*' -o -name '*.d' \) -exec cp -a --parents -t $(PREVIOUS_DIR) {} +
+	CARGO_INCREMENTAL=0 $(CARGO) build --locked -p portolan-agent -p portolan-plugin \
+	    --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml --target-dir $(PREVIOUS_DIR)
 
 .PHONY: test-upgrade
-test-upgrade: root build previous ## Upgrade a cluster under load from the earlier version PREVIOUS
+test-upgrade: root build previous ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
 	@.ci/deps demo test
-	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan \
-	    $(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only upgrade::
+	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan PORTOLAN_PREVIOUS_SOURCE=$(PREVIOUS_DIR)/source \
+	    $(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only upgrade::$(ONLY)
 
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
 CHAOS_SECONDS ?= 180

@@ -1,5 +1,5 @@
 //! The state directories that released versions wrote. `stored/RELEASE` has one of each, and the services that the
-//! release listed with it.
+//! release listed with it. That of 5d6d6446 also has its identities, and the state of a second member.
 
 use std::{fs, path::Path};
 
@@ -22,20 +22,28 @@ fn read(path: &Path) -> Result<Value> {
 
 #[test]
 fn the_state_of_each_release_opens_whole() -> Result<()> {
-    for release in ["027e98c", "a160b14"] {
+    for (release, has_identities) in [("027e98c", false), ("a160b14", false), ("5d6d6446", true)] {
         let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored").join(release);
-        let mut cluster = Cluster::prepare("stored", Options::nodes(1))?;
+        let states = &["state", "state-of-n2"][..=usize::from(has_identities)];
+        let options = Options { shared_key: !has_identities, ..Options::nodes(states.len()) };
+        let mut cluster = Cluster::prepare("stored", options)?;
+        for (node, name) in states.iter().enumerate() {
+            let (from, to) = (stored.join(name), cluster.file(node, "state"));
+            cluster.node(node).run([
+                "cp".as_ref(),
+                "-r".as_ref(),
+                from.as_os_str(),
+                to.as_os_str(),
+            ])?;
+            // The releases write a key in Base64.
+            cluster.write_key(node, &format!("{}a2s=", "a2tr".repeat(10)))?;
+            cluster.start_agent(node)?;
+        }
         let state = cluster.file(0, "state");
-        cluster.node(0).run([
-            "cp".as_ref(),
-            "-r".as_ref(),
-            stored.join("state").as_os_str(),
-            state.as_os_str(),
-        ])?;
-        // Both releases write a key in Base64.
-        cluster.write_key(0, &format!("{}a2s=", "a2tr".repeat(10)))?;
-        cluster.start_agent(0)?;
         cluster.wait_ready()?;
+        if has_identities {
+            keeps_its_identities(&cluster, &stored)?;
+        }
         let (before, now) = (read(&stored.join("services.json"))?, cluster.json(0, &["services"])?);
         for (at, field) in [0, 1].into_iter().flat_map(|at| {
             ["name", "ports", "vips", "tasks", "spec_version"].map(|field| (at, field))
@@ -59,5 +67,26 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+/// Checks that two members without a token know each other by their old keys, and that a signer can still sign.
+#[expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
+fn keeps_its_identities(cluster: &Cluster, stored: &Path) -> Result<()> {
+    let before = read(&stored.join("identities.json"))?;
+    cluster.wait_for(0, "the stored identities", &["identity"], |now| {
+        ["cluster", "accepts_shared_key", "nodes"]
+            .iter()
+            .all(|part| contains(&now[part], &before[part]))
+    })?;
+    ensure!(cluster.wait_holder([10, 77, 0, 200].into())? == 1, "the floating address has moved");
+    cluster.cli(1, &["node", "demote", "n1"])?;
+    cluster.wait_for(0, "the signature of n2", &["identity"], |now| {
+        now["nodes"][0]["signer"] == false
+    })?;
+    let (before, now) = (stored.join("state"), cluster.file(0, "state"));
+    let key =
+        |state: &Path| anyhow::Ok(read(&state.join("identity.json"))?["membership"]["key"].clone());
+    ensure!(!key(&before)?.is_null() && key(&now)? == key(&before)?, "n1 has another key");
     Ok(())
 }
