@@ -71,7 +71,6 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
 }
 
 /// Checks that two members without a token know each other by their old keys, and that a signer can still sign.
-#[expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
 fn keeps_its_identities(cluster: &Cluster, stored: &Path) -> Result<()> {
     let before = read(&stored.join("identities.json"))?;
     cluster.wait_for(0, "the stored identities", &["identity"], |now| {
