@@ -169,11 +169,15 @@ impl Spec {
         let capabilities = "--cap-add NET_ADMIN --cap-add SYS_ADMIN";
         let variables = items(&job, ENV).iter().map(|variable| text(variable, ""));
         let variables = variables.filter(|variable| variable.starts_with("PORTOLAN_BPF_DIR="));
-        let mounts = items(&job, MOUNTS).iter().filter(|mount| mount.get("ReadOnly").is_none());
-        let options = variables.map(|variable| format!(" -e {variable}")).chain(
-            mounts
-                .map(|mount| format!(" -v {}:{}", text(mount, "/Source"), text(mount, "/Target"))),
-        );
+        let mounts = items(&job, MOUNTS).iter().filter_map(|mount| {
+            let (source, target) = (text(mount, "/Source"), text(mount, "/Target"));
+            match mount.get("ReadOnly") {
+                None => Some(format!(" -v {source}:{target}")),
+                // The step needs the node's nft.
+                Some(_) => (source == "/usr").then(|| format!(" -v {source}:{target}:ro")),
+            }
+        });
+        let options = variables.map(|variable| format!(" -e {variable}")).chain(mounts);
         let (options, image) = (options.collect::<String>(), self.image_name());
         format!("docker run --rm --network host {capabilities}{options} {image} swarm node clean")
     }
