@@ -27,6 +27,14 @@ build: ## Build the program, target/debug/portolan
 	@.ci/deps build
 	@$(CARGO) build --locked -p portolan-agent -p portolan-plugin
 
+# Builds the programs for the tests. Cargo gives a dependency the features that the selected crates and their tests need, so
+# another selection than that of all tests would build most of them a second time.
+PROGRAMS := test --locked --no-run --workspace --test cli --test plugin
+.PHONY: programs
+programs:
+	@.ci/deps build
+	@$(CARGO) $(PROGRAMS)
+
 # Static programs run on any distribution, and in images without libraries. With --target, the flags do not apply to
 # build scripts and macros, which cannot be static.
 TARGET := $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')
@@ -92,17 +100,17 @@ TEST_DOCKER ?= installed
 FETCH_DOCKER = tests/fetch-docker $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
 
 .PHONY: test
-test: root deps lint build ## Run the lints, all tests on this kernel, and the demo
+test: root deps lint programs ## Run the lints, all tests on this kernel, and the demo
 	@$(MAKE) --no-print-directory fuzz-smoke
 	@$(MAKE) --no-print-directory nextest
 	$(CARGO) test --locked --workspace --doc --quiet
 	$(PORTOLAN) demo --once
 
 .PHONY: test-docker
-test-docker: root build ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
+test-docker: root programs ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
 	@.ci/deps demo test && $(FETCH_NFT)
 	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
-	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="-p portolan-e2e --test docker --run-ignored all" || exit; \
+	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="--workspace --test docker --run-ignored all" || exit; \
 	done
 
 NFT_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/nft
@@ -110,12 +118,12 @@ FETCH_NFT = .ci/deps debian && tests/fetch-nft $(NFT_DIR) bullseye bookworm trix
 export PORTOLAN_TEST_NFT = $(NFT_DIR)
 
 .PHONY: test-nft
-test-nft: root build ## Test the image beside the nft of each release of Debian, and beside fail2ban
+test-nft: root programs ## Test the image beside the nft of each release of Debian, and beside fail2ban
 	@.ci/deps demo test && $(FETCH_NFT)
 	@$(MAKE) --no-print-directory nextest ONLY='--run-ignored only nft_versions::'
 
 .PHONY: test-kernels
-test-kernels: root build ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
+test-kernels: root programs ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
 	@.ci/deps demo test kernels
 	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
@@ -133,35 +141,35 @@ previous:
 	@[ -d $(PREVIOUS_DIR)/debug ] || ! cd $(or $(CARGO_TARGET_DIR),target) || [ ! -d debug/deps ] || \
 	    find debug/.fingerprint debug/build debug/deps -mindepth 1 -maxdepth 1 ! -name '*portolan*' \
 	        \( -type d -o -name 'lib*' -o -name '*.d' \) -exec cp -a --parents -t $(PREVIOUS_DIR) {} +
-	CARGO_INCREMENTAL=0 $(CARGO) build --locked -p portolan-agent -p portolan-plugin \
+	CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false $(CARGO) $(PROGRAMS) \
 	    --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml --target-dir $(PREVIOUS_DIR)
 
 .PHONY: test-upgrade
-test-upgrade: root build previous ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
+test-upgrade: root programs previous ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
 	@.ci/deps demo test
 	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan PORTOLAN_PREVIOUS_SOURCE=$(PREVIOUS_DIR)/source \
-	    $(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only upgrade::$(ONLY)
+	    $(CARGO) nextest run --locked --workspace --test installation --run-ignored only upgrade::$(ONLY)
 
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
 CHAOS_SECONDS ?= 180
 CHAOS_SEED ?=
 
 .PHONY: test-chaos
-test-chaos: root build ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
+test-chaos: root programs ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
 	@.ci/deps demo test
 	CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) \
 	    $(CARGO) nextest run --locked $(TESTS) -E 'binary(chaos)' --run-ignored only --no-capture --retries 0
 
 .PHONY: test-packages
-test-packages: root build packages ## Install, upgrade and remove the packages on machines with systemd
+test-packages: root programs packages ## Install, upgrade and remove the packages on machines with systemd
 	@.ci/deps demo test
-	@$(CARGO) nextest run --locked -p portolan-e2e --test installation --run-ignored only the_released_package
+	@$(CARGO) nextest run --locked --workspace --test installation --run-ignored only the_released_package
 
 # The version from which `make test-machines` upgrades.
 MACHINES_PREVIOUS ?= 5d6d6446
 
 .PHONY: test-machines
-test-machines: root build ## Upgrade, reboot and cut the power of three virtual machines under load
+test-machines: root programs ## Upgrade, reboot and cut the power of three virtual machines under load
 	@.ci/deps demo test kernels machines
 	@$(MAKE) --no-print-directory previous PREVIOUS=$(MACHINES_PREVIOUS)
 	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(dir $(PREVIOUS_DIR))$(MACHINES_PREVIOUS)
