@@ -165,14 +165,10 @@ test-packages: root programs packages ## Install, upgrade and remove the package
 	@.ci/deps demo test
 	@$(CARGO) nextest run --locked --workspace --test installation --run-ignored only the_released_package
 
-# The version from which `make test-machines` upgrades.
-MACHINES_PREVIOUS ?= 5d6d6446
-
 .PHONY: test-machines
 test-machines: root programs ## Upgrade, reboot and cut the power of three virtual machines under load
 	@.ci/deps demo test kernels machines
-	@$(MAKE) --no-print-directory previous PREVIOUS=$(MACHINES_PREVIOUS)
-	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(dir $(PREVIOUS_DIR))$(MACHINES_PREVIOUS)
+	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(PREVIOUS_DIR)
 
 # The version of cargo-deny to install if it is missing.
 DENY_VERSION := 0.19.0
