@@ -86,7 +86,10 @@ async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
             // The obstacles say more than the names of nodes that do not confirm.
             drop(confirmed(shared, shared.snapshot().encryption(), UNDO_TIMEOUT).await);
             let mut refusal = unchanged(obstacles.lines);
-            refusal.errors.extend(obstacles.are_lasting.then(|| LASTING_CAUSES.to_owned()));
+            if obstacles.are_lasting {
+                // The last line stays the one that 0.2 prints.
+                refusal.errors.insert(refusal.errors.len() - 1, LASTING_CAUSES.to_owned());
+            }
             return Err(refusal);
         }
         // All nodes have just shown that they can, so one that is late and not away is only slow.
