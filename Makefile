@@ -189,7 +189,7 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run
-	shellcheck .ci/list-flaky bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-nft
+	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-nft
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
