@@ -3,7 +3,7 @@
 //!
 //! Each source is read into a [`Layer`], so that one place parses, checks and reports a key,
 //! wherever it comes from. [`resolve`] turns the layers into a [`Config`] or a list of all errors.
-//! It learns about the machine only from a [`Machine`].
+//! A [`Machine`] supplies all facts about the machine.
 
 mod flags;
 mod identity;
