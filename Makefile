@@ -131,12 +131,15 @@ test-kernels: root programs ## Test other kernels and a Swarm with IPVS in virtu
 PREVIOUS ?= 5d6d6446
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
-.PHONY: previous
-previous:
+.PHONY: previous-source
+previous-source:
 	@git cat-file -e '$(PREVIOUS)^{commit}' || { \
 	    echo 'This clone has no commit $(PREVIOUS), the version to upgrade from: git fetch --unshallow' >&2; exit 1; }
 	@mkdir -p $(PREVIOUS_DIR)/source
 	@git archive $(PREVIOUS) | tar -x -C $(PREVIOUS_DIR)/source
+
+.PHONY: previous
+previous: previous-source
 	@# Cargo checks these copies of the built dependencies. In one directory, the two versions would replace each other.
 	@[ -d $(PREVIOUS_DIR)/debug ] || ! cd $(or $(CARGO_TARGET_DIR),target) || [ ! -d debug/deps ] || \
 	    find debug/.fingerprint debug/build debug/deps -mindepth 1 -maxdepth 1 ! -name '*portolan*' \
@@ -166,7 +169,7 @@ test-packages: root programs packages ## Install, upgrade and remove the package
 	@$(CARGO) nextest run --locked --workspace --test installation --run-ignored only the_released_package
 
 .PHONY: test-machines
-test-machines: root programs ## Upgrade, reboot and cut the power of three virtual machines under load
+test-machines: root programs previous-source ## Upgrade, reboot and cut the power of three virtual machines under load
 	@.ci/deps demo test kernels machines
 	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(PREVIOUS_DIR)
 
