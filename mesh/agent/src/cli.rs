@@ -18,6 +18,7 @@ mod machine;
 mod node;
 mod options;
 mod output;
+mod ports;
 #[cfg(test)]
 mod reference;
 mod requests;

@@ -21,6 +21,7 @@
 //! | GET `/v1/addresses` | | a list of [`AddressRow`] |
 //! | POST `/v1/addresses`, DELETE `/v1/addresses/{address}` | [`AddAddress`] | [`AddressRow`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
+//! | GET `/v1/verify/ports` | | a list of [`NodePorts`] |
 //! | GET `/v1/netcheck` | | a list of [`PeerRow`] |
 //! | GET `/v1/join` | | [`Joining`] |
 //! | GET `/v1/identity` | | [`IdentityList`] |
@@ -37,6 +38,7 @@ mod addresses;
 mod diagnosis;
 mod encryption;
 mod identity;
+mod ports;
 mod trace;
 
 use std::{
@@ -57,6 +59,7 @@ pub use identity::{
     IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
     SwitchToIdentities,
 };
+pub use ports::{FailedStep, NodePorts, TestedPort};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,
     TraceVerdict, TracedFrontend,

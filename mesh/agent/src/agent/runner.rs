@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     kernel::{floating::Parts, overlay::OverlayHandle, planes::PlaneHandle},
-    monitor::silence::Silence,
+    monitor::{listening::Closed, silence::Silence},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
 use attachments::Attachments;
@@ -60,6 +60,7 @@ pub(super) struct Wires {
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
     pub silence: watch::Receiver<Silence>,
+    pub closed: watch::Receiver<Closed>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
@@ -174,6 +175,9 @@ impl Runner {
                     if !self.take_silence() {
                         continue;
                     }
+                }
+                Ok(()) = self.wires.closed.changed() => {
+                    self.node.set_closed(self.wires.closed.borrow_and_update().clone());
                 }
                 Ok(()) = self.wires.address_parts.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {

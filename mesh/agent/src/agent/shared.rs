@@ -22,7 +22,9 @@ use super::{
         overlay::{OverlayHandle, OverlayStatus},
         planes::{PlaneHandle, PlanesStatus},
     },
-    monitor::{history::History, reach::ReachHandle, silence::Silence},
+    monitor::{
+        history::History, outcomes::Clients, ports::PortTests, reach::ReachHandle, silence::Silence,
+    },
     runner::{Command, Disk, Reasons},
 };
 
@@ -60,6 +62,9 @@ pub(super) struct Shared {
     pub docker_vips: watch::Receiver<docker_vips::VipsStatus>,
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
+    /// The frontends whose clients fail, and those that serve some.
+    pub clients: watch::Receiver<Clients>,
+    pub port_tests: PortTests,
     /// The client of the trace that runs on this node. There can be only one at a time, because the
     /// programs have one filter.
     pub tracing: Arc<Mutex<Option<TraceClient>>>,

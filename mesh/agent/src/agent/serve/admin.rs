@@ -88,6 +88,7 @@ fn router(shared: Shared) -> Router {
         .route("/v1/trace", get(trace::trace))
         .route("/v1/explain", get(diagnosis::explain))
         .route("/v1/verify", get(diagnosis::verify))
+        .route("/v1/verify/ports", get(diagnosis::verify_ports))
         .route("/v1/netcheck", get(diagnosis::netcheck))
         .route("/v1/join", get(join))
         .route("/v1/config", get(config))

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{encryption_trial, path_test, record_diff, views::Facts};
-use crate::agent::{kernel::floating::survey, shared::Shared};
+use super::{encryption_trial, path_test, port_test, record_diff, views::Facts};
+use crate::agent::{kernel::floating::survey, monitor::half_open::Syn, shared::Shared};
 
 /// The time for which a command on a worker waits for a manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,6 +35,10 @@ pub(crate) enum Question {
     Trial { setting: Setting },
     /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
     Address { ip: IpAddr, options: AddressOptions, is_held: bool },
+    /// Asks the node to test its next published ports. The answer is a [`port_test::Page`].
+    Ports { after: Option<SocketAddr> },
+    /// Asks the node to play the client in the asking node's test of its ports. The answer has a reply for each SYN.
+    Dial { from: String, syns: Vec<Syn> },
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -94,6 +98,10 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         }
         Question::Address { ip, options, is_held } => {
             serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
+        }
+        Question::Ports { after } => serde_json::to_vec(&port_test::page(shared, after).await),
+        Question::Dial { from, syns } => {
+            serde_json::to_vec(&port_test::dial(shared, &from, &syns).await)
         }
         Question::Records { hash } => serde_json::to_vec(&record_diff::table(&shared.view(), hash)),
         Question::Packets { from } => {

@@ -15,7 +15,7 @@ use super::{
     json::text,
     lines::say,
     manager::{Manager, Node, Service, names},
-    ports,
+    port_test, ports,
     preflight::{self, Plan},
     rollout,
     spec::{SECRET, SERVICE, Spec},
@@ -76,6 +76,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         names(cut_off)
     );
     say("");
+    let has_tasks = reports.values().flat_map(|it| &it.ports).any(|port| port.active > 0);
+    if let Some(node) = fit.iter().find(|node| has_tasks && node.is_manager) {
+        port_test::show(&manager, &deployed, node, args.target.timeout).await;
+    }
     if identities_are_due(&deployed, &reports) {
         identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
     }

@@ -78,7 +78,16 @@ fn slice(network: &str, prefix: &str) -> Record {
 pub(super) fn task(id: &str, service: Option<&str>, slot: u32, ip: &str, state: TaskState) -> Task {
     let endpoint = Endpoint { network: NetworkName::ingress(), ip: ip.parse().unwrap(), mac: None };
     let (id, service) = (id.parse().unwrap(), service.map(|id| id.parse().unwrap()));
-    Task { id, service, slot, endpoints: vec![endpoint], state, weight: 1, docker: Vec::new() }
+    Task {
+        id,
+        service,
+        slot,
+        endpoints: vec![endpoint],
+        state,
+        weight: 1,
+        docker: Vec::new(),
+        closed: Vec::new(),
+    }
 }
 
 pub(super) fn web() -> Service {
