@@ -19,6 +19,7 @@ mod node;
 mod options;
 mod output;
 mod ports;
+mod problems;
 #[cfg(test)]
 mod reference;
 mod requests;

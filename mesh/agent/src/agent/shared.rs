@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_api::TraceClient;
+use portolan_api::{Code, Problem, TraceClient};
 use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_docker::EngineView;
@@ -111,7 +111,8 @@ impl Shared {
     /// Returns the reasons why something does not work as it should.
     pub(super) fn reasons(&self) -> Reasons {
         let mut reasons = self.reasons.borrow().clone();
-        reasons.problems.extend(self.refused_reload.borrow().clone());
+        let refusal = self.refused_reload.borrow().clone();
+        reasons.problems.extend(refusal.map(|line| Problem::of_node(Code::ReloadRefused, line)));
         reasons
     }
 

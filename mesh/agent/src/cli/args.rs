@@ -62,6 +62,12 @@ pub(crate) enum Command {
     /// Show the state of this node
     #[command(after_help = "Example: portolan status --format json | jq .problems")]
     Status(Listing),
+    /// Show the problems of all nodes, each once; exit 1 if one is an error
+    #[command(
+        after_help = "Names the members that do not answer. docs/troubleshooting.md explains the codes.\n\n\
+                      Example: portolan problems --format json | jq -r '.problems[].code'"
+    )]
+    Problems(Listing),
     /// List the nodes of the cluster
     #[command(after_help = "Example: portolan nodes")]
     Nodes(Listing),

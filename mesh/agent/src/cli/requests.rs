@@ -3,8 +3,8 @@
 use std::{fmt::Write as _, path::Path, time::Duration};
 
 use portolan_api::{
-    AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
-    NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
+    AddTask, Applied, Apply, Attach, Check, ClusterProblems, Explanation, GossipKey, Keys, Move,
+    NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
 };
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
     identity, join, keys, lists,
     options::Listing,
     output::{complain, show},
-    ports, status, support,
+    ports, problems, status, support,
     table::Paint,
 };
 use crate::client::Client;
@@ -39,6 +39,11 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         Command::Status(Listing { format }) => {
             let answer: Status = client.get("/v1/status").await?;
             show(format, &answer, |s| status::screen(s, Paint::for_stdout()))
+        }
+        Command::Problems(Listing { format }) => {
+            let all: ClusterProblems = client.get("/v1/problems").await?;
+            show(format, &all, |all| problems::screen(all, Paint::for_stdout()))?;
+            problems::without_errors(&all)
         }
         Command::Nodes(Listing { format }) => {
             let rows: Vec<NodeRow> = client.get("/v1/nodes").await?;

@@ -5,3 +5,4 @@ mod diagnosis;
 mod http;
 mod monitoring;
 mod podman;
+mod problems;

@@ -106,7 +106,7 @@ async fn checks(shared: &Shared) -> Vec<Check> {
     let check = |name: &str, differences, remedy: &str| Check {
         name: name.to_owned(),
         differences,
-        remedy: remedy.to_owned(),
+        remedy: facts.deployment.fit(remedy.to_owned()),
     };
     let reload = "restart the agent in place with `systemctl reload portolan` or SIGHUP, so that it programs the kernel again";
     vec![

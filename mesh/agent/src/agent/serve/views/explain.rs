@@ -94,7 +94,7 @@ impl Facts {
                 let node = self.snapshot.node_name(&node);
                 own.extend([format!("member {node} ("), format!("encryption: node {node} ")]);
             }
-            let all = self.problems().into_iter();
+            let all = self.problems().into_iter().map(|problem| problem.to_string());
             problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
             if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
                 problems.push(format!(
