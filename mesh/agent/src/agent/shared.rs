@@ -23,7 +23,11 @@ use super::{
         planes::{PlaneHandle, PlanesStatus},
     },
     monitor::{
-        history::History, outcomes::Clients, ports::PortTests, reach::ReachHandle, silence::Silence,
+        history::History,
+        outcomes::Clients,
+        ports::{BrokenPorts, PortTests},
+        reach::ReachHandle,
+        silence::Silence,
     },
     runner::{Command, Disk, Reasons},
 };
@@ -91,6 +95,16 @@ impl Shared {
     /// Returns the nodes that do not answer as usual.
     pub(super) fn silence(&self) -> Silence {
         self.silence.borrow().clone()
+    }
+
+    /// Returns the frontends whose clients fail, and those that serve some.
+    pub(super) fn failing_clients(&self) -> Clients {
+        self.clients.borrow().clone()
+    }
+
+    /// Returns the published ports whose tests keep failing.
+    pub(super) fn broken_ports(&self) -> BrokenPorts {
+        self.port_tests.broken.borrow().clone()
     }
 
     /// Returns the observations of the Docker engine.

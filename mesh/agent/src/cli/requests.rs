@@ -4,7 +4,8 @@ use std::{fmt::Write as _, path::Path, time::Duration};
 
 use portolan_api::{
     AddTask, Applied, Apply, Attach, Check, ClusterProblems, Explanation, GossipKey, Keys, Move,
-    NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
+    NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator,
+    TaskRow,
 };
 
 use super::{

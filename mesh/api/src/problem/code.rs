@@ -100,6 +100,15 @@ codes! {
     DnsFailed = "dns_failed", Error, Text, "the agent tries again; its log tells more";
     TaskFailed = "task_failed", Error, Text, "`portolan tasks` on this node shows the task";
 
+    // What clients get.
+    ClientsFail = "clients_fail", Error, Subject, "`portolan verify --ports` finds the step that fails, and `portolan trace CLIENT` follows one client";
+    AnswersLost = "answers_lost", Warning, Subject, "check this node's route to the clients with `ip route get CLIENT`; forged SYNs look the same";
+    PortTestFails = "port_test_fails", Error, Text, "`portolan verify --ports` tries all nodes and tasks, and docs/troubleshooting.md explains the steps";
+    PortPartlyReachable = "port_partly_reachable", Warning, Text, "if the network closes the port between the nodes on purpose, this ends with the agent's next start";
+    PortClosed = "port_closed", Error, Text, "read the application's log, or restart its tasks";
+    TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
+    PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
+
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
     NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";

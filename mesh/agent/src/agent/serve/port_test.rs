@@ -46,7 +46,7 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
         loop {
             sleep(SETTLES).await;
             planes.mark_unchanged();
-            let (begun, clients) = (Instant::now(), shared.clients.borrow().clone());
+            let (begun, clients) = (Instant::now(), shared.failing_clients());
             let all = if is_serving(&shared) { targets(&shared) } else { Vec::new() };
             let selected = rounds.select(all, &clients.failing.keys().collect(), begun);
             for page in pages(selected) {
@@ -54,7 +54,7 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
                     rounds.take(tested, begun);
                 }
             }
-            shared.port_tests.broken.send_replace(rounds.broken(&clients.served));
+            shared.port_tests.broken.send_replace(rounds.broken());
             let next = rounds.next(begun);
             tokio::select! {
                 () = sleep_until(next.checked_sub(SETTLES).unwrap_or(next)) => {}

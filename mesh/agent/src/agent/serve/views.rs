@@ -2,6 +2,7 @@
 //! [`Facts`].
 
 mod addresses;
+mod clients;
 mod docker;
 mod encryption;
 mod evidence;
@@ -43,7 +44,7 @@ use crate::agent::{
         overlay::{OverlayStatus, TunnelPeers},
         planes::PlanesStatus,
     },
-    monitor::{reach::LostPeers, silence::Silence},
+    monitor::{outcomes::Clients, ports::BrokenPorts, reach::LostPeers, silence::Silence},
     runner::Reasons,
     shared::Shared,
 };
@@ -74,6 +75,10 @@ pub(crate) struct Facts {
     /// The members whose overlay packets do not arrive.
     pub lost_peers: LostPeers,
     pub silence: Silence,
+    /// The frontends whose clients fail.
+    pub clients: Clients,
+    /// The published ports whose tests keep failing.
+    pub broken_ports: BrokenPorts,
     /// The key that encrypts outgoing gossip, or `None` without keys.
     pub key: Option<KeyId>,
     pub identity: identity::Summary,
@@ -106,6 +111,8 @@ impl Facts {
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
             silence: shared.silence(),
+            clients: shared.failing_clients(),
+            broken_ports: shared.broken_ports(),
             not_ready: readiness::obstacles(shared).iter().map(Obstacle::line).collect(),
             deployment: Deployment::here(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
@@ -207,6 +214,7 @@ impl Facts {
         problems.extend(self.docker_problems());
         problems.extend(of_lines(Code::OverlayFailed, &self.overlay.problems));
         problems.extend(self.plane_problems());
+        problems.extend(self.client_problems());
         problems.extend(self.ipv6_problem());
         problems.extend(of_lines(Code::DnsFailed, &self.dns_problems));
         problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {

@@ -9,7 +9,7 @@ use std::{
 use portolan_plane::Frontend;
 use tokio::time::Instant;
 
-use super::{Obstacle, Step, Target, Tested, Weight};
+use super::{Obstacle, Target, Tested, Weight};
 
 /// The time between two rounds, and the number of ports that take their turn in each.
 const ROUND: Duration = Duration::from_secs(15);
@@ -96,16 +96,9 @@ impl Rounds {
         if self.failing.is_empty() { round } else { now + AGAIN }
     }
 
-    /// Returns the ports that keep failing. The way from one node says little about a port at which clients are `served`.
-    pub(crate) fn broken(&self, served: &BTreeSet<Frontend>) -> BrokenPorts {
+    /// Returns the ports that keep failing.
+    pub(crate) fn broken(&self) -> BrokenPorts {
         let lasting = self.failing.values().filter(|(failures, _)| *failures >= FAILURES);
-        let all = lasting.filter_map(|(_, tested)| {
-            let mut tested = tested.clone();
-            if served.contains(&tested.target.frontend) && !tested.target.is_floating {
-                tested.faults.retain(|fault| !matches!(fault.step, Step::Network | Step::Reply));
-            }
-            (!tested.faults.is_empty()).then_some(tested)
-        });
-        all.collect()
+        lasting.map(|(_, tested)| tested.clone()).collect()
     }
 }

@@ -4,7 +4,12 @@ use portolan_model::{NodeId, Protocol};
 use portolan_plane::{contract, port_test::Passage};
 use tokio::time::Instant;
 
-use super::{Obstacle::*, Step::*, Weight::*, *};
+use super::{
+    Obstacle::{Router, Rule},
+    Step::*,
+    Weight::*,
+    *,
+};
 use crate::agent::monitor::half_open::Reply::{self as Answer, Accepted, Refused, Silent, Unsent};
 
 fn target(port: u16, obstacle: Obstacle) -> Target {
@@ -25,7 +30,7 @@ fn target(port: u16, obstacle: Obstacle) -> Target {
         is_floating: false,
         is_carried: true,
         has_listener: true,
-        problem: Option::None,
+        problem: None,
     }
 }
 
@@ -43,23 +48,21 @@ fn first(tested: &Tested) -> Option<(Step, Weight)> {
     tested.faults.first().map(|fault| (fault.step, fault.weight))
 }
 
-const UNSEEN: Option<Passage> = Option::None;
-
 #[test]
 fn the_step_is_the_last_place_that_the_packet_has_reached() {
     let (arrived, forwarded, answered) =
         (Some(Passage::Arrived), Some(Passage::Forwarded), Some(Passage::Answered));
     for (seen, expected) in [
-        ((Accepted, answered, Silent), Option::None),
-        ((Accepted, UNSEEN, Accepted), Option::None),
-        ((Unsent, UNSEEN, Unsent), Option::None),
-        ((Accepted, UNSEEN, Silent), Some((Task, Proven))),
+        ((Accepted, answered, Silent), None),
+        ((Accepted, None, Accepted), None),
+        ((Unsent, None, Unsent), None),
+        ((Accepted, None, Silent), Some((Task, Proven))),
         ((Refused, answered, Refused), Some((Task, Known))),
         ((Silent, forwarded, Silent), Some((Task, Proven))),
         ((Silent, forwarded, Accepted), Some((FastPath, Proven))),
         ((Silent, answered, Accepted), Some((Reply, Doubtful))),
         ((Silent, arrived, Accepted), Some((Node, Proven))),
-        ((Silent, UNSEEN, Accepted), Some((Step::Network, Doubtful))),
+        ((Silent, None, Accepted), Some((Network, Doubtful))),
     ] {
         let tested = tested(target(8080, Obstacle::Network), seen, &mut Worked::new());
         assert_eq!(first(&tested), expected, "{seen:?}");
@@ -71,10 +74,10 @@ fn an_obstacle_explains_only_a_way_that_has_never_worked() {
     for obstacle in [Obstacle::Network, Router, Rule] {
         let mut worked = Worked::new();
         let mut test =
-            |reply| first(&tested(target(8080, obstacle), (reply, UNSEEN, Accepted), &mut worked));
-        assert_ne!(test(Silent), Some((Step::Network, Proven)), "{obstacle:?}");
-        assert_eq!(test(Accepted), Option::None);
-        assert_eq!(test(Silent), Some((Step::Network, Proven)), "{obstacle:?}");
+            |reply| first(&tested(target(8080, obstacle), (reply, None, Accepted), &mut worked));
+        assert_ne!(test(Silent), Some((Network, Proven)), "{obstacle:?}");
+        assert_eq!(test(Accepted), None);
+        assert_eq!(test(Silent), Some((Network, Proven)), "{obstacle:?}");
     }
 }
 
@@ -84,19 +87,17 @@ fn a_dead_port_among_200_is_a_problem_within_45_seconds() {
     for dead in [8000, 8199] {
         let (mut rounds, mut worked, begin) = (Rounds::default(), Worked::new(), Instant::now());
         let (mut now, dies) = (begin, begin + Duration::from_secs(61));
-        while rounds.broken(&BTreeSet::new()).is_empty() {
+        while rounds.broken().is_empty() {
             now = rounds.next(now);
             assert!(now < dies + Duration::from_secs(45));
             for target in rounds.select(all.clone(), &BTreeSet::new(), now) {
                 let reply =
                     if now > dies && target.dialled.port() == dead { Silent } else { Accepted };
-                rounds.take(tested(target, (reply, UNSEEN, Accepted), &mut worked), now);
+                rounds.take(tested(target, (reply, None, Accepted), &mut worked), now);
             }
         }
-        let broken = rounds.broken(&BTreeSet::new());
+        let broken = rounds.broken();
         assert!(now > dies && broken.len() == 1 && broken[0].target.dialled.port() == dead);
-        let served = [broken[0].target.frontend.clone()].into();
-        assert!(rounds.broken(&served).is_empty(), "real clients count for more than a node");
     }
 }
 
@@ -105,7 +106,7 @@ fn a_node_that_a_rule_keeps_out_does_not_keep_dialling() {
     let (mut rounds, now) = (Rounds::default(), Instant::now());
     let mut select = |now| {
         let target = rounds.select(vec![target(8080, Rule)], &BTreeSet::new(), now).remove(0);
-        rounds.take(tested(target.clone(), (Silent, UNSEEN, Accepted), &mut Worked::new()), now);
+        rounds.take(tested(target.clone(), (Silent, None, Accepted), &mut Worked::new()), now);
         target.client.is_some()
     };
     assert!(select(now));

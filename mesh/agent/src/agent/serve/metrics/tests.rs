@@ -28,6 +28,7 @@ fn backend(flows: u64) -> BackendStats {
         bytes_out: 20,
         connect_failures: 2,
         quarantined: false,
+        outcomes: portolan_plane::Outcomes::default(),
     }
 }
 

@@ -131,6 +131,7 @@ impl Facts {
             spec_version: service.spec_version,
             problems: declared
                 .iter()
+                .filter(|problem| problem.is_error())
                 .map(Problem::without_subject)
                 .chain(self.name_leads_nowhere(view))
                 .chain(unserved)
@@ -145,7 +146,7 @@ impl Facts {
         let labels =
             self.label_problems(view).map(|it| of_service(Code::DockerServiceInvalid, view, it));
         let tasks = self.missing_tasks(view).or_else(|| self.out_of_rotation(view));
-        conflicts.chain(labels).chain(tasks).collect()
+        conflicts.chain(labels).chain(tasks).chain(self.closed_ports(view)).collect()
     }
 
     fn out_of_rotation(&self, view: &ServiceView) -> Option<Problem> {

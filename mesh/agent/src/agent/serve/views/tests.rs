@@ -5,7 +5,7 @@ use portolan_docker::{
     DesiredState, EngineLink, EngineState, Observed,
     observed::{Engine, Progress, Swarm, SwarmNode, SwarmTask},
 };
-use portolan_gossip::{Blocked, Key};
+use portolan_gossip::Key;
 use portolan_model::{
     Catalog, DockerAddress, MacAddress, NodeId, PlaneChoice, Record, Service, ServiceNetwork, Task,
     TaskId, TaskState, claims,
