@@ -130,7 +130,6 @@ impl World {
             state,
             weight,
             docker: Vec::new(),
-            closed: Vec::new(),
         }));
         self
     }

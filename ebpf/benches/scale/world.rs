@@ -39,7 +39,6 @@ impl World {
             state: TaskState::Healthy,
             weight: 1,
             docker: Vec::new(),
-            closed: Vec::new(),
         });
         let tasks: Vec<Task> = tasks.collect();
         let records = tasks.iter().cloned().map(Record::Task);

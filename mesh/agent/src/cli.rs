@@ -18,8 +18,6 @@ mod machine;
 mod node;
 mod options;
 mod output;
-mod ports;
-mod problems;
 #[cfg(test)]
 mod reference;
 mod requests;

@@ -10,7 +10,6 @@ mod catalog;
 mod causes;
 mod cbor;
 pub mod claims;
-mod closed_ports;
 mod encryption;
 mod floating;
 mod id;
@@ -28,7 +27,6 @@ mod standing;
 pub use capability::Capability;
 pub use catalog::Catalog;
 pub use causes::with_causes;
-pub use closed_ports::ClosedPorts;
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use floating::{
     AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,

@@ -200,7 +200,6 @@ impl Node {
                 state: TaskState::Healthy,
                 weight: 0,
                 docker: Vec::new(),
-                closed: Vec::new(),
             })
         });
         joined.collect()

@@ -78,13 +78,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
 /// The other modules of the agent's crate that each module may import.
 const AGENT: &[(&str, &[&str])] = &[
     ("whoami", &[]),
-    ("advice", &[]),
-    ("client", &["advice"]),
+    ("client", &[]),
     ("terminal", &[]),
-    ("log", &["advice", "terminal"]),
+    ("log", &["terminal"]),
     ("reload", &["log"]),
-    ("agent", &["advice", "log", "reload"]),
-    ("cli", &["advice", "agent", "client", "log", "reload", "terminal", "whoami"]),
+    ("agent", &["log", "reload"]),
+    ("cli", &["agent", "client", "log", "reload", "terminal", "whoami"]),
 ];
 
 /// The other parts of the daemon that each part may import.

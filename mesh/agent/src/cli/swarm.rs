@@ -14,7 +14,6 @@ mod job;
 mod json;
 mod lines;
 mod manager;
-mod port_test;
 mod ports;
 mod preflight;
 mod program;

@@ -41,7 +41,6 @@ fn task() -> impl Strategy<Value = Record> {
             state,
             weight: 1,
             docker: Vec::new(),
-            closed: Vec::new(),
         })
     })
 }

@@ -296,6 +296,5 @@ fn longest_task(service: &Service) -> Option<Task> {
         state: TaskState::Starting,
         weight: u16::MAX,
         docker: Vec::new(),
-        closed: Vec::new(),
     })
 }

@@ -62,8 +62,6 @@ struct State {
     /// The tasks that have failed since the last reply. They are not tried again, so each backend gets a datagram at
     /// most once.
     failed: Vec<TaskId>,
-    /// The last of them, if it has refused the flow.
-    refuser: Option<Arc<LiveBackend>>,
 }
 
 /// A socket connected to a backend.
@@ -109,7 +107,7 @@ impl UdpFlow {
             client,
             destination,
             replies,
-            state: Mutex::new(State { upstream: None, failed: Vec::new(), refuser: None }),
+            state: Mutex::new(State { upstream: None, failed: Vec::new() }),
             upstream_changed: Notify::new(),
         }
     }
@@ -284,13 +282,12 @@ impl UdpFlow {
         let live = upstream.live();
         state.upstream = None;
         if let Some(fault) = fault {
-            self.failed(state, live, fault);
+            state.failed.push(live.spec.task.clone());
+            self.failed(live, fault);
         }
     }
 
-    fn failed(&self, state: &mut State, live: &Arc<LiveBackend>, fault: Fault) {
-        state.failed.push(live.spec.task.clone());
-        state.refuser = (fault == Fault::Refused).then(|| Arc::clone(live));
+    fn failed(&self, live: &LiveBackend, fault: Fault) {
         live.counters.connect_failures.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         self.engine.quarantine.failed(&live.spec, Protocol::Udp, fault, now);
@@ -327,10 +324,8 @@ impl UdpFlow {
                     fault
                 }
             };
-            self.failed(state, &live, fault);
-        }
-        if let Some(last) = state.refuser.take().filter(|_| refusal == Refusal::AllBackendsFailed) {
-            last.count_failed(Protocol::Udp, Some(Fault::Refused), self.destination.port());
+            state.failed.push(live.spec.task.clone());
+            self.failed(&live, fault);
         }
         self.upstream_changed.notify_one();
         Err(refusal)
@@ -416,7 +411,7 @@ impl UdpFlow {
 }
 
 impl Upstream {
-    fn live(&self) -> &Arc<LiveBackend> {
+    fn live(&self) -> &LiveBackend {
         self.open.reserved().backend()
     }
 

@@ -4,7 +4,4 @@ mod commands;
 mod diagnosis;
 mod http;
 mod monitoring;
-mod outcomes;
 mod podman;
-mod port_tests;
-mod problems;

@@ -164,7 +164,7 @@ impl EncryptedStream {
             return Err(StreamError::Version(version));
         }
         if status == NEEDS_IDENTITY {
-            return Err(StreamError::SharedKey);
+            return Err(StreamError::NotAdmitted);
         }
         let key = key.ok_or(StreamError::UnknownKey(id))?;
         let (up, down) = keys(&key, secrets, &theirs, &ours);
