@@ -16,11 +16,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node is not ready"
       - alert: PortolanNodeProblems
-        expr: portolan_node_problems > 0
+        # Agents of 0.2 have no codes.
+        expr: portolan_node_problems > 0 unless on (job, instance) portolan_node_findings
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} problems for 15 minutes"
+      - alert: PortolanError
+        expr: count by (job, code) (portolan_node_findings{severity="error"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes report the error {{ $labels.code }}; `portolan problems` shows the remedy"
+      - alert: PortolanWarning
+        expr: count by (job, code) (portolan_node_findings{severity="warning"})
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $value }} nodes report the warning {{ $labels.code }}; `portolan problems` shows the remedy"
       - alert: PortolanMemberDown
         expr: max by (job) (portolan_gossip_members{state="down"}) > 0
         for: 2m

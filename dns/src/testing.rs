@@ -130,6 +130,7 @@ impl World {
             state,
             weight,
             docker: Vec::new(),
+            closed: Vec::new(),
         }));
         self
     }

@@ -202,6 +202,56 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 	return why;
 }
 
+#define ANY_NODE 0xffffffff
+
+static __always_inline int is_backend(__u32 index, __be32 address, __u32 node)
+{
+	struct backend *backend = bpf_map_lookup_elem(&backends, &index);
+	return backend && (backend->node == node || node == ANY_NODE) && backend->ip.word[3] == address;
+}
+
+/* The number of slots that `scan_slots` reads, and the number of its calls for one packet. */
+#define SCANNED 128
+#define SCAN_GOES_ON -2
+
+/* Looks for a backend in some slots of the frontend in `scratch`. Returns its index, SCAN_GOES_ON, or -1 behind the last
+ * slot. The function is global, so the kernel verifies it once and not for every call. */
+__noinline int scan_slots(__u32 from, __be32 address, __u32 node)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return -1;
+	for (__u32 i = 0; i < SCANNED; i++) {
+		__u32 *index = slot(scratch->frontend.id, scratch->frontend.generation, from + i);
+		if (!index)
+			return -1;
+		if (is_backend(*index, address, node))
+			return *index;
+	}
+	return SCAN_GOES_ON;
+}
+
+/* Does the same in all slots. Returns the index, or -1. */
+static __always_inline int find_backend(__be32 address, __u32 node)
+{
+	int scanned = SCAN_GOES_ON;
+	for (__u32 i = 0; i < SCANNED && scanned == SCAN_GOES_ON; i++)
+		scanned = scan_slots(i * SCANNED, address, node);
+	return scanned < 0 ? -1 : scanned;
+}
+
+/* Returns the index plus 1 of the backend that the test in `scratch` names, or 0 if no client would get it from the fast
+ * path. */
+__noinline int tested_backend(void)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch || !may_search(&scratch->frontend))
+		return 0;
+	int index = find_backend(scratch->packet.seq, ANY_NODE);
+	struct backend *backend = index < 0 ? 0 : bpf_map_lookup_elem(&backends, &index);
+	return backend && backend->network && !backend->draining ? index + 1 : 0;
+}
+
 /* Returns false if a packet came by a link that leads only to containers. */
 static __always_inline int is_uplink(struct __sk_buff *skb)
 {

@@ -3,6 +3,7 @@
 #pragma once
 #include "deliver.h"
 #include "foreign.h"
+#include "outcomes.h"
 #include "too_big.h"
 
 /* Converts an idle timeout to seconds for a label, rounded up. Returns 0 (no timeout) if it does not fit. */
@@ -73,13 +74,17 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 	if (p->tuple.proto == IPPROTO_TCP && !is_syn(p))
 		return is_of_other(f, p) ? NEW : 0;
 	__u64 now = p->now;
+	if (f->state & TESTING)
+		return NEW;
 	if (f->state & REFUSED) {
+		uncount(f);
 		count(RETRIED);
 		return AGAIN;
 	}
 	if (p->tuple.proto == IPPROTO_TCP) {
 		if (f->state & CLOSED)
 			return NEW;
+		count_if_unheard(f, p);
 		if (f->packets_out || now < f->created + UNANSWERED)
 			return 0;
 	} else if (is_idle(f, now)) {
@@ -88,6 +93,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 		return 0;
 	}
 	eject(index, now);
+	uncount(f);
 	scratch->avoided = backend->node;
 	count(RETRIED);
 	return AGAIN;
@@ -132,11 +138,13 @@ static __always_inline void add_client(struct __sk_buff *skb, struct scratch *sc
 	}
 }
 
-static __always_inline void count_flow(__u32 index)
+static __always_inline void count_flow(__u32 index, __u32 state)
 {
 	struct backend_counters *counters = bpf_map_lookup_elem(&backend_stats, &index);
-	if (counters)
+	if (counters) {
 		counters->flows += 1;
+		counters->begun += !!(state & COUNTED);
+	}
 	__u32 *flows_of = bpf_map_lookup_elem(&load, &index);
 	if (flows_of)
 		__sync_fetch_and_add(flows_of, 1);
@@ -183,6 +191,9 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		bpf_map_delete_elem(&flows, &scratch->tuple);
 		bpf_map_delete_elem(&opening, &scratch->tuple);
 	}
+	int is_test = is_port_test(p);
+	if (is_test)
+		note_test(p->seq, TEST_ARRIVED);
 	if (!frontend->slots)
 		return leave_flow(scratch, TO_RELAY_NO_BACKEND);
 	if (p->v6 && !(frontend->flags & FRONTEND_IPV6))
@@ -202,10 +213,12 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	if (!p->gated && !allows(frontend, p))
 		return leave_flow(scratch, TO_RELAY_NOT_ALLOWED);
 	/* Without an entry, replies would not find the gate. */
-	int calm = midway || is_calm() || p->gated;
+	int calm = midway || is_test || is_calm() || p->gated;
 	/* For a connection that this node does not know, the Maglev table gives the same backend on every node. */
-	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || !calm};
-	int chosen = choose(p, frontend, &caller);
+	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || is_test || !calm};
+	int chosen = is_test && !link ? tested_backend() : 0;
+	if (!chosen)
+		chosen = choose(p, frontend, &caller);
 	/* Otherwise each datagram of the flow would take a turn of its own. */
 	if (chosen == -TO_RELAY_NO_BACKEND && p->tuple.proto == IPPROTO_UDP && frontend->flags & FRONTEND_PARTIAL)
 		note_foreign(&scratch->tuple, p->now);
@@ -219,6 +232,10 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	else
 		scratch->flow.ifindex = scratch->back;
 	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0);
+	if (is_test)
+		scratch->flow.state |= TESTING;
+	else if (!caller.by_table && deserves_answer(p))
+		scratch->flow.state |= COUNTED;
 	set_delivery(scratch, p, &scratch->flow);
 	__u32 mtu = exceeded_mtu(skb, p, &scratch->flow);
 	if (mtu)
@@ -229,13 +246,17 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	}
 	count_bytes(index, p->data, CLIENT);
 	/* Without an entry, a UDP client seems new with each datagram. That alone would keep up a flood. */
-	if (!caller.by_table || (p->tuple.proto == IPPROTO_UDP && !(bpf_get_prandom_u32() & 15))) {
+	if (!caller.by_table || is_test || (p->tuple.proto == IPPROTO_UDP && !(bpf_get_prandom_u32() & 15))) {
 		track(&scratch->flow, p, CLIENT);
 		if (bpf_map_update_elem(&opening, &scratch->tuple, &scratch->flow, BPF_ANY))
 			return drop(DROP_FAILED);
 	}
+	if (is_test) {
+		note_test(scratch->flow.ip.word[3], TEST_FORWARDED);
+		return forward(skb);
+	}
 	/* Count after the entry exists, because the agent looks for entries when the count has changed. */
-	count_flow(index);
+	count_flow(index, scratch->flow.state);
 	if (p->gated)
 		count(GATE_FLOW);
 	return forward(skb);
@@ -345,36 +366,11 @@ static __always_inline int continue_flow(struct __sk_buff *skb, const struct pac
 		f->ifindex = link_to_client(skb, &scratch->tuple, skb->ifindex);
 	count_bytes(f->backend, p->data, CLIENT);
 	set_delivery(scratch, p, f);
-	if (is_to_move(f))
+	if (is_to_move(f)) {
+		count_if_heard(f);
 		move(&scratch->tuple, f);
-	return forward(skb);
-}
-
-static __always_inline int is_backend(__u32 index, __be32 address, __u32 node)
-{
-	struct backend *backend = bpf_map_lookup_elem(&backends, &index);
-	return backend && backend->node == node && backend->ip.word[3] == address;
-}
-
-/* The number of slots that `scan_slots` reads, and the number of its calls for one packet. */
-#define SCANNED 128
-#define SCAN_GOES_ON -2
-
-/* Looks for a backend in some slots of the frontend in `scratch`. Returns its index, SCAN_GOES_ON, or -1 behind the last
- * slot. The function is global, so the kernel verifies it once and not for every call. */
-__noinline int scan_slots(__u32 from, __be32 address, __u32 node)
-{
-	struct scratch *scratch = get_scratch();
-	if (!scratch)
-		return -1;
-	for (__u32 i = 0; i < SCANNED; i++) {
-		__u32 *index = slot(scratch->frontend.id, scratch->frontend.generation, from + i);
-		if (!index)
-			return -1;
-		if (is_backend(*index, address, node))
-			return *index;
 	}
-	return SCAN_GOES_ON;
+	return forward(skb);
 }
 
 /* Returns the index of the backend with this address and node (0 is the local one) that serves the client in `scratch`,
@@ -394,10 +390,7 @@ __noinline int unknown_backend(struct __sk_buff *skb, __be32 address, __u32 node
 	__u32 index = 0;
 	if (maglev_lookup(frontend, maglev_hash(frontend, &scratch->tuple), &index) && is_backend(index, address, node))
 		return index;
-	int scanned = SCAN_GOES_ON;
-	for (__u32 i = 0; i < SCANNED && scanned == SCAN_GOES_ON; i++)
-		scanned = scan_slots(i * SCANNED, address, node);
-	return scanned < 0 ? -1 : scanned;
+	return find_backend(address, node);
 }
 
 /* Returns true if a task refuses a flow. A refused connection to a virtual address does not count: the client chose the
@@ -464,7 +457,10 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 	__u64 now = p->now;
 	if (p->tuple.proto == IPPROTO_UDP && is_idle(f, now))
 		return drop(DROP_IDLE);
-	if (refuses(p, f, backend)) {
+	__u32 dialled = backend->port ? 0 : ntohs(f->port);
+	if (f->state & TESTING) {
+		note_test(task, TEST_ANSWERED);
+	} else if (refuses(p, f, backend)) {
 		/* A closed port answers without options. Multipath TCP uses one to refuse a subflow of a connection that
 		 * another task has (RFC 8684, section 3.6). */
 		if (!p->has_options)
@@ -475,6 +471,8 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 			f->state |= REFUSED;
 			return drop(DROP_REFUSED);
 		}
+		if (f->state & COUNTED)
+			count_answer(index, !p->has_options, dialled);
 	} else if (!f->packets_out && p->what == SEGMENT) {
 		__u32 frontend = f->frontend;
 		__u64 *last = bpf_map_lookup_elem(&answers, &frontend);
@@ -482,6 +480,8 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 			*last = now;
 		backend->answered = now;
 		backend->ejected = 0;
+		if (f->state & COUNTED)
+			count_answer(index, p->tcp & TCP_RST, dialled);
 		/* If the entry was lost, the start of the flow is unknown. */
 		if (p->tcp & TCP_SYN && f != &scratch->flow)
 			count_accepted(now > f->created ? now - f->created : 0);

@@ -58,6 +58,12 @@ enum flow_kind {
 #define GATED 2048
 /* The task closed first. For a minute it refuses new connections with the same addresses and ports (TIME_WAIT). */
 #define TASK_WAITS 256
+/* FLOW_ENTRY: the flow is in `begun` of its backend's counters. */
+#define COUNTED 4096
+/* FLOW_ENTRY: the flow is in `unheard` there. */
+#define UNHEARD 8192
+/* FLOW_ENTRY: the flow is another agent's test of the port. It is in no counter, and ejects no backend. */
+#define TESTING 16384
 
 struct flow {
 	__u64 created;
@@ -159,6 +165,31 @@ struct backend {
 
 struct backend_counters {
 	__u64 flows, bytes_in, bytes_out, failures; /* bytes of payload, without headers */
+	/* The outcomes of flows (outcomes.h). A CPU may take back what another one has counted, so only the sums have a
+	 * meaning. */
+	__u64 begun, answered, refused, unheard;
+	__u64 refused_port; /* at a virtual address: the last port that the task refused, in host order */
+};
+
+/* The acknowledgement number of a SYN that tests a port: `ptpt` in ASCII. */
+#define PORT_TEST 1886679156
+
+/* A test of a task through a published port. */
+struct tested_key {
+	struct address ip; /* the dialled address */
+	__be32 task;
+	__be16 port, pad;
+};
+
+enum tested_step {
+	TEST_ARRIVED,
+	TEST_FORWARDED,
+	TEST_ANSWERED,
+};
+
+struct tested {
+	__u64 at;
+	__u32 step, pad;
 };
 
 /* A task of this node. */
@@ -325,6 +356,8 @@ SPARSE(BPF_MAP_TYPE_HASH, own_of, struct address, struct address, 256);
 MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u32, 4096);
 /* The nodes that have returned a probe (proof.h), by their label in host order. */
 SPARSE(BPF_MAP_TYPE_HASH, proven, __u32, __u32, 4096);
+/* The last step of each test of a port. The agent removes old entries. */
+SPARSE(BPF_MAP_TYPE_HASH, tested, struct tested_key, struct tested, 4096);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */
 struct pace {
 	__u64 slice;

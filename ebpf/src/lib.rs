@@ -74,6 +74,6 @@ pub(crate) static STAMPS: &[u8] =
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v14";
+pub(crate) const ABI: &str = "v15";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

@@ -16,7 +16,7 @@ use crate::{
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, ConnectTimesValue,
         Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace,
-        Ranged, SlotKey, Task, Tuple, Way,
+        Ranged, SlotKey, Task, Tested, TestedKey, Tuple, Way,
     },
     pins, syscall,
 };
@@ -61,6 +61,7 @@ maps! {
     gate_of: Hash<Address, Address>,
     own_of: Hash<Address, Address>,
     proven: Hash<u32, u32>,
+    tested: Hash<TestedKey, Tested>,
     pace: Array<MapData, Pace>,
     own: Hash<Address, u32>,
     floating: Hash<Address, Floating>,

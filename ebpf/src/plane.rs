@@ -9,6 +9,7 @@ mod lease;
 mod life;
 mod node_config;
 mod open;
+mod port_tests;
 mod proof;
 mod served;
 mod sweep;

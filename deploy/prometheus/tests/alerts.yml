@@ -40,7 +40,7 @@ tests:
       - {expr: 'ALERTS', eval_time: 50m, exp_samples: []}
       - {expr: 'count(up)', eval_time: 50m, exp_samples: [{labels: '{}', value: 1}]}
 
-  - name: trouble on n1 fires every alert, once each
+  - name: trouble on n1 fires every other alert, once each
     interval: 1m
     input_series:
       - {series: 'up{job="portolan", instance="n1"}', values: '0x60'}
@@ -99,3 +99,25 @@ tests:
           - {labels: '{alertname="PortolanAddressMoved"}', value: 1}
           - {labels: '{alertname="PortolanPingsLost"}', value: 1}
           - {labels: '{alertname="PortolanDnsErrors"}', value: 1}
+
+  - name: a problem that several nodes report is one alert, with its code
+    interval: 1m
+    input_series:
+      - {series: 'portolan_node_problems{job="portolan", instance="n1"}', values: '2x60'}
+      - {series: 'portolan_node_findings{job="portolan", instance="n1", code="port_not_served", severity="error"}', values: '2x60'}
+      - {series: 'portolan_node_findings{job="portolan", instance="n2", code="port_not_served", severity="error"}', values: '1x60'}
+      - {series: 'portolan_node_findings{job="portolan", instance="n2", code="odd", severity="warning"}', values: '1x60'}
+      # This one ends by itself.
+      - {series: 'portolan_node_findings{job="portolan", instance="n2", code="member_down", severity="error"}', values: '_x45 1 1 1 stale'}
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: PortolanError
+        exp_alerts:
+          - exp_labels: {severity: warning, job: portolan, code: port_not_served}
+            exp_annotations: {summary: "2 nodes report the error port_not_served; `portolan problems` shows the remedy"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="PortolanError"}', value: 1}
+          - {labels: '{alertname="PortolanWarning"}', value: 1}

@@ -39,6 +39,7 @@ impl World {
             state: TaskState::Healthy,
             weight: 1,
             docker: Vec::new(),
+            closed: Vec::new(),
         });
         let tasks: Vec<Task> = tasks.collect();
         let records = tasks.iter().cloned().map(Record::Task);

@@ -1,6 +1,6 @@
 //! The state of a flow, derived from its entry at the client's node.
 
-use crate::layout::{CLOSED, ESTABLISHED, Flow, REFUSED};
+use crate::layout::{CLOSED, ESTABLISHED, Flow, REFUSED, TESTING};
 
 /// A millisecond, in ns.
 pub(super) const MS: u64 = 1_000_000;
@@ -21,7 +21,7 @@ pub(super) enum Life {
 impl Life {
     /// Returns the state of a flow. `current` is true if its backend still exists. `now` is the programs' clock in ns.
     pub(super) fn of(flow: &Flow, current: bool, now: u64) -> Self {
-        if flow.state & (CLOSED | REFUSED) != 0 || has_lost_its_client(flow, now) {
+        if flow.state & (CLOSED | REFUSED | TESTING) != 0 || has_lost_its_client(flow, now) {
             Self::Over
         } else if !current {
             Self::Gone

@@ -106,6 +106,7 @@ fn add(to: &mut BackendStats, counted: &BackendStats) {
     to.bytes_in += counted.bytes_in;
     to.bytes_out += counted.bytes_out;
     to.connect_failures += counted.connect_failures;
+    to.outcomes += counted.outcomes;
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use aya::maps::PerCpuValues;
 use portolan_model::TaskId;
 use portolan_plane::{
-    BackendStats, ConnectTimes, FlowView, Frontend, FrontendStats, OpError, PlaneKind, PlaneStats,
+    BackendStats, ConnectTimes, FlowView, Frontend, FrontendStats, OpError, Outcomes, PlaneKind,
+    PlaneStats,
 };
 
 use super::{EbpfPlane, life::Life, sweep::now, totals::FrontendTotals};
@@ -67,6 +68,15 @@ impl EbpfPlane {
             stats.bytes_in += cpu.bytes_in;
             stats.bytes_out += cpu.bytes_out;
             stats.connect_failures += cpu.failures;
+            let [begun, answered, refused] =
+                [cpu.begun, cpu.answered, cpu.refused].map(u64::cast_signed);
+            stats.outcomes += Outcomes {
+                begun,
+                unanswered: begun - answered - refused,
+                refused,
+                unheard: cpu.unheard.cast_signed(),
+                refused_port: if refused > 0 { cpu.refused_port as u16 } else { 0 },
+            };
         }
         stats
     }

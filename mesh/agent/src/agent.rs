@@ -40,13 +40,16 @@ use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
 use monitor::{
     dns_clients,
     history::{self, History},
+    listening,
+    outcomes::Clients,
+    ports::PortTests,
     probes,
     reach::{self, ReachHandle},
     silence::Silence,
 };
 use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
-use serve::{admin, http, questions};
+use serve::{admin, http, port_test, questions};
 use shared::Shared;
 use sources::{docker, gossip::GossipThread, join, machine, used_ranges};
 pub(crate) use start::check_start;
@@ -170,11 +173,14 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let (greetings, greeted) = mpsc::channel(64);
     let (docker_vips_sender, docker_vips) = watch::channel(docker_vips::VipsStatus::default());
     let (silence_sender, silence) = watch::channel(Silence::default());
+    let (closed_sender, closed) = watch::channel(listening::Closed::new());
+    let (clients_sender, clients) = watch::channel(Clients::default());
     let wires = Wires {
         commands: command_inbox,
         snapshots: snapshot_sender,
         docker: docker.clone(),
         silence: silence.clone(),
+        closed,
         address_parts: floating.parts.clone(),
         reasons: reason_sender,
         beat: beat_sender,
@@ -213,6 +219,8 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         disk: disk.clone(),
         refused_reload: watch::Sender::default(),
         history,
+        clients,
+        port_tests: PortTests::default(),
         tracing: Arc::default(),
     };
     if let Some(notice) = state_notice {
@@ -293,9 +301,16 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         };
         probes::follow(sources, silence_sender, ends.clone())
     });
+    if config.port_tests {
+        parts.add(
+            "the test of tasks' ports",
+            listening::follow(snapshots.clone(), closed_sender, ends.clone()),
+        );
+        parts.add("the test of published ports", port_test::follow(shared.clone(), ends.clone()));
+    }
     parts.add(
         "the flow history",
-        history::follow(plane.clone(), snapshots, history_sender, ends.clone()),
+        history::follow(plane.clone(), snapshots, (history_sender, clients_sender), ends.clone()),
     );
     parts.add("the planes", planes::follow_overlay(plane.clone(), overlay.clone(), ends.clone()));
     parts.add("systemd", systemd::notify(shared.clone(), beat, ends.clone()));

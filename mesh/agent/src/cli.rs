@@ -18,6 +18,8 @@ mod machine;
 mod node;
 mod options;
 mod output;
+mod ports;
+mod problems;
 #[cfg(test)]
 mod reference;
 mod requests;

@@ -63,6 +63,13 @@ pub enum ClientError {
 
 fn unreachable_because(error: &io::Error) -> String {
     match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused if crate::advice::is_on_swarm() => {
+            let fact = if error.kind() == io::ErrorKind::NotFound { "the socket does not exist" } else { "nothing listens on the socket" };
+            format!(
+                "{fact}; on a manager of this Swarm, `docker service ps --no-trunc {}` shows why no agent runs here, and `portolan swarm install` deploys the agents",
+                crate::advice::SERVICE
+            )
+        }
         io::ErrorKind::NotFound => "the socket does not exist; start an agent with `portolan agent \
                                     --new-cluster` or `--join-token TOKEN`, or name its socket with --socket"
             .to_owned(),

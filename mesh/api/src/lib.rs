@@ -20,7 +20,9 @@
 //! | GET, POST `/v1/encryption` | [`SwitchEncryption`] | [`EncryptionReport`], when all nodes have switched |
 //! | GET `/v1/addresses` | | a list of [`AddressRow`] |
 //! | POST `/v1/addresses`, DELETE `/v1/addresses/{address}` | [`AddAddress`] | [`AddressRow`] |
+//! | GET `/v1/problems` | | [`ClusterProblems`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
+//! | GET `/v1/verify/ports` | | a list of [`NodePorts`] |
 //! | GET `/v1/netcheck` | | a list of [`PeerRow`] |
 //! | GET `/v1/join` | | [`Joining`] |
 //! | GET `/v1/identity` | | [`IdentityList`] |
@@ -37,6 +39,8 @@ mod addresses;
 mod diagnosis;
 mod encryption;
 mod identity;
+mod ports;
+mod problem;
 mod trace;
 
 use std::{
@@ -57,6 +61,8 @@ pub use identity::{
     IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
     SwitchToIdentities,
 };
+pub use ports::{FailedStep, NodePorts, TestedPort};
+pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,
     TraceVerdict, TracedFrontend,
@@ -90,10 +96,13 @@ pub struct Status {
     pub uptime_s: u64,
     /// The conditions that the node still waits for before it is ready.
     pub waiting_for: Vec<String>,
-    /// The services whose clients another node would serve, but not this one. The node is ready if this and
-    /// `waiting_for` are empty.
+    /// The services whose clients another node would serve, but not this one.
     #[serde(default)]
     pub served_elsewhere: Vec<String>,
+    /// All reasons why the node is not ready, as `/readyz` lists them. An agent of 0.2 sends none; it is ready if
+    /// `waiting_for` and `served_elsewhere` are empty.
+    #[serde(default)]
+    pub not_ready: Option<Vec<String>>,
     /// The number of members in each state: `alive`, `suspect`, `down`, `left`.
     pub members: Vec<(String, usize)>,
     /// The encryption of gossip, with the key in use.
@@ -119,8 +128,11 @@ pub struct Status {
     pub ports: Vec<PortRow>,
     /// The numbers of objects in the cluster.
     pub counts: Counts,
-    /// All problems of this node and of the cluster's objects.
+    /// The errors among `findings`, each as a line.
     pub problems: Vec<String>,
+    /// All errors and warnings of this node and of the cluster's objects. An agent of 0.2 sends none.
+    #[serde(default)]
+    pub findings: Vec<Problem>,
 }
 
 /// The Docker engine of a node.

@@ -125,6 +125,8 @@ keys! {
         "Number of established flows that the fast path can keep [default: 262144]";
     DirectServerReturn: "direct_server_return", Switch, "BOOL",
         "Let tasks' replies leave directly to the client, not through the node that it reached [default: false]";
+    PortTests: "port_tests", Switch, "BOOL",
+        "Test the published TCP ports and their tasks in the background, with SYNs that open no connection [default: true]";
     DnsUpstream: "dns_upstream", List, "IP[:PORT],...",
         "DNS servers for names outside Portolan [default: those in /etc/resolv.conf]";
     DnsPort: "dns_port", Number, "PORT",

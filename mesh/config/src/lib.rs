@@ -99,6 +99,8 @@ pub struct Config {
     /// True if the fast path sends tasks' replies directly to clients outside. The network must
     /// deliver packets that have another node's address as their source.
     pub direct_server_return: bool,
+    /// True if the agent tests its published ports and its tasks without being asked.
+    pub port_tests: bool,
     /// DNS servers for names outside Portolan. Empty: those in `/etc/resolv.conf`, which is read
     /// again when it changes.
     pub dns_upstream: Vec<SocketAddr>,

@@ -136,6 +136,7 @@ impl Reader {
             bpf_dir: self.one(ConfigKey::BpfDir, DEFAULT_BPF_DIR.into(), value::absolute),
             fast_path_flows: self.one(ConfigKey::FastPathFlows, DEFAULT_FLOWS, value::flows),
             direct_server_return: self.one(ConfigKey::DirectServerReturn, false, value::switch),
+            port_tests: self.one(ConfigKey::PortTests, true, value::switch),
             dns_upstream: self.many(ConfigKey::DnsUpstream, value::resolver),
             dns_port: self.one(ConfigKey::DnsPort, 53, value::port),
             dns_address,

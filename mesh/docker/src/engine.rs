@@ -5,6 +5,7 @@ mod control;
 mod event;
 mod http;
 mod nodes;
+mod task_errors;
 
 use std::{
     io,
@@ -19,6 +20,7 @@ use crate::observed::{Engine, read};
 pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
+pub use task_errors::task_errors;
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.
 const API: (u32, u32) = (1, 41);

@@ -19,7 +19,7 @@ pub mod observed;
 mod translate;
 mod watch;
 
-pub use engine::{Control, EngineError, ListedNode, NodeLookup, swarm_address};
+pub use engine::{Control, EngineError, ListedNode, NodeLookup, swarm_address, task_errors};
 pub use images::KnownImages;
 pub use observed::Observed;
 pub use translate::{

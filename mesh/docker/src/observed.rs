@@ -140,6 +140,27 @@ pub struct SwarmTask {
     pub image: String,
 }
 
+impl SwarmTask {
+    /// The maximum length of an error for users, in characters.
+    const MAX_ERROR: usize = 200;
+
+    /// Returns the error of the latest task that has ended or cannot start. The Swarm also keeps older tasks, whose
+    /// errors may be long mended.
+    pub(crate) fn last_error<'a>(tasks: impl IntoIterator<Item = &'a Self>) -> Option<String> {
+        let is_stuck = |task: &Self| task.error.is_some() && task.desired != Progress::After;
+        let decided =
+            tasks.into_iter().filter(|task| task.state == Progress::After || is_stuck(task));
+        let error = decided.max_by_key(|task| task.created_ms)?.error.as_ref()?;
+        Some(
+            error
+                .chars()
+                .map(|c| if c.is_control() { ' ' } else { c })
+                .take(Self::MAX_ERROR)
+                .collect(),
+        )
+    }
+}
+
 /// The progress of a Swarm task. It only moves forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Progress {

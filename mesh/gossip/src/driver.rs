@@ -2,6 +2,7 @@
 
 mod alarm;
 mod command;
+mod failures;
 mod identities;
 mod limiter;
 mod paths;
@@ -32,6 +33,7 @@ use crate::{
     config::Config,
     core::{Core, Input, Output, Settings, StreamId},
     encryption::{DatagramCipher, DatagramError, Secrets},
+    failure::Failures,
     identity::Identity,
     question::Question,
     stats::Stats,
@@ -116,6 +118,7 @@ pub struct Driver {
     /// The time of the last datagram of each node.
     heard: BTreeMap<NodeId, Instant>,
     max_heard: usize,
+    failures: watch::Sender<Failures>,
 }
 
 /// The number of datagrams that are read in a row before other events get their turn.
@@ -160,7 +163,9 @@ impl Driver {
         let (view, views) = watch::channel(Arc::new(first));
         let (command_sender, commands) = mpsc::channel(MAX_COMMANDS);
         let (record_sender, records) = watch::channel(None);
+        let failures = watch::Sender::default();
         let shared = Shared {
+            failures: failures.subscribe(),
             commands: command_sender,
             key_changes: Arc::default(),
             records: record_sender,
@@ -192,6 +197,7 @@ impl Driver {
             leaving: Vec::new(),
             heard: BTreeMap::new(),
             max_heard: config.limits.members,
+            failures,
         };
         Ok((shared, driver))
     }
@@ -315,6 +321,7 @@ impl Driver {
                 match self.cipher.open(packet) {
                     Ok((sender, bytes)) => {
                         self.note_heard(sender);
+                        self.forget_refusal(from);
                         self.note_path(sender, &bytes, from);
                         left |= self.step(Input::Datagram { sender, bytes })?;
                     }
@@ -385,9 +392,14 @@ impl Driver {
 
     /// Logs why packets from a source are ignored, once for each source and kind of reason.
     fn warn_once(&mut self, from: SocketAddr, kind: &'static str, why: impl FnOnce() -> String) {
-        if self.warned.len() < MAX_WARNED && self.warned.insert((from.ip(), kind)) {
+        if self.is_news(from, kind) {
             tracing::warn!(peer = %from, "ignoring this peer: {}", why());
         }
+    }
+
+    /// Returns true the first time that a source is ignored for a kind of reason.
+    fn is_news(&mut self, from: SocketAddr, kind: &'static str) -> bool {
+        self.warned.len() < MAX_WARNED && self.warned.insert((from.ip(), kind))
     }
 
     fn accept(&mut self, accepted: io::Result<(tokio::net::TcpStream, SocketAddr)>) {
@@ -408,13 +420,21 @@ impl Driver {
 
     fn stream_event(&mut self, event: Event) -> Result<bool, DriverError> {
         match event {
-            Event::Message { stream, bytes } => self.step(Input::Message { stream, bytes }),
+            Event::Message { stream, peer, bytes } => {
+                if matches!(stream, StreamId::Out(_)) {
+                    self.forget_failure(peer);
+                }
+                self.step(Input::Message { stream, bytes })
+            }
             Event::Moved { received, sent } => {
                 self.traffic.tcp_bytes_in += received;
                 self.traffic.tcp_bytes_out += sent;
                 Ok(false)
             }
             Event::Failed { stream, peer, error } => {
+                if matches!(stream, StreamId::Out(_)) {
+                    self.note_failure(peer, &error);
+                }
                 self.stream_failed(stream, peer, &error);
                 self.step(Input::Closed { stream })
             }
@@ -433,8 +453,16 @@ impl Driver {
                 drops.not_admitted += 1;
                 "admission"
             }
-            StreamError::Refused | StreamError::NeedsIdentity => "our admission",
-            StreamError::NoIdentity | StreamError::NotIssuer => "identity",
+            // These precede the admission of each new node of a Swarm. If they last, the program reports a problem.
+            StreamError::SharedKey | StreamError::NeedsIdentity | StreamError::NoIdentity => {
+                drops.not_admitted += u64::from(matches!(error, StreamError::SharedKey));
+                if self.is_news(peer, "no admission yet") {
+                    tracing::info!(%peer, "ignoring this peer for now: {error}");
+                }
+                return;
+            }
+            StreamError::Refused => "our admission",
+            StreamError::NotIssuer => "identity",
             StreamError::Busy => {
                 drops.rate_limited += 1;
                 "handshakes"
@@ -451,7 +479,10 @@ impl Driver {
                 drops.malformed += 1;
                 "length"
             }
-            StreamError::Io(_) | StreamError::Timeout | StreamError::Closed => {
+            StreamError::Io(_)
+            | StreamError::Timeout
+            | StreamError::Stalled
+            | StreamError::Closed => {
                 tracing::debug!(?stream, %peer, %error, "stream failed");
                 return;
             }

@@ -131,6 +131,11 @@ impl Gossip {
         self.shared.view.clone()
     }
 
+    /// Returns the addresses at which the last stream of gossip has failed.
+    pub fn failures(&self) -> crate::Failures {
+        self.shared.failures.borrow().clone()
+    }
+
     /// Adds seeds. The node retries them until they are members.
     pub fn join(&self, addrs: Vec<SocketAddr>) {
         // If the driver has ended, there is nothing to join.

@@ -14,11 +14,14 @@ pub enum Capability {
     Probes = 1,
     /// The node knows [`crate::Service::proxy_every_datagram`].
     HeaderInEveryDatagram = 2,
+    /// The agent tests its published ports on request, and sends the SYNs for the tests of other nodes.
+    PortTests = 3,
 }
 
 impl Capability {
     /// The capabilities of this version.
-    const OWN: &[Self] = &[Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram];
+    const OWN: &[Self] =
+        &[Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram, Self::PortTests];
     /// The capabilities of 0.2, which lists none.
     const OF_0_2: [Self; 3] = [Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram];
 

@@ -10,6 +10,7 @@ mod catalog;
 mod causes;
 mod cbor;
 pub mod claims;
+mod closed_ports;
 mod encryption;
 mod floating;
 mod id;
@@ -27,6 +28,7 @@ mod standing;
 pub use capability::Capability;
 pub use catalog::Catalog;
 pub use causes::with_causes;
+pub use closed_ports::ClosedPorts;
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use floating::{
     AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,

@@ -12,7 +12,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Encryption, Floating, NetworkName, Placement, Protocol, Service, ServiceId, TaskId, cbor,
+    ClosedPorts, Encryption, Floating, NetworkName, Placement, Protocol, Service, ServiceId,
+    TaskId, cbor,
 };
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
@@ -338,6 +339,11 @@ pub struct Task {
     #[n(6)]
     #[cbor(default)]
     pub docker: Vec<DockerAddress>,
+    /// The published TCP ports at which the task does not listen. Agents of 0.2 neither publish nor heed them.
+    #[n(7)]
+    #[cbor(default)]
+    #[serde(default)]
+    pub closed: Vec<ClosedPorts>,
 }
 
 impl Task {

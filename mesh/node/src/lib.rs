@@ -32,8 +32,8 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    Capability, Catalog, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState, Protocol, Record,
-    Snapshot, Task, TaskId, TaskState,
+    Capability, Catalog, ClosedPorts, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState,
+    Protocol, Record, Snapshot, Task, TaskId, TaskState,
 };
 
 pub use declare::{DeclareError, PortLimit};
@@ -85,6 +85,8 @@ pub struct Node {
     max_records: u32,
     /// The first published ports at which clients cannot connect to this node.
     unserved: Vec<(Protocol, u16)>,
+    /// The published ports at which tasks do not listen.
+    closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     own_end: encryption::OwnEnd,
     zone: Option<String>,
     /// The time of the first gossip exchange, in Unix milliseconds.
@@ -128,6 +130,7 @@ impl Node {
             port_limit: None,
             max_records: u32::MAX,
             unserved: Vec::new(),
+            closed: BTreeMap::new(),
             own_end: encryption::OwnEnd::default(),
             zone: None,
             synced_ms: None,
@@ -225,6 +228,11 @@ impl Node {
     pub fn set_health(&mut self, task: &TaskId, healthy: bool) -> bool {
         let task = self.state.tasks.get_mut(task);
         task.is_some_and(|task| task.healthy.replace(healthy) != Some(healthy))
+    }
+
+    /// Stores the published ports at which tasks do not listen.
+    pub fn set_closed(&mut self, closed: BTreeMap<TaskId, Vec<ClosedPorts>>) {
+        self.closed = closed;
     }
 
     /// Updates everything according to the latest input.
@@ -371,7 +379,7 @@ impl Node {
     }
 
     fn task_record(&self, task: &LocalTask) -> Task {
-        Task {
+        let mut record = Task {
             id: task.id.clone(),
             service: task.service.clone(),
             slot: task.slot,
@@ -379,7 +387,13 @@ impl Node {
             state: self.task_state(task),
             weight: task.weight,
             docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
+            closed: self.closed.get(&task.id).cloned().unwrap_or_default(),
+        };
+        // A task with many networks may have no room for them, and must still be published.
+        if !record.closed.is_empty() && Record::Task(record.clone()).encode().is_err() {
+            record.closed.clear();
         }
+        record
     }
 
     fn task_state(&self, task: &LocalTask) -> TaskState {

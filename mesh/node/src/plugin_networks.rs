@@ -200,6 +200,7 @@ impl Node {
                 state: TaskState::Healthy,
                 weight: 0,
                 docker: Vec::new(),
+                closed: Vec::new(),
             })
         });
         joined.collect()

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
+    ops::AddAssign,
     time::Duration,
 };
 
@@ -93,6 +94,50 @@ pub struct BackendStats {
     pub connect_failures: u64,
     /// True if new flows avoid the backend now, because it did not answer lately.
     pub quarantined: bool,
+    /// The fate of the flows whose last attempt went to this backend.
+    pub outcomes: Outcomes,
+}
+
+/// The fate of new flows. A flow that another backend has served is no failure. Counts may fall, because a flow is
+/// unanswered until its answer comes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub struct Outcomes {
+    /// All flows. The fast path leaves out those of a flood.
+    pub begun: i64,
+    /// Flows without an answer of the task. For UDP that is no failure.
+    pub unanswered: i64,
+    /// Flows that the task has refused. At a virtual address, the first refusal at each port is left out.
+    pub refused: i64,
+    /// Connections whose client has repeated its SYN after the task's answer, and has not gone on.
+    pub unheard: i64,
+    /// The last port of a virtual address at which the task has refused a flow, or 0.
+    pub refused_port: u16,
+}
+
+impl AddAssign for Outcomes {
+    fn add_assign(&mut self, other: Self) {
+        self.begun += other.begun;
+        self.unanswered += other.unanswered;
+        self.refused += other.refused;
+        self.unheard += other.unheard;
+        if other.refused_port != 0 {
+            self.refused_port = other.refused_port;
+        }
+    }
+}
+
+impl Outcomes {
+    /// Returns the difference from an earlier reading.
+    #[must_use]
+    pub const fn since(self, before: Self) -> Self {
+        Self {
+            begun: self.begun - before.begun,
+            unanswered: self.unanswered - before.unanswered,
+            refused: self.refused - before.refused,
+            unheard: self.unheard - before.unheard,
+            refused_port: self.refused_port,
+        }
+    }
 }
 
 /// The counters of a frontend.

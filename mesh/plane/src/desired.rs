@@ -153,11 +153,22 @@ fn backends<'a>(
 ) -> Vec<Backend> {
     let last_resort =
         Standing::of_last_resort(tasks.clone().filter(|task| task.endpoint(network).is_some()));
+    let is_closed =
+        |task: &TaskView| protocol == Protocol::Tcp && task.task.closed_at(port).is_some();
+    // The last tasks stay, so that the first client after their return is served.
+    let has_listener = tasks.clone().any(|task| {
+        let takes_flows = task.state == TaskState::Healthy && task.task.weight > 0;
+        takes_flows && task.endpoint(network).is_some() && !is_closed(task)
+    });
     let mut backends: Vec<Backend> = tasks
         .filter_map(|task| {
             let endpoint = task.endpoint(network)?;
             let stands_in = Some(task.standing) == last_resort && task.is_last_resort();
-            let state = if stands_in { TaskState::Healthy } else { task.state };
+            let state = match task.state {
+                _ if stands_in => TaskState::Healthy,
+                TaskState::Healthy if has_listener && is_closed(task) => TaskState::Unhealthy,
+                state => state,
+            };
             Some(Backend {
                 task: task.task.id.clone(),
                 name: snapshot.task_name(&task.task),

@@ -15,12 +15,13 @@ mod frontend;
 mod frontend_status;
 mod plan;
 mod planes;
+pub mod port_test;
 mod reconciler;
 mod remainder;
 
 pub use data_plane::{
-    BackendStats, ConnectTimes, DataPlane, Failure, FlowView, FrontendStats, OpError, PlaneKind,
-    PlaneStats, Unavailable,
+    BackendStats, ConnectTimes, DataPlane, Failure, FlowView, FrontendStats, OpError, Outcomes,
+    PlaneKind, PlaneStats, Unavailable,
 };
 pub use desired::frontends;
 pub use fake::{FakePlane, FaultyPlane};

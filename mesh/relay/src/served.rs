@@ -12,14 +12,18 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use portolan_model::{Balancing, TaskId};
+use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{
-    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, Remainder,
-    balancing::maglev,
+    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, Outcomes,
+    Remainder, balancing::maglev,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{balance::schedule, listener::Listener, quarantine::Quarantine};
+use crate::{
+    balance::schedule,
+    listener::Listener,
+    quarantine::{Fault, Quarantine},
+};
 
 /// The number of removed tasks whose counters are kept. The limit matters if a service restarts forever.
 const GONE_ROWS: usize = 256;
@@ -86,6 +90,8 @@ pub(crate) struct BackendCounters {
     pub(crate) bytes_in: AtomicU64,
     pub(crate) bytes_out: AtomicU64,
     pub(crate) connect_failures: AtomicU64,
+    /// The flows that have failed for good. Those that had begun are in `flows` too.
+    failed: Mutex<Outcomes>,
 }
 
 /// A current backend of a frontend.
@@ -308,10 +314,29 @@ impl fmt::Debug for Served {
     }
 }
 
+impl LiveBackend {
+    /// Counts a flow that has failed for good, with this backend as its last. As on the fast path, a refusal at a
+    /// virtual address counts only if it repeats the last one.
+    pub(crate) fn count_failed(&self, protocol: Protocol, fault: Option<Fault>, dialled: u16) {
+        let mut failed = lock(&self.counters.failed);
+        failed.begun += i64::from(protocol == Protocol::Tcp);
+        if fault == Some(Fault::Refused) {
+            let port = if self.spec.port == 0 { dialled } else { 0 };
+            let before = std::mem::replace(&mut failed.refused_port, port);
+            failed.refused += i64::from(before == port);
+        } else {
+            failed.unanswered += 1;
+        }
+    }
+}
+
 impl BackendCounters {
     fn read(&self) -> BackendStats {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let mut outcomes = *lock(&self.failed);
+        outcomes.begun += get(&self.flows).cast_signed();
         BackendStats {
+            outcomes,
             flows: get(&self.flows),
             active: get(&self.active),
             bytes_in: get(&self.bytes_in),

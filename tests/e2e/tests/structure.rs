@@ -78,12 +78,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
 /// The other modules of the agent's crate that each module may import.
 const AGENT: &[(&str, &[&str])] = &[
     ("whoami", &[]),
-    ("client", &[]),
+    ("advice", &[]),
+    ("client", &["advice"]),
     ("terminal", &[]),
-    ("log", &["terminal"]),
+    ("log", &["advice", "terminal"]),
     ("reload", &["log"]),
-    ("agent", &["log", "reload"]),
-    ("cli", &["agent", "client", "log", "reload", "terminal", "whoami"]),
+    ("agent", &["advice", "log", "reload"]),
+    ("cli", &["advice", "agent", "client", "log", "reload", "terminal", "whoami"]),
 ];
 
 /// The other parts of the daemon that each part may import.

@@ -15,6 +15,7 @@ mod switch;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use portolan_api::Code;
 use portolan_config::{ClusterSettings, Config};
 use portolan_docker::EngineView;
 use portolan_gossip::{Call, Credentials, Gossip, Trust};
@@ -43,8 +44,8 @@ pub(crate) struct Identities {
     saved: watch::Sender<Option<(Digest, Stage)>>,
     /// The number of this node's call to move to identities, while it lasts.
     attempt: watch::Sender<Option<u64>>,
-    /// The lasting problems, by subject.
-    troubles: watch::Sender<BTreeMap<&'static str, String>>,
+    /// The lasting problems, each with its text.
+    troubles: watch::Sender<BTreeMap<Code, String>>,
 }
 
 impl Identities {
@@ -101,7 +102,7 @@ impl Identities {
                 error.describe()
             )
         };
-        self.set_trouble("disk", saved.as_ref().err().map(problem));
+        self.set_trouble(Code::IdentityNotSaved, saved.as_ref().err().map(problem));
         saved.is_ok()
     }
 
@@ -181,14 +182,14 @@ impl Identities {
     }
 
     /// Sets or clears a problem for `portolan status`, and logs a new one.
-    fn set_trouble(&self, subject: &'static str, trouble: Option<String>) {
+    fn set_trouble(&self, code: Code, trouble: Option<String>) {
         self.troubles.send_modify(|troubles| match trouble {
-            Some(trouble) if troubles.get(subject) != Some(&trouble) => {
+            Some(trouble) if troubles.get(&code) != Some(&trouble) => {
                 tracing::warn!("{trouble}");
-                troubles.insert(subject, trouble);
+                troubles.insert(code, trouble);
             }
             Some(_) => {}
-            None => drop(troubles.remove(subject)),
+            None => drop(troubles.remove(&code)),
         });
     }
 }

@@ -12,7 +12,7 @@ pub(super) mod state_dir;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use portolan_api::{Apply, TaskLocator};
+use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     kernel::{floating::Parts, overlay::OverlayHandle, planes::PlaneHandle},
-    monitor::silence::Silence,
+    monitor::{listening::Closed, silence::Silence},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
 use attachments::Attachments;
@@ -51,7 +51,7 @@ pub(super) struct Reasons {
     /// The problems of services as Docker declares them.
     pub services: BTreeMap<ServiceId, Vec<String>>,
     /// All other problems.
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
 }
 
 /// The ends of the runner's channels.
@@ -60,6 +60,7 @@ pub(super) struct Wires {
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
     pub silence: watch::Receiver<Silence>,
+    pub closed: watch::Receiver<Closed>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
@@ -174,6 +175,9 @@ impl Runner {
                     if !self.take_silence() {
                         continue;
                     }
+                }
+                Ok(()) = self.wires.closed.changed() => {
+                    self.node.set_closed(self.wires.closed.borrow_and_update().clone());
                 }
                 Ok(()) = self.wires.address_parts.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {
@@ -389,14 +393,22 @@ impl Runner {
             AttachState::Attached => None,
         });
         let stacks = self.pending_stacks.iter().flat_map(|stack| &stack.problems);
-        let states = [self.disk().problem(), self.node.lacks_room(), self.node.recovery_notice()];
-        let own = self.notices.iter().chain(states.iter().flatten()).chain(&self.publish_problems);
+        let states = [
+            (Code::StateNotSaved, self.disk().problem()),
+            (Code::TooManyRecords, self.node.lacks_room()),
+            (Code::StateLost, self.node.recovery_notice()),
+        ];
+        let own = (self.notices.iter().map(|line| (Code::StateRestored, line)))
+            .chain(states.iter().filter_map(|(code, line)| Some((*code, line.as_ref()?))))
+            .chain(self.publish_problems.iter().map(|line| (Code::RecordsNotPublished, line)))
+            .chain(stacks.map(|line| (Code::StackNotApplied, line)))
+            .map(|(code, line)| Problem::of_line(code, line));
         let mut services: BTreeMap<ServiceId, Vec<String>> = BTreeMap::new();
         let mut engine = Vec::new();
         for finding in self.node.docker_findings() {
             match finding.service {
                 Some(id) => services.entry(id).or_default().push(finding.text),
-                None => engine.push(finding.text),
+                None => engine.push(Problem::of_line(Code::DockerObjectInvalid, &finding.text)),
             }
         }
         let tasks = self.node.state().tasks.keys();
@@ -405,7 +417,7 @@ impl Runner {
             tasks: lacking.chain(self.attachments.incomplete.clone()).chain(pending).collect(),
             containers: containers.collect(),
             services,
-            problems: own.chain(stacks).chain(&engine).cloned().collect(),
+            problems: own.chain(engine).collect(),
         };
         self.wires.reasons.send_if_modified(|present| {
             let changed = *present != reasons;

@@ -6,6 +6,7 @@ pub(super) mod http;
 mod metrics;
 mod path_test;
 mod plugin_protocol;
+pub(super) mod port_test;
 pub(super) mod questions;
 pub(super) mod readiness;
 mod record_diff;

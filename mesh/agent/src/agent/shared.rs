@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_api::TraceClient;
+use portolan_api::{Code, Problem, TraceClient};
 use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_docker::EngineView;
@@ -22,7 +22,13 @@ use super::{
         overlay::{OverlayHandle, OverlayStatus},
         planes::{PlaneHandle, PlanesStatus},
     },
-    monitor::{history::History, reach::ReachHandle, silence::Silence},
+    monitor::{
+        history::History,
+        outcomes::Clients,
+        ports::{BrokenPorts, PortTests},
+        reach::ReachHandle,
+        silence::Silence,
+    },
     runner::{Command, Disk, Reasons},
 };
 
@@ -60,6 +66,9 @@ pub(super) struct Shared {
     pub docker_vips: watch::Receiver<docker_vips::VipsStatus>,
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
+    /// The frontends whose clients fail, and those that serve some.
+    pub clients: watch::Receiver<Clients>,
+    pub port_tests: PortTests,
     /// The client of the trace that runs on this node. There can be only one at a time, because the
     /// programs have one filter.
     pub tracing: Arc<Mutex<Option<TraceClient>>>,
@@ -88,6 +97,16 @@ impl Shared {
         self.silence.borrow().clone()
     }
 
+    /// Returns the frontends whose clients fail, and those that serve some.
+    pub(super) fn failing_clients(&self) -> Clients {
+        self.clients.borrow().clone()
+    }
+
+    /// Returns the published ports whose tests keep failing.
+    pub(super) fn broken_ports(&self) -> BrokenPorts {
+        self.port_tests.broken.borrow().clone()
+    }
+
     /// Returns the observations of the Docker engine.
     pub(super) fn docker_seen(&self) -> Option<EngineView> {
         self.docker.as_ref().map(|seen| seen.borrow().clone())
@@ -106,7 +125,8 @@ impl Shared {
     /// Returns the reasons why something does not work as it should.
     pub(super) fn reasons(&self) -> Reasons {
         let mut reasons = self.reasons.borrow().clone();
-        reasons.problems.extend(self.refused_reload.borrow().clone());
+        let refusal = self.refused_reload.borrow().clone();
+        reasons.problems.extend(refusal.map(|line| Problem::of_node(Code::ReloadRefused, line)));
         reasons
     }
 

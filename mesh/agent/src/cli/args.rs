@@ -62,6 +62,12 @@ pub(crate) enum Command {
     /// Show the state of this node
     #[command(after_help = "Example: portolan status --format json | jq .problems")]
     Status(Listing),
+    /// Show the problems of all nodes, each once; exit 1 if one is an error
+    #[command(
+        after_help = "Names the members that do not answer. docs/troubleshooting.md explains the codes.\n\n\
+                      Example: portolan problems --format json | jq -r '.problems[].code'"
+    )]
+    Problems(Listing),
     /// List the nodes of the cluster
     #[command(after_help = "Example: portolan nodes")]
     Nodes(Listing),
@@ -94,8 +100,8 @@ pub(crate) enum Command {
     )]
     Explain(ExplainArgs),
     /// Compare the services, the kernel and the records of the other nodes; exit 1 if they differ
-    #[command(after_help = "Example: portolan verify")]
-    Verify(Listing),
+    #[command(after_help = "Examples:\n  portolan verify\n  portolan verify --ports")]
+    Verify(VerifyArgs),
     /// Test the connections with each other node: gossip, overlay, packet size and delay
     #[command(
         after_help = "Names the port, the firewall rule or the MTU that causes a problem. Exits with 1 if packets get lost.\n\n\
@@ -181,6 +187,16 @@ pub(crate) struct FlowsArgs {
     /// List only flows of this service, by name or id
     #[arg(long, value_name = "SERVICE")]
     pub(crate) service: Option<portolan_model::ServiceId>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// Instead, try each published TCP port as a client would: on every node and floating address, down to each task.
+    /// No application sees a connection. Exit 1 if a step fails
+    #[arg(long)]
+    pub(crate) ports: bool,
+    #[command(flatten)]
+    pub(crate) listing: Listing,
 }
 
 #[derive(Debug, Args)]

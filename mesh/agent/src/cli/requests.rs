@@ -1,17 +1,18 @@
 //! The commands that send a request to the agent and show the answer.
 
-use std::{fmt::Write as _, path::Path};
+use std::{fmt::Write as _, path::Path, time::Duration};
 
 use portolan_api::{
-    AddTask, Applied, Apply, Attach, Check, Explanation, GossipKey, Keys, Move, NetworkRow,
-    NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator, TaskRow,
+    AddTask, Applied, Apply, Attach, Check, ClusterProblems, Explanation, GossipKey, Keys, Move,
+    NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator,
+    TaskRow,
 };
 
 use super::{
     addresses,
     args::{
         ApplyArgs, Command, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs, NetworkCommand,
-        NodeCommand, TaskCommand,
+        NodeCommand, TaskCommand, VerifyArgs,
     },
     check::read_stack,
     connection::{client, runtime},
@@ -20,10 +21,13 @@ use super::{
     identity, join, keys, lists,
     options::Listing,
     output::{complain, show},
-    status, support,
+    ports, problems, status, support,
     table::Paint,
 };
 use crate::client::Client;
+
+/// The time for the test of all ports. Thousands of tasks that do not answer take minutes.
+const PORTS_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Runs a command that asks the agent.
 pub(crate) fn run(socket: Option<String>, command: Command) -> Result<(), Failure> {
@@ -36,6 +40,11 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         Command::Status(Listing { format }) => {
             let answer: Status = client.get("/v1/status").await?;
             show(format, &answer, |s| status::screen(s, Paint::for_stdout()))
+        }
+        Command::Problems(Listing { format }) => {
+            let all: ClusterProblems = client.get("/v1/problems").await?;
+            show(format, &all, |all| problems::screen(all, Paint::for_stdout()))?;
+            problems::without_errors(&all)
         }
         Command::Nodes(Listing { format }) => {
             let rows: Vec<NodeRow> = client.get("/v1/nodes").await?;
@@ -77,7 +86,13 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             })?;
             diagnosis::found(&args.what, &answer)
         }
-        Command::Verify(Listing { format }) => {
+        Command::Verify(VerifyArgs { ports: true, listing: Listing { format } }) => {
+            let client = client.clone().with_timeout(PORTS_TIMEOUT);
+            let nodes: Vec<NodePorts> = client.get("/v1/verify/ports").await?;
+            show(format, &nodes, |nodes| ports::table(nodes))?;
+            ports::all_work(&nodes)
+        }
+        Command::Verify(VerifyArgs { listing: Listing { format }, .. }) => {
             let checks: Vec<Check> = client.get("/v1/verify").await?;
             show(format, &checks, |checks| diagnosis::checks(checks))?;
             diagnosis::agree(&checks)

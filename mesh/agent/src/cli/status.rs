@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use portolan_api::{DockerRow, PortRow, Status};
+use portolan_api::{DockerRow, PortRow, Problem, Status};
 
 use super::{
     encryption,
@@ -35,18 +35,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
             status.version
         ),
     );
-    line(
-        "Ready",
-        if status.waiting_for.is_empty() {
-            match status.served_elsewhere.as_slice() {
-                [] => paint.good("yes"),
-                [only] => paint.bad(&format!("no, {only}")),
-                [first, more @ ..] => paint.bad(&format!("no, {first} (and {} more)", more.len())),
-            }
-        } else {
-            paint.bad(&format!("no, waiting for {}", status.waiting_for.join(", ")))
-        },
-    );
+    line("Ready", ready(status, paint));
     let members: Vec<_> = status
         .members
         .iter()
@@ -96,7 +85,23 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     ports(&mut text, &status.ports, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
     problems(&mut text, &status.problems, paint);
+    warnings(&mut text, &status.findings, paint);
     text
+}
+
+fn ready(status: &Status, paint: Paint) -> String {
+    let reasons = status.not_ready.clone().unwrap_or_else(|| {
+        let waits = status.waiting_for.iter().map(|what| format!("waiting for {what}"));
+        waits.chain(status.served_elsewhere.iter().cloned()).collect()
+    });
+    match reasons.as_slice() {
+        [] => paint.good("yes"),
+        [first, ..] if first.starts_with("waiting for ") => {
+            paint.bad(&format!("no, waiting for {}", status.waiting_for.join(", ")))
+        }
+        [only] => paint.bad(&format!("no, {only}")),
+        [first, more @ ..] => paint.bad(&format!("no, {first} (and {} more)", more.len())),
+    }
 }
 
 fn docker(docker: &DockerRow, paint: Paint) -> String {
@@ -180,6 +185,19 @@ pub(crate) fn problems(text: &mut String, problems: &[String], paint: Paint) {
         return;
     }
     let _ = writeln!(text, "\n{}", paint.bad(&count(problems.len(), "problem")));
+    list(text, problems);
+}
+
+fn warnings(text: &mut String, findings: &[Problem], paint: Paint) {
+    let warnings = findings.iter().filter(|problem| !problem.is_error());
+    let warnings: Vec<String> = warnings.map(ToString::to_string).collect();
+    if !warnings.is_empty() {
+        let _ = writeln!(text, "\n{}", paint.title(&count(warnings.len(), "warning")));
+        list(text, &warnings);
+    }
+}
+
+fn list(text: &mut String, problems: &[String]) {
     for problem in problems.iter().take(SHOWN) {
         let _ = writeln!(text, "  {problem}");
     }
@@ -197,7 +215,7 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use portolan_api::{Counts, PlaneRow};
+    use portolan_api::{Code, Counts, PlaneRow, Severity};
 
     #[test]
     fn the_screen_shows_what_is_wrong_first() {
@@ -223,6 +241,7 @@ mod tests {
             uptime_s: 5,
             waiting_for: vec![],
             served_elsewhere: vec![],
+            not_ready: Some(vec![]),
             members: vec![("alive".into(), 2), ("suspect".into(), 1), ("down".into(), 0)],
             encryption: "key 0a1b2c3d".into(),
             overlay_encryption: "on".into(),
@@ -242,6 +261,13 @@ mod tests {
             ports,
             counts: Counts { nodes: 3, networks: 1, services: 1, tasks: 2 },
             problems: vec!["port 80/tcp is held".into()],
+            findings: vec![
+                Problem::of_node(Code::PortNotServed, "port 80/tcp is held"),
+                Problem {
+                    severity: Severity::Warning,
+                    ..Problem::of_node(Code::TaskFailed, "odd")
+                },
+            ],
         };
         let screen = screen(&status, Paint::never());
         let lines: Vec<_> = screen.lines().collect();
@@ -254,6 +280,7 @@ mod tests {
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
         assert!(lines[header + 1].contains("relay: PROXY protocol"), "{screen}");
         assert!(lines.contains(&"and 6 more: portolan services"), "{screen}");
-        assert!(screen.ends_with("\n1 problem\n  port 80/tcp is held\n"), "{screen}");
+        let end = "\n1 problem\n  port 80/tcp is held\n\n1 warning\n  odd\n";
+        assert!(screen.ends_with(end), "{screen}");
     }
 }

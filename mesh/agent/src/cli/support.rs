@@ -20,10 +20,11 @@ use crate::client::Client;
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.
-const VIEWS: [(&str, &str); 14] = [
+const VIEWS: [(&str, &str); 15] = [
     ("version", "/v1/version"),
     ("config", "/v1/config"),
     ("status", "/v1/status"),
+    ("problems", "/v1/problems"),
     ("nodes", "/v1/nodes"),
     ("networks", "/v1/networks"),
     ("services", "/v1/services"),

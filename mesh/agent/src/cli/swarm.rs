@@ -14,6 +14,7 @@ mod job;
 mod json;
 mod lines;
 mod manager;
+mod port_test;
 mod ports;
 mod preflight;
 mod program;

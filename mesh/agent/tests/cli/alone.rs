@@ -162,7 +162,9 @@ fn no_agent_is_told_with_the_socket_and_the_remedy() {
             "{}",
             ran.stderr
         );
-        assert!(ran.stderr.contains("portolan agent --new-cluster"));
+        // The second remedy is for a machine in a Swarm.
+        let remedies = ["portolan agent --new-cluster", "portolan swarm install"];
+        assert!(remedies.iter().any(|remedy| ran.stderr.contains(remedy)));
     }
     // A closed listener leaves its socket file behind.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());

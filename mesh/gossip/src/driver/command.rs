@@ -32,6 +32,7 @@ pub(crate) enum Command {
 /// The state that the handle and the driver share.
 #[derive(Debug)]
 pub(crate) struct Shared {
+    pub(crate) failures: watch::Receiver<crate::Failures>,
     pub(crate) commands: mpsc::Sender<Command>,
     /// Lets one change of the keys happen at a time.
     pub(crate) key_changes: Arc<Mutex<()>>,

@@ -55,6 +55,7 @@ const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Event {
     Message {
         stream: StreamId,
+        peer: SocketAddr,
         bytes: Bytes,
     },
     /// The bytes that a stream received and sent, including encryption.
@@ -135,8 +136,9 @@ impl Streams {
 
     pub(super) fn open(&mut self, id: u64, to: SocketAddr, first: Bytes, secrets: Secrets) {
         let stream = StreamId::Out(id);
-        self.spawn(stream, to, None, async move {
-            let socket = TcpStream::connect(to).await?;
+        let deadline = Instant::now() + self.stream_timeout;
+        self.spawn((stream, to), None, deadline, async move {
+            let socket = dial(to, deadline).await?;
             let mut encrypted = connect(socket, &secrets).await?;
             encrypted.write(&first).await?;
             Ok(encrypted)
@@ -156,9 +158,10 @@ impl Streams {
             let mut handshakes = handshakes.lock().unwrap_or_else(PoisonError::into_inner);
             handshakes.admit(source(from.ip()), start.elapsed())
         };
-        self.spawn(stream, from, Some(place), async move {
+        let deadline = Instant::now() + self.stream_timeout;
+        self.spawn((stream, from), Some(place), deadline, async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, accept(socket, &secrets, may_start));
-            handshake.await.unwrap_or(Err(StreamError::Timeout))
+            handshake.await.unwrap_or(Err(StreamError::Stalled))
         });
         true
     }
@@ -180,15 +183,14 @@ impl Streams {
 
     fn spawn(
         &mut self,
-        stream: StreamId,
-        peer: SocketAddr,
+        (stream, peer): (StreamId, SocketAddr),
         place: Option<Share<IpAddr>>,
+        deadline: Instant,
         setup: impl Future<Output = Result<EncryptedStream, StreamError>> + Send + 'static,
     ) {
         let (orders, mut ordered) = mpsc::unbounded_channel();
         self.orders.insert(stream, orders);
         let inboxes = self.inboxes.clone();
-        let deadline = Instant::now() + self.stream_timeout;
         self.tasks.spawn(async move {
             let events = &inboxes.events;
             let talk = async {
@@ -199,7 +201,7 @@ impl Streams {
                 result
             };
             let result = timeout_at(deadline, talk).await;
-            if let Err(error) = result.unwrap_or(Err(StreamError::Timeout)) {
+            if let Err(error) = result.unwrap_or(Err(StreamError::Stalled)) {
                 // If the loop has ended, nobody needs the event.
                 let _ = events.send(Event::Failed { stream, peer, error }).await;
             }
@@ -207,6 +209,12 @@ impl Streams {
             stream
         });
     }
+}
+
+/// Opens a connection. It gives up shortly before the deadline of the whole stream, whose expiry is another error.
+async fn dial(to: SocketAddr, deadline: Instant) -> Result<TcpStream, StreamError> {
+    let connected = timeout_at(deadline - Duration::from_millis(10), TcpStream::connect(to)).await;
+    Ok(connected.map_err(|_| StreamError::Timeout)??)
 }
 
 /// Runs the client's side of the handshake that the node's stage requires.
@@ -264,7 +272,7 @@ async fn converse(
         if let Some(question) = question_in(&bytes) {
             return answer(encrypted, question, inboxes.questions.as_ref(), |it| it).await;
         }
-        let event = Event::Message { stream, bytes };
+        let event = Event::Message { stream, peer: addr, bytes };
         if inboxes.events.send(event).await.is_err() {
             return Ok(());
         }
@@ -300,17 +308,17 @@ pub(crate) async fn ask(
     question: &[u8],
     secrets: &Secrets,
 ) -> Result<Answer, StreamError> {
+    let start = Instant::now();
+    let socket = dial(to, start + ASK_TIMEOUT).await?;
+    let round_trip = start.elapsed();
     let talk = async {
-        let start = Instant::now();
-        let socket = TcpStream::connect(to).await?;
-        let round_trip = start.elapsed();
         let mut encrypted = connect(socket, secrets).await?;
         encrypted.write(question).await?;
         let message = encrypted.read().await?;
         let bytes = answer_in(&message).ok_or(StreamError::Closed)?;
         Ok(Answer { bytes, round_trip })
     };
-    timeout(ASK_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Timeout))
+    timeout_at(start + ASK_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Stalled))
 }
 
 /// Sends a call to a node of which this one is not known to be a member, and returns the answer.
@@ -320,11 +328,12 @@ pub(crate) async fn visit(
     secrets: &Secrets,
     (key, visit): (&NodeKey, Visit),
 ) -> Result<Bytes, StreamError> {
+    let deadline = Instant::now() + VISIT_TIMEOUT;
+    let socket = dial(to, deadline).await?;
     let talk = async {
-        let socket = TcpStream::connect(to).await?;
         let mut encrypted = noise::visit(socket, secrets, key, visit).await?;
         encrypted.write(&encode_call(call)).await?;
         answer_in(&encrypted.read().await?).ok_or(StreamError::Closed)
     };
-    timeout(VISIT_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Timeout))
+    timeout_at(deadline, talk).await.unwrap_or(Err(StreamError::Stalled))
 }

@@ -41,6 +41,7 @@ fn task() -> impl Strategy<Value = Record> {
             state,
             weight: 1,
             docker: Vec::new(),
+            closed: Vec::new(),
         })
     })
 }

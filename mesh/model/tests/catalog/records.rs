@@ -50,6 +50,7 @@ fn task(id: &str, service: &str) -> Record {
         state: TaskState::Healthy,
         weight: 1,
         docker: Vec::new(),
+        closed: Vec::new(),
     })
 }
 

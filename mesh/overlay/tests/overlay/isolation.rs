@@ -185,6 +185,7 @@ fn a_process_of_a_node_that_is_a_task_is_reached() -> Result<()> {
         state: TaskState::Healthy,
         weight: 0,
         docker: Vec::new(),
+        closed: Vec::new(),
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

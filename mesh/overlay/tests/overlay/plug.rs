@@ -65,6 +65,7 @@ fn a_link_that_somebody_else_moves_is_on_the_network() -> Result<()> {
             state: TaskState::Healthy,
             weight: 0,
             docker: Vec::new(),
+            closed: Vec::new(),
         };
         let view = TaskView {
             standing: portolan_model::Standing::Normal,

@@ -197,6 +197,7 @@ fn an_address_from_outside_the_slices_is_reached_where_its_task_is() -> Result<(
                 state: TaskState::Healthy,
                 weight: 1,
                 docker: Vec::new(),
+                closed: Vec::new(),
             }),
             node: id(2),
             state: TaskState::Healthy,

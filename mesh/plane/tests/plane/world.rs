@@ -125,5 +125,6 @@ pub(crate) fn task(id: &str, service: &str, state: TaskState, at: &[(&str, [u8; 
         state,
         weight: 1,
         docker: Vec::new(),
+        closed: Vec::new(),
     }
 }

@@ -296,5 +296,6 @@ fn longest_task(service: &Service) -> Option<Task> {
         state: TaskState::Starting,
         weight: u16::MAX,
         docker: Vec::new(),
+        closed: Vec::new(),
     })
 }

@@ -89,6 +89,11 @@ pub(super) async fn to_backend(
                     failed(engine, attempt.reserved.backend(), Fault::of(&error));
                     waiting.retain(|(live, _)| !Arc::ptr_eq(live, attempt.reserved.backend()));
                     next = candidates.next();
+                    if next.is_none() && pending.is_empty() {
+                        let last = attempt.reserved.backend();
+                        last.count_failed(Protocol::Tcp, Fault::of(&error), destination_port);
+                        return Err(Refusal::AllBackendsFailed);
+                    }
                 }
             },
             () = overdue(next_attempt), if !exhausted => {
@@ -96,9 +101,6 @@ pub(super) async fn to_backend(
                 exhausted = next.is_none();
             }
             else => return Err(Refusal::AllBackendsFailed),
-        }
-        if next.is_none() && pending.is_empty() {
-            return Err(Refusal::AllBackendsFailed);
         }
     }
 }

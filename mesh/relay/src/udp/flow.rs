@@ -62,6 +62,8 @@ struct State {
     /// The tasks that have failed since the last reply. They are not tried again, so each backend gets a datagram at
     /// most once.
     failed: Vec<TaskId>,
+    /// The last of them, if it has refused the flow.
+    refuser: Option<Arc<LiveBackend>>,
 }
 
 /// A socket connected to a backend.
@@ -107,7 +109,7 @@ impl UdpFlow {
             client,
             destination,
             replies,
-            state: Mutex::new(State { upstream: None, failed: Vec::new() }),
+            state: Mutex::new(State { upstream: None, failed: Vec::new(), refuser: None }),
             upstream_changed: Notify::new(),
         }
     }
@@ -282,12 +284,13 @@ impl UdpFlow {
         let live = upstream.live();
         state.upstream = None;
         if let Some(fault) = fault {
-            state.failed.push(live.spec.task.clone());
-            self.failed(live, fault);
+            self.failed(state, live, fault);
         }
     }
 
-    fn failed(&self, live: &LiveBackend, fault: Fault) {
+    fn failed(&self, state: &mut State, live: &Arc<LiveBackend>, fault: Fault) {
+        state.failed.push(live.spec.task.clone());
+        state.refuser = (fault == Fault::Refused).then(|| Arc::clone(live));
         live.counters.connect_failures.fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         self.engine.quarantine.failed(&live.spec, Protocol::Udp, fault, now);
@@ -324,8 +327,10 @@ impl UdpFlow {
                     fault
                 }
             };
-            state.failed.push(live.spec.task.clone());
-            self.failed(&live, fault);
+            self.failed(state, &live, fault);
+        }
+        if let Some(last) = state.refuser.take().filter(|_| refusal == Refusal::AllBackendsFailed) {
+            last.count_failed(Protocol::Udp, Some(Fault::Refused), self.destination.port());
         }
         self.upstream_changed.notify_one();
         Err(refusal)
@@ -411,7 +416,7 @@ impl UdpFlow {
 }
 
 impl Upstream {
-    fn live(&self) -> &LiveBackend {
+    fn live(&self) -> &Arc<LiveBackend> {
         self.open.reserved().backend()
     }
 

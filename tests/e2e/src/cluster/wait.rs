@@ -124,6 +124,17 @@ impl Cluster {
         find(&status).context("no such problem")
     }
 
+    /// Returns a node's errors and warnings, each as its code and its line.
+    pub fn findings(&self, node: usize) -> Result<Vec<String>> {
+        let status = self.json(node, &["status"])?;
+        let lines = rows(&status["findings"]).map(|it| {
+            let [code, subject, observed] =
+                ["code", "subject", "observed"].map(|key| it[key].as_str().unwrap_or_default());
+            format!("{code} {subject}: {observed}")
+        });
+        Ok(lines.collect())
+    }
+
     /// Waits until a node's agent answers, and its status has no problem.
     pub fn wait_no_problem(&self, node: usize) -> Result<()> {
         let none = |status: &Value| status["problems"].as_array().is_some_and(Vec::is_empty);

@@ -1,6 +1,6 @@
 //! Holds the record against the promises. Everything that went wrong needs a fault that allows it.
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use crate::{
     schedule::{Event, Fault},
@@ -17,6 +17,10 @@ const fn seconds(count: u64) -> Duration {
 const NOTICE: Duration = seconds(5);
 /// The time that a new agent needs until it is ready, with its fast path.
 const START: Duration = seconds(30);
+/// The time within which some node reports clients that keep failing.
+const REPORTED: Duration = seconds(45);
+/// The time without a fault after which no node has a problem.
+pub(crate) const QUIET: Duration = seconds(60);
 /// The service whose only task decides whether a node is ready.
 const LONE: usize = 2;
 
@@ -42,6 +46,8 @@ pub(crate) fn broken_promises(record: &Record, events: &[Event], now: Duration) 
         let missed = missed_effects(event, record, events).into_iter();
         broken.extend(missed.map(|line| (event.until, format!("{event}: {line}"))));
     }
+    broken.extend(unreported(record, events));
+    broken.extend(false_alarms(record, events));
     broken.retain(|(at, _)| *at <= now);
     broken.sort();
     let with_faults = |(at, line): (Duration, String)| {
@@ -110,6 +116,7 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
         let separates = (0..NODES).any(|task| event.separates(way.entry, task));
         let late = if cannot_retry { NOTICE } else { Duration::from_millis(100) };
         !way.is_local && event.hides(way.entry)
+            || attempt.kind != Kind::Datagram && event.sabotages(way)
             || event.stops_agent(way.entry) && (!is_fast || event.fault == Fault::Leave)
             || is_new && !is_fast && event.fault == Fault::NoGossip && event.node == way.entry
             || separates && (attempt.began <= event.begun + late || cannot_retry && is_stale)
@@ -119,6 +126,44 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
                     >= if event.fault == Fault::Leave { event.from } else { event.until }
     };
     tasks.iter().all(is_separated) || faults.clone().any(allows)
+}
+
+/// Returns the ways on which all new connections have failed for too long without a problem about their port.
+fn unreported(record: &Record, events: &[Event]) -> Vec<(Duration, String)> {
+    let mut failing_since = BTreeMap::new();
+    let mut missed = Vec::new();
+    for attempt in record.attempts.iter().filter(|it| it.kind == Kind::Short && !it.way.is_local) {
+        let (key, now) = ((attempt.way.entry, attempt.way.service), attempt.began);
+        // The other nodes report a node that is away as a whole.
+        let is_away =
+            during(events, now, now, START).any(|it| it.stops_agent(key.0) || it.hides(key.0));
+        if attempt.answer.is_some() || attempt.failure.is_none() || is_away {
+            failing_since.remove(&key);
+            continue;
+        }
+        let since = *failing_since.entry(key).or_insert(now);
+        if now >= since + REPORTED {
+            failing_since.remove(&key);
+            let port = SERVICES[key.1].1.to_string();
+            let is_about_it = |(_, at, line): &(usize, Duration, String)| {
+                (since..=now).contains(at) && line.contains(&port)
+            };
+            let is_reported = record.problems.iter().any(is_about_it);
+            missed.extend(
+                (!is_reported)
+                    .then(|| (now, format!("no problem since {since:.1?} about {attempt}"))),
+            );
+        }
+    }
+    missed
+}
+
+/// Returns the problems that nodes have shown although the last fault was long ago.
+fn false_alarms(record: &Record, events: &[Event]) -> impl Iterator<Item = (Duration, String)> {
+    // A refused reload stays a problem until the next one.
+    let all = record.problems.iter().filter(|(.., line)| !line.contains("reload_refused"));
+    let causeless = all.filter(|(_, at, _)| during(events, *at, *at, QUIET).next().is_none());
+    causeless.map(|(node, at, line)| (*at, format!("n{} at {at:.1?}: {line}", node + 1)))
 }
 
 /// Returns true if a node may give this response to `/readyz`.

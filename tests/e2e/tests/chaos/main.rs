@@ -24,6 +24,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use portolan_testbed::wait_until;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use holders::Holders;
@@ -59,8 +60,21 @@ fn run(seed: u64, length: Duration) -> Result<()> {
         println!("{}", world.cluster.cli(0, &["encryption", "on"])?);
     }
     let (mut events, mut shown) = (Vec::new(), 0);
-    for round in 0.. {
-        let planned = schedule::round(round, &mut random);
+    let mut round = 0;
+    loop {
+        // Saboteurs follow every eighth round, and the last one.
+        let is_last = traffic.now() >= length;
+        let follows_eighth = round % 8 == 0
+            && events.last().is_some_and(|it: &Event| it.fault.sabotaged().is_none());
+        let is_sabotage = is_last || follows_eighth;
+        let planned = if is_sabotage {
+            // The agents need to have seen their ports work, and must not be busy with earlier faults.
+            wait_quiet(&world)?;
+            schedule::sabotage(&mut random)
+        } else {
+            round += 1;
+            schedule::round(round - 1, &mut random)
+        };
         let happened = play(&mut world, &traffic, &planned)?;
         let told: Vec<String> = happened.iter().map(ToString::to_string).collect();
         println!("round {round}: {}", told.join(", "));
@@ -70,10 +84,11 @@ fn run(seed: u64, length: Duration) -> Result<()> {
         let broken = check::broken_promises(&traffic.record(), &events, traffic.now());
         broken.iter().skip(shown).take(SHOWN).for_each(|line| println!("  {line}"));
         shown = broken.len();
-        if traffic.now() >= length {
+        if is_last {
             break;
         }
     }
+    wait_quiet(&world)?;
     let (record, end) = traffic.stop()?;
     println!("{}", check::summary(&record, &events));
     let (changes, mut broken) = holders.check(&events)?;
@@ -90,6 +105,19 @@ fn run(seed: u64, length: Duration) -> Result<()> {
         first.join("\n")
     );
     Ok(())
+}
+
+/// Waits until all ports pass their test and no node has a problem, which must take less than a minute.
+fn wait_quiet(world: &World) -> Result<()> {
+    wait_until(check::QUIET, "no node has a problem", || {
+        park_timeout(Duration::from_millis(500));
+        for node in 0..world::NODES {
+            let mut found = world.cluster.findings(node)?;
+            found.retain(|line| !line.starts_with("reload_refused"));
+            ensure!(found.is_empty(), "n{}: {found:#?}", node + 1);
+        }
+        world.cluster.cli(0, &["verify", "--ports"]).map(|_| Some(()))
+    })
 }
 
 /// Begins and ends the faults of a round on time. Returns them with the times at which that really happened.

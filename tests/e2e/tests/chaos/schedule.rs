@@ -8,7 +8,10 @@ use rand::{
     seq::{IndexedRandom, SliceRandom},
 };
 
-use crate::world::{FAST_NODES, NODES};
+use crate::{
+    traffic::Way,
+    world::{FAST_NODES, NODES, SERVICES},
+};
 
 /// Something that happens to one node for a while.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,11 +45,18 @@ pub(crate) enum Fault {
     ExtraTask,
     /// The node declares another service, and changes one that serves.
     ExtraService,
+    /// A saboteur in the only task of `lone` drops all SYNs.
+    DeafTask,
+    /// A saboteur on the node drops the answers to SYNs at the port of `fast` as they leave the card.
+    MutePort,
+    /// A saboteur in the switch drops the SYNs to the node's port of `mixed`.
+    LostPort,
 }
 
 use Fault::{
-    Abandon, BadReload, Cable, Cut, Death, ExtraService, ExtraTask, HangingNft, Kill, Leave,
-    NoGossip, NoTunnel, Pause, RefusingDisk, Reload, Restart, Split, StalledLog,
+    Abandon, BadReload, Cable, Cut, DeafTask, Death, ExtraService, ExtraTask, HangingNft, Kill,
+    Leave, LostPort, MutePort, NoGossip, NoTunnel, Pause, RefusingDisk, Reload, Restart, Split,
+    StalledLog,
 };
 
 const OF_AGENT: &[Fault] = &[Pause, Kill, Restart, Reload, Reload, BadReload];
@@ -55,6 +65,18 @@ const OF_MACHINE: &[Fault] = &[StalledLog, RefusingDisk, HangingNft];
 const CHANGES: &[Fault] = &[ExtraTask, ExtraService];
 /// The time within which all faults of a short round happen, in seconds. Together they stay below the promised 25 s.
 const SHORT: f64 = 23.0;
+
+impl Fault {
+    /// Returns the place in [`SERVICES`] of the service that a saboteur harms.
+    pub(crate) const fn sabotaged(self) -> Option<usize> {
+        match self {
+            MutePort => Some(0),
+            LostPort => Some(1),
+            DeafTask => Some(2),
+            _ => None,
+        }
+    }
+}
 
 /// A fault with its times.
 #[derive(Debug, Clone, Copy)]
@@ -84,6 +106,12 @@ impl Event {
     /// Returns true if the fault keeps clients outside from a node.
     pub(crate) fn hides(&self, node: usize) -> bool {
         self.node == node && matches!(self.fault, Cut | Cable | Death)
+    }
+
+    /// Returns true if a saboteur keeps new connections from their way.
+    pub(crate) fn sabotages(&self, way: Way) -> bool {
+        let is_there = self.fault == DeafTask || way.entry == self.node && !way.is_local;
+        is_there && self.fault.sabotaged() == Some(way.service)
     }
 
     /// Returns true if the fault ends the process of a node's agent.
@@ -131,4 +159,11 @@ pub(crate) fn round(number: usize, random: &mut SmallRng) -> Vec<Event> {
         _ => vec![short(OF_AGENT, nodes[0]), short(OF_AGENT, nodes[3]), short(OF_NETWORK, any)],
     });
     events
+}
+
+/// Draws a round with faults of which no agent knows. They last for longer than the agents may need to report them.
+pub(crate) fn sabotage(random: &mut SmallRng) -> Vec<Event> {
+    let mut any = || random.random_range(0..NODES);
+    let saboteurs = [(DeafTask, SERVICES[2].2[0]), (MutePort, any()), (LostPort, any())];
+    saboteurs.map(|(fault, node)| Event::new(fault, node, 0.0, 56.0)).into()
 }

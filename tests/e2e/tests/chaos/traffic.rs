@@ -11,9 +11,10 @@ use std::{
 };
 
 use anyhow::{Result, anyhow};
-use portolan_e2e::{Cluster, HTTP_PORT};
+use portolan_e2e::{Cluster, HTTP_PORT, rows};
 use portolan_testbed::Namespace;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -82,6 +83,8 @@ pub(crate) type Readiness = (usize, Duration, String);
 pub(crate) struct Record {
     pub attempts: Vec<Attempt>,
     pub readiness: Vec<Readiness>,
+    /// Each error or warning that a node has shown: the node, the time, and the code with the line.
+    pub problems: Vec<(usize, Duration, String)>,
 }
 
 #[derive(Clone)]
@@ -164,6 +167,7 @@ impl Traffic {
                     }
                 }
                 if is_local {
+                    clients.spawn(recorder.clone().ask_problems(entry));
                     clients.spawn(recorder.ask_readiness(entry));
                 }
                 clients.join_all().await.into_iter().collect()
@@ -312,22 +316,39 @@ impl Recorder {
     async fn ask_readiness(self, node: usize) -> io::Result<()> {
         while self.stop.run_until_cancelled(sleep(2 * PACE)).await.is_some() {
             let asked = self.start.elapsed();
-            let ask = timeout(2 * ANSWER, async {
-                let (mut stream, mut response) =
-                    (TcpStream::connect(("127.0.0.1", HTTP_PORT)).await?, String::new());
-                stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
-                stream.read_to_string(&mut response).await?;
-                let (head, body) =
-                    response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-                io::Result::Ok(format!(
-                    "{} {}",
-                    head.split(' ').nth(1).unwrap_or_default(),
-                    body.trim()
-                ))
-            });
-            let response = async { ask.await? }.await.unwrap_or_else(|error| error.to_string());
-            self.record().readiness.push((node, asked, response));
+            let response = get("/readyz").await.map(|(status, body)| format!("{status} {body}"));
+            self.record().readiness.push((
+                node,
+                asked,
+                response.unwrap_or_else(|error| error.to_string()),
+            ));
         }
         Ok(())
     }
+
+    async fn ask_problems(self, node: usize) -> io::Result<()> {
+        while self.stop.run_until_cancelled(sleep(6 * PACE)).await.is_some() {
+            // An agent may be away.
+            let Ok((_, body)) = get("/api/status.json").await else { continue };
+            let status: Value = serde_json::from_str(&body).unwrap_or_default();
+            let at = self.start.elapsed();
+            let lines = rows(&status["findings"])
+                .map(|it| format!("{} {}: {}", it["code"], it["subject"], it["observed"]));
+            self.record().problems.extend(lines.map(|line| (node, at, line)));
+        }
+        Ok(())
+    }
+}
+
+/// Asks the agent of this thread's node. Returns the status and the body.
+async fn get(path: &str) -> io::Result<(String, String)> {
+    let ask = async {
+        let (mut stream, mut response) =
+            (TcpStream::connect(("127.0.0.1", HTTP_PORT)).await?, String::new());
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+        stream.read_to_string(&mut response).await?;
+        let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((head.split(' ').nth(1).unwrap_or_default().to_owned(), body.trim().to_owned()))
+    };
+    timeout(2 * ANSWER, ask).await?
 }

@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, stream};
-use portolan_testbed::{Process, Signal, wait_until};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, links::nft, stream};
+use portolan_testbed::{Namespace, Process, Signal, wait_until};
 
 use crate::{
     schedule::Fault,
@@ -27,6 +27,9 @@ pub(crate) const SERVICES: [(&str, u16, &[usize]); 3] =
     [("fast", 8001, &[0, 1, 2]), ("mixed", 8002, &[1, 3, 4]), ("lone", 8003, &[2])];
 /// The port of a service without traffic.
 const SPARE: u16 = 8004;
+
+/// The packets that saboteurs drop. Open connections go on.
+const SYN: &str = "tcp flags & syn == syn";
 
 /// Starts an agent with the configuration, the log and the programs of its node's directory.
 const WRAPPER: &str =
@@ -58,12 +61,12 @@ impl World {
         let mut logs = Vec::new();
         for node in 0..NODES {
             cluster.set_plane(node, if node < FAST_NODES { Plane::Ebpf } else { Plane::Relay });
-            let [config, bin, nft, fifo] =
+            let [config, bin, program, fifo] =
                 ["config.toml", "bin", "bin/nft", "fifo"].map(|name| cluster.file(node, name));
             fs::write(config, "")?;
             fs::create_dir(bin)?;
-            fs::write(&nft, NFT)?;
-            fs::set_permissions(nft, fs::Permissions::from_mode(0o755))?;
+            fs::write(&program, NFT)?;
+            fs::set_permissions(program, fs::Permissions::from_mode(0o755))?;
             let machine = cluster.node(node);
             machine.run(["mkfifo".as_ref(), fifo.as_os_str()])?;
             let log = OpenOptions::new()
@@ -129,6 +132,15 @@ impl World {
             Fault::RefusingDisk => wait_until(PATIENCE, "no save is in progress", || {
                 Ok(Some(fs::create_dir(cluster.file(node, "state/node.json.new"))?))
             }),
+            Fault::DeafTask | Fault::MutePort | Fault::LostPort => {
+                let (place, family, chain) = self.saboteur(fault, node)?;
+                nft(
+                    place,
+                    &format!(
+                        "table {family} saboteur {{ chain all {{ type filter hook {chain} drop; }}; }}"
+                    ),
+                )
+            }
             Fault::HangingNft => Ok(fs::write(cluster.file(node, "bin/nft.hangs"), "")?),
             Fault::ExtraTask => {
                 self.add_task(if node < FAST_NODES { "fast" } else { "mixed" }, node, true)
@@ -177,6 +189,10 @@ impl World {
             }
             Fault::StalledLog => self.logs[node].1.signal(Signal::CONT),
             Fault::RefusingDisk => Ok(fs::remove_dir(cluster.file(node, "state/node.json.new"))?),
+            Fault::DeafTask | Fault::MutePort | Fault::LostPort => {
+                let (place, family, _) = self.saboteur(fault, node)?;
+                nft(place, &format!("delete table {family} saboteur"))
+            }
             Fault::HangingNft => Ok(fs::remove_file(cluster.file(node, "bin/nft.hangs"))?),
             Fault::ExtraTask => {
                 let (_, task) = self.tasks.last().context("no task")?;
@@ -187,6 +203,27 @@ impl World {
                 cluster.apply(node, &stack("mixed", 8002, "")).map(drop)
             }
         }
+    }
+
+    /// Returns a saboteur's namespace, the family of its table, and its hook with the packets that it drops.
+    fn saboteur(&self, fault: Fault, node: usize) -> Result<(&Namespace, &'static str, String)> {
+        let service = fault.sabotaged().context("no saboteur")?;
+        let (port, machine) = (SERVICES[service].1, self.cluster.node(node));
+        Ok(match fault {
+            Fault::DeafTask => {
+                let first: usize = SERVICES[..service].iter().map(|(.., nodes)| nodes.len()).sum();
+                (&self.tasks[first].1.netns, "ip", format!("input priority 0; {SYN}"))
+            }
+            Fault::MutePort => (
+                machine,
+                "netdev",
+                format!("egress device eth0 priority 0; tcp sport {port} {SYN}"),
+            ),
+            _ => {
+                let to = format!("ip daddr {} tcp dport {port}", machine.ipv4());
+                (self.cluster.lab.switch(), "bridge", format!("forward priority 0; {to} {SYN}"))
+            }
+        })
     }
 
     /// Makes the switch drop the packets of a fault, in a table of its own.

@@ -107,7 +107,10 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     let cloud = "nft 'add table bridge cloud; add chain bridge cloud between { type filter hook forward priority 0; }; \
         add rule bridge cloud between udp dport 4799 drop'";
     cluster.lab.switch().run(["sh", "-c", cloud])?;
-    says(&refused(manager, INSTALL)?, &["no overlay packet arrives", "--dport 4799 -j ACCEPT"])?;
+    says(
+        &refused(manager, INSTALL)?,
+        &["no overlay packet arrives", "UDP port 4799", "a cloud's firewall"],
+    )?;
 
     sh(manager, "docker node update --availability drain n2")?;
     let printed = refused(manager, "$PORTOLAN swarm uninstall")?;

@@ -50,7 +50,7 @@ pub(crate) fn faults_of_the_swarm_are_reported(cluster: &mut Cluster) -> Result<
     let key = std::fs::read_to_string(cluster.file(2, "key"))?;
     cluster.write_key(2, &cluster.cli(0, &["keygen"])?)?;
     cluster.start_agent(2)?;
-    let stranger = format!("Swarm node n3 ({}) has no agent", cluster.node(2).ipv4());
+    let stranger = format!("Swarm node n3 ({}): it has no agent", cluster.node(2).ipv4());
     // A worker's engine knows none of this.
     for node in 0..2 {
         says(cluster, node, &["status"], "service broken: none of its tasks runs: task: non-zero")?;

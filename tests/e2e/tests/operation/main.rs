@@ -4,4 +4,7 @@ mod commands;
 mod diagnosis;
 mod http;
 mod monitoring;
+mod outcomes;
 mod podman;
+mod port_tests;
+mod problems;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portolan_api::{IdentityList, IdentityRow};
+use portolan_api::{Code, IdentityList, IdentityRow, Problem};
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{Member, Role, message::Stage};
 use portolan_model::NodeId;
@@ -23,7 +23,7 @@ pub(crate) struct Summary {
     pub signers: usize,
     /// The number of members that have not confirmed this node's roster.
     pub unconfirmed: usize,
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
 }
 
 impl Identities {
@@ -67,13 +67,27 @@ impl Identities {
         });
         let mut summary = summary.unwrap_or_else(|| {
             let refusal = *self.trust.refusal().borrow();
-            let problem = refusal.map(|by| format!(
-                "the node at {} refuses the shared key, because its cluster has moved to identities; start this agent with a --join-token, which `portolan join-token` prints on a signer; in a Swarm, a manager's agent admits the node", by.ip()
-            ));
+            let problem = refusal.map(|by| {
+                let observed = format!("the node at {} refuses the shared key, because its cluster has moved to identities", by.ip());
+                Problem::of_node(Code::SharedKeyRefused, observed).remedy(
+                    "start this agent with a --join-token, which `portolan join-token` prints on a signer; in a Swarm, a manager's agent admits the node",
+                )
+            });
             Summary { problems: problem.into_iter().collect(), ..Summary::default() }
         });
-        summary.problems.extend(self.troubles.borrow().values().cloned());
+        let troubles = self.troubles.borrow();
+        summary.problems.extend(troubles.iter().map(|(code, text)| Problem::of_node(*code, text)));
         summary
+    }
+
+    /// Returns the problem of a node that its own roster excludes.
+    pub(crate) fn exclusion(&self) -> Option<Problem> {
+        self.trust.read(exclusion).flatten()
+    }
+
+    /// Returns true if the node has ever been admitted.
+    pub(crate) fn has_identity(&self) -> bool {
+        self.trust.read(|_| ()).is_some()
     }
 
     /// Waits for the confirmations of the living members, and returns the names of all members that have not confirmed.
@@ -124,19 +138,35 @@ fn sorted_names(members: &[(NodeId, &Member)]) -> Vec<String> {
     names
 }
 
-fn problems(own: &Credentials, behind: &[String]) -> Vec<String> {
+/// Returns the problem of a node that is no member by its own roster. Only signed statements lead there.
+fn exclusion(own: &Credentials) -> Option<Problem> {
     if own.roster.is_removed(&own.key.public()) {
-        return vec!["this node was removed from its cluster, and no member talks to it; clean it with `portolan leave --clean`, or start the agent with a new --join-token".to_owned()];
+        let observed = "this node was removed from its cluster, and no member talks to it";
+        let remedy =
+            "clean it with `portolan leave --clean`, or start the agent with a new --join-token";
+        return Some(Problem::of_node(Code::NodeRemoved, observed).remedy(remedy));
     }
-    if !own.is_member() {
-        return vec!["this node's admission is not valid any more: its signer was removed, or another key had its name first; start the agent with a new --join-token".to_owned()];
+    (!own.is_member()).then(|| {
+        let observed = "this node's admission is not valid any more: its signer was removed, or another key had its name first";
+        Problem::of_node(Code::AdmissionInvalid, observed).remedy("start the agent with a new --join-token")
+    })
+}
+
+fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
+    if let Some(problem) = exclusion(own) {
+        return vec![problem];
     }
-    let moving = (own.stage < Stage::Required).then(|| format!(
-        "the move to identities has not ended, so the shared key still counts; start the agents that are away, or remove those nodes; not confirmed: {}",
-        behind.join(", ")
-    ));
-    let partly = own.roster.partly_removed().into_iter().map(|name| format!(
-        "node {name}: only some members refuse it, because the signer of its removal was removed or demoted meanwhile; run `portolan node remove {name}` on a signer"
-    ));
+    let moving = (own.stage < Stage::Required).then(|| {
+        let observed = "the move to identities has not ended, so the shared key still counts";
+        Problem::of_node(Code::IdentityMoveUnfinished, observed).remedy(format!(
+            "start the agents that are away, or remove those nodes; not confirmed: {}",
+            behind.join(", ")
+        ))
+    });
+    let partly = own.roster.partly_removed().into_iter().map(|name| {
+        let observed = "only some members refuse it, because the signer of its removal was removed or demoted meanwhile";
+        Problem::new(Code::RemovalIncomplete, format!("node {name}"), observed)
+            .remedy(format!("run `portolan node remove {name}` on a signer"))
+    });
     moving.into_iter().chain(partly).collect()
 }

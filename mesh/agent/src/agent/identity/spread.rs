@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use portolan_api::Code;
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{
     Digest, NodeKey, Roster,
@@ -144,7 +145,7 @@ impl Identities {
             && roster.member_with(&key.public()).is_some()
         {
             let entered = self.enter(key, roster, Stage::Accepting).await;
-            self.set_trouble("disk", entered.err().map(|error| error.describe()));
+            self.set_trouble(Code::IdentityNotSaved, entered.err().map(|error| error.describe()));
         }
         let part = |own: &Credentials| Exchange {
             ids: own.roster.ids(),

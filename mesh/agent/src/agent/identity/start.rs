@@ -1,6 +1,6 @@
 //! Gives a starting agent its identity: from the disk, from a token, or as the founder of a cluster.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -165,9 +165,14 @@ impl Identities {
 /// Says why a signer does not answer, and what to do.
 pub(super) fn no_answer(at: SocketAddr, error: &StreamError) -> String {
     let remedy = match error {
-        StreamError::Timeout | StreamError::Io(_) => {
-            format!("start its agent, or let TCP port {} through its firewall", at.port())
+        StreamError::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {
+            "its agent has stopped or is still starting".to_owned()
         }
+        StreamError::Timeout | StreamError::Io(_) => format!(
+            "check that its machine runs; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
+            at.port()
+        ),
+        StreamError::Stalled | StreamError::Busy => "check the load of that machine".to_owned(),
         StreamError::Decrypt | StreamError::OurKey(_) => {
             "give both nodes the same --cluster, and on a Swarm the same key".to_owned()
         }

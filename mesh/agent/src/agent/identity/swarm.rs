@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use portolan_api::Code;
 use portolan_docker::{EngineState, EngineView, NodeLookup, observed::Swarm};
 use portolan_gossip::{Credentials, Gossip};
 use portolan_identity::{
@@ -25,7 +26,8 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_
 /// The minimum interval between two rounds. The engine's state changes with every container.
 const REST: Duration = Duration::from_millis(100);
 /// The number of failed rounds in a row after which `portolan status` shows the reason.
-const PATIENT_ROUNDS: u32 = 3;
+/// They take 11 s, in which a Swarm lists a new node as ready and a manager's agent restarts.
+const PATIENT_ROUNDS: u32 = 6;
 
 /// Follows the Swarm for as long as the agent runs.
 pub(super) async fn follow(
@@ -55,11 +57,13 @@ enum Duty<'a> {
 /// Does a duty after each change, and again after a failure.
 async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>, duty: Duty<'_>) {
     let (mut changes, mut refusal) = (identities.trust.changes(), identities.trust.refusal());
-    let (subject, failure) = match duty {
+    let (code, failure) = match duty {
         Duty::Ask(_) => {
-            ("swarm admission", "no manager has admitted this node as a node of the Swarm")
+            (Code::SwarmAdmissionFailed, "no manager has admitted this node as a node of the Swarm")
         }
-        Duty::Sign => ("swarm roster", "cannot compare the admitted nodes with the Swarm's"),
+        Duty::Sign => {
+            (Code::SwarmRosterFailed, "cannot compare the admitted nodes with the Swarm's")
+        }
     };
     let mut failures = 0_u32;
     loop {
@@ -72,14 +76,14 @@ async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>
         if let Err(error) = done {
             failures = failures.saturating_add(1);
             if failures >= PATIENT_ROUNDS {
-                identities.set_trouble(subject, Some(format!("{failure}: {}", error.describe())));
+                identities.set_trouble(code, Some(format!("{failure}: {}", error.describe())));
             }
             let pause = sleep(RETRY.1.min(RETRY.0 * (1 << failures.min(8))));
             tokio::select! { () = pause => {}, _ = changes.changed() => {} }
             continue;
         }
         failures = 0;
-        identities.set_trouble(subject, None);
+        identities.set_trouble(code, None);
         sleep(REST).await;
         tokio::select! {
             changed = docker.changed() => if changed.is_err() { return },

@@ -337,6 +337,7 @@ mod tests {
                 state: *state,
                 weight: 1,
                 docker: on("back0000", &format!("10.0.1.{}", 10 + number)),
+                closed: Vec::new(),
             })
         });
         let me = NodeId::of_name("n1");

@@ -53,6 +53,8 @@ pub(in crate::agent) enum Readiness {
     Starting,
     /// The node fails clients that another one would serve.
     Failing,
+    /// The cluster has removed or refuses the node. It cannot learn of a successor, and holds no address.
+    Excluded,
     Ready,
 }
 
@@ -246,7 +248,9 @@ impl Keeper {
                 self.read.1 || self.is_leaving || self.readiness.0 == Readiness::Starting;
             for (ip, options, view) in snapshot.floating() {
                 let alive = if options.mode == AddressMode::Command { &present } else { &alive };
-                let round = Round { config: &self.config, snapshot, alive, fitness, now };
+                let is_excluded = self.readiness.0 == Readiness::Excluded;
+                let round =
+                    Round { config: &self.config, snapshot, alive, fitness, is_excluded, now };
                 let successors = successors.get(&ip).map_or(&[][..], Vec::as_slice);
                 let holding = self.holdings.entry(ip).or_default();
                 let had_it = holding.link().is_some();
@@ -301,7 +305,7 @@ impl Keeper {
         let has_lasted = now - self.readiness.1 >= IMPAIRED_AFTER;
         let is_failing = match readiness {
             Readiness::Starting => has_lasted && now - self.started >= RESTART,
-            Readiness::Failing => has_lasted,
+            Readiness::Failing | Readiness::Excluded => has_lasted,
             Readiness::Ready => false,
         };
         let fitness = match (is_drained, is_failing) {
@@ -310,7 +314,7 @@ impl Keeper {
             (false, false) => Fitness::Ready,
         };
         match readiness {
-            Readiness::Starting => (fitness, Fitness::Unavailable),
+            Readiness::Starting | Readiness::Excluded => (fitness, Fitness::Unavailable),
             Readiness::Failing => (fitness, fitness.max(Fitness::Impaired)),
             Readiness::Ready => (fitness, fitness),
         }

@@ -4,7 +4,7 @@
 mod log;
 mod worker;
 
-use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle};
+use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle, time::Instant};
 
 use portolan_config::Config;
 use portolan_ebpf::Counter;
@@ -14,6 +14,7 @@ use portolan_netfilter::Watch;
 use portolan_overlay::Looks;
 use portolan_plane::{
     FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus, Server,
+    port_test::Passages,
 };
 use portolan_relay::Relay;
 use serde::Serialize;
@@ -40,6 +41,7 @@ enum Request {
     Stats(oneshot::Sender<PlanesStats>),
     Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
     Compare(oneshot::Sender<Vec<String>>),
+    Passages(Instant, oneshot::Sender<Passages>),
     TakeDown(oneshot::Sender<Result<(), String>>),
 }
 
@@ -162,6 +164,12 @@ impl PlaneHandle {
     /// Returns the differences between the eBPF maps and what the fast path was told.
     pub(crate) async fn differences(&self) -> Vec<String> {
         let answer = self.mailbox.ask(Request::Compare).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Returns how far the tests of ports since then have come on the fast path.
+    pub(crate) async fn passages(&self, since: Instant) -> Passages {
+        let answer = self.mailbox.ask(|reply| Request::Passages(since, reply)).await;
         answer.unwrap_or_default()
     }
 

@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use super::outcomes::{Clients, Judge};
 use crate::agent::kernel::planes::{PlaneHandle, PlanesStats};
 
 const STEP: Duration = Duration::from_secs(10);
@@ -47,16 +48,16 @@ impl Default for History {
     }
 }
 
-/// Reads the planes' counters at every step, until cancelled.
+/// Reads the planes' counters at every step, until cancelled. The same readings show whether clients fail.
 pub(crate) async fn follow(
     plane: PlaneHandle,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    history: watch::Sender<History>,
+    (history, clients): (watch::Sender<History>, watch::Sender<Clients>),
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut step = tokio::time::interval(STEP);
     step.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut reader = Reader::default();
+    let (mut reader, mut judge) = (Reader::default(), Judge::default());
     loop {
         tokio::select! {
             () = ends.cancelled() => return Ok(()),
@@ -69,6 +70,7 @@ pub(crate) async fn follow(
             push(&mut history.services, services);
             push(&mut history.nodes, nodes);
         });
+        clients.send_replace(judge.read(stats, &snapshot));
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use portolan_gossip::{MemberState, View};
-use portolan_model::{Capability, NodeId, Snapshot};
+use portolan_model::{Capability, NodeId, Reach, Snapshot};
 use portolan_overlay::{PROBE_PORT, probe_socket};
 use tokio::{
     net::TcpSocket,
@@ -103,7 +103,12 @@ fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, Peer> {
 }
 
 fn log_changes(before: &Silence, now: &Silence, snapshot: &Snapshot) {
-    for node in now.silent().filter(|node| !before.is_silent(node)) {
+    // A node that joins is silent until it has set up its overlay.
+    let fails = |silence: &Silence, node: &NodeId| {
+        silence.cut_off.contains(node)
+            || matches!(silence.reach.get(node), Some(Reach::Silent { counted_ms: Some(_) }))
+    };
+    for node in now.silent().filter(|node| fails(now, node) && !fails(before, node)) {
         let node = snapshot.node_name(node);
         tracing::warn!(
             node,

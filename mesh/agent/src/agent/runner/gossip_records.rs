@@ -172,6 +172,7 @@ mod tests {
             state,
             weight: 1,
             docker: Vec::new(),
+            closed: Vec::new(),
         });
         let value = record.encode().unwrap();
         (record.key().encode().into(), value.into())

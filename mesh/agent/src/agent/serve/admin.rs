@@ -9,6 +9,7 @@ mod diagnosis;
 mod encryption;
 mod identity;
 mod plugin_calls;
+mod problems;
 mod refusal;
 mod socket;
 mod trace;
@@ -87,7 +88,9 @@ fn router(shared: Shared) -> Router {
         .route("/v1/flows", get(flows))
         .route("/v1/trace", get(trace::trace))
         .route("/v1/explain", get(diagnosis::explain))
+        .route("/v1/problems", get(problems::of_cluster))
         .route("/v1/verify", get(diagnosis::verify))
+        .route("/v1/verify/ports", get(diagnosis::verify_ports))
         .route("/v1/netcheck", get(diagnosis::netcheck))
         .route("/v1/join", get(join))
         .route("/v1/config", get(config))

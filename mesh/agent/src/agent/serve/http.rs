@@ -29,7 +29,6 @@ use axum::{
     routing::get,
 };
 use portolan_api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
-use portolan_model::NodeState;
 use serde::Serialize;
 use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
@@ -181,19 +180,8 @@ fn health(since_beat: Duration) -> (StatusCode, String) {
 }
 
 async fn readyz(State(pages): State<Pages>) -> (StatusCode, String) {
-    let snapshot = pages.shared.snapshot();
-    let own = snapshot.nodes.get(&snapshot.me);
-    let leaving = own.is_some_and(|node| node.state == NodeState::Leaving);
-    let waits = pages.shared.waiting_for();
-    if leaving {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the node is leaving\n".to_owned());
-    }
-    let waits = waits
-        .iter()
-        .filter(|_| !pages.shared.is_taking_over())
-        .map(|what| format!("waiting for {what}"));
-    let elsewhere = readiness::served_only_elsewhere(&snapshot, &pages.shared.silence());
-    let lines: String = waits.chain(elsewhere).map(|line| line + "\n").collect();
+    let obstacles = readiness::obstacles(&pages.shared);
+    let lines: String = obstacles.iter().map(|obstacle| obstacle.line() + "\n").collect();
     if lines.is_empty() {
         return (StatusCode::OK, "ready\n".to_owned());
     }

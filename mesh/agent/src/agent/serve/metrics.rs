@@ -78,17 +78,16 @@ impl Counted {
 
     fn expose_cluster(&self, to: &mut Exposition) {
         let (facts, snapshot) = (&self.facts, &self.facts.snapshot);
-        to.add(
-            &d::NODE_READY,
-            &[],
-            (facts.is_taking_over || facts.waiting_for.is_empty())
-                && facts.served_only_elsewhere().is_empty(),
-        );
+        to.add(&d::NODE_READY, &[], facts.not_ready.is_empty());
         to.add(&d::NODE_ISOLATED, &[], facts.silence.isolated);
         to.add(&d::LOG_DROPPED, &[], crate::log::dropped_lines());
         to.add(&d::CLUSTER_SILENT_NODES, &["agent"], snapshot.away.len());
         to.add(&d::CLUSTER_SILENT_NODES, &["data_path"], snapshot.silent.len());
-        to.add(&d::NODE_PROBLEMS, &[], facts.problems().len());
+        let problems = facts.problems();
+        to.add(&d::NODE_PROBLEMS, &[], problems.iter().filter(|it| it.is_error()).count());
+        for problem in &problems {
+            to.add(&d::NODE_FINDINGS, &[&problem.code, problem.severity.word()], 1_u8);
+        }
         to.add(&d::CLUSTER_NODES, &[], snapshot.nodes.len());
         to.add(&d::CLUSTER_NETWORKS, &[], snapshot.networks.len());
         to.add(&d::CLUSTER_SERVICES, &[], snapshot.services.len());

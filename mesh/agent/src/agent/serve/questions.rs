@@ -6,17 +6,30 @@ use std::{
 };
 
 use portolan_api::{Arrived, TraceFrontend};
-use portolan_gossip::{Gossip, StreamError};
+use portolan_gossip::{FailureKind, Gossip, MemberState, StreamError};
 use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{encryption_trial, path_test, record_diff, views::Facts};
-use crate::agent::{kernel::floating::survey, shared::Shared};
+use super::{
+    encryption_trial, path_test, port_test, record_diff,
+    views::{Facts, SwarmReport, diagnose},
+};
+use crate::{
+    advice,
+    agent::{kernel::floating::survey, monitor::half_open::Syn, shared::Shared},
+};
 
 /// The time for which a command on a worker waits for a manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time for which a manager waits for its engine. A worker's question must end within [`MANAGER_TIMEOUT`].
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(600);
+/// The maximum number of problems in an answer, which has to fit into one message.
+const MAX_PROBLEMS: usize = 1000;
+/// The age up to which a datagram shows that an agent lived while a connection to it failed.
+const JUST_HEARD: Duration = Duration::from_secs(3);
 
 /// A question that one agent asks another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +42,19 @@ pub(crate) enum Question {
     Records { hash: u64 },
     /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
     Packets { from: String },
-    /// Asks a manager for the state of its Swarm. The answer is a [`super::views::SwarmReport`].
+    /// Asks a manager for the state of its Swarm. The answer is a [`SwarmReport`].
     Swarm,
+    /// Asks for the node's problems. The answer is a list of [`portolan_api::Problem`].
+    /// `swarm` saves each worker its own question to a manager.
+    Problems { swarm: SwarmReport },
     /// Asks the node to take part in a trial of encryption. The answer is a [`encryption_trial::Outcome`].
     Trial { setting: Setting },
     /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
     Address { ip: IpAddr, options: AddressOptions, is_held: bool },
+    /// Asks the node to test its next published ports. The answer is a [`port_test::Page`].
+    Ports { after: Option<SocketAddr> },
+    /// Asks the node to play the client in the asking node's test of its ports. The answer has a reply for each SYN.
+    Dial { from: String, syns: Vec<Syn> },
 }
 
 /// The packets that arrive, and the problems that the asked node sees.
@@ -88,12 +108,26 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             let (facts, stats) = (Facts::gather(shared).await, shared.plane.stats().await);
             serde_json::to_vec(&facts.node_service(&id, port, &stats))
         }
-        Question::Swarm => serde_json::to_vec(&Facts::gather(shared).await.swarm),
+        Question::Swarm => serde_json::to_vec(&facts_with_start_errors(shared).await.swarm),
+        Question::Problems { swarm } => {
+            let mut facts = facts_with_start_errors(shared).await;
+            if facts.manager_to_ask().is_some() {
+                facts.swarm = swarm;
+            }
+            let mut problems = facts.problems();
+            problems.sort_by_key(|problem| problem.severity);
+            problems.truncate(MAX_PROBLEMS);
+            serde_json::to_vec(&problems)
+        }
         Question::Trial { setting } => {
             serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
         }
         Question::Address { ip, options, is_held } => {
             serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
+        }
+        Question::Ports { after } => serde_json::to_vec(&port_test::page(shared, after).await),
+        Question::Dial { from, syns } => {
+            serde_json::to_vec(&port_test::dial(shared, &from, &syns).await)
         }
         Question::Records { hash } => serde_json::to_vec(&record_diff::table(&shared.view(), hash)),
         Question::Packets { from } => {
@@ -107,10 +141,24 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
     answer.ok()
 }
 
+/// Collects the facts. On a manager that misses agents, adds the errors with which Swarm fails to start them.
+async fn facts_with_start_errors(shared: &Shared) -> Facts {
+    let mut facts = Facts::gather(shared).await;
+    if let Some((service, socket)) =
+        facts.incomplete_agent_service().zip(shared.config.docker.socket())
+    {
+        let errors = portolan_docker::task_errors(socket, service);
+        if let Ok(Ok(errors)) = tokio::time::timeout(ENGINE_TIMEOUT, errors).await {
+            facts.set_start_errors(&errors);
+        }
+    }
+    facts
+}
+
 /// Collects the facts. On a worker, adds what a manager knows of the Swarm, unless the manager's agent is silent or of
 /// a version without this question.
 pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
-    let mut facts = Facts::gather(shared).await;
+    let mut facts = facts_with_start_errors(shared).await;
     if let Some(manager) = facts.manager_to_ask() {
         let asked = ask(&shared.gossip, (&manager.name, manager.addr), &Question::Swarm);
         if let Ok(Ok(report)) = tokio::time::timeout(MANAGER_TIMEOUT, asked).await {
@@ -129,36 +177,67 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     (name, at): (&str, SocketAddr),
     question: &Question,
 ) -> Result<Answer<T>, String> {
-    let wrong = |error| no_answer(name, at, &error);
     let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
-    let way = gossip.stream_address(NodeId::of_name(name), at).await;
-    let answer = gossip.ask(way, &question).await.map_err(wrong)?;
-    let parsed = serde_json::from_slice(&answer.bytes);
-    let parsed = parsed.map_err(|_| wrong(StreamError::Closed))?;
-    Ok(Answer { answer: parsed, round_trip: answer.round_trip })
+    let node = NodeId::of_name(name);
+    let answer = gossip.ask(gossip.stream_address(node, at).await, &question).await;
+    let parsed = answer.and_then(|answer| {
+        let parsed = serde_json::from_slice(&answer.bytes).map_err(|_| StreamError::Closed)?;
+        Ok(Answer { answer: parsed, round_trip: answer.round_trip })
+    });
+    match parsed {
+        Ok(answer) => Ok(answer),
+        Err(error) => {
+            let is_heard = if matches!(error, StreamError::Closed) {
+                gossip
+                    .view()
+                    .borrow()
+                    .members
+                    .get(&node)
+                    .is_some_and(|it| it.state == MemberState::Alive)
+            } else {
+                gossip.last_heard(node).await.is_some_and(|age| age < JUST_HEARD)
+            };
+            let reason = advice::fit(no_answer(at.port(), &error, is_heard));
+            Err(format!("member {name} ({}): {reason}", at.ip()))
+        }
+    }
 }
 
-/// Says why a node does not answer, and what to do.
-fn no_answer(name: &str, at: SocketAddr, error: &StreamError) -> String {
-    let (ip, port) = (at.ip(), at.port());
-    let reason = match error {
-        StreamError::OurKey(id) => format!(
-            "its agent does not have this node's gossip key {id}; give both nodes the same key (`portolan keys` lists them)"
-        ),
-        StreamError::Timeout => format!(
-            "TCP port {port} does not answer; start the node if it is down, or let the port through its firewall, and through the cloud's if there is one (docs/firewall.md)"
-        ),
-        StreamError::Io(error) => format!(
-            "TCP port {port} cannot be reached ({error}); start the agent there, or let the port through the node's firewall"
-        ),
-        StreamError::Decrypt => {
-            "it belongs to another cluster; give both nodes the same --cluster".to_owned()
+/// Says why a node does not answer, and what to do. `is_heard` is true if its agent takes part in gossip.
+fn no_answer(port: u16, error: &StreamError, is_heard: bool) -> String {
+    let seen = match (error, diagnose(FailureKind::of(error))) {
+        (StreamError::OurKey(id), Some((seen, remedy))) => return format!("{seen} {id}; {remedy}"),
+        (StreamError::Closed, _) if is_heard => {
+            return "its agent does not understand the request; install the same version on both nodes".to_owned();
         }
-        StreamError::Closed => {
-            "its agent does not understand the request; install the same version on both nodes"
-                .to_owned()
-        }
-        _ => error.to_string(),
+        (_, Some((seen, remedy))) => return format!("{seen}; {remedy}"),
+        (StreamError::Io(error), None) => format!("TCP port {port} cannot be reached ({error})"),
+        (_, None) => format!("TCP port {port} does not answer"),
     };
-    format!("member {name} ({ip}): {reason}")
+    if is_heard {
+        format!(
+            "{seen}, although its gossip arrives over UDP; let the port through its firewall, and through the cloud's if there is one (docs/firewall.md)"
+        )
+    } else {
+        format!(
+            "{seen}; check that its machine runs; `tcpdump -ni any port {port}` there shows whether this node's packets arrive"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn only_a_living_agent_that_takes_no_connection_is_behind_a_firewall() {
+        let blames = |error, is_heard| no_answer(7946, &error, is_heard).contains("firewall");
+        assert!(blames(StreamError::Timeout, true) && !blames(StreamError::Timeout, false));
+        let refused = StreamError::Io(ErrorKind::ConnectionRefused.into());
+        for error in [refused, StreamError::Stalled, StreamError::Refused, StreamError::Decrypt] {
+            assert!(!blames(error, true));
+        }
+    }
 }

@@ -1,30 +1,117 @@
-//! Finds the published ports at which a client would be served at another node, but not at this one.
+//! Decides if the node is fit to serve, which it is unless a client would be served better at another node.
+//!
+//! `/readyz`, `portolan status`, the metrics and the floating addresses all follow [`obstacles`].
 
-use portolan_model::{PublishMode, PublishedPort, ServiceView, Snapshot, TaskState, TaskView};
+use std::{collections::BTreeSet, net::IpAddr};
+
+use portolan_api::{Code, Problem};
+use portolan_gossip::{Failures, MemberState, View};
+use portolan_model::{
+    NodeState, PublishMode, PublishedPort, ServiceView, Snapshot, TaskState, TaskView,
+};
 
 use crate::agent::{kernel::floating::Readiness, monitor::silence::Silence, shared::Shared};
 
+/// A reason why the node is not ready.
+#[derive(Debug)]
+pub(super) enum Obstacle {
+    Leaving,
+    /// The cluster has removed or refuses the node, so its table gets no updates.
+    Excluded(Problem),
+    Waiting(&'static str),
+    ServedElsewhere(String),
+}
+
+impl Obstacle {
+    /// Returns the line for `/readyz`.
+    pub(super) fn line(&self) -> String {
+        match self {
+            Self::Leaving => "the node is leaving".to_owned(),
+            Self::Excluded(problem) => problem.observed.clone(),
+            Self::Waiting(what) => format!("waiting for {what}"),
+            Self::ServedElsewhere(line) => line.clone(),
+        }
+    }
+}
+
+/// Returns all reasons why the node is not ready.
+pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
+    let snapshot = shared.snapshot();
+    if snapshot.nodes.get(&snapshot.me).is_some_and(|node| node.state == NodeState::Leaving) {
+        return vec![Obstacle::Leaving];
+    }
+    let excluded = shared.identities.exclusion().or_else(|| {
+        let has_identity = shared.identities.has_identity();
+        refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
+    });
+    let waits = shared.waiting_for().into_iter().filter(|_| !shared.is_taking_over());
+    let elsewhere = served_only_elsewhere(&snapshot, &shared.silence());
+    (excluded.into_iter().map(Obstacle::Excluded))
+        .chain(waits.map(Obstacle::Waiting))
+        .chain(elsewhere.into_iter().map(Obstacle::ServedElsewhere))
+        .collect()
+}
+
 /// Returns the node's state as a holder of floating addresses. Without its fast path, it would reset the connections that move.
 pub(in crate::agent) fn readiness(shared: &Shared) -> Readiness {
+    let obstacles = obstacles(shared);
     let is_loading =
         shared.plane.status().borrow().as_ref().is_none_or(|planes| planes.fast.loading);
-    if is_loading || !shared.starting().is_empty() {
-        return Readiness::Starting;
-    }
-    let (snapshot, silence) = (shared.snapshot(), shared.silence());
-    let may_fail = !silence.cut_off.is_empty()
-        || snapshot.node(&snapshot.me).is_some_and(|me| !me.unserved.is_empty());
-    if !shared.waiting_for().is_empty()
-        || (may_fail && !served_only_elsewhere(&snapshot, &silence).is_empty())
-    {
-        Readiness::Failing
-    } else {
+    if obstacles.iter().any(|obstacle| matches!(obstacle, Obstacle::Excluded(_))) {
+        Readiness::Excluded
+    } else if is_loading || !shared.starting().is_empty() {
+        Readiness::Starting
+    } else if obstacles.is_empty() {
         Readiness::Ready
+    } else {
+        Readiness::Failing
     }
+}
+
+/// Returns a problem if the cluster refuses this node.
+///
+/// Nobody signs a refusal, and a machine that was reinstalled refuses all its old members. So only known members count, and
+/// they must outnumber the nodes that still talk to one another here. One refusal is enough only for a node that has never
+/// been in a cluster and has nothing to serve.
+pub(super) fn refusal(
+    snapshot: &Snapshot,
+    view: &View,
+    failures: &Failures,
+    has_identity: bool,
+) -> Option<Problem> {
+    let refusing = failures.iter().filter(|(_, failure)| failure.kind.is_refusal());
+    let mut refusing: BTreeSet<IpAddr> = refusing.map(|(at, _)| at.ip()).collect();
+    if refusing.is_empty() {
+        return None;
+    }
+    let is_newcomer = !has_identity
+        && snapshot.tasks.is_empty()
+        && snapshot.away.is_empty()
+        && view.members.keys().all(|node| *node == view.me);
+    if !is_newcomer {
+        let down = view.members.values().filter(|member| member.state == MemberState::Down);
+        let away = snapshot.away.values().map(|node| node.underlay);
+        let missed: BTreeSet<IpAddr> = down.map(|member| member.addr.ip()).chain(away).collect();
+        refusing.retain(|ip| missed.contains(ip));
+        let living = view.members.values().filter(|member| member.state.is_active()).count();
+        if refusing.len() <= living.max(1) {
+            return None;
+        }
+    }
+    let refusing: Vec<String> = refusing.iter().map(ToString::to_string).collect();
+    let observed = format!(
+        "the cluster refuses this node, as the agents at {} have answered",
+        refusing.join(", ")
+    );
+    Some(Problem::of_node(Code::NodeRefused, observed))
 }
 
 /// Returns one line for each service with such a port.
 pub(super) fn served_only_elsewhere(snapshot: &Snapshot, silence: &Silence) -> Vec<String> {
+    let serves_all = snapshot.node(&snapshot.me).is_none_or(|me| me.unserved.is_empty());
+    if serves_all && silence.cut_off.is_empty() {
+        return Vec::new();
+    }
     let lines = snapshot.services.values().filter_map(|view| {
         let port = view.ports.iter().find(|port| port.mode == PublishMode::Ingress)?;
         let tasks = snapshot.tasks_of(&view.service.id);

@@ -2,8 +2,10 @@
 //! [`Facts`].
 
 mod addresses;
+mod clients;
 mod docker;
 mod encryption;
+mod evidence;
 mod explain;
 mod hidden;
 mod ipv6;
@@ -20,18 +22,21 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use portolan_api::{Counts, Joining, Status};
+use portolan_api::{Code, Counts, Joining, Problem, Status};
 use portolan_config::Config;
 use portolan_docker::EngineView;
-use portolan_gossip::{KeyId, MemberState, View};
+use portolan_gossip::{Failures, KeyId, MemberState, View};
 use portolan_identity::message::Stage;
-use portolan_model::{NodeState, Snapshot};
+use portolan_model::{NodeState, ServiceView, Snapshot};
 
 pub(in crate::agent) use addresses::no_candidate;
+pub(in crate::agent) use evidence::diagnose;
 pub(in crate::agent) use explain::Subject;
 pub(in crate::agent) use rows::task_word;
 pub(in crate::agent) use swarm::SwarmReport;
 
+use super::readiness::{self, Obstacle};
+use crate::advice::Deployment;
 use crate::agent::{
     identity,
     kernel::{
@@ -39,7 +44,7 @@ use crate::agent::{
         overlay::{OverlayStatus, TunnelPeers},
         planes::PlanesStatus,
     },
-    monitor::{reach::LostPeers, silence::Silence},
+    monitor::{outcomes::Clients, ports::BrokenPorts, reach::LostPeers, silence::Silence},
     runner::Reasons,
     shared::Shared,
 };
@@ -53,6 +58,8 @@ pub(crate) struct Facts {
     pub uptime: Duration,
     pub snapshot: Arc<Snapshot>,
     pub view: Arc<View>,
+    /// The addresses at which gossip's last connection has failed.
+    pub failures: Failures,
     pub reasons: Reasons,
     pub overlay: OverlayStatus,
     pub tunnel_peers: TunnelPeers,
@@ -68,13 +75,18 @@ pub(crate) struct Facts {
     /// The members whose overlay packets do not arrive.
     pub lost_peers: LostPeers,
     pub silence: Silence,
+    /// The frontends whose clients fail.
+    pub clients: Clients,
+    /// The published ports whose tests keep failing.
+    pub broken_ports: BrokenPorts,
     /// The key that encrypts outgoing gossip, or `None` without keys.
     pub key: Option<KeyId>,
     pub identity: identity::Summary,
-    /// The reasons why the node is not ready.
+    /// The steps of the start that are not done.
     pub waiting_for: Vec<String>,
-    /// The same as [`Shared::is_taking_over`].
-    pub is_taking_over: bool,
+    /// The reasons why the node is not ready.
+    pub not_ready: Vec<String>,
+    pub deployment: Deployment,
 }
 
 impl Facts {
@@ -88,6 +100,7 @@ impl Facts {
             uptime: shared.started.elapsed(),
             snapshot: shared.snapshot(),
             view: shared.view(),
+            failures: shared.gossip.failures(),
             reasons: shared.reasons(),
             overlay: shared.overlay_status(),
             tunnel_peers: shared.overlay.tunnel_peers(),
@@ -98,7 +111,10 @@ impl Facts {
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
             silence: shared.silence(),
-            is_taking_over: shared.is_taking_over(),
+            clients: shared.failing_clients(),
+            broken_ports: shared.broken_ports(),
+            not_ready: readiness::obstacles(shared).iter().map(Obstacle::line).collect(),
+            deployment: Deployment::here(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             identity: shared.identities.summary(&shared.view()),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
@@ -108,6 +124,7 @@ impl Facts {
 
     /// Returns a summary of the node that fits on one screen.
     pub(crate) fn status(&self) -> Status {
+        let findings = self.problems();
         Status {
             node: self.config.name.clone(),
             advertise: self.config.advertise,
@@ -117,6 +134,7 @@ impl Facts {
             uptime_s: self.uptime.as_secs(),
             waiting_for: self.waiting_for.clone(),
             served_elsewhere: self.served_only_elsewhere(),
+            not_ready: Some(self.not_ready.clone()),
             members: self.members(),
             encryption: self.gossip_encryption(),
             overlay_encryption: self.encryption_word().to_owned(),
@@ -133,7 +151,8 @@ impl Facts {
                 services: self.snapshot.services.len(),
                 tasks: self.snapshot.tasks.len(),
             },
-            problems: self.problems(),
+            problems: error_lines(&findings),
+            findings,
         }
     }
 
@@ -153,7 +172,7 @@ impl Facts {
 
     /// Returns the services whose clients another node would serve, but not this one.
     pub(crate) fn served_only_elsewhere(&self) -> Vec<String> {
-        super::readiness::served_only_elsewhere(&self.snapshot, &self.silence)
+        readiness::served_only_elsewhere(&self.snapshot, &self.silence)
     }
 
     fn gossip_encryption(&self) -> String {
@@ -180,39 +199,61 @@ impl Facts {
         counts.into_iter().map(|(state, count)| (member_word(state).to_owned(), count)).collect()
     }
 
-    /// Returns all problems: first those of the node itself, then those of members, then those of
+    /// Returns all errors and warnings: first those of the node itself, then those of members, then those of
     /// networks and services.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut problems = self.reasons.problems.clone();
         problems.extend(self.identity.problems.iter().cloned());
+        let has_identity = self.identity.stage.is_some();
+        problems.extend(readiness::refusal(
+            &self.snapshot,
+            &self.view,
+            &self.failures,
+            has_identity,
+        ));
         problems.extend(self.docker_problems());
-        problems.extend(self.overlay.problems.iter().cloned());
+        problems.extend(of_lines(Code::OverlayFailed, &self.overlay.problems));
         problems.extend(self.plane_problems());
+        problems.extend(self.client_problems());
         problems.extend(self.ipv6_problem());
-        problems.extend(self.dns_problems.iter().cloned());
+        problems.extend(of_lines(Code::DnsFailed, &self.dns_problems));
         problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {
             let task = self.snapshot.tasks.get(id);
             let name =
                 task.map_or_else(|| id.to_string(), |view| self.snapshot.task_name(&view.task));
-            format!("task {name}: {reason}")
+            Problem::new(Code::TaskFailed, format!("task {name}"), reason)
         }));
         problems.extend(self.member_problems());
         problems.extend(self.swarm_problems());
         problems.extend(self.other_ingress());
-        problems.extend(self.snapshot.networks.values().flat_map(|view| {
-            let declared = view.problems.iter().map(ToString::to_string);
-            let all = declared.chain(self.clashes(view));
-            all.map(|problem| format!("network {}: {problem}", view.network.name))
-        }));
+        problems
+            .extend(self.snapshot.networks.values().flat_map(|view| self.network_problems(view)));
         problems.extend(self.encryption_problems());
         problems.extend(self.address_problems());
-        problems.extend(self.snapshot.services.values().flat_map(|view| {
-            let declared = view.problems.iter().map(ToString::to_string);
-            let all = declared.chain(self.label_problems(view)).chain(self.without_tasks(view));
-            all.map(|problem| format!("service {}: {problem}", view.service.name))
-        }));
         problems
+            .extend(self.snapshot.services.values().flat_map(|view| self.service_problems(view)));
+        let fit = |problem: Problem| Problem {
+            observed: self.deployment.fit(problem.observed),
+            remedy: self.deployment.fit(problem.remedy),
+            ..problem
+        };
+        problems.into_iter().map(fit).collect()
     }
+}
+
+/// Returns the lines of the errors among some problems.
+fn error_lines(problems: &[Problem]) -> Vec<String> {
+    problems.iter().filter(|problem| problem.is_error()).map(ToString::to_string).collect()
+}
+
+/// Gives the lines of another part of the agent their code.
+fn of_lines(code: Code, lines: &[String]) -> impl Iterator<Item = Problem> {
+    lines.iter().map(move |line| Problem::of_line(code, line))
+}
+
+/// Creates a problem whose subject is a service.
+fn of_service(code: Code, view: &ServiceView, observed: impl Into<String>) -> Problem {
+    Problem::new(code, format!("service {}", view.service.name), observed)
 }
 
 /// Returns the word for a member's state in gossip.

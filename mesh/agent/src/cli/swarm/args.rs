@@ -97,6 +97,8 @@ pub(crate) enum Step {
     Encrypt,
     /// Move the agents from the shared key to identities
     Identities,
+    /// Test the published ports of all nodes
+    Ports,
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
     Release,
     /// Remove everything that the agent and the installation left on the node

@@ -15,7 +15,7 @@ use super::{
     json::text,
     lines::say,
     manager::{Manager, Node, Service, names},
-    ports,
+    port_test, ports,
     preflight::{self, Plan},
     rollout,
     spec::{SECRET, SERVICE, Spec},
@@ -72,10 +72,14 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     );
     ensure!(
         cut_off.is_empty(),
-        "packets of other agents do not reach {}; open the ports as shown above, and check with `portolan netcheck`",
+        "packets of other agents do not reach {}; remove the causes above, and check with `portolan netcheck`",
         names(cut_off)
     );
     say("");
+    let has_tasks = reports.values().flat_map(|it| &it.ports).any(|port| port.active > 0);
+    if let Some(node) = fit.iter().find(|node| has_tasks && node.is_manager) {
+        port_test::show(&manager, &deployed, node, args.target.timeout).await;
+    }
     if identities_are_due(&deployed, &reports) {
         identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
     }
@@ -184,7 +188,7 @@ fn show_losses<'a>(plan: &Plan<'a>, reports: &BTreeMap<String, Report>) -> Vec<&
         report.losses.iter().for_each(|loss| node.say(loss));
         if misses_members {
             node.say(&format!(
-                "knows only {} of {} agents; let UDP and TCP port {} through the firewalls of the nodes, and through the cloud's if there is one",
+                "knows only {} of {} agents, which talk on UDP and TCP port {}; `portolan netcheck` on a manager tells why",
                 report.members,
                 reports.len(),
                 report.gossip_port

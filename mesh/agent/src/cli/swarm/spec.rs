@@ -15,7 +15,7 @@ const STACK_FILE: &str = include_str!("../../../../../deploy/portolan-stack.yml"
 
 /// The names that `docker stack deploy -c deploy/portolan-stack.yml portolan` gives.
 const STACK: &str = "portolan";
-pub(super) const SERVICE: &str = "portolan_agent";
+pub(super) const SERVICE: &str = crate::advice::SERVICE;
 pub(super) const SECRET: &str = "portolan_key";
 pub(super) const VOLUME: &str = "portolan_state";
 /// The path of the node's `/usr` in a job.

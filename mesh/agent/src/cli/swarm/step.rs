@@ -19,7 +19,7 @@ use super::{
     job::{ANSWER, POLL},
     json::text,
     manager::is_manager,
-    program,
+    port_test, program,
     spec::{NODE_USR, SERVICE, VOLUME},
 };
 use crate::{
@@ -106,6 +106,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         Step::Identities => serde_json::to_string(
             &runtime.block_on(identities::step(Client::new(&config.socket)))?,
         )?,
+        Step::Ports => {
+            serde_json::to_string(&runtime.block_on(port_test::step(Client::new(&config.socket)))?)?
+        }
         Step::Release => {
             runtime.block_on(end_of_agent(&engine, &config))?;
             agent::release_ports(&config).map_err(|error| anyhow!(error))?;

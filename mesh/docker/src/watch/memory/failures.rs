@@ -17,8 +17,6 @@ const RARELY: u32 = 30;
 const EARLY_QUESTIONS: u32 = 10;
 /// The maximum number of services in one question. Further ones take turns.
 const AT_ONCE: usize = 50;
-/// The maximum length of a reason, in characters.
-const MAX_REASON: usize = 200;
 
 /// The services that have no running task, or only tasks that have just started.
 #[derive(Debug, Default)]
@@ -89,22 +87,13 @@ impl Failures {
             let running: BTreeSet<String> = running.map(|task| task.id.clone()).collect();
             // A task that fails soon after its start also runs for a moment.
             if running.is_disjoint(&watched.running) {
-                (watched.running, watched.reason) = (running, reason(tasks));
+                (watched.running, watched.reason) = (running, SwarmTask::last_error(tasks));
             } else {
                 self.watched.remove(id);
                 self.expect_change();
             }
         }
     }
-}
-
-/// Returns the error of the latest task that has ended or cannot start. The Swarm also keeps older tasks, whose errors
-/// may be long mended.
-fn reason<'a>(tasks: impl Iterator<Item = &'a SwarmTask>) -> Option<String> {
-    let is_stuck = |task: &SwarmTask| task.error.is_some() && task.desired != Progress::After;
-    let decided = tasks.filter(|task| task.state == Progress::After || is_stuck(task));
-    let error = decided.max_by_key(|task| task.created_ms)?.error.as_ref()?;
-    Some(error.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_REASON).collect())
 }
 
 #[cfg(test)]

@@ -164,7 +164,7 @@ impl EncryptedStream {
             return Err(StreamError::Version(version));
         }
         if status == NEEDS_IDENTITY {
-            return Err(StreamError::NotAdmitted);
+            return Err(StreamError::SharedKey);
         }
         let key = key.ok_or(StreamError::UnknownKey(id))?;
         let (up, down) = keys(&key, secrets, &theirs, &ours);

@@ -24,6 +24,9 @@ pub enum StreamError {
         "its cluster has replaced the shared key by identities, so this node needs an admission"
     )]
     NeedsIdentity,
+    /// The peer offers the shared key, which no longer counts. Each new node of a Swarm begins so.
+    #[error("it has only the shared key, and needs an admission")]
+    SharedKey,
     /// The peer has only a shared key.
     #[error("its agent has no identity")]
     NoIdentity,
@@ -42,9 +45,12 @@ pub enum StreamError {
     /// A message is longer than allowed.
     #[error("its message is too long")]
     TooLong,
-    /// The peer did not answer in time.
-    #[error("it took too long")]
+    /// No connection came about in time.
+    #[error("it does not answer")]
     Timeout,
+    /// The connection came about, but the peer did not finish in time.
+    #[error("it took too long")]
+    Stalled,
     /// The peer closed the stream early.
     #[error("it closed the connection before it answered")]
     Closed,

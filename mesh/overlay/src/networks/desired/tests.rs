@@ -83,6 +83,7 @@ fn task(world: &mut Snapshot, n: u8, address: &str, mac: bool) {
         state: TaskState::Healthy,
         weight: 1,
         docker: Vec::new(),
+        closed: Vec::new(),
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

@@ -36,6 +36,8 @@ pub(super) struct Round<'a> {
     pub alive: &'a BTreeSet<NodeId>,
     /// The node's fitness for addresses that it holds, and for others.
     pub fitness: (Fitness, Fitness),
+    /// True if the node may hold no address at all.
+    pub is_excluded: bool,
     pub now: Instant,
 }
 
@@ -91,7 +93,7 @@ impl Holding {
             view,
             alive: round.alive,
             successors,
-            fitness: may_hold(round.config, options).then_some(fitness),
+            fitness: (may_hold(round.config, options) && !round.is_excluded).then_some(fitness),
             station: place.station,
             gateway: place.gateway,
             answers: &neighbours.map(Neighbours::answers).unwrap_or_default(),

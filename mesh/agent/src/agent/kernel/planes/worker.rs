@@ -160,6 +160,10 @@ impl Worker {
             }
             Request::Flows(filter, reply) => drop(reply.send(self.flows(&filter))),
             Request::Compare(reply) => drop(reply.send(self.differences())),
+            Request::Passages(since, reply) => {
+                let passages = self.planes.fast_path_mut().map(|it| it.passages(since.elapsed()));
+                drop(reply.send(passages.unwrap_or_default()));
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use axum::{
 };
 use futures_util::future::join_all;
 use portolan_api::{
-    Arrived, Check, ExplainedService, Explanation, NodeService, PeerRow, TraceFrontend,
+    Arrived, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow, TraceFrontend,
 };
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{NodeId, ServiceId};
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::refusal::Refusal;
 use crate::agent::{
     serve::{
-        path_test,
+        path_test, port_test,
         questions::{self, Answer, Question, Reached},
         record_diff::{self, Table},
         views::{Facts, Subject},
@@ -97,12 +97,16 @@ pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
     }
 }
 
+pub(super) async fn verify_ports(State(shared): State<Shared>) -> Json<Vec<NodePorts>> {
+    Json(port_test::of_all_nodes(&shared).await)
+}
+
 async fn checks(shared: &Shared) -> Vec<Check> {
     let facts = Facts::gather(shared).await;
     let check = |name: &str, differences, remedy: &str| Check {
         name: name.to_owned(),
         differences,
-        remedy: remedy.to_owned(),
+        remedy: facts.deployment.fit(remedy.to_owned()),
     };
     let reload = "restart the agent in place with `systemctl reload portolan` or SIGHUP, so that it programs the kernel again";
     vec![

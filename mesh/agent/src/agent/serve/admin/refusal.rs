@@ -12,7 +12,7 @@ use portolan_gossip::KeyError;
 use serde::de::DeserializeOwned;
 
 use super::MAX_BODY;
-use crate::agent::with_causes;
+use crate::{advice, agent::with_causes};
 
 /// An error for the client: a status, and lines that say what is wrong and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,8 @@ impl Refusal {
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { errors: self.errors })).into_response()
+        let errors = self.errors.into_iter().map(advice::fit).collect();
+        (self.status, Json(ErrorBody { errors })).into_response()
     }
 }
 

@@ -48,7 +48,9 @@ definitions! {
     LOG_DROPPED = Counter "portolan_log_dropped_lines_total" []
         "Lines of the log that were lost, because standard error refused them or took them too slowly.";
     NODE_PROBLEMS = Gauge "portolan_node_problems" []
-        "Known problems, of this node and of the cluster's services and networks. `portolan status` lists them.";
+        "Known errors, of this node and of the cluster's services and networks. `portolan status` lists them.";
+    NODE_FINDINGS = Gauge "portolan_node_findings" ["code", "severity"]
+        "Known errors and warnings, by code. A code without a problem has no series.";
     NODE_TASKS = Gauge "portolan_node_tasks" ["state"]
         "Tasks and attachments of this node, by state.";
     CLUSTER_NODES = Gauge "portolan_cluster_nodes" []

@@ -28,6 +28,7 @@ fn backend(flows: u64) -> BackendStats {
         bytes_out: 20,
         connect_failures: 2,
         quarantined: false,
+        outcomes: portolan_plane::Outcomes::default(),
     }
 }
 
@@ -209,6 +210,7 @@ fn frontends_of_one_port_are_one_series_and_vips_another() {
         r#"portolan_service_healthy_tasks{service="web"} 1"#,
         "portolan_node_ready 1",
         "portolan_node_problems 1",
+        r#"portolan_node_findings{code="member_down",severity="error"} 1"#,
         "portolan_overlay_mtu_bytes 1450",
     ] {
         assert!(text.lines().any(|found| found == line), "no line {line} in\n{text}");
@@ -228,7 +230,7 @@ fn no_series_is_there_twice() {
 #[test]
 fn a_node_that_waits_is_not_ready() {
     let mut counted = counted();
-    counted.facts.waiting_for = vec!["gossip".to_owned()];
+    counted.facts.not_ready = vec!["waiting for gossip".to_owned()];
     counted.facts.planes = None;
     let text = TextEncoder::new().encode_to_string(&counted.expose().families()).unwrap();
     assert!(text.contains("\nportolan_node_ready 0\n"));

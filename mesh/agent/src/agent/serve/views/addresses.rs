@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
-use portolan_api::{AddressMove, AddressRow};
+use portolan_api::{AddressMove, AddressRow, Code, Problem};
 use portolan_model::{AddressMode, AddressOptions, AddressView, Claim, Fitness, NodeId};
 
 use super::Facts;
@@ -19,11 +19,11 @@ impl Facts {
             .collect()
     }
 
-    pub(super) fn address_problems(&self) -> impl Iterator<Item = String> {
+    pub(super) fn address_problems(&self) -> impl Iterator<Item = Problem> {
         self.addresses().into_iter().flat_map(|row| {
-            row.problems
-                .into_iter()
-                .map(move |problem| format!("address {}: {problem}", row.address))
+            row.problems.into_iter().map(move |problem| {
+                Problem::new(Code::AddressFailed, format!("address {}", row.address), problem)
+            })
         })
     }
 

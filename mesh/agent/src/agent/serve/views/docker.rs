@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use portolan_api::{DockerRow, ServiceRow};
+use portolan_api::{Code, DockerRow, Problem, ServiceRow};
 use portolan_config::{Config, DockerChoice};
 use portolan_docker::{EngineLink, EngineState};
 use portolan_model::{NodeId, ServiceId, ServiceView};
@@ -108,25 +108,32 @@ impl Facts {
     /// Returns the problems of the engine and its virtual addresses, of ports that the agent takes
     /// from the Swarm, and of services that Docker declares but the cluster does not have. The last
     /// known state is served meanwhile.
-    pub(super) fn docker_problems(&self) -> Vec<String> {
+    pub(super) fn docker_problems(&self) -> Vec<Problem> {
         let link = match self.docker.as_ref().map(|seen| &seen.link) {
             None | Some(EngineLink::Connecting | EngineLink::Up) => None,
             Some(EngineLink::Absent(_)) if self.no_engine_is_fine() => None,
-            Some(
-                EngineLink::Absent(reason)
-                | EngineLink::Down(reason)
-                | EngineLink::Troubled(reason),
-            ) => Some(format!("docker: {reason}")),
+            Some(EngineLink::Absent(reason) | EngineLink::Down(reason)) => {
+                Some(Problem::new(Code::DockerUnreachable, "docker", reason))
+            }
+            Some(EngineLink::Troubled(reason)) => {
+                Some(Problem::new(Code::DockerTroubled, "docker", reason))
+            }
         };
         let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.config));
         let unserved = self.unserved_services().into_iter().flat_map(|row| {
             let problems = row.problems.into_iter();
-            problems.map(move |problem| format!("service {}: {problem}", row.name))
+            problems.map(move |problem| {
+                Problem::new(Code::DockerServiceInvalid, format!("service {}", row.name), problem)
+            })
         });
         let taken = taken.into_iter().flatten();
         let names = match &self.docker_vips {
-            VipsStatus::Lost(reason) => Some(format!(
-                "docker: containers on this node cannot reach services of the Swarm by name: {reason}"
+            VipsStatus::Lost(reason) => Some(Problem::new(
+                Code::DockerNamesUnserved,
+                "docker",
+                format!(
+                    "containers on this node cannot reach services of the Swarm by name: {reason}"
+                ),
             )),
             VipsStatus::Unused | VipsStatus::Docker | VipsStatus::Served => None,
         };
@@ -224,16 +231,16 @@ fn without_name<'a>(
 }
 
 /// Returns a problem for each port of the agent that a Swarm needs.
-fn ports_of_swarm(config: &Config) -> impl Iterator<Item = String> + use<> {
+fn ports_of_swarm(config: &Config) -> impl Iterator<Item = Problem> + use<> {
     let held = [
         ("gossip", config.gossip_port, 7946, "--gossip-port"),
         ("the overlay", config.data_path_port, 4789, "--data-path-port"),
     ];
     let taken = held.into_iter().filter(|(_, port, swarms, _)| port == swarms);
     taken.map(|(part, port, _, flag)| {
-        format!(
-            "{part} uses port {port}, which the Swarm needs on each of its nodes; leave out {flag} and restart the agent, \
-             which then uses another port"
-        )
+        let observed =
+            format!("{part} uses port {port}, which the Swarm needs on each of its nodes");
+        Problem::of_node(Code::SwarmPortTaken, observed)
+            .remedy(format!("leave out {flag} and restart the agent, which then uses another port"))
     })
 }

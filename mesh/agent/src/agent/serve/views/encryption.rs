@@ -2,13 +2,14 @@
 
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
-use portolan_api::{EncryptionReport, TunnelRow};
+use portolan_api::{Code, EncryptionReport, Problem, TunnelRow};
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{Node, NodeId, Protocol, Stage};
 use portolan_overlay::TUNNEL_LINK;
 
 use super::{Facts, members::titled};
 
+const TURN_ON: &str = "run `portolan encryption on`";
 const BEHIND_ROUTERS: &str = "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and set --public-address";
 
 impl Facts {
@@ -142,39 +143,50 @@ impl Facts {
         !is_outside && member.blocked.datagrams
     }
 
-    pub(super) fn encryption_problems(&self) -> Vec<String> {
+    pub(super) fn encryption_problems(&self) -> Vec<Problem> {
         let others = || self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
         if self.is_encrypted() {
             let unable = others().filter_map(|(_, node)| unable(node));
             let unguarded = self.overlay.encryption.no_stamps.iter().map(|reason| {
-                format!("encryption: only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}")
+                let observed = format!("only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}");
+                Problem::new(Code::EncryptionUnguarded, "encryption", observed)
             });
             return unable.chain(unguarded).collect();
         }
         let asking = self.snapshot.networks.values().filter(|view| view.network.encrypted);
         let asking = asking.map(|view| {
-            format!("network {}: it asks for encryption, but its packets are not encrypted; run `portolan encryption on`", view.network.name)
+            let observed = "it asks for encryption, but its packets are not encrypted";
+            Problem::new(
+                Code::NetworkNotEncrypted,
+                format!("network {}", view.network.name),
+                observed,
+            )
+            .remedy(TURN_ON)
         });
         let is_exposed = is_public(self.config.announced());
         let exposed = others().find(|(_, node)| is_exposed || is_public(node.underlay));
         let exposed = exposed.map(|(_, node)| {
-            format!(
-                "encryption: the overlay is in clear text between public addresses, such as {} and {} of node {}; run `portolan encryption on`",
+            let observed = format!(
+                "the overlay is in clear text between public addresses, such as {} and {} of node {}",
                 self.config.announced(), node.underlay, node.name
-            )
+            );
+            Problem::new(Code::OverlayExposed, "encryption", observed).remedy(TURN_ON)
         });
         asking.chain(exposed).collect()
     }
 }
 
 /// Describes a node that cannot take part in an encrypted overlay.
-fn unable(node: &Node) -> Option<String> {
-    let reason = match node.encryption {
-        None => "its version cannot encrypt; upgrade it",
-        Some(own) if own.key.is_none() => "it has no WireGuard link; run `portolan status` there",
+fn unable(node: &Node) -> Option<Problem> {
+    let (reason, remedy) = match node.encryption {
+        None => ("its version cannot encrypt", "upgrade it"),
+        Some(own) if own.key.is_none() => {
+            ("it has no WireGuard link", "run `portolan status` there")
+        }
         Some(_) => return None,
     };
-    Some(format!("encryption: node {} is cut off from the overlay, because {reason}", node.name))
+    let observed = format!("node {} is cut off from the overlay, because {reason}", node.name);
+    Some(Problem::new(Code::EncryptionExcludesNode, "encryption", observed).remedy(remedy))
 }
 
 /// Returns true for an address that the internet routes. 100.64.0.0/10 belongs to carriers and VPNs (RFC 6598).

@@ -88,13 +88,15 @@ impl Facts {
         if let Some(view) = self.snapshot.services.get(id) {
             let name = &view.service.name;
             let mut own = vec![format!("service {name}: "), format!("task {name}.")];
+            let failing = self.clients.failing.iter().filter(|(_, it)| it.service == *id);
+            own.extend(failing.map(|(frontend, _)| super::clients::subject(frontend) + ": "));
             // These name the reason why a task's node gets no clients from this one.
             let nodes = self.snapshot.tasks_of(id).map(|task| task.node);
             for node in nodes.filter(|node| self.snapshot.silent.contains(node)) {
                 let node = self.snapshot.node_name(&node);
                 own.extend([format!("member {node} ("), format!("encryption: node {node} ")]);
             }
-            let all = self.problems().into_iter();
+            let all = self.problems().into_iter().map(|problem| problem.to_string());
             problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
             if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
                 problems.push(format!(

@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use portolan_api::{Code, Problem};
 use portolan_plane::{Backend, BackendState, FrontendAddress, FrontendSpec, PlaneKind};
 
-use super::Facts;
+use super::{Facts, of_service};
 
 impl Facts {
     /// Returns the plane that serves new flows of IPv6 clients, or `None` if the port takes none.
@@ -50,16 +51,16 @@ impl Facts {
     }
 
     /// Returns why this node cannot give its tasks the IPv6 addresses that their services want.
-    pub(super) fn ipv6_problem(&self) -> Option<String> {
+    pub(super) fn ipv6_problem(&self) -> Option<Problem> {
         let reason = self.overlay.no_ipv6.as_ref()?;
         let tasks = self.snapshot.tasks.values();
         let mut services = tasks
             .filter(|task| task.node == self.snapshot.me)
             .filter_map(|task| self.snapshot.services.get(task.task.service.as_ref()?));
-        let name = &services.find(|view| view.service.ipv6)?.service.name;
-        Some(format!(
-            "service {name}: it needs IPv6 addresses for its tasks, but tasks on this node cannot have \
-             any: {reason}; the relay serves its IPv6 clients on all nodes"
-        ))
+        let view = services.find(|view| view.service.ipv6)?;
+        let observed = format!(
+            "it needs IPv6 addresses for its tasks, but tasks on this node cannot have any: {reason}; the relay serves its IPv6 clients on all nodes"
+        );
+        Some(of_service(Code::Ipv6Unavailable, view, observed))
     }
 }

@@ -1,23 +1,31 @@
-//! Problems with other members, above all packets that firewalls drop.
+//! Problems with other members: those that are down or silent, and packets that get lost.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, UNIX_EPOCH},
+};
 
-use portolan_api::Arrived;
-use portolan_firewall::Firewall;
+use portolan_api::{Arrived, Code, Problem};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{NodeId, Protocol, Reach};
+use portolan_model::{Capability, NodeId, Protocol, Reach};
 
-use super::Facts;
-use crate::agent::monitor::reach::Lost;
+use super::{Facts, diagnose};
+use crate::agent::monitor::reach::{Lost, gateway};
+
+/// The time before a member counts as down in which a failed connection already tells the cause.
+const SUSPICION: Duration = Duration::from_secs(10);
+/// The time for which a failed connection to a living member counts. Gossip repeats it within a minute.
+const RECENT: Duration = Duration::from_secs(90);
+const TEST_BOTH_WAYS: &str = "run `portolan netcheck` on both nodes";
 
 impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.
-    pub(super) fn member_problems(&self) -> Vec<String> {
+    pub(super) fn member_problems(&self) -> Vec<Problem> {
         let others = self.view.members.iter().filter(|(node, _)| **node != self.view.me);
         let down = others.clone().filter(|(_, member)| member.state == MemberState::Down);
         let others: Vec<&Member> = others.map(|(_, member)| member).collect();
         let has_witness = others.iter().any(|member| member.state.is_active());
-        let mut problems: Vec<String> =
+        let mut problems: Vec<Problem> =
             down.map(|(_, member)| self.down_problem(member, has_witness)).collect();
         problems.extend(self.silence_problems());
         problems.extend(self.nobody_to_join(&others));
@@ -28,156 +36,195 @@ impl Facts {
     }
 
     /// Describes a member that is down. Other living members would tell this node if they reached it.
-    fn down_problem(&self, member: &Member, has_witness: bool) -> String {
+    fn down_problem(&self, member: &Member, has_witness: bool) -> Problem {
         let down = ago(self.now.duration_since(member.since).unwrap_or_default());
-        let name = titled(member);
-        if has_witness {
-            return format!(
-                "{name} has been down for {down}: no member reaches it; check its machine, its agent and its network"
-            );
-        }
+        let problem = |seen: &str, remedy: &str| {
+            let observed = format!("it has been down for {down}, and {seen}");
+            Problem::new(Code::MemberDown, titled(member), observed).remedy(remedy)
+        };
         let (ip, port) = (member.addr.ip(), self.config.gossip_port);
-        format!(
-            "{name} has been down for {down}: either it has stopped, or a firewall drops gossip (port {port}, UDP and TCP); to let it through this node's firewall: {}",
-            self.openers(ip, port)
-        )
+        if let Some((seen, remedy)) = self.start_error(ip) {
+            return problem(&seen, &remedy);
+        }
+        let since = member.since.checked_sub(SUSPICION).unwrap_or(UNIX_EPOCH);
+        if let Some((seen, remedy)) = self.diagnosis(ip, since) {
+            return problem(seen, remedy);
+        }
+        if has_witness {
+            return problem("no member reaches it", "check its machine, its agent and its network");
+        }
+        let openings = [Protocol::Udp, Protocol::Tcp].map(|it| self.opening(ip, it, port));
+        let openings: Vec<String> = openings.into_iter().flatten().collect();
+        if openings.is_empty() {
+            problem(
+                "this node reaches no other member",
+                "check its machine, and the network of both nodes; `portolan netcheck` tests the way",
+            )
+        } else {
+            problem("this node's rules may keep its gossip out", &openings.join("; "))
+        }
     }
 
     /// Says what becomes of the tasks of nodes that are silent in some way.
-    fn silence_problems(&self) -> Vec<String> {
+    fn silence_problems(&self) -> Vec<Problem> {
         if self.silence.isolated {
             let count = self.silence.silent().count();
-            return vec![format!(
-                "{count} nodes do not answer through the overlay, so the fault is probably on this node; check its network; it resets no connections meanwhile"
-            )];
+            let observed = format!(
+                "{count} nodes do not answer through the overlay, so the fault is probably on this node"
+            );
+            let remedy = "check its network; it resets no connections meanwhile";
+            return vec![Problem::of_node(Code::NodeIsolated, observed).remedy(remedy)];
         }
         let with_tasks: BTreeSet<NodeId> =
             self.snapshot.tasks.values().map(|view| view.node).collect();
         let problems = with_tasks.iter().filter_map(|node| {
-            let problem = match self.silence.reach.get(node) {
-                Some(Reach::Silent { .. }) => "it does not answer through the overlay; new flows avoid its tasks",
-                Some(Reach::Unattended) => "its agent is silent and its records may be outdated, so new flows avoid its tasks; if this lasts, start the agent, or run `portolan leave --clean` there",
-                _ if self.snapshot.away.contains_key(node) => "its agent is silent, but its tasks still answer and get flows",
-                _ => return None,
+            let problem = |code, observed: &str| {
+                Problem::new(code, format!("node {}", self.snapshot.node_name(node)), observed)
             };
-            Some(format!("node {}: {problem}", self.snapshot.node_name(node)))
+            Some(match self.silence.reach.get(node) {
+                Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
+                Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent is silent and its records may be outdated, so new flows avoid its tasks")
+                    .remedy("if this lasts, start the agent, or run `portolan leave --clean` there"),
+                _ if self.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent is silent, but its tasks still answer and get flows"),
+                _ => return None,
+            })
         });
         problems.collect()
     }
 
     /// Describes a node that knows no other member although it should join some.
-    fn nobody_to_join(&self, others: &[&Member]) -> Option<String> {
+    fn nobody_to_join(&self, others: &[&Member]) -> Option<Problem> {
         let join = &self.config.join;
         if join.is_empty() || !others.is_empty() || !self.view.synced {
             return None;
         }
         let join: Vec<String> = join.iter().map(ToString::to_string).collect();
-        let (own, port) = (self.config.announced(), self.config.gossip_port);
-        Some(format!(
-            "none of the nodes to join ({}) answers: either no agent runs there, or a firewall drops gossip (port {port}, UDP and TCP); to let this node through their firewalls: {}",
-            join.join(", "),
-            self.openers(own, port)
-        ))
-    }
-
-    /// Describes gossip that does not get through between this node and a living member.
-    fn gossip_problems(&self, member: &Member) -> impl Iterator<Item = String> {
-        let name = titled(member);
-        let datagrams = member.blocked.datagrams.then(|| self.unheard_gossip(member));
-        let streams = member.blocked.streams.then(|| {
-            let port = member.addr.port();
-            format!(
-                "{name}: it accepts no TCP connection from this node on port {port}; let this node through its firewall, and through the cloud's if there is one: {}",
-                self.openers(self.config.announced(), port)
-            )
-        });
-        datagrams.into_iter().chain(streams)
-    }
-
-    /// Describes a member whose gossip does not arrive over UDP.
-    fn unheard_gossip(&self, member: &Member) -> String {
-        let remedy = self.let_in(member.addr.ip(), self.config.gossip_port);
-        format!("{}: no gossip arrives from it over UDP; {remedy}", titled(member))
-    }
-
-    /// Describes a member whose overlay packets do not arrive at this node.
-    fn unheard_packets(&self, member: &Member, lost: Lost) -> String {
-        let problem = match lost {
-            Lost::All if self.is_encrypted() => {
-                format!("no overlay packet arrives from it through WireGuard; {}", self.tunnel_remedy(member))
+        let join = join.join(", ");
+        // An agent that answers tells more than a machine without one.
+        let diagnosed =
+            self.failures.iter().filter_map(|(at, it)| Some((at, it.kind, diagnose(it.kind)?)));
+        Some(match diagnosed.max_by_key(|(_, kind, _)| kind.is_refusal()) {
+            Some((at, _, (seen, remedy))) => {
+                let observed = format!("none of the nodes to join ({join}) lets this node in; {}: {seen}", at.ip());
+                Problem::of_node(Code::JoinFailed, observed).remedy(remedy)
             }
-            Lost::All => {
-                let remedy = self.let_in(member.addr.ip(), self.config.data_path_port);
-                format!("no overlay packet arrives from it; {remedy}")
-            }
-            Lost::Checked => "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside a tunnel; on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/firewall.md)".to_owned(),
-            Lost::Large => "large overlay packets from it are lost on the way: the network between the nodes carries less than the MTU of their interfaces; lower that MTU on every node (docs/firewall.md)".to_owned(),
-        };
-        format!("{}: {problem}", titled(member))
-    }
-
-    /// Names members whose overlay packets do not arrive at this node.
-    fn overlay_problems(&self) -> impl Iterator<Item = String> {
-        self.lost_peers.iter().filter_map(|(node, lost)| {
-            Some(self.unheard_packets(self.view.members.get(node)?, *lost))
+            None => Problem::of_node(Code::JoinFailed, format!("none of the nodes to join ({join}) answers")).remedy(format!(
+                "check the addresses, and that those machines run; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
+                self.config.gossip_port
+            )),
         })
     }
 
-    /// Describes the packets of a member that have not arrived at this node.
+    /// Describes gossip that does not get through between this node and a living member.
+    fn gossip_problems(&self, member: &Member) -> impl Iterator<Item = Problem> {
+        let datagrams =
+            member.blocked.datagrams.then(|| self.unheard_gossip(member, !member.blocked.streams));
+        datagrams.into_iter().chain(member.blocked.streams.then(|| self.failing_streams(member)))
+    }
+
+    /// Describes a living member to which this node's connections fail.
+    fn failing_streams(&self, member: &Member) -> Problem {
+        let problem = |observed| Problem::new(Code::GossipTcpLost, titled(member), observed);
+        let since = self.now.checked_sub(RECENT).unwrap_or(UNIX_EPOCH);
+        if let Some((seen, remedy)) = self.diagnosis(member.addr.ip(), since) {
+            return problem(seen.to_owned()).remedy(remedy);
+        }
+        let port = member.addr.port();
+        let problem =
+            problem(format!("it accepts no TCP connection from this node on port {port}"));
+        if member.blocked.datagrams || member.state != MemberState::Alive {
+            return problem.remedy(TEST_BOTH_WAYS);
+        }
+        // The other node probably has the same kind of firewall as this one.
+        let command = self.firewall().opener_to(self.config.announced(), Protocol::Tcp, port);
+        problem.remedy(format!(
+            "its agent answers over UDP, so let this node through its firewall, and through the cloud's if there is one: {command}"
+        ))
+    }
+
+    /// Describes a member whose gossip does not arrive over UDP.
+    fn unheard_gossip(&self, member: &Member, answers_streams: bool) -> Problem {
+        let (from, port) = (member.addr.ip(), self.config.gossip_port);
+        let remedy = if answers_streams {
+            self.let_in(from, port)
+        } else {
+            self.opening(from, Protocol::Udp, port).unwrap_or_else(|| TEST_BOTH_WAYS.to_owned())
+        };
+        Problem::new(Code::GossipUdpLost, titled(member), "no gossip arrives from it over UDP")
+            .remedy(remedy)
+    }
+
+    /// Describes a member whose overlay packets do not arrive at this node. `doubt` is a likelier cause than the network.
+    fn unheard_packets(&self, member: &Member, lost: Lost, doubt: Option<&str>) -> Problem {
+        let problem = |code, observed: &str| Problem::new(code, titled(member), observed);
+        match lost {
+            Lost::All => {
+                let (from, config) = (member.addr.ip(), &self.config);
+                let (way, port, remedy) = if self.is_encrypted() {
+                    (" through WireGuard", config.wireguard_port, self.tunnel_remedy(member))
+                } else {
+                    ("", config.data_path_port, self.let_in(from, config.data_path_port))
+                };
+                let doubt = doubt.filter(|_| self.opening(from, Protocol::Udp, port).is_none());
+                problem(Code::OverlayPacketsLost, &format!("no overlay packet arrives from it{way}"))
+                    .remedy(doubt.unwrap_or(&remedy))
+            }
+            Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside a tunnel")
+                .remedy("on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/firewall.md)"),
+            Lost::Large => problem(Code::OverlayLargePacketsLost, "large overlay packets from it are lost on the way: the network between the nodes carries less than the MTU of their interfaces")
+                .remedy("lower that MTU on every node (docs/firewall.md)"),
+        }
+    }
+
+    /// Returns the advice for a pair of nodes of which one cannot use the overlay yet.
+    fn unfinished_overlay(&self, node: &NodeId) -> Option<&'static str> {
+        if !self.overlay.programmed || gateway(&self.snapshot, &self.snapshot.me).is_none() {
+            Some(
+                "this node has not set up its overlay yet; `portolan status` shows what it waits for",
+            )
+        } else if gateway(&self.snapshot, node).is_none() {
+            Some("it is still starting; `portolan status` there shows what it waits for")
+        } else {
+            None
+        }
+    }
+
+    /// Names members whose overlay packets do not arrive at this node.
+    fn overlay_problems(&self) -> impl Iterator<Item = Problem> {
+        self.lost_peers.iter().filter_map(|(node, lost)| {
+            // The kernel answers probes, and the agent sends the packets that are missed.
+            let is_probed = self.snapshot.node(node).is_some_and(|it| it.has(Capability::Probes));
+            let slow = (is_probed && !self.silence.is_silent(node)).then_some(
+                "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
+            );
+            let doubt = self.unfinished_overlay(node).or(slow);
+            Some(self.unheard_packets(self.view.members.get(node)?, *lost, doubt))
+        })
+    }
+
+    /// Describes the packets of a member that have not arrived at this node, although it has answered over TCP.
     pub(in super::super) fn packet_problems(&self, node: NodeId, arrived: Arrived) -> Vec<String> {
         let Some(member) = self.view.members.get(&node) else {
             return Vec::new();
         };
-        let gossip = (!arrived.gossip).then(|| self.unheard_gossip(member));
-        gossip
-            .into_iter()
-            .chain(Lost::of(arrived).map(|lost| self.unheard_packets(member, lost)))
-            .collect()
+        let gossip = (!arrived.gossip).then(|| self.unheard_gossip(member, true));
+        let overlay = Lost::of(arrived)
+            .map(|lost| self.unheard_packets(member, lost, self.unfinished_overlay(&node)));
+        gossip.into_iter().chain(overlay).map(|problem| problem.to_string()).collect()
     }
 
     /// Names machines that ask to join under the name of a living member.
-    fn namesake_problems(&self) -> impl Iterator<Item = String> {
+    fn namesake_problems(&self) -> impl Iterator<Item = Problem> {
         self.view.namesakes.iter().filter_map(|(node, second)| {
-            let first = self.view.members.get(node)?;
-            Some(format!(
-                "{}: a second machine, {}, has the same name and cannot join; if one is a clone of the other, give it a name of its own (--name)",
-                titled(first),
-                second.ip()
-            ))
+            let observed =
+                format!("a second machine, {}, has the same name and cannot join", second.ip());
+            let problem =
+                Problem::new(Code::NameTaken, titled(self.view.members.get(node)?), observed);
+            Some(
+                problem
+                    .remedy("if one is a clone of the other, give it a name of its own (--name)"),
+            )
         })
-    }
-
-    /// Says how to let a member's packets to a UDP port of this node in.
-    pub(super) fn let_in(&self, from: IpAddr, port: u16) -> String {
-        let firewall = self.firewall();
-        let verdict = firewall.verdict(Protocol::Udp, port);
-        let closed = [&verdict.closed_beside_docker, &verdict.dropped_early];
-        let rule =
-            verdict.closing.first().filter(|_| closed.iter().any(|some| some.contains(from)));
-        if let Some(rule) = rule.filter(|rule| !firewall.opener_overrides(rule)) {
-            return format!("this node's rule `{rule}` drops UDP port {port}; let {from} through");
-        }
-        format!(
-            "let UDP port {port} from {from} through this node's firewall, and through the cloud's if there is one: {}",
-            self.opener(from, Protocol::Udp, port)
-        )
-    }
-
-    /// Returns the commands that let gossip from an address through a firewall.
-    fn openers(&self, from: IpAddr, port: u16) -> String {
-        [Protocol::Udp, Protocol::Tcp]
-            .map(|protocol| self.opener(from, protocol, port))
-            .join(" && ")
-    }
-
-    /// Returns the command for the firewall of this node. Other nodes probably have the same one.
-    fn opener(&self, from: IpAddr, protocol: Protocol, port: u16) -> String {
-        self.firewall().opener_to(from, protocol, port)
-    }
-
-    /// Returns the node's firewall, or one without rules until it has been read.
-    pub(super) fn firewall(&self) -> Arc<Firewall> {
-        self.planes.as_ref().map(|planes| Arc::clone(&planes.firewall)).unwrap_or_default()
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use portolan_api::{PlaneRow, PortRow};
+use portolan_api::{Code, PlaneRow, PortRow, Problem};
 use portolan_model::{PlaneChoice, ServiceId};
 use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
 
-use super::Facts;
+use super::{Facts, of_lines};
 use crate::agent::kernel::planes::summary;
 
 /// The name that is shown if Docker serves a port instead of a plane.
@@ -54,7 +54,8 @@ impl Facts {
             return Some("the planes have not started yet".to_owned());
         };
         let status = self.frontend_status(frontend);
-        planes.relay.unreadable.clone().or_else(|| status?.problem.clone())
+        let problem = planes.relay.unreadable.clone().or_else(|| status?.problem.clone());
+        problem.map(|problem| self.deployment.fit(problem))
     }
 
     /// Returns the planes, the relay first.
@@ -103,31 +104,34 @@ impl Facts {
     }
 
     /// Returns the problems of the planes and of this node's frontends.
-    pub(super) fn plane_problems(&self) -> Vec<String> {
+    pub(super) fn plane_problems(&self) -> Vec<Problem> {
         let Some(planes) = &self.planes else {
             return Vec::new();
         };
         let mut problems = Vec::new();
-        problems.extend(planes.firewall_problems.iter().cloned());
+        problems.extend(of_lines(Code::NetfilterFailed, &planes.firewall_problems));
         let relay = planes.relay.unreadable.iter();
-        problems.extend(relay.map(|error| format!("plane {}: {error}", PlaneKind::Relay)));
+        problems.extend(relay.map(|error| Problem::new(Code::RelayFailed, "plane relay", error)));
         let fast = &planes.fast;
         let missed = fast.serves || self.config.plane == PlaneChoice::Ebpf;
         let lost = fast.reason.iter().filter(|_| missed);
         let unreadable = fast.status.unreadable.iter();
         problems.extend(
-            lost.chain(unreadable).map(|reason| format!("plane {}: {reason}", PlaneKind::Ebpf)),
+            lost.chain(unreadable)
+                .map(|reason| Problem::new(Code::FastPathFailed, "plane ebpf", reason)),
         );
         for (spec, frontends, error) in self.unserved_together() {
-            problems.push(match spec {
-                Some(spec) => format!("service {}: {frontends}: {error}", spec.service_name),
-                None => format!("{frontends}: {error}"),
-            });
+            problems.push(of_frontends(Code::PortNotServed, spec, &frontends, error));
         }
         for (frontend, error) in &fast.status.failures {
-            let service = self.frontend_status(frontend).map(|status| &status.spec.service_name);
-            let service = service.map_or_else(String::new, |name| format!("service {name}: "));
-            problems.push(format!("{service}{frontend}: not on the fast path: {error}"));
+            let spec = self.frontend_status(frontend).map(|status| &*status.spec);
+            let observed = format!("not on the fast path: {error}");
+            problems.push(of_frontends(
+                Code::PortNotOnFastPath,
+                spec,
+                &frontend.to_string(),
+                &observed,
+            ));
         }
         for FrontendStatus { spec, left_to_relay, .. } in planes.frontends.values() {
             let reason = if fast.serves { left_to_relay } else { &fast.reason };
@@ -136,9 +140,14 @@ impl Facts {
                 && !spec.backends.is_empty()
                 && let Some(reason) = reason
             {
-                let (service, frontend) = (&spec.service_name, &spec.frontend);
-                problems.push(format!(
-                    "service {service}: {frontend}: asks for the plane ebpf, but the relay serves it: {reason}"
+                let observed =
+                    format!("asks for the plane ebpf, but the relay serves it: {reason}");
+                let frontend = spec.frontend.to_string();
+                problems.push(of_frontends(
+                    Code::PortNotOnFastPath,
+                    Some(spec),
+                    &frontend,
+                    &observed,
                 ));
             }
         }
@@ -163,7 +172,7 @@ impl Facts {
         let mut unserved = BTreeMap::<ServiceId, Vec<String>>::new();
         for (spec, frontends, error) in self.unserved_together() {
             if let Some(spec) = spec {
-                let problem = format!("{frontends} on this node: {error}");
+                let problem = self.deployment.fit(format!("{frontends} on this node: {error}"));
                 unserved.entry(spec.service.clone()).or_default().push(problem);
             }
         }
@@ -192,6 +201,23 @@ impl Facts {
             Some((*spec, summary(&frontends), *error))
         });
         named.collect()
+    }
+}
+
+/// Creates a problem of some frontends. Its subject is their service, if they still have one.
+fn of_frontends(
+    code: Code,
+    spec: Option<&FrontendSpec>,
+    frontends: &str,
+    observed: &str,
+) -> Problem {
+    match spec {
+        Some(spec) => Problem::new(
+            code,
+            format!("service {}", spec.service_name),
+            format!("{frontends}: {observed}"),
+        ),
+        None => Problem::new(code, frontends, observed),
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use portolan_api::{NetworkRow, NodeRow, ServiceRow, TaskRow};
+use portolan_api::{Code, NetworkRow, NodeRow, Problem, ServiceRow, TaskRow};
 use portolan_gossip::MemberState;
 use portolan_model::{
     EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, PublishMode, ServiceView, Standing, TaskId,
     TaskState, TaskView,
 };
 
-use super::{Facts, docker::Images, member_word, state_word};
+use super::{Facts, docker::Images, member_word, of_service, state_word};
 
 impl Facts {
     /// Returns all members, and all nodes that have a record, sorted by name.
@@ -74,7 +74,7 @@ impl Facts {
                 .find_map(|prefix| problem.strip_prefix(prefix.as_str()))
                 .map(str::to_owned)
         });
-        let declared = view.problems.iter().map(ToString::to_string);
+        let declared = self.network_problems(view);
         NetworkRow {
             name: name.to_owned(),
             vni: network.vni,
@@ -82,8 +82,17 @@ impl Facts {
             internal: network.internal,
             slices: slices.collect(),
             endpoints: tasks.filter(|task| task.endpoint(name).is_some()).count(),
-            problems: declared.chain(self.clashes(view)).chain(here).collect(),
+            problems: declared.iter().map(Problem::without_subject).chain(here).collect(),
         }
+    }
+
+    /// Returns the problems of a network that all nodes see.
+    pub(super) fn network_problems(&self, view: &NetworkView) -> Vec<Problem> {
+        let subject = || format!("network {}", view.network.name);
+        let conflicts = view.problems.iter();
+        let conflicts =
+            conflicts.map(|it| Problem::new(Code::NetworkConflict, subject(), it.to_string()));
+        conflicts.chain(self.clashes(view)).collect()
     }
 
     /// Returns all services, sorted by ID.
@@ -104,7 +113,7 @@ impl Facts {
             PublishMode::Host => format!("{port} (host)"),
         });
         let ports = ports.chain(self.left_to_docker(view));
-        let declared = view.problems.iter().map(ToString::to_string);
+        let declared = self.service_problems(view);
         ServiceRow {
             id: service.id.to_string(),
             name: service.name.clone(),
@@ -121,30 +130,38 @@ impl Facts {
             wanted: self.wanted_tasks(view),
             spec_version: service.spec_version,
             problems: declared
-                .chain(self.label_problems(view))
-                .chain(self.without_tasks(view))
+                .iter()
+                .filter(|problem| problem.is_error())
+                .map(Problem::without_subject)
                 .chain(self.name_leads_nowhere(view))
                 .chain(unserved)
                 .collect(),
         }
     }
 
-    /// Returns a problem if tasks of a service are missing, or none of them takes new flows.
-    pub(super) fn without_tasks(&self, view: &ServiceView) -> Option<String> {
-        self.missing_tasks(view).or_else(|| self.out_of_rotation(view))
+    /// Returns the problems of a service's declaration and of its tasks as a whole.
+    pub(super) fn service_problems(&self, view: &ServiceView) -> Vec<Problem> {
+        let conflicts = view.problems.iter();
+        let conflicts = conflicts.map(|it| of_service(Code::ServiceConflict, view, it.to_string()));
+        let labels =
+            self.label_problems(view).map(|it| of_service(Code::DockerServiceInvalid, view, it));
+        let tasks = self.missing_tasks(view).or_else(|| self.out_of_rotation(view));
+        conflicts.chain(labels).chain(tasks).chain(self.closed_ports(view)).collect()
     }
 
-    fn out_of_rotation(&self, view: &ServiceView) -> Option<String> {
+    fn out_of_rotation(&self, view: &ServiceView) -> Option<Problem> {
         let tasks: Vec<&TaskView> = self.snapshot.tasks_of(&view.service.id).collect();
-        match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
-            (0, _) | (_, 1..) => None,
+        let observed = match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
+            (0, _) | (_, 1..) => return None,
             _ if Standing::of_last_resort(tasks.into_iter()).is_some() => {
-                Some("new flows go to tasks on nodes that are silent or leaving, because it has no others".to_owned())
+                let observed = "new flows go to tasks on nodes that are silent or leaving, because it has no others";
+                return Some(of_service(Code::ServiceOnLastResort, view, observed));
             }
-            _ if self.may_lack_tasks(view) => None,
-            (1, 0) => Some("its only task takes no new flows".to_owned()),
-            (tasks, 0) => Some(format!("none of its {tasks} tasks takes new flows")),
-        }
+            _ if self.may_lack_tasks(view) => return None,
+            (1, 0) => "its only task takes no new flows".to_owned(),
+            (tasks, 0) => format!("none of its {tasks} tasks takes new flows"),
+        };
+        Some(of_service(Code::ServiceOutOfRotation, view, observed))
     }
 
     /// Returns the number of a service's tasks in a state.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnetwork::Ipv4Network;
+use portolan_api::{Code, Problem};
 use portolan_model::{NetworkName, NetworkView, claims};
 
 use super::Facts;
@@ -13,7 +14,7 @@ const NAMED: usize = 3;
 impl Facts {
     /// Returns the routes of nodes that lead into a network's subnet. Such addresses are reached
     /// either through the network or through the route, but never through both.
-    pub(super) fn clashes(&self, view: &NetworkView) -> Vec<String> {
+    pub(super) fn clashes(&self, view: &NetworkView) -> Vec<Problem> {
         let network = &view.network;
         let mut routes: BTreeMap<Ipv4Network, Vec<&str>> = BTreeMap::new();
         for range in network.ranges() {
@@ -27,21 +28,25 @@ impl Facts {
         };
         let word = |(route, nodes): (Ipv4Network, Vec<&str>)| {
             let (subnet, nodes) = (network.subnet, named(&nodes));
-            format!("its subnet {subnet} overlaps {route}, to which {nodes} a route; {remedy}")
+            let observed =
+                format!("its subnet {subnet} overlaps {route}, to which {nodes} a route");
+            Problem::new(Code::SubnetOverlapsRoute, format!("network {}", network.name), observed)
+                .remedy(&remedy)
         };
         routes.into_iter().map(word).collect()
     }
 
     /// Returns a problem if this node is configured with another ingress subnet than the cluster
     /// uses.
-    pub(super) fn other_ingress(&self) -> Option<String> {
+    pub(super) fn other_ingress(&self) -> Option<Problem> {
         let given = self.config.ingress_subnet?;
         let ingress = self.snapshot.networks.get(&NetworkName::ingress())?;
         let present = ingress.network.subnet;
         (self.snapshot.synced && present != given).then(|| {
-            format!(
-                "ingress_subnet is {given}, but the cluster uses {present}; change the key on this node, or the cluster with `portolan network move ingress {given}`"
-            )
+            let observed = format!("ingress_subnet is {given}, but the cluster uses {present}");
+            Problem::of_node(Code::IngressSubnetDiffers, observed).remedy(format!(
+                "change the key on this node, or the cluster with `portolan network move ingress {given}`"
+            ))
         })
     }
 }

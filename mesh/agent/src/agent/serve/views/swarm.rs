@@ -6,12 +6,14 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use portolan_api::{Code, Problem};
 use portolan_docker::observed::SwarmNode;
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{PublishedPort, ServiceId, ServiceView, TaskState};
 use serde::{Deserialize, Serialize};
 
-use super::Facts;
+use super::{Facts, of_service};
+use crate::advice::{Deployment, SERVICE};
 
 /// The time that a new node of the Swarm has to start its agent, and a changed service to start its tasks.
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
@@ -26,6 +28,8 @@ pub(crate) struct SwarmReport {
     /// The nodes without an agent, each with its name and address.
     without_agent: Vec<String>,
     services: BTreeMap<ServiceId, ServiceReport>,
+    /// The errors of the agents' tasks that do not run, by the address of their node.
+    start_errors: BTreeMap<IpAddr, String>,
 }
 
 /// A service of the Swarm.
@@ -65,7 +69,32 @@ impl Facts {
         }
         let nodes = self.nodes_without_agent().into_iter();
         let overdue = nodes.filter(|node| self.uptime >= JOINS_WITHIN && !self.is_expected(node));
-        SwarmReport { without_agent: overdue.map(|node| titled(&node)).collect(), services }
+        let without_agent = overdue.map(|node| titled(&node)).collect();
+        SwarmReport { without_agent, services, start_errors: BTreeMap::new() }
+    }
+
+    /// Returns the id of the agents' service, if this node is a manager and misses an agent.
+    pub(in crate::agent) fn incomplete_agent_service(&self) -> Option<&str> {
+        let service = self.known()?.observed.services.iter().find(|it| it.name == SERVICE)?;
+        let is_missing = !self.swarm.without_agent.is_empty()
+            || self.others().any(|it| it.state == MemberState::Down);
+        is_missing.then_some(&service.id)
+    }
+
+    /// Takes the errors of the agents' tasks, by node id. Of a node that is down, the Swarm knows only old ones.
+    pub(in crate::agent) fn set_start_errors(&mut self, errors: &BTreeMap<String, String>) {
+        let nodes = self.other_swarm_nodes().into_iter().filter(|node| node.ready);
+        let errors = nodes.filter_map(|node| Some((node.address?, errors.get(&node.id)?.clone())));
+        self.swarm.start_errors = errors.collect();
+    }
+
+    /// Quotes the error with which Swarm fails to start the agent at an address, and returns the remedy.
+    pub(super) fn start_error(&self, ip: IpAddr) -> Option<(String, String)> {
+        let error = self.swarm.start_errors.get(&ip)?;
+        let remedy = format!(
+            "see `docker service ps --no-trunc {SERVICE}` and `docker service logs {SERVICE}` on a manager"
+        );
+        Some((format!("Swarm cannot start its agent: \"{error}\""), remedy))
     }
 
     /// Returns a living member that is a manager of the Swarm, if this node is a worker.
@@ -81,10 +110,53 @@ impl Facts {
         addresses.map(|ip| SocketAddr::new(ip, self.config.gossip_port)).collect()
     }
 
-    pub(super) fn swarm_problems(&self) -> impl Iterator<Item = String> {
-        self.swarm.without_agent.iter().map(|node| {
-            format!(
-                "Swarm node {node} has no agent in this cluster: none runs there, it has another key, or a firewall drops gossip; `portolan netcheck` on a manager tells which"
+    pub(super) fn swarm_problems(&self) -> impl Iterator<Item = Problem> {
+        let nodes = self.swarm.without_agent.iter().map(|node| self.without_agent(node));
+        self.managers_without_agent().into_iter().chain(nodes)
+    }
+
+    /// Describes a node of the Swarm that is no member. `node` comes from [`titled`].
+    fn without_agent(&self, node: &str) -> Problem {
+        let address = node.rsplit('(').next().and_then(|ip| ip.trim_end_matches(')').parse().ok());
+        let cause = address.and_then(|ip| {
+            let diagnosis = || {
+                self.diagnosis(ip, UNIX_EPOCH)
+                    .map(|(seen, remedy)| (seen.to_owned(), remedy.to_owned()))
+            };
+            self.start_error(ip).or_else(diagnosis)
+        });
+        let (seen, remedy) = match cause {
+            Some((seen, remedy)) => (format!(", and {seen}"), remedy),
+            None => (
+                String::new(),
+                "`portolan netcheck` on a manager tells whether one runs there".to_owned(),
+            ),
+        };
+        let observed = format!("it has no agent in this cluster{seen}");
+        Problem::new(Code::SwarmNodeWithoutAgent, format!("Swarm node {node}"), observed)
+            .remedy(remedy)
+    }
+
+    /// Returns a problem on a worker if no manager has had an agent for a while. Only managers know the services.
+    fn managers_without_agent(&self) -> Option<Problem> {
+        self.known()?.observed.engine.swarm.as_ref().filter(|swarm| !swarm.manager)?;
+        let (managers, missing) = (self.other_swarm_nodes(), self.nodes_without_agent());
+        // With --advertise, a manager's agent may be a member that this node does not recognise. A service has no such flag.
+        let is_missing = |node: &SwarmNode| match self.deployment {
+            Deployment::Service => node.ready,
+            Deployment::Process => missing.contains(node),
+        };
+        let lacks_agent = |node: &SwarmNode| {
+            let member = self.others().find(|member| runs_on(member, node));
+            member.map_or_else(|| is_missing(node), |it| !it.state.is_active())
+                && !self.is_expected(node)
+        };
+        let is_due =
+            self.uptime >= JOINS_WITHIN && !managers.is_empty() && managers.iter().all(lacks_agent);
+        is_due.then(|| {
+            let observed = "no manager has an agent in this cluster, so new services and changes of services are not served";
+            Problem::new(Code::SwarmManagersWithoutAgent, "Swarm", observed).remedy(
+                "start an agent on a manager; Swarm runs no service on a drained one, so make one active with `docker node update --availability active`",
             )
         })
     }
@@ -108,20 +180,21 @@ impl Facts {
     }
 
     /// Returns why the cluster has fewer tasks of a service than the Swarm wants, if that is a problem.
-    pub(super) fn missing_tasks(&self, view: &ServiceView) -> Option<String> {
+    pub(super) fn missing_tasks(&self, view: &ServiceView) -> Option<Problem> {
         let report = self.report_of(view)?;
         if let Some(failure) = report.failure.as_ref().filter(|_| view.tasks.is_empty()) {
             let name = &view.service.name;
-            return Some(format!(
-                "none of its tasks runs: {failure}; see `docker service ps --no-trunc {name}` on a manager"
-            ));
+            let observed = format!("none of its tasks runs: {failure}");
+            let remedy = format!("see `docker service ps --no-trunc {name}` on a manager");
+            return Some(of_service(Code::ServiceTasksFail, view, observed).remedy(remedy));
         }
         let running = report.running?.min(report.wanted?);
         let missing = running.saturating_sub(view.tasks.len());
         (missing > 0 && !self.swarm.without_agent.is_empty()).then(|| {
-            format!(
-                "no agent reports {missing} of its {running} running tasks, so Portolan sends no connections there; start an agent on every node of the Swarm"
-            )
+            let observed = format!(
+                "no agent reports {missing} of its {running} running tasks, so Portolan sends no connections there"
+            );
+            of_service(Code::ServiceTasksUnreported, view, observed).remedy("start an agent on every node of the Swarm")
         })
     }
 

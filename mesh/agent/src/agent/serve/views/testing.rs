@@ -36,6 +36,7 @@ pub(in crate::agent) fn config() -> Config {
         plane: PlaneChoice::Auto,
         fast_path_flows: 1024,
         direct_server_return: false,
+        port_tests: true,
         bpf_dir: "/sys/fs/bpf/portolan".into(),
         dns_upstream: Vec::new(),
         dns_port: 53,
@@ -78,7 +79,16 @@ fn slice(network: &str, prefix: &str) -> Record {
 pub(super) fn task(id: &str, service: Option<&str>, slot: u32, ip: &str, state: TaskState) -> Task {
     let endpoint = Endpoint { network: NetworkName::ingress(), ip: ip.parse().unwrap(), mac: None };
     let (id, service) = (id.parse().unwrap(), service.map(|id| id.parse().unwrap()));
-    Task { id, service, slot, endpoints: vec![endpoint], state, weight: 1, docker: Vec::new() }
+    Task {
+        id,
+        service,
+        slot,
+        endpoints: vec![endpoint],
+        state,
+        weight: 1,
+        docker: Vec::new(),
+        closed: Vec::new(),
+    }
 }
 
 pub(super) fn web() -> Service {
@@ -171,6 +181,7 @@ pub(in crate::agent) fn facts() -> Facts {
             table_hash: 0xabc,
             membership_hash: 0,
         }),
+        failures: Failures::new(),
         reasons: Reasons::default(),
         overlay: OverlayStatus { programmed: true, mtu: 1450, ..OverlayStatus::default() },
         tunnel_peers: BTreeMap::new(),
@@ -179,9 +190,12 @@ pub(in crate::agent) fn facts() -> Facts {
         swarm: SwarmReport::default(),
         docker_vips: docker_vips::VipsStatus::default(),
         dns_problems: Vec::new(),
+        clients: Clients::default(),
+        broken_ports: Vec::new(),
         lost_peers: LostPeers::new(),
         silence: Silence::default(),
-        is_taking_over: false,
+        not_ready: Vec::new(),
+        deployment: Deployment::Process,
         identity: identity::Summary::default(),
         key: None,
         waiting_for: Vec::new(),

@@ -5,7 +5,7 @@ use portolan_docker::{
     DesiredState, EngineLink, EngineState, Observed,
     observed::{Engine, Progress, Swarm, SwarmNode, SwarmTask},
 };
-use portolan_gossip::{Blocked, Key};
+use portolan_gossip::Key;
 use portolan_model::{
     Catalog, DockerAddress, MacAddress, NodeId, PlaneChoice, Record, Service, ServiceNetwork, Task,
     TaskId, TaskState, claims,
@@ -39,7 +39,7 @@ fn a_well_node_has_a_member_down_and_nothing_else_to_say() {
     assert_eq!(
         status.problems,
         [
-            "member n3 (10.77.0.3) has been down for 5 min: no member reaches it; check its machine, its agent and its network"
+            "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network"
         ]
     );
     let ports: Vec<_> =
@@ -84,43 +84,14 @@ fn a_second_machine_of_one_name_is_named() {
 }
 
 #[test]
-fn a_member_that_only_this_node_could_reach_may_be_behind_a_firewall() {
-    let mut facts = facts();
-    Arc::make_mut(&mut facts.view).members.remove(&NodeId::of_name("n2"));
-    let open =
-        |protocol| format!("iptables -I INPUT -s 10.77.0.3 -p {protocol} --dport 7946 -j ACCEPT");
-    let problem = format!(
-        "member n3 (10.77.0.3) has been down for 5 min: either it has stopped, or a firewall drops gossip (port 7946, UDP and TCP); to let it through this node's firewall: {} && {}",
-        open("udp"),
-        open("tcp")
-    );
-    assert_eq!(facts.problems(), [problem]);
-}
-
-#[test]
-fn gossip_that_does_not_get_through_comes_with_the_command_for_the_right_node() {
-    let mut facts = facts();
-    let blocked = Blocked { datagrams: true, streams: true };
-    let members = &mut Arc::make_mut(&mut facts.view).members;
-    members.get_mut(&NodeId::of_name("n2")).unwrap().blocked = blocked;
-    let problems = facts.problems();
-    let told = |start: &str, from: &str| {
-        let start = format!("member n2 (10.77.0.2): {start}");
-        let mut problems = problems.iter().filter(|problem| problem.starts_with(&start));
-        problems.any(|problem| problem.contains(&format!("iptables -I INPUT -s {from} ")))
-    };
-    assert!(told("no gossip arrives from it over UDP", "10.77.0.2"), "{problems:?}");
-    assert!(told("it accepts no TCP connection", "10.77.0.1"), "{problems:?}");
-}
-
-#[test]
 fn a_node_that_finds_nobody_to_join_says_so() {
     let mut facts = facts();
     let join = vec![Seed::Name("n9".to_owned(), 7946)];
     facts.config = Arc::new(Config { join, ..testing::config() });
     let told = |facts: &Facts| {
         facts
-            .problems()
+            .status()
+            .problems
             .iter()
             .any(|problem| problem.starts_with("none of the nodes to join (n9:7946) answers"))
     };
@@ -158,7 +129,7 @@ fn problems_stand_on_the_node_and_on_the_object() {
     first_port(&mut facts).problem = Some("port 8080/tcp is held".to_owned());
     facts.overlay.problems = vec!["overlay: ingress: add route: EPERM".to_owned()];
     facts.dns_problems = vec!["network ingress: cannot listen".to_owned()];
-    facts.reasons.problems = vec!["write /state: disk full".to_owned()];
+    facts.reasons.problems = vec![Problem::of_node(Code::StateNotSaved, "write /state: disk full")];
     facts.reasons.tasks.insert("t1".parse().unwrap(), "no such process".to_owned());
     assert_eq!(
         facts.status().problems,
@@ -168,7 +139,7 @@ fn problems_stand_on_the_node_and_on_the_object() {
             "service web: *:8080/tcp: port 8080/tcp is held",
             "network ingress: cannot listen",
             "task web.1: no such process",
-            "member n3 (10.77.0.3) has been down for 5 min: no member reaches it; check its machine, its agent and its network",
+            "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network",
         ]
     );
     assert_eq!(facts.ports()[0].problem.as_deref(), Some("port 8080/tcp is held"));
@@ -274,10 +245,10 @@ fn a_fast_path_that_was_asked_for_and_is_not_there_is_a_problem() {
     fast.reason = Some("kernel 5.10 is too old".to_owned());
     let missing = "plane ebpf: kernel 5.10 is too old".to_owned();
     // If the fast path is only preferred, its absence is shown but is no problem.
-    assert!(!facts.problems().contains(&missing));
+    assert!(!facts.status().problems.contains(&missing));
     assert_eq!(facts.status().planes[1].reason, "kernel 5.10 is too old");
     facts.config = Arc::new(Config { plane: PlaneChoice::Ebpf, ..testing::config() });
-    assert!(facts.problems().contains(&missing));
+    assert!(facts.status().problems.contains(&missing));
 }
 
 #[test]
@@ -425,7 +396,7 @@ fn a_name_that_leads_nowhere_has_its_reason() {
     facts.docker_vips = docker_vips::VipsStatus::Lost("no cgroup2 is mounted".to_owned());
     let reason = "containers on this node cannot reach it by name: no cgroup2 is mounted";
     assert_eq!(facts.services().remove(0).problems, [reason]);
-    let problems = facts.problems();
+    let problems = facts.status().problems;
     let told = |problem: &String| problem.starts_with("docker: containers on this node");
     assert!(problems.iter().any(told), "{problems:?}");
 }

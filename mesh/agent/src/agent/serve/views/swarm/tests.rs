@@ -61,8 +61,8 @@ fn named(task: Option<TaskState>) -> Facts {
 #[test]
 fn a_node_without_an_agent_is_reported_with_its_tasks() {
     let facts = manager(testing::facts(), &[node(4)], web(3, 3), None);
-    let problems = facts.problems().join("\n");
-    assert!(problems.contains("Swarm node n4 (10.77.0.4) has no agent"), "{problems}");
+    let problems = facts.status().problems.join("\n");
+    assert!(problems.contains("Swarm node n4 (10.77.0.4): it has no agent"), "{problems}");
     assert!(problems.contains("service web: no agent reports 1 of its 3"), "{problems}");
     assert_eq!((facts.services()[0].tasks, facts.services()[0].wanted), (2, Some(3)));
     assert_eq!(facts.missing_agents(), ["10.77.0.4:7946".parse().unwrap()]);
@@ -74,11 +74,11 @@ fn nodes_that_are_new_drained_down_or_renamed_are_no_problem() {
     nodes[0]["CreatedAt"] = json!(JUST_NOW);
     nodes[1]["Spec"]["Availability"] = json!("drain");
     nodes[2]["Status"]["State"] = json!("down");
-    let usual = manager(testing::facts(), &[], web(2, 2), None).problems();
-    assert_eq!(manager(testing::facts(), &nodes, web(3, 3), None).problems(), usual);
+    let usual = manager(testing::facts(), &[], web(2, 2), None).status().problems;
+    assert_eq!(manager(testing::facts(), &nodes, web(3, 3), None).status().problems, usual);
 
     let started = Facts { uptime: Duration::from_secs(1), ..testing::facts() };
-    assert_eq!(manager(started, &[node(4)], web(3, 3), None).problems(), usual);
+    assert_eq!(manager(started, &[node(4)], web(3, 3), None).status().problems, usual);
 
     let mut renamed = testing::facts();
     let mut members = Arc::make_mut(&mut renamed.view).members.values_mut();
@@ -115,4 +115,58 @@ fn ports_and_names_that_docker_has_are_explained() {
     let rows = node.ports.iter().map(|row| (row.frontend.as_str(), row.plane.as_str(), row.active));
     assert_eq!(rows.collect::<Vec<_>>(), [("10.0.1.2:*", "ebpf", 1), ("*:8082/tcp", "docker", 1)]);
     assert_eq!(node.problems, Vec::<String>::new());
+}
+
+#[test]
+fn swarms_reason_for_a_missing_agent_is_quoted() {
+    let agents = json!({"ID": "agents", "Spec": {"Name": SERVICE}});
+    let mut facts = manager(testing::facts(), &[node(4)], agents, None);
+    assert_eq!(facts.incomplete_agent_service(), Some("agents"));
+    facts.set_start_errors(
+        &["id3", "id4"].map(|id| (id.to_owned(), "No such image".to_owned())).into(),
+    );
+    // A worker gets the report from the manager.
+    let swarm = serde_json::from_value(json!(facts.swarm)).unwrap();
+    let problems = Facts { swarm, ..testing::facts() }.status().problems;
+    let quoting =
+        problems.iter().filter(|it| it.contains("cannot start its agent: \"No such image\""));
+    let subjects: Vec<_> = quoting.filter_map(|it| it.split(':').next()).collect();
+    assert_eq!(subjects, ["member n3 (10.77.0.3)", "Swarm node n4 (10.77.0.4)"]);
+}
+
+#[test]
+fn a_worker_says_if_no_manager_has_an_agent() {
+    let says = |managers: &[u8]| {
+        let managers: Vec<_> =
+            managers.iter().map(|n| json!({"Addr": format!("10.77.0.{n}:2377")})).collect();
+        let swarm =
+            json!({"NodeID": "id1", "LocalNodeState": "active", "RemoteManagers": managers});
+        let observed =
+            Observed { engine: read(json!({"Swarm": swarm})).unwrap(), ..Observed::default() };
+        let wanted = portolan_docker::translate(&observed, &LabelPolicy::default());
+        let known = Some(Arc::new(EngineState { observed, wanted }));
+        let facts = Facts {
+            docker: Some(EngineView { link: EngineLink::Up, known }),
+            deployment: Deployment::Service,
+            ..testing::facts()
+        };
+        facts
+            .status()
+            .problems
+            .concat()
+            .contains("new services and changes of services are not served")
+    };
+    // n2 is alive, n3 is down, and n4 is no member.
+    assert_eq!(
+        [says(&[2, 3, 4]), says(&[3]), says(&[3, 4]), says(&[4])],
+        [false, true, true, true]
+    );
+}
+
+#[test]
+fn advice_fits_an_agent_that_is_a_service() {
+    let mut facts = Facts { deployment: Deployment::Service, ..testing::facts() };
+    let (clone, at) = (portolan_model::NodeId::of_name("n2"), "10.77.0.9:7946".parse().unwrap());
+    Arc::make_mut(&mut facts.view).namesakes.insert(clone, at);
+    assert!(facts.status().problems[1].ends_with("give it a host name of its own"));
 }

@@ -1,0 +1,216 @@
+//! Finds the published TCP ports at which this node's tasks do not listen. Only a refusal counts: a task that does not
+//! answer may be overloaded, and would pass its load on to the next one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use portolan_model::{
+    ClosedPorts, INGRESS_NETWORK, Protocol, ServiceId, Snapshot, TaskId, TaskState,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::half_open::{self, Reply, Syn};
+
+/// The time between two rounds over all ports, and the time that each port adds if there are more than 100.
+const ROUND: Duration = Duration::from_secs(5);
+const PER_PORT: Duration = Duration::from_millis(50);
+/// The time between two looks at a port that is new, or has just opened or closed.
+const AGAIN: Duration = Duration::from_secs(1);
+/// The time for which a closed port gets these looks.
+const LATELY: Duration = Duration::from_mins(1);
+/// The time that a new task has to open a port.
+const OPENS_WITHIN: Duration = Duration::from_secs(5);
+/// The maximum number of ports in one look.
+const AT_ONCE: usize = 512;
+
+/// The closed ports of this node's tasks.
+pub(crate) type Closed = BTreeMap<TaskId, Vec<ClosedPorts>>;
+
+type Key = (TaskId, u16);
+
+/// Looks at the ports until it is told to end.
+pub(crate) async fn follow(
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    closed: watch::Sender<Closed>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let mut ports = Ports::default();
+    let looking = async {
+        loop {
+            let begun = Instant::now();
+            ports.follow(&Arc::clone(&snapshots.borrow_and_update()), begun);
+            let (keys, syns): (Vec<Key>, Vec<Syn>) = ports.due(begun).into_iter().unzip();
+            for (key, reply) in keys.iter().zip(half_open::send(&syns).await) {
+                ports.take(key, reply, begun);
+            }
+            let now = ports.closed();
+            closed.send_if_modified(|before| std::mem::replace(before, now) != *before);
+            let next = ports.next().unwrap_or(begun + LATELY);
+            tokio::select! {
+                () = sleep_until(next) => {}
+                Ok(()) = snapshots.changed() => {}
+            }
+            sleep_until(begun + AGAIN).await;
+        }
+    };
+    ends.run_until_cancelled(looking).await;
+    Ok(())
+}
+
+#[derive(Debug, Default)]
+struct Ports {
+    all: BTreeMap<Key, Port>,
+    /// The ports at which a task of a service has listened on this node.
+    opened: BTreeSet<(ServiceId, u16)>,
+    next_round: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Port {
+    address: SocketAddr,
+    service: ServiceId,
+    /// True for a port of a range. A server may open these one by one, as FTP does.
+    is_of_range: bool,
+    has_listened: bool,
+    /// The last answer, and the time since which it has been the same.
+    last: Option<(Reply, Instant)>,
+    is_closed: bool,
+    due: Instant,
+}
+
+impl Ports {
+    /// Adds the ports of new tasks, and forgets those of tasks that are not healthy any more.
+    fn follow(&mut self, snapshot: &Snapshot, now: Instant) {
+        let mut before = std::mem::take(&mut self.all);
+        let own = snapshot.tasks.values().filter(|view| view.node == snapshot.me);
+        for task in own.map(|view| &view.task).filter(|task| task.state == TaskState::Healthy) {
+            let view = task.service.as_ref().and_then(|id| snapshot.services.get(id));
+            let Some((view, endpoint)) = view.zip(task.endpoint(INGRESS_NETWORK)) else { continue };
+            for published in view.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+                for (_, target) in published.pairs() {
+                    let (key, address) = ((task.id.clone(), target), (endpoint.ip, target).into());
+                    let known = before.remove(&key).filter(|port| port.address == address);
+                    self.all.entry(key).or_insert_with(|| {
+                        known.unwrap_or_else(|| Port {
+                            address,
+                            service: view.service.id.clone(),
+                            is_of_range: published.count > 1,
+                            has_listened: false,
+                            last: None,
+                            is_closed: false,
+                            due: now,
+                        })
+                    });
+                }
+            }
+        }
+        self.opened.retain(|(service, _)| snapshot.services.contains_key(service));
+        if self.next_round.is_none_or(|at| at <= now) {
+            self.next_round = Some(now + ROUND.max(PER_PORT * self.all.len() as u32));
+        }
+    }
+
+    /// Returns the ports to look at, those that have waited longest first.
+    fn due(&self, now: Instant) -> Vec<(Key, Syn)> {
+        let mut due: Vec<_> = self.all.iter().filter(|(_, port)| port.due <= now).collect();
+        due.sort_by_key(|(_, port)| port.due);
+        let first = due.into_iter().take(AT_ONCE);
+        first.map(|(key, port)| (key.clone(), Syn { to: port.address, task: None })).collect()
+    }
+
+    fn next(&self) -> Option<Instant> {
+        self.all.values().map(|port| port.due).min()
+    }
+
+    fn take(&mut self, key: &Key, reply: Reply, now: Instant) {
+        let Some(port) = self.all.get_mut(key) else { return };
+        let since = port.last.filter(|(last, _)| *last == reply).map_or(now, |(_, since)| since);
+        port.last = Some((reply, since));
+        let lasted = now - since;
+        let is_unsettled = match reply {
+            Reply::Accepted => {
+                port.is_closed = false;
+                port.has_listened |= !port.is_of_range || lasted >= AGAIN;
+                if port.has_listened {
+                    self.opened.insert((port.service.clone(), key.1));
+                }
+                !port.has_listened
+            }
+            Reply::Refused => {
+                let is_expected =
+                    !port.is_of_range || self.opened.contains(&(port.service.clone(), key.1));
+                let grace = if port.has_listened { AGAIN } else { OPENS_WITHIN };
+                port.is_closed |= is_expected && lasted >= grace;
+                is_expected && lasted < LATELY
+            }
+            Reply::Silent | Reply::Unsent => false,
+        };
+        port.due = self.next_round.filter(|_| !is_unsettled).unwrap_or(now + AGAIN);
+    }
+
+    fn closed(&self) -> Closed {
+        let mut tasks: BTreeMap<&TaskId, Vec<(u16, bool)>> = BTreeMap::new();
+        for ((task, number), port) in self.all.iter().filter(|(_, port)| port.is_closed) {
+            let was_open = self.opened.contains(&(port.service.clone(), *number));
+            tasks.entry(task).or_default().push((*number, was_open));
+        }
+        tasks.into_iter().map(|(task, ports)| (task.clone(), ClosedPorts::join(ports))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        Reply::{Accepted, Refused, Silent},
+        *,
+    };
+
+    /// Gives a port one answer in each second. Returns `were_open` if the port is closed then.
+    fn after(is_of_range: bool, replies: &[Reply]) -> Option<bool> {
+        let (key, begin): (Key, _) = (("t1".parse().unwrap(), 80), Instant::now());
+        let port = Port {
+            address: ([10, 0, 0, 2], 80).into(),
+            service: "web".parse().unwrap(),
+            is_of_range,
+            has_listened: false,
+            last: None,
+            is_closed: false,
+            due: begin,
+        };
+        let mut ports = Ports { all: [(key.clone(), port)].into(), ..Ports::default() };
+        for (second, reply) in (0..).zip(replies) {
+            ports.take(&key, *reply, begin + AGAIN * second);
+        }
+        ports.closed().get(&key.0).map(|closed| closed[0].were_open)
+    }
+
+    #[test]
+    fn a_port_is_closed_after_two_refusals_and_until_it_accepts() {
+        assert_eq!(after(false, &[Accepted, Refused]), None);
+        assert_eq!(after(false, &[Accepted, Refused, Refused]), Some(true));
+        assert_eq!(after(false, &[Accepted, Refused, Refused, Silent, Refused]), Some(true));
+        assert_eq!(after(false, &[Accepted, Refused, Refused, Accepted]), None);
+        assert_eq!(after(false, &[Accepted, Silent, Silent, Silent]), None);
+    }
+
+    #[test]
+    fn a_new_task_has_time_to_open_its_port() {
+        assert_eq!(after(false, &[Refused; 5]), None);
+        assert_eq!(after(false, &[Refused; 6]), Some(false));
+    }
+
+    #[test]
+    fn a_port_of_a_range_that_opens_for_a_moment_is_not_missed_afterwards() {
+        let briefly = [&[Refused, Accepted][..], &[Refused; 10]].concat();
+        assert_eq!(after(true, &briefly), None);
+        assert_eq!(after(true, &[Accepted, Accepted, Refused, Refused]), Some(true));
+    }
+}

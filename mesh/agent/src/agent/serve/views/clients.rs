@@ -1,0 +1,160 @@
+//! The problems that clients notice: flows that fail, tests of ports that fail, and ports at which tasks do not listen.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use portolan_api::{Code, Problem};
+use portolan_model::{Protocol, ServiceView, TaskState, TaskView};
+use portolan_plane::{Frontend, FrontendAddress};
+
+use super::{Facts, of_service};
+use crate::agent::monitor::{
+    outcomes::{Failing, Fate},
+    ports::{Step, Tested},
+};
+
+/// The number of tasks or ports that a problem names.
+const NAMED: usize = 3;
+
+impl Facts {
+    /// Returns the problems of all frontends of this node.
+    pub(super) fn client_problems(&self) -> Vec<Problem> {
+        let failing = self.clients.failing.iter();
+        let failing = failing.filter_map(|(frontend, failing)| self.failing(frontend, failing));
+        failing.chain(self.failed_tests()).collect()
+    }
+
+    fn failing(&self, frontend: &Frontend, failing: &Failing) -> Option<Problem> {
+        let view = self.snapshot.services.get(&failing.service)?;
+        let backends = &self.frontend_status(frontend)?.spec.backends;
+        let target = backends.first().map_or(0, |backend| backend.port);
+        let tasks = failing.tasks.iter().filter_map(|id| self.snapshot.tasks.get(id));
+        let tasks: Vec<&TaskView> = tasks.collect();
+        let is_tcp = frontend.protocol == Protocol::Tcp;
+        // The fast path hides a refusal from a client that may reach another task by trying again.
+        let are_closed = is_tcp
+            && !tasks.is_empty()
+            && tasks.iter().all(|it| it.task.closed_at(target).is_some());
+        let fate = if are_closed { Fate::Refused } else { failing.fate };
+        let has_listened = failing.has_served
+            || tasks
+                .iter()
+                .any(|it| is_tcp && it.task.closed_at(target).is_some_and(|it| it.were_open));
+        let to =
+            if tasks.is_empty() { "tasks that have ended".to_owned() } else { self.named(&tasks) };
+        let (code, place) = match fate {
+            Fate::Unanswered => {
+                (Code::ClientsFail, format!("this node sends them to {to}, and gets no answer"))
+            }
+            Fate::Refused => {
+                let port = if target == 0 { failing.refused_port } else { target };
+                let code = if has_listened { Code::ClientsFail } else { Code::PortNeverOpened };
+                (code, format!("they reach {to}, and are refused at port {port}"))
+            }
+            Fate::WithoutTask => {
+                (Code::ClientsFail, "they reach this node, and no task takes them".to_owned())
+            }
+            Fate::Limited => (
+                Code::ClientsFail,
+                "they reach the relay, which has no room for them (max_connections)".to_owned(),
+            ),
+            Fate::Unheard => (
+                Code::AnswersLost,
+                format!("the answers of {to} leave this node, and the clients ask again"),
+            ),
+        };
+        let (Failing { flows, failed, .. }, kind) =
+            (failing, if is_tcp { "connections" } else { "flows" });
+        let (share, name) = (failed * 100 / flows.max(&1), &view.service.name);
+        let observed = format!(
+            "{share} % of the new {kind} to service {name} fail ({failed} of {flows} in 30 s): {place}"
+        );
+        Some(Problem::new(code, subject(frontend), observed))
+    }
+
+    /// Returns one problem for the ports of a service that fail in the same way.
+    fn failed_tests(&self) -> Vec<Problem> {
+        let mut ports: BTreeMap<(Code, &str, &str), Vec<String>> = BTreeMap::new();
+        for Tested { target, faults, .. } in &self.broken_ports {
+            // The counters do not tell the addresses of a node apart.
+            let is_served = !target.is_floating && self.clients.served.contains(&target.frontend);
+            for fault in faults {
+                let is_one_way = is_served && matches!(fault.step, Step::Network | Step::Reply);
+                let code = if is_one_way { Code::PortPartlyReachable } else { Code::PortTestFails };
+                let key = (code, &*target.service, &*fault.observed);
+                ports.entry(key).or_default().push(target.dialled.to_string());
+            }
+        }
+        let problems = ports.into_iter().map(|((code, service, observed), ports)| {
+            let others = if code == Code::PortTestFails {
+                ""
+            } else {
+                ", although other clients are served"
+            };
+            let observed = format!("the test of {} fails{others}: {observed}", some(&ports));
+            Problem::new(code, format!("service {service}"), observed)
+        });
+        problems.collect()
+    }
+
+    /// Returns the problems of a service's published ports at which tasks do not listen.
+    pub(super) fn closed_ports(&self, view: &ServiceView) -> Vec<Problem> {
+        let tasks = self.snapshot.tasks_of(&view.service.id);
+        let tasks = tasks.filter(|it| it.state == TaskState::Healthy && it.task.weight > 0);
+        let tasks: Vec<&TaskView> = tasks.collect();
+        if tasks.iter().all(|it| it.task.closed.is_empty()) {
+            return Vec::new();
+        }
+        let mut groups: BTreeMap<(Code, String), (Vec<String>, BTreeSet<u16>)> = BTreeMap::new();
+        let tcp = view.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+        for (published, target) in tcp.flat_map(portolan_model::PublishedPort::pairs) {
+            let closed =
+                tasks.iter().filter_map(|it| Some((*it, it.task.closed_at(target)?.were_open)));
+            let (closed, were_open): (Vec<_>, Vec<_>) = closed.unzip();
+            let code = match closed.len() {
+                0 => continue,
+                some if some < tasks.len() => Code::TaskNotListening,
+                _ if were_open.contains(&true) => Code::PortClosed,
+                _ => Code::PortNeverOpened,
+            };
+            let (ports, targets) = groups.entry((code, self.named(&closed))).or_default();
+            ports.push(format!("{published}/tcp"));
+            targets.insert(target);
+        }
+        let problems = groups.into_iter().map(|((code, tasks), (ports, targets))| {
+            let targets: Vec<String> = targets.iter().map(u16::to_string).collect();
+            let (ports, targets) = (some(&ports), some(&targets));
+            let observed = match code {
+                Code::TaskNotListening => format!("nothing listens at port {targets} in {tasks}, so other tasks get the clients of {ports}"),
+                Code::PortClosed => format!("all clients of {ports} are refused: nothing listens at port {targets} in {tasks} any more"),
+                _ => format!("{ports} is published, but nothing has listened at port {targets} in {tasks} yet"),
+            };
+            of_service(code, view, observed)
+        });
+        problems.collect()
+    }
+
+    fn named(&self, tasks: &[&TaskView]) -> String {
+        let snapshot = &self.snapshot;
+        let name = |it: &&TaskView| {
+            format!("{} on {}", snapshot.task_name(&it.task), snapshot.node_name(&it.node))
+        };
+        some(&tasks.iter().map(name).collect::<Vec<_>>())
+    }
+}
+
+/// Returns the subject of a frontend's problems.
+pub(super) fn subject(frontend: &Frontend) -> String {
+    let Frontend { address, port, protocol } = frontend;
+    match address {
+        FrontendAddress::Node => format!("port {port}/{protocol}"),
+        FrontendAddress::Ip(_) => format!("port {frontend}"),
+        FrontendAddress::Vip(_, ip) => format!("virtual address {ip} ({protocol})"),
+    }
+}
+
+fn some(names: &[String]) -> String {
+    match names.split_at_checked(NAMED) {
+        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
+        _ => names.join(", "),
+    }
+}

@@ -1,0 +1,197 @@
+//! Problems as values, and the problems of a whole cluster.
+
+mod code;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use code::Code;
+use code::Sameness;
+
+/// A fault that a node has noticed.
+///
+/// `Display` writes the line `subject: observed; remedy`. It leaves out the subject [`Problem::THIS_NODE`], and the
+/// general remedy of the code.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    /// The name of a [`Code`]. A later agent may send one that this version does not know.
+    pub code: String,
+    /// The severity, which follows from the code.
+    pub severity: Severity,
+    /// The object with the problem, such as `service web`.
+    pub subject: String,
+    /// The facts that the node has seen.
+    pub observed: String,
+    /// The action that ends the problem, or the command that tells more. Never empty.
+    pub remedy: String,
+}
+
+/// The weight of a problem. Errors sort first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Something does not work as it was declared.
+    Error,
+    /// Something looks wrong, but may be intended. An unknown severity counts as this one.
+    #[serde(other)]
+    Warning,
+}
+
+/// The answer to `portolan problems`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterProblems {
+    /// The problems, each once, errors first.
+    pub problems: Vec<ReportedProblem>,
+    /// The nodes that have answered, the asked one first.
+    pub answered: Vec<String>,
+    /// The members whose problems are unknown.
+    pub unanswered: Vec<Unanswered>,
+}
+
+/// A problem in the words of the first node that reports it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedProblem {
+    /// The problem.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// The names of all nodes that report it.
+    pub nodes: Vec<String>,
+}
+
+/// A member that has not told its problems.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unanswered {
+    /// The member's name.
+    pub node: String,
+    /// The reason, with a remedy.
+    pub reason: String,
+}
+
+impl Problem {
+    /// The subject of a problem that concerns the reporting node as a whole.
+    pub const THIS_NODE: &str = "this node";
+
+    /// Creates a problem with the general remedy of its code.
+    pub fn new(code: Code, subject: impl Into<String>, observed: impl Into<String>) -> Self {
+        Self {
+            code: code.name().to_owned(),
+            severity: code.severity(),
+            subject: subject.into(),
+            observed: observed.into(),
+            remedy: code.remedy().to_owned(),
+        }
+    }
+
+    /// Creates a problem of the reporting node as a whole.
+    pub fn of_node(code: Code, observed: impl Into<String>) -> Self {
+        Self::new(code, Self::THIS_NODE, observed)
+    }
+
+    /// Creates a problem from a line that may begin with its subject, such as `network back: ...`.
+    pub fn of_line(code: Code, line: &str) -> Self {
+        const KINDS: [&str; 6] = ["overlay", "docker", "network", "service", "container", "task"];
+        let is_subject = |text: &str| {
+            let (kind, name) = text.split_once(' ').unwrap_or((text, ""));
+            KINDS.contains(&kind) && !name.contains(' ')
+        };
+        match line.split_once(": ").filter(|(subject, _)| is_subject(subject)) {
+            Some((subject, observed)) => Self::new(code, subject, observed),
+            None => Self::of_node(code, line),
+        }
+    }
+
+    /// Replaces the general remedy by one for this case, which the line then shows.
+    #[must_use]
+    pub fn remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: remedy.into(), ..self }
+    }
+
+    /// Returns true if the severity is [`Severity::Error`].
+    pub fn is_error(&self) -> bool {
+        self.severity == Severity::Error
+    }
+
+    /// Returns the line without its subject, for the row of an object.
+    pub fn without_subject(&self) -> String {
+        if Code::named(&self.code).is_some_and(|code| code.remedy() == self.remedy) {
+            self.observed.clone()
+        } else {
+            format!("{}; {}", self.observed, self.remedy)
+        }
+    }
+
+    /// Returns a value that is equal for the reports of one problem by different nodes.
+    fn key(&self) -> (String, String, String) {
+        let observed = match Code::named(&self.code).map(Code::sameness) {
+            Some(Sameness::Subject) => String::new(),
+            Some(Sameness::Text) | None => without_durations(&self.observed),
+        };
+        (self.code.clone(), self.subject.clone(), observed)
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.subject != Self::THIS_NODE {
+            write!(f, "{}: ", self.subject)?;
+        }
+        f.write_str(&self.without_subject())
+    }
+}
+
+impl Severity {
+    /// Returns `error` or `warning`.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+impl ClusterProblems {
+    /// Merges the answers of nodes, each with the node's name.
+    pub fn merge(
+        answers: impl IntoIterator<Item = (String, Result<Vec<Problem>, String>)>,
+    ) -> Self {
+        let mut all = Self::default();
+        let mut places = std::collections::BTreeMap::new();
+        for (node, answer) in answers {
+            match answer {
+                Err(reason) => all.unanswered.push(Unanswered { node, reason }),
+                Ok(problems) => {
+                    for problem in problems {
+                        let place = *places.entry(problem.key()).or_insert(all.problems.len());
+                        match all.problems.get_mut(place) {
+                            Some(known) if known.nodes.last() == Some(&node) => {}
+                            Some(known) => known.nodes.push(node.clone()),
+                            None => all
+                                .problems
+                                .push(ReportedProblem { problem, nodes: vec![node.clone()] }),
+                        }
+                    }
+                    all.answered.push(node);
+                }
+            }
+        }
+        all.problems.sort_by_key(|reported| reported.problem.severity);
+        all
+    }
+}
+
+/// Removes lengths of time, such as `5 min`, from a text.
+fn without_durations(text: &str) -> String {
+    let mut kept: Vec<&str> = Vec::new();
+    for word in text.split(' ') {
+        let is_unit =
+            ["ms", "s", "min", "h"].contains(&word.trim_end_matches([',', ':', ';', ')']));
+        if !is_unit || kept.pop_if(|last| last.parse::<f64>().is_ok()).is_none() {
+            kept.push(word);
+        }
+    }
+    kept.join(" ")
+}
+
+#[cfg(test)]
+mod tests;

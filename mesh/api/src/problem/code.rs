@@ -1,0 +1,139 @@
+//! The table of all problem codes. `docs/troubleshooting.md` lists the same ones, and a test compares the two.
+
+use super::Severity;
+
+/// The parts that are equal if two nodes report the same problem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sameness {
+    /// The subject, which has at most one such problem. Each node may describe it in other words.
+    Subject,
+    /// The subject and the observation, apart from lengths of time.
+    Text,
+}
+
+macro_rules! codes {
+    ($($code:ident = $name:literal, $severity:ident, $sameness:ident, $remedy:literal;)*) => {
+        /// The kind of a problem. Scripts and alerts rely on the names, so these never change.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Code {
+            $(#[doc = concat!("`", $name, "`")] $code,)*
+        }
+
+        impl Code {
+            /// All codes.
+            pub const ALL: &[Self] = &[$(Self::$code),*];
+
+            const fn row(self) -> (&'static str, Severity, Sameness, &'static str) {
+                match self {
+                    $(Self::$code => ($name, Severity::$severity, Sameness::$sameness, $remedy),)*
+                }
+            }
+        }
+    };
+}
+
+impl Code {
+    /// Returns the code with this name, or `None` if this version has none.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|code| code.name() == name)
+    }
+
+    /// Returns the name in JSON and in metrics.
+    pub const fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// Returns the severity of all problems with this code.
+    pub const fn severity(self) -> Severity {
+        self.row().1
+    }
+
+    /// Returns the remedy of a problem that has no better one.
+    pub const fn remedy(self) -> &'static str {
+        self.row().3
+    }
+
+    pub(super) const fn sameness(self) -> Sameness {
+        self.row().2
+    }
+}
+
+codes! {
+    // The node itself.
+    StateRestored = "state_restored", Error, Text, "check `portolan tasks`; this notice ends with the next start of the agent";
+    StateNotSaved = "state_not_saved", Error, Text, "give the state directory room, and make it writable";
+    StateLost = "state_lost", Error, Text, "`portolan tasks` lists the tasks without a service";
+    TooManyRecords = "too_many_records", Error, Text, "declare fewer services and tasks on this node";
+    RecordsNotPublished = "records_not_published", Error, Text, "the agent's log tells more";
+    StackNotApplied = "stack_not_applied", Error, Text, "change the stack file, or remove what is in its way";
+    ReloadRefused = "reload_refused", Error, Text, "`portolan check` tests the configuration; then reload again";
+
+    // Identities.
+    NodeRemoved = "node_removed", Error, Subject, "`portolan identity` on a member lists the admitted nodes";
+    AdmissionInvalid = "admission_invalid", Error, Subject, "`portolan identity` on a member lists the admitted nodes";
+    NodeRefused = "node_refused", Error, Subject, "compare `portolan identity` and `portolan keys` with those of a member";
+    SharedKeyRefused = "shared_key_refused", Error, Subject, "`portolan identity` on that node lists the admitted nodes";
+    IdentityMoveUnfinished = "identity_move_unfinished", Error, Subject, "`portolan identity` shows who is missing";
+    RemovalIncomplete = "removal_incomplete", Error, Subject, "`portolan identity` lists the admitted nodes";
+    IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
+    SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, "`portolan status` on a manager tells more";
+    SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";
+
+    // Docker and its Swarm.
+    DockerUnreachable = "docker_unreachable", Error, Text, "check that `docker info` works on this node";
+    DockerTroubled = "docker_troubled", Error, Text, "the log of the Docker engine tells more";
+    DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
+    DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/labels.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/swarm.md)";
+    SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
+    SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "`portolan netcheck` on a manager tells more";
+    SwarmManagersWithoutAgent = "swarm_managers_without_agent", Error, Subject, "start an agent on a manager";
+
+    // The kernel and the planes.
+    OverlayFailed = "overlay_failed", Error, Text, "the agent tries again; `portolan verify` shows what the kernel lacks";
+    NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/firewall.md)";
+    RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
+    FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
+    PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
+    PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows the plane on all nodes";
+    Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
+    DnsFailed = "dns_failed", Error, Text, "the agent tries again; its log tells more";
+    TaskFailed = "task_failed", Error, Text, "`portolan tasks` on this node shows the task";
+
+    // What clients get.
+    ClientsFail = "clients_fail", Error, Subject, "`portolan verify --ports` finds the step that fails, and `portolan trace CLIENT` follows one client";
+    AnswersLost = "answers_lost", Warning, Subject, "check this node's route to the clients with `ip route get CLIENT`; forged SYNs look the same";
+    PortTestFails = "port_test_fails", Error, Text, "`portolan verify --ports` tries all nodes and tasks, and docs/troubleshooting.md explains the steps";
+    PortPartlyReachable = "port_partly_reachable", Warning, Text, "if the network closes the port between the nodes on purpose, this ends with the agent's next start";
+    PortClosed = "port_closed", Error, Text, "read the application's log, or restart its tasks";
+    TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
+    PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
+
+    // Other members.
+    MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
+    NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";
+    NodeSilent = "node_silent", Error, Subject, "`portolan netcheck` tells more";
+    AgentSilent = "agent_silent", Error, Subject, "start the agent on that node";
+    JoinFailed = "join_failed", Error, Text, "`portolan netcheck` tells more";
+    GossipUdpLost = "gossip_udp_lost", Error, Subject, "`portolan netcheck` tells more";
+    GossipTcpLost = "gossip_tcp_lost", Error, Subject, "`portolan netcheck` tells more";
+    OverlayPacketsLost = "overlay_packets_lost", Error, Subject, "`portolan netcheck` tells more";
+    OverlayChecksumsWrong = "overlay_checksums_wrong", Error, Subject, "`portolan netcheck` tells more";
+    OverlayLargePacketsLost = "overlay_large_packets_lost", Error, Subject, "`portolan netcheck` tells more";
+    NameTaken = "name_taken", Error, Text, "rename one of the two machines";
+
+    // Networks, addresses and services.
+    IngressSubnetDiffers = "ingress_subnet_differs", Error, Text, "`portolan networks` shows the cluster's subnet";
+    NetworkConflict = "network_conflict", Error, Text, "change or remove one of the two networks";
+    SubnetOverlapsRoute = "subnet_overlaps_route", Error, Text, "`portolan networks` shows the subnets";
+    EncryptionExcludesNode = "encryption_excludes_node", Error, Text, "`portolan encryption` lists the nodes";
+    EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log tells why the kernel refuses the eBPF program";
+    NetworkNotEncrypted = "network_not_encrypted", Error, Subject, "`portolan encryption` shows the state";
+    OverlayExposed = "overlay_exposed", Error, Subject, "`portolan encryption` shows the state";
+    AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
+    ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";
+    ServiceTasksFail = "service_tasks_fail", Error, Subject, "`portolan explain SERVICE` tells more";
+    ServiceTasksUnreported = "service_tasks_unreported", Error, Subject, "`portolan nodes` lists the nodes with an agent";
+    ServiceOnLastResort = "service_on_last_resort", Error, Subject, "start a task on a node that works";
+    ServiceOutOfRotation = "service_out_of_rotation", Error, Subject, "`portolan tasks` says why for each task";
+}

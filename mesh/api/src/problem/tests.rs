@@ -1,0 +1,57 @@
+use std::collections::BTreeSet;
+
+use super::*;
+
+const DOCS: &str = include_str!("../../../../docs/troubleshooting.md");
+
+#[test]
+fn the_docs_list_exactly_the_codes_with_their_severities() {
+    let section = DOCS.split("\n## ").find(|it| it.starts_with("Problem codes")).unwrap();
+    let rows = section.lines().filter_map(|line| line.strip_prefix("| `"));
+    let listed: BTreeSet<(&str, &str)> = rows
+        .map(|row| {
+            let (code, rest) = row.split_once("` | ").unwrap();
+            (code, rest.split_once(" | ").unwrap().0)
+        })
+        .collect();
+    let defined: BTreeSet<_> =
+        Code::ALL.iter().map(|it| (it.name(), it.severity().word())).collect();
+    let differing: Vec<_> = listed.symmetric_difference(&defined).collect();
+    assert!(differing.is_empty(), "only in docs/troubleshooting.md or the code: {differing:?}");
+    assert_eq!(defined.len(), Code::ALL.len(), "a name is defined twice");
+    assert!(Code::ALL.iter().all(|code| !code.remedy().is_empty()));
+}
+
+#[test]
+fn a_line_shows_only_a_remedy_for_its_own_case() {
+    let problem = Problem::new(Code::MemberDown, "member n2", "it is down");
+    assert_eq!(problem.to_string(), "member n2: it is down");
+    assert_eq!(problem.remedy("start it").to_string(), "member n2: it is down; start it");
+    for (line, subject) in [
+        ("network back: cannot listen: EPERM", "network back"),
+        ("overlay: ingress: EPERM", "overlay"),
+        ("cannot listen: EPERM", Problem::THIS_NODE),
+        ("network back is gone: EPERM", Problem::THIS_NODE),
+    ] {
+        let problem = Problem::of_line(Code::DnsFailed, line);
+        assert_eq!((problem.subject.as_str(), problem.to_string().as_str()), (subject, line));
+    }
+}
+
+#[test]
+fn each_problem_is_listed_once_with_its_nodes() {
+    let down = |observed| Problem::new(Code::MemberDown, "member n9", observed);
+    let port = |observed| Problem::new(Code::PortNotServed, "service web", observed);
+    let later =
+        |observed| Problem { code: "later".into(), severity: Severity::Warning, ..port(observed) };
+    let all = ClusterProblems::merge([
+        ("n1".into(), Ok(vec![later("for 5 s: x"), down("unheard"), port("80 is held")])),
+        ("n2".into(), Ok(vec![down("refuses"), port("81 is held"), later("for 2 min: x")])),
+        ("n3".into(), Err("silent".into())),
+    ]);
+    let rows =
+        all.problems.iter().map(|it| format!("{} {}", it.problem.observed, it.nodes.join("+")));
+    let expected = ["unheard n1+n2", "80 is held n1", "81 is held n2", "for 5 s: x n1+n2"];
+    assert_eq!(rows.collect::<Vec<_>>(), expected);
+    assert_eq!((all.answered.len(), all.unanswered[0].node.as_str()), (2, "n3"));
+}

@@ -1,0 +1,61 @@
+//! The published TCP ports at which a task does not listen.
+
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::Task;
+
+/// Consecutive ports of a task that refuse connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+pub struct ClosedPorts {
+    /// The first port in the task.
+    #[n(0)]
+    pub first: u16,
+    /// The last port.
+    #[n(1)]
+    pub last: u16,
+    /// True if this task, or an earlier one of its service on its node, has listened there.
+    #[n(2)]
+    pub were_open: bool,
+}
+
+impl ClosedPorts {
+    /// The maximum length of [`Task::closed`].
+    const MAX: usize = 16;
+
+    /// Joins ascending ports, each with its value of `were_open`. Leaves out those that do not fit into a record.
+    pub fn join(ports: impl IntoIterator<Item = (u16, bool)>) -> Vec<Self> {
+        let mut all: Vec<Self> = Vec::new();
+        for (port, were_open) in ports {
+            match all.last_mut() {
+                Some(it) if it.were_open == were_open && it.last.checked_add(1) == Some(port) => {
+                    it.last = port;
+                }
+                _ => all.push(Self { first: port, last: port, were_open }),
+            }
+        }
+        all.sort_by_key(|ports| !ports.were_open);
+        all.truncate(Self::MAX);
+        all
+    }
+}
+
+impl Task {
+    /// Returns the entry of a TCP port if the task's node has found it closed.
+    pub fn closed_at(&self, port: u16) -> Option<&ClosedPorts> {
+        self.closed.iter().find(|ports| (ports.first..=ports.last).contains(&port))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_that_were_open_are_the_last_to_be_left_out() {
+        let scattered = (0..100).map(|at| (1000 + 2 * at, false));
+        let joined = ClosedPorts::join(scattered.chain((65_000..=65_535).map(|port| (port, true))));
+        assert_eq!(joined.len(), ClosedPorts::MAX);
+        assert_eq!(joined[0], ClosedPorts { first: 65_000, last: 65_535, were_open: true });
+    }
+}
