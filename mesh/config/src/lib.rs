@@ -36,6 +36,7 @@ pub use value::Seed;
 
 /// The settings of an agent, all checked. `docs/portolan.toml` lists the keys and their defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the configuration")]
 pub struct Config {
     /// The node's name, a DNS label. It must be unique in the cluster, because the node's id is
     /// derived from it. Default: the machine's host name.

@@ -137,7 +137,7 @@ impl World {
                 nft(
                     place,
                     &format!(
-                        "table {family} saboteur {{ chain all {{ type filter hook {chain} drop; }}; }}"
+                        "table {family} saboteur {{ chain harm {{ type filter hook {chain} drop; }}; }}"
                     ),
                 )
             }

@@ -1,5 +1,7 @@
 //! `status` reports what clients get, without knowing the cause.
 
+#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
+
 use std::{
     net::{SocketAddr, TcpStream, UdpSocket},
     sync::atomic::{AtomicBool, Ordering},
@@ -104,7 +106,8 @@ fn clients_that_keep_failing_are_a_problem_and_nothing_else_is(plane: Plane) -> 
     drop_in(&tasks[1].netns, &format!("{whom} tcp dport 80"))?;
     // The client completes no handshake at these ports. At the second one, it waits long enough to ask again.
     drop_in(client, "tcp sport { 8004, 8007 }")?;
-    let all = "100 % of the new";
+    // The window may still have a flow from before.
+    let all = " % of the new connections to service";
     let mut expected = vec![
         [
             "clients_fail port 8001/tcp",
@@ -136,7 +139,7 @@ fn clients_that_keep_failing_are_a_problem_and_nothing_else_is(plane: Plane) -> 
         scope.spawn(|| repeat(client, stop, |_| dial(n1.at(8007), Duration::from_millis(1500))));
         scope.spawn(|| {
             repeat(client, stop, |_| {
-                [8001, 8004].map(|port| n1.at(port)).into_iter().for_each(send)
+                [8001, 8004].map(|port| n1.at(port)).into_iter().for_each(send);
             })
         });
         scope.spawn(|| repeat(&caller.netns, stop, |_| dial(stopped, PACE)));

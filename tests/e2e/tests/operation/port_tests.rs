@@ -33,7 +33,7 @@ fn listening(
 }
 
 fn saboteur(inside: &Namespace, family: &str, hook: &str, rule: &str) -> Result<()> {
-    let chain = format!("chain all {{ type filter hook {hook} priority 0; {rule}; }}");
+    let chain = format!("chain harm {{ type filter hook {hook} priority 0; {rule}; }}");
     nft(inside, &format!("table {family} saboteur {{ {chain}; }}"))
 }
 

@@ -1,5 +1,7 @@
 //! The problems of a whole cluster, the readiness of a node that is shut out, and the logs of ordinary events.
 
+#![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
+
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context, Result, ensure};

@@ -48,6 +48,7 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
             planes.mark_unchanged();
             let (begun, clients) = (Instant::now(), shared.failing_clients());
             let all = if is_serving(&shared) { targets(&shared) } else { Vec::new() };
+            forget_unpublished(&shared);
             let selected = rounds.select(all, &clients.failing.keys().collect(), begun);
             for page in pages(selected) {
                 for tested in test(&shared, page, false).await {
@@ -64,6 +65,14 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
     };
     ends.run_until_cancelled(testing).await;
     Ok(())
+}
+
+/// Forgets the ways to ports that are not published any more. A port without tasks keeps them.
+fn forget_unpublished(shared: &Shared) {
+    let Some(planes) = shared.plane_status() else { return };
+    let ports: BTreeSet<u16> = planes.frontends.keys().map(|frontend| frontend.port).collect();
+    let mut worked = shared.port_tests.worked.lock().unwrap_or_else(PoisonError::into_inner);
+    worked.retain(|(address, _)| ports.contains(&address.port()));
 }
 
 fn is_serving(shared: &Shared) -> bool {

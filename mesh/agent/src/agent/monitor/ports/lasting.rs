@@ -29,7 +29,7 @@ pub(crate) type BrokenPorts = Vec<Tested>;
 pub(crate) struct Rounds {
     next_round: Option<Instant>,
     /// The number of rounds so far. Tasks take turns by it.
-    rounds: usize,
+    number: usize,
     /// The number of the round in which each port had its last turn.
     turns: BTreeMap<SocketAddr, usize>,
     /// The number of tests in a row that each port has failed, and the last one.
@@ -52,7 +52,7 @@ impl Rounds {
         self.kept_out.retain(|_, since| now - *since < KEPT_OUT);
         let is_round = self.next_round.is_none_or(|at| at <= now);
         if is_round {
-            (self.next_round, self.rounds) = (Some(now + ROUND), self.rounds + 1);
+            (self.next_round, self.number) = (Some(now + ROUND), self.number + 1);
         }
         let (mut suspects, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(|target| {
             self.failing.contains_key(&target.dialled)
@@ -64,13 +64,13 @@ impl Rounds {
             list.truncate(TURNS);
         }
         for target in &mut others {
-            let turn = self.rounds / known.len().div_ceil(TURNS) % target.tasks.len().max(1);
+            let turn = self.number / known.len().div_ceil(TURNS) % target.tasks.len().max(1);
             target.tasks.rotate_left(turn);
             target.tasks.truncate(1);
         }
         suspects.append(&mut others);
         for target in &mut suspects {
-            self.turns.insert(target.dialled, self.rounds);
+            self.turns.insert(target.dialled, self.number);
             target.client.take_if(|_| self.kept_out.contains_key(&target.dialled));
         }
         suspects
