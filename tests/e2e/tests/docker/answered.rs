@@ -43,6 +43,18 @@ pub(crate) fn by_node(
     })
 }
 
+/// Scales a service on a manager. If a task changes its state at that moment, the Swarm fails to remove it ("update out of
+/// sequence"), and keeps it until the service's next update. So the command is repeated.
+pub(crate) fn scale(cluster: &Cluster, manager: usize, service: &str, tasks: usize) -> Result<()> {
+    wait_until(DOCKER, format!("the Swarm wants {tasks} tasks of {service}"), || {
+        cluster.docker(manager, &format!("service scale -d {service}={tasks}"))?;
+        let states = format!("service ps {service} --format {{{{.DesiredState}}}}");
+        let states = cluster.docker(manager, &states)?;
+        let wanted = states.lines().filter(|state| ["Ready", "Running"].contains(state));
+        Ok((wanted.count() == tasks).then_some(()))
+    })
+}
+
 /// Returns the text of the page that a task serves at `http://ADDRESS/page`.
 pub(crate) fn page(from: &Namespace, address: &str) -> Result<String> {
     let answer = http_get(from, &format!("{address}/page"))?;

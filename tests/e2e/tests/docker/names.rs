@@ -16,7 +16,7 @@ use portolan_e2e::Cluster;
 use portolan_testbed::{http_get, wait_until};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::answered::DOCKER;
+use crate::answered::{DOCKER, scale};
 
 /// The maximum time for a task to answer.
 const ANSWER: Duration = Duration::from_secs(2);
@@ -148,7 +148,7 @@ fn moves_on(cluster: &Cluster, ask: impl Fn() -> Result<String>) -> Result<()> {
 /// Scales the service down and up, and then kills an agent and starts it again.
 fn change(cluster: &mut Cluster) -> Result<()> {
     for tasks in [1, 3] {
-        cluster.docker(0, &format!("service scale -d shop={tasks}"))?;
+        scale(cluster, 0, "shop", tasks)?;
         cluster.wait_healthy_everywhere("shop", tasks)?;
     }
     cluster.kill_agent(0)?;

@@ -8,7 +8,7 @@ use portolan_testbed::{output_within, wait_until};
 use serde_json::Value;
 
 use crate::{
-    answered::{DOCKER, Loads, by_all_nodes},
+    answered::{DOCKER, Loads, by_all_nodes, scale},
     start,
 };
 
@@ -104,11 +104,11 @@ pub(crate) fn a_worker_leaves_and_joins_again(cluster: &mut Cluster) -> Result<(
     // The service stays the same if another node becomes a manager.
     cluster.docker(0, "node promote n2")?;
     wait_until(DOCKER, "n2 manages", || cluster.docker(1, "service ls -q").map(Some))?;
-    cluster.docker(1, "service scale -d web=4")?;
+    scale(cluster, 1, "web", 4)?;
     cluster.wait_served("web", 4)?;
     by_all_nodes(cluster, 8080, 4)?;
     cluster.docker(0, "node demote n2")?;
-    cluster.docker(0, "service scale -d web=2")?;
+    scale(cluster, 0, "web", 2)?;
     cluster.wait_served("web", 2)?;
     by_all_nodes(cluster, 8080, 2)?;
     loads.none_failed_from(killed)?;

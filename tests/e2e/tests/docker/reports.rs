@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use portolan_e2e::Cluster;
 use portolan_testbed::wait_until;
 
-use crate::answered::DOCKER;
+use crate::answered::{DOCKER, scale};
 
 /// Checks the logs of everything that has happened in the cluster so far, and of a drain and two restarts.
 pub(crate) fn ordinary_events_log_no_warning(cluster: &mut Cluster) -> Result<()> {
@@ -21,7 +21,7 @@ pub(crate) fn ordinary_events_log_no_warning(cluster: &mut Cluster) -> Result<()
         Ok(cluster.docker(2, "ps -q")?.is_empty().then_some(()))
     })?;
     cluster.docker(0, "node update --availability active n3")?;
-    cluster.docker(0, "service scale -d web=0")?;
+    scale(cluster, 0, "web", 0)?;
     cluster.wait_served("web", 0)?;
     let mut warnings = Vec::new();
     for (node, earlier) in earlier_lines.into_iter().enumerate() {

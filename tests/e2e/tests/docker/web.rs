@@ -21,7 +21,7 @@ pub(crate) fn a_published_service_answers_on_every_node(cluster: &mut Cluster) -
     }
 
     for tasks in [6, 3] {
-        cluster.docker(0, &format!("service scale -d web={tasks}"))?;
+        answered::scale(cluster, 0, "web", tasks)?;
         cluster.wait_served("web", tasks)?;
         answered::by_all_nodes(cluster, 8080, tasks)?;
     }
