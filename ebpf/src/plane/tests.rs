@@ -267,6 +267,18 @@ impl Rig {
         while self.plane.sweep().unwrap().next < Duration::from_millis(500) {}
     }
 
+    /// Does the same at another time. Returns the number of idle connections that were reset.
+    fn sweep_at(&mut self, now: u64) -> u64 {
+        let mut idle = 0;
+        loop {
+            let swept = self.plane.sweep_at(now).unwrap();
+            idle += swept.idle;
+            if swept.next >= Duration::from_millis(500) {
+                return idle;
+            }
+        }
+    }
+
     fn count(&self, name: &str) -> u64 {
         let counters = self.plane.counters().unwrap();
         counters.iter().find(|(counter, _)| counter.name == name).unwrap().1

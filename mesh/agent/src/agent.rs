@@ -49,7 +49,7 @@ use monitor::{
 };
 use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
-use serve::{admin, http, port_test, questions};
+use serve::{admin, answers, http, port_test};
 use shared::Shared;
 use sources::{docker, gossip::GossipThread, join, machine, used_ranges};
 pub(crate) use start::check_start;
@@ -238,7 +238,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let mut parts = Parts::new(ends.clone());
     parts.add(
         "the server for other agents",
-        questions::follow(shared.clone(), questions, ends.clone()),
+        answers::follow(shared.clone(), questions, ends.clone()),
     );
     parts.add("gossip", gossip_thread.run());
     parts.add(

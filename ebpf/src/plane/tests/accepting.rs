@@ -56,7 +56,7 @@ fn sweeps_notice_the_first_flow_after_a_quiet_time() {
             assert_eq!(rig.count("new_flow_to_task"), u64::from(port));
             rig.sweep();
             assert_eq!(entries(rig), 2);
-            rig.plane.sweep_at(sweep::now() + HOUR).unwrap();
+            rig.sweep_at(sweep::now() + HOUR);
         }
     });
 }
@@ -71,7 +71,7 @@ fn a_table_of_closed_connections_is_not_read_every_second() {
         }
         let closed = sweep::now();
         let seen_after = |rig: &mut Rig, seconds: u64| {
-            while rig.plane.sweep_at(closed + seconds * 1000 * MS).unwrap().next.as_secs() == 0 {}
+            rig.sweep_at(closed + seconds * 1000 * MS);
             rig.plane.flow_table()[0].1
         };
         assert_eq!(seen_after(rig, 40), 2);

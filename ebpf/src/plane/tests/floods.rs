@@ -85,10 +85,10 @@ fn a_connection_that_waits_for_its_task_is_kept() {
         rig.connect(CLIENT.1);
         rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, ACK, &[], b"a long query"));
         rig.reply(REMOTE, CLIENT, ACK, b"");
-        rig.plane.sweep_at(sweep::now() + 1800 * 1_000_000_000).unwrap();
+        rig.sweep_at(sweep::now() + 1800 * 1_000_000_000);
         rig.reply(REMOTE, CLIENT, ACK, b"the result");
         // A client that does not acknowledge data for so long is gone.
-        rig.plane.sweep_at(sweep::now() + 1800 * 1_000_000_000).unwrap();
+        rig.sweep_at(sweep::now() + 1800 * 1_000_000_000);
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
     });
 }
@@ -101,9 +101,7 @@ fn silent_connections_leave_a_full_table_sooner() {
         let silent_for = |rig: &mut Rig, hours| {
             // The first sweep counts the entries.
             for _ in 0..2 {
-                while rig.plane.sweep_at(sweep::now() + hours * HOUR).unwrap().next.as_millis()
-                    < 500
-                {}
+                rig.sweep_at(sweep::now() + hours * HOUR);
             }
             rig.plane.maps.flows.keys().count()
         };

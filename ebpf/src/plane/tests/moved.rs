@@ -159,7 +159,7 @@ fn an_idle_connection_is_not_reset_if_it_may_go_on_elsewhere() {
             if !own {
                 rig.plane.node_config.own.clear();
             }
-            assert_eq!(rig.plane.sweep_at(later).unwrap().idle, idle);
+            assert_eq!(rig.sweep_at(later), idle);
         }
         assert!(rig.flow((CLIENT.0, 2), FRONTEND, 6).is_none());
     });
@@ -198,10 +198,10 @@ fn the_flows_of_a_floating_address_are_forgotten_once_they_pass_another_node() {
         rig.configure(|config| {
             config.floating.insert(ip_of(FRONTEND.0), crate::FloatingAddress::default())
         });
-        rig.plane.sweep_at(later).unwrap();
+        rig.sweep_at(later);
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_some());
         rig.configure(|config| config.own.clear());
-        rig.plane.sweep_at(later).unwrap();
+        rig.sweep_at(later);
         assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
     });
 }

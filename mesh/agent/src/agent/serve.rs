@@ -1,6 +1,7 @@
 //! The parts that answer: the admin API, HTTP, metrics, and the questions of other agents.
 
 pub(super) mod admin;
+pub(super) mod answers;
 mod encryption_trial;
 pub(super) mod http;
 mod metrics;

@@ -9,16 +9,11 @@ use portolan_api::{Arrived, TraceFrontend};
 use portolan_gossip::{FailureKind, Gossip, MemberState, StreamError};
 use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio::{sync::mpsc, task::JoinSet, time::Instant};
-use tokio_util::sync::CancellationToken;
 
-use super::{
-    encryption_trial, path_test, port_test, record_diff,
-    views::{Facts, SwarmReport, diagnose},
-};
+use super::views::{Facts, SwarmReport, diagnose};
 use crate::{
     advice,
-    agent::{kernel::floating::survey, monitor::half_open::Syn, shared::Shared},
+    agent::{monitor::half_open::Syn, shared::Shared},
 };
 
 /// The time for which a command on a worker waits for a manager.
@@ -26,8 +21,6 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time for which a manager waits for its engine. A worker's question must end within [`MANAGER_TIMEOUT`].
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(600);
-/// The maximum number of problems in an answer, which has to fit into one message.
-const MAX_PROBLEMS: usize = 1000;
 /// The age up to which a datagram shows that an agent lived while a connection to it failed.
 const JUST_HEARD: Duration = Duration::from_secs(3);
 
@@ -38,7 +31,7 @@ pub(crate) enum Question {
     /// Asks how the node serves a service, or one port of it. The answer is a
     /// [`portolan_api::NodeService`].
     Service { id: ServiceId, port: Option<TraceFrontend> },
-    /// Asks for the node's records. The answer is a [`record_diff::Table`].
+    /// Asks for the node's records. The answer is a [`super::record_diff::Table`].
     Records { hash: u64 },
     /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
     Packets { from: String },
@@ -47,11 +40,11 @@ pub(crate) enum Question {
     /// Asks for the node's problems. The answer is a list of [`portolan_api::Problem`].
     /// `swarm` saves each worker its own question to a manager.
     Problems { swarm: SwarmReport },
-    /// Asks the node to take part in a trial of encryption. The answer is a [`encryption_trial::Outcome`].
+    /// Asks the node to take part in a trial of encryption. The answer is a [`super::encryption_trial::Outcome`].
     Trial { setting: Setting },
     /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
     Address { ip: IpAddr, options: AddressOptions, is_held: bool },
-    /// Asks the node to test its next published ports. The answer is a [`port_test::Page`].
+    /// Asks the node to test its next published ports. The answer is a [`super::port_test::Page`].
     Ports { after: Option<SocketAddr> },
     /// Asks the node to play the client in the asking node's test of its ports. The answer has a reply for each SYN.
     Dial { from: String, syns: Vec<Syn> },
@@ -72,77 +65,8 @@ pub(crate) struct Answer<T> {
     pub round_trip: Duration,
 }
 
-/// Answers the questions of other agents until it is told to end.
-pub(crate) async fn follow(
-    shared: Shared,
-    mut questions: mpsc::Receiver<portolan_gossip::Question>,
-    ends: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut answers = JoinSet::new();
-    loop {
-        tokio::select! {
-            () = ends.cancelled() => return Ok(()),
-            question = questions.recv() => {
-                let Some(question) = question else {
-                    // Gossip ends before the agent does.
-                    ends.cancelled().await;
-                    return Ok(());
-                };
-                let shared = shared.clone();
-                answers.spawn(async move {
-                    // If there is no answer, the other node learns that this one does not
-                    // understand the question.
-                    if let Some(answer) = answer(&shared, &question.bytes).await {
-                        question.answer(answer.into());
-                    }
-                });
-            }
-            Some(_) = answers.join_next() => {}
-        }
-    }
-}
-
-async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
-    let answer = match serde_json::from_slice(question).ok()? {
-        Question::Service { id, port } => {
-            let (facts, stats) = (Facts::gather(shared).await, shared.plane.stats().await);
-            serde_json::to_vec(&facts.node_service(&id, port, &stats))
-        }
-        Question::Swarm => serde_json::to_vec(&facts_with_start_errors(shared).await.swarm),
-        Question::Problems { swarm } => {
-            let mut facts = facts_with_start_errors(shared).await;
-            if facts.manager_to_ask().is_some() {
-                facts.swarm = swarm;
-            }
-            let mut problems = facts.problems();
-            problems.sort_by_key(|problem| problem.severity);
-            problems.truncate(MAX_PROBLEMS);
-            serde_json::to_vec(&problems)
-        }
-        Question::Trial { setting } => {
-            serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
-        }
-        Question::Address { ip, options, is_held } => {
-            serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
-        }
-        Question::Ports { after } => serde_json::to_vec(&port_test::page(shared, after).await),
-        Question::Dial { from, syns } => {
-            serde_json::to_vec(&port_test::dial(shared, &from, &syns).await)
-        }
-        Question::Records { hash } => serde_json::to_vec(&record_diff::table(&shared.view(), hash)),
-        Question::Packets { from } => {
-            let from = NodeId::of_name(&from);
-            let begin = Instant::now();
-            let arrived = path_test::exchange(shared, from, begin, std::future::ready(())).await.0;
-            let problems = Facts::gather(shared).await.packet_problems(from, arrived);
-            serde_json::to_vec(&Reached { arrived, problems })
-        }
-    };
-    answer.ok()
-}
-
 /// Collects the facts. On a manager that misses agents, adds the errors with which Swarm fails to start them.
-async fn facts_with_start_errors(shared: &Shared) -> Facts {
+pub(super) async fn facts_with_start_errors(shared: &Shared) -> Facts {
     let mut facts = Facts::gather(shared).await;
     if let Some((service, socket)) =
         facts.incomplete_agent_service().zip(shared.config.docker.socket())

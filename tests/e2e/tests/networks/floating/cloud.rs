@@ -35,8 +35,8 @@ case "$method $path" in
     echo "$path" >>assignments
     reply 201 '{"action": {"id": 13, "status": "running", "error": null}}' ;;
 'GET /v1/floating_ips/actions/13')
+    ip route replace 203.0.113.9 via "10.77.0.1$(cat wanted)"
     cp wanted server
-    ip route replace 203.0.113.9 via "10.77.0.1$(cat server)"
     reply 200 '{"action": {"id": 13, "status": "success", "error": null}}' ;;
 esac
 reply 404 '{"error": {"code": "not_found", "message": "not found"}}'

@@ -47,6 +47,8 @@ struct Pass {
     work: Work,
     /// The requesters who wait for the end of the pass.
     waiting: Vec<oneshot::Sender<()>>,
+    /// The answer to [`Request::TakeDown`], which makes this pass the last one.
+    last: Option<Box<dyn FnOnce()>>,
 }
 
 /// The times at which the thread wakes up without input.
@@ -130,6 +132,13 @@ impl Worker {
                 // The requester may have gone.
                 let _unheard = reply.send(());
             }
+            // The agent may remove all rules now, and another pass would restore them.
+            if let Some(answer) = pass.last {
+                answer();
+                while inbox.wait(CHECK_INTERVAL) {
+                    inbox.take();
+                }
+            }
         }
         self.planes.into_relay()
     }
@@ -152,7 +161,8 @@ impl Worker {
                 pass.configures = true;
                 // The gate's rules must not lead to programs that are gone.
                 self.gate.close(self.node_network().as_ref());
-                drop(reply.send(self.fast.take_down(&mut self.planes)));
+                let result = self.fast.take_down(&mut self.planes);
+                pass.last = Some(Box::new(|| drop(reply.send(result))));
             }
             Request::Stats(reply) => {
                 self.fast.sweep(&mut self.planes, Instant::now(), true);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{Obstacle, Target, Tested, Weight};
 
-/// The time between two rounds, and the number of ports that take their turn in each.
+/// The time between two rounds, and the number of ports of each address that take their turn in one.
 const ROUND: Duration = Duration::from_secs(15);
 const TURNS: usize = 100;
 /// The time between two tests of a port that has failed.
@@ -59,12 +59,19 @@ impl Rounds {
                 || (is_round && clients.contains(&target.frontend))
         });
         others.retain(|target| is_round || !self.turns.contains_key(&target.dialled));
+        let mut ports = BTreeMap::<IpAddr, usize>::new();
+        known.iter().for_each(|address| *ports.entry(address.ip()).or_default() += 1);
         for list in [&mut suspects, &mut others] {
             list.sort_by_key(|target| self.turns.get(&target.dialled).copied());
-            list.truncate(TURNS);
+            let mut taken = BTreeMap::<IpAddr, usize>::new();
+            list.retain(|target| {
+                *taken.entry(target.dialled.ip()).and_modify(|count| *count += 1).or_insert(1)
+                    <= TURNS
+            });
         }
         for target in &mut others {
-            let turn = self.number / known.len().div_ceil(TURNS) % target.tasks.len().max(1);
+            let rounds = ports.get(&target.dialled.ip()).map_or(1, |count| count.div_ceil(TURNS));
+            let turn = self.number / rounds % target.tasks.len().max(1);
             target.tasks.rotate_left(turn);
             target.tasks.truncate(1);
         }

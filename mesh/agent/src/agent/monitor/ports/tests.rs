@@ -83,7 +83,14 @@ fn an_obstacle_explains_only_a_way_that_has_never_worked() {
 
 #[test]
 fn a_dead_port_among_200_is_a_problem_within_45_seconds() {
-    let all: Vec<Target> = (8000..8200).map(|port| target(port, Obstacle::Network)).collect();
+    let mut all: Vec<Target> = (8000..8200).map(|port| target(port, Obstacle::Network)).collect();
+    // Floating addresses do not delay it.
+    for (host, port) in (1..=8).flat_map(|host| (9000..9200).map(move |port| (host, port))) {
+        all.push(Target {
+            dialled: ([192, 0, 2, host], port).into(),
+            ..target(port, Obstacle::None)
+        });
+    }
     for dead in [8000, 8199] {
         let (mut rounds, mut worked, begin) = (Rounds::default(), Worked::new(), Instant::now());
         let (mut now, dies) = (begin, begin + Duration::from_secs(61));

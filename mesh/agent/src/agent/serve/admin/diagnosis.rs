@@ -86,11 +86,12 @@ const SETTLES: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_millis(200);
 
 pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
-    let begin = Instant::now();
+    // The first checks may wait long for a busy thread.
+    let mut first_end = None;
     loop {
         let checks = checks(&shared).await;
         let agree = checks.iter().all(|check| check.differences.is_empty());
-        if agree || begin.elapsed() > SETTLES {
+        if agree || first_end.get_or_insert_with(Instant::now).elapsed() > SETTLES {
             return Json(checks);
         }
         tokio::time::sleep(AGAIN).await;
