@@ -58,8 +58,6 @@ pub(crate) struct TaskEnd {
     pub name: String,
     pub node: String,
     pub address: SocketAddr,
-    /// True if its own node has found the port closed.
-    pub is_closed: bool,
 }
 
 impl Target {
@@ -172,13 +170,7 @@ impl Place {
     ) -> Option<Target> {
         let spec = &status.spec;
         let tasks = spec.backends.iter().filter_map(|backend| task_end(snapshot, backend));
-        let mut tasks: Vec<TaskEnd> = tasks.collect();
-        if self.is_floating {
-            // The test at the node's own address tries all tasks.
-            let is_only_place = spec.frontend.address != FrontendAddress::Node;
-            tasks.sort_by_key(|task| task.is_closed);
-            tasks.truncate(if is_only_place { usize::MAX } else { 1 });
-        }
+        let tasks: Vec<TaskEnd> = tasks.collect();
         let verdict = planes.firewall.verdict(Protocol::Tcp, spec.frontend.port);
         let allow = &snapshot.services.get(&spec.service)?.service.allow;
         let is_carried = status.server == Server::Plane(PlaneKind::Ebpf);
@@ -247,6 +239,5 @@ fn task_end(snapshot: &Snapshot, backend: &Backend) -> Option<TaskEnd> {
         name: backend.name.clone(),
         node: snapshot.node_name(&backend.node),
         address: (backend.ip, backend.port).into(),
-        is_closed,
     })
 }

@@ -17,7 +17,6 @@ fn target(port: u16, obstacle: Obstacle) -> Target {
         name: format!("web.{host}"),
         node: "n1".to_owned(),
         address: ([10, 208, 0, host], 80).into(),
-        is_closed: false,
     };
     Target {
         dialled: ([10, 0, 0, 1], port).into(),
