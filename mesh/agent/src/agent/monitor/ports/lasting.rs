@@ -60,7 +60,9 @@ impl Rounds {
         });
         others.retain(|target| is_round || !self.turns.contains_key(&target.dialled));
         let mut ports = BTreeMap::<IpAddr, usize>::new();
-        known.iter().for_each(|address| *ports.entry(address.ip()).or_default() += 1);
+        for address in &known {
+            *ports.entry(address.ip()).or_default() += 1;
+        }
         for list in [&mut suspects, &mut others] {
             list.sort_by_key(|target| self.turns.get(&target.dialled).copied());
             let mut taken = BTreeMap::<IpAddr, usize>::new();

@@ -117,9 +117,15 @@ impl Facts {
 
     /// Describes gossip that does not get through between this node and a living member.
     fn gossip_problems(&self, member: &Member) -> impl Iterator<Item = Problem> {
-        let datagrams =
-            member.blocked.datagrams.then(|| self.unheard_gossip(member, !member.blocked.streams));
+        let answers = !member.blocked.streams && self.refusal_by(member).is_none();
+        let datagrams = member.blocked.datagrams.then(|| self.unheard_gossip(member, answers));
         datagrams.into_iter().chain(member.blocked.streams.then(|| self.failing_streams(member)))
+    }
+
+    /// Returns the remedy if a member refuses this node. It then sends nothing either.
+    fn refusal_by(&self, member: &Member) -> Option<&'static str> {
+        let failure = self.failures.get(&member.addr).filter(|it| it.kind.is_refusal())?;
+        diagnose(failure.kind).map(|(_, remedy)| remedy)
     }
 
     /// Describes a living member to which this node's connections fail.
@@ -197,8 +203,9 @@ impl Facts {
             let slow = (is_probed && !self.silence.is_silent(node)).then_some(
                 "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
             );
-            let doubt = self.unfinished_overlay(node).or(slow);
-            Some(self.unheard_packets(self.view.members.get(node)?, *lost, doubt))
+            let member = self.view.members.get(node)?;
+            let doubt = self.refusal_by(member).or(self.unfinished_overlay(node)).or(slow);
+            Some(self.unheard_packets(member, *lost, doubt))
         })
     }
 

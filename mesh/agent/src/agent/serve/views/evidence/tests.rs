@@ -2,10 +2,13 @@ use portolan_api::{Arrived, Code, Problem};
 use portolan_config::{Config, Seed};
 use portolan_firewall::{Clients, Family, Link, Rules};
 use portolan_gossip::{Blocked, Failure, MemberState};
-use portolan_model::NodeId;
+use portolan_model::{NodeId, Reach};
 
 use super::*;
-use crate::agent::serve::views::testing::{config, facts};
+use crate::agent::{
+    monitor::reach::Lost,
+    serve::views::testing::{config, facts},
+};
 
 fn line(facts: &Facts, code: Code) -> String {
     let problems = facts.problems();
@@ -67,6 +70,17 @@ fn a_living_member_that_loses_one_protocol_is_behind_a_firewall() {
     block(&mut facts, false, true);
     fail(&mut facts, 2, FailureKind::Slow);
     assert!(line(&facts, Code::GossipTcpLost).ends_with("memory of that machine"));
+}
+
+#[test]
+fn a_living_member_that_refuses_this_node_is_behind_no_firewall() {
+    let mut facts = facts();
+    block(&mut facts, true, false);
+    facts.lost_peers.insert(NodeId::of_name("n2"), Lost::All);
+    facts.silence.reach.insert(NodeId::of_name("n2"), Reach::Silent { counted_ms: None });
+    assert!(line(&facts, Code::OverlayPacketsLost).contains("firewall"));
+    fail(&mut facts, 2, FailureKind::Refused);
+    assert!(!facts.status().problems.concat().contains("firewall"));
 }
 
 #[test]
