@@ -35,6 +35,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::reload::{self, Inheritance};
+pub(crate) use identity::has_last_signer;
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
 use monitor::{
@@ -118,6 +119,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let unknown_links = if known.is_none() { left.left_links } else { Vec::new() };
     let (mut state, state_notice) = known.unwrap_or_default();
     let copied = state.move_to(machine::origin(), &config.name);
+    state.enter_cluster(identities.cluster(), copied || identities.has_just_joined());
     let gossip_addr = SocketAddr::new(config.advertise, config.gossip_port);
     let (mut seeds, unresolved) = join::look_up(&config.join).await;
     let known = state.addresses.values().take(SEEDS);

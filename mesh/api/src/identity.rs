@@ -13,6 +13,18 @@ pub struct IdentityList {
     pub open_tokens: usize,
     /// The nodes, by name.
     pub nodes: Vec<IdentityRow>,
+    /// The keys that can admit and remove nodes, although other keys have their names.
+    #[serde(default)]
+    pub hidden_signers: Vec<HiddenSigner>,
+}
+
+/// A key that was admitted as a signer under a name that an earlier key has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HiddenSigner {
+    /// The name in its admission.
+    pub name: String,
+    /// The fingerprint of the key.
+    pub key: String,
 }
 
 /// An admitted node.
@@ -48,6 +60,17 @@ pub struct SwitchToIdentities {
 pub struct NamedNode {
     /// The node's name.
     pub name: String,
+}
+
+/// A request to make a signer a plain member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DemoteNode {
+    /// The node's name.
+    pub name: String,
+    /// True to go on if the node does not answer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
 }
 
 /// A request to remove a node.

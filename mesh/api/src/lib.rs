@@ -29,7 +29,8 @@
 //! | POST `/v1/identity/on` | [`SwitchToIdentities`] | [`Signed`] |
 //! | POST `/v1/identity/tokens`, DELETE `/v1/identity/tokens` | [`NewToken`] | [`IssuedToken`], [`Revoked`] |
 //! | POST `/v1/node/remove` | [`RemoveNode`] | [`Signed`] |
-//! | POST `/v1/node/promote`, `/v1/node/demote`, `/v1/identity/recover` | [`NamedNode`] | [`Signed`] |
+//! | POST `/v1/node/promote`, `/v1/identity/recover` | [`NamedNode`] | [`Signed`] |
+//! | POST `/v1/node/demote` | [`DemoteNode`] | [`Signed`] |
 //! | GET `/v1/config` | | the configuration as text lines |
 //! | GET `/v1/version` | | `{"version": "..."}` |
 //!
@@ -58,8 +59,8 @@ pub use diagnosis::{
 };
 pub use encryption::{EncryptionReport, LASTING_CAUSES, SwitchEncryption, TunnelRow};
 pub use identity::{
-    IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
-    SwitchToIdentities,
+    DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
+    RemoveNode, Revoked, Signed, SwitchToIdentities,
 };
 pub use ports::{FailedStep, NodePorts, TestedPort};
 pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};

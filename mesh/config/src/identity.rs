@@ -9,6 +9,8 @@ use super::machine::Machine;
 
 /// The file in the state directory that holds the node's identity.
 pub const IDENTITY_FILE: &str = "identity.json";
+/// Its copy, which stands in if the file is damaged.
+pub const IDENTITY_COPY: &str = "identity.json.copy";
 
 /// The settings that all nodes of a cluster share. They are the defaults of the keys with these names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,7 +41,12 @@ impl ClusterSettings {
         struct File {
             settings: Option<ClusterSettings>,
         }
-        let (text, _) = machine.read(&state_dir.join(IDENTITY_FILE)).ok()?;
-        serde_json::from_str::<File>(&text).ok()?.settings
+        let read = |name| {
+            let (text, _) = machine.read(&state_dir.join(name)).ok()?;
+            serde_json::from_str::<File>(&text).ok()
+        };
+        let copy =
+            || machine.exists(&state_dir.join(IDENTITY_FILE)).then(|| read(IDENTITY_COPY))?;
+        read(IDENTITY_FILE).or_else(copy)?.settings
     }
 }

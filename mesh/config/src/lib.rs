@@ -26,7 +26,7 @@ use portolan_identity::Token;
 use portolan_model::PlaneChoice;
 
 pub use flags::Flags;
-pub use identity::{ClusterSettings, IDENTITY_FILE};
+pub use identity::{ClusterSettings, IDENTITY_COPY, IDENTITY_FILE};
 pub use key::{ConfigKey, DEFAULT_BPF_DIR, DEFAULT_DOCKER, DEFAULT_FLOWS, DEFAULT_SOCKET};
 pub use layer::{Layer, parse_env};
 pub use machine::{Machine, reason, remedy};

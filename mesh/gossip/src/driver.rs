@@ -280,6 +280,7 @@ impl Driver {
     }
 
     fn send(&mut self, node: Option<NodeId>, to: SocketAddr, body: &[u8]) {
+        self.cipher.mind_the_clock(SystemTime::now(), || getrandom::u64().unwrap_or_default());
         let Some(packet) = self.cipher.seal_for(node, body) else { return };
         for to in self.paths.of_datagram(to) {
             match self.udp.try_send_to(&packet, to) {
@@ -379,7 +380,7 @@ impl Driver {
                 self.warn_once(from, "key", || format!("its key {id} is not in this node's ring"));
             }
             // A new member's datagram can arrive before its admission. Streams tell the two cases apart.
-            DatagramError::NotAdmitted => drops.not_admitted += 1,
+            DatagramError::NotAdmitted => self.note_stranger(from),
             DatagramError::Decrypt => {
                 drops.decrypt += 1;
                 let cluster = self.cipher.secrets().cluster().to_owned();
@@ -406,7 +407,11 @@ impl Driver {
         match accepted {
             Ok((stream, from)) => {
                 let secrets = self.cipher.secrets().clone();
-                if self.streams.accept(stream, from, secrets) {
+                let is_member = || {
+                    let (ip, view) = (from.ip().to_canonical(), self.view.borrow());
+                    view.members.values().any(|member| member.addr.ip() == ip)
+                };
+                if self.streams.accept((stream, from), is_member, secrets) {
                     self.traffic.tcp_streams_in += 1;
                 } else {
                     self.traffic.drops.rate_limited += 1;
@@ -450,7 +455,7 @@ impl Driver {
             }
             StreamError::OurKey(_) => "our key",
             StreamError::NotAdmitted => {
-                drops.not_admitted += 1;
+                self.note_stranger(peer);
                 "admission"
             }
             // These precede the admission of each new node of a Swarm. If they last, the program reports a problem.

@@ -1,7 +1,7 @@
 //! Encryption, authentication and replay protection of datagrams.
 //!
 //! The format is `version 1 | key id 4 | sender 16 | session 8 | counter 8 | ciphertext | tag 16`.
-//! Each process chooses a random session number when it starts, and derives its encryption key from
+//! Each process chooses a random session number when it starts and after a pause, and derives its encryption key from
 //! it. So a simple counter never repeats a nonce. The header and the cluster's name are
 //! authenticated, too.
 //!
@@ -11,7 +11,10 @@
 mod pairs;
 mod window;
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use bytes::{Buf, BufMut, Bytes};
 use chacha20poly1305::{
@@ -40,6 +43,10 @@ const TAG: usize = 16;
 /// The number of sessions per sender for which counters are remembered. A sender has several after
 /// a restart, or if another node has the same name.
 const SESSIONS: usize = 4;
+/// The number of further sessions, of all senders, of which only the highest counter is remembered.
+const RETIRED: usize = 4096;
+/// The time between two datagrams, by the wall clock, after which the machine may have been restored with its memory.
+const PAUSE: Duration = Duration::from_secs(3);
 
 /// The reason why a datagram was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,8 +132,18 @@ pub(crate) struct DatagramCipher {
     sending: (KeyId, ChaCha20Poly1305),
     pairs: Option<Pairs>,
     sessions: BTreeMap<(NodeId, u64), Session>,
+    retired: Retired,
+    last_sent: Option<SystemTime>,
     uses: u64,
     max_senders: usize,
+}
+
+/// The sessions that had to make room.
+#[derive(Default)]
+struct Retired {
+    /// The highest counter of each.
+    counters: BTreeMap<(NodeId, u64), u64>,
+    order: VecDeque<(NodeId, u64)>,
 }
 
 struct Session {
@@ -150,6 +167,8 @@ impl DatagramCipher {
             sending: (id, cipher),
             pairs: None,
             sessions: BTreeMap::new(),
+            retired: Retired::default(),
+            last_sent: None,
             uses: 0,
             max_senders,
         }
@@ -162,10 +181,25 @@ impl DatagramCipher {
     /// Changes the ring, and drops ciphers of removed keys.
     pub(crate) fn set_ring(&mut self, ring: Keyring) {
         self.secrets.ring = Some(ring);
-        let (id, key) = self.secrets.primary();
-        let cipher = session_cipher(&key, &self.secrets.cluster, self.me, self.session);
-        self.sending = (id, cipher);
+        self.derive_sending();
         self.sessions.values_mut().for_each(|session| session.ciphers.clear());
+    }
+
+    /// Begins a new session if the clock has leapt since the last call. A machine that is restored with its memory would
+    /// use its nonces again, and its peers would drop its datagrams as replays. Call this before each datagram.
+    pub(crate) fn mind_the_clock(&mut self, now: SystemTime, random: impl FnOnce() -> u64) {
+        let Some(last) = self.last_sent.replace(now) else { return };
+        if now.duration_since(last).unwrap_or_else(|back| back.duration()) > PAUSE {
+            // The kernel's random numbers may have been restored too.
+            let clock = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
+            (self.session, self.counter) = (random() ^ clock, 0);
+            self.derive_sending();
+        }
+    }
+
+    fn derive_sending(&mut self) {
+        let (id, key) = self.secrets.primary();
+        self.sending = (id, session_cipher(&key, &self.secrets.cluster, self.me, self.session));
     }
 
     /// Takes over a change of the node's identity or of the members.
@@ -252,11 +286,15 @@ impl DatagramCipher {
         let unknown = cached.is_none().then(|| cipher.clone());
         self.uses += 1;
         let uses = self.uses;
+        let highest = self.retired.counters.get(&(sender, session)).copied();
         if known.is_none() {
+            if highest >= Some(counter) {
+                return Err(DatagramError::Replay);
+            }
             self.make_room(sender);
         }
         let entry = self.sessions.entry((sender, session)).or_insert_with(|| Session {
-            window: Window::default(),
+            window: highest.map_or_else(Window::default, Window::above),
             ciphers: Vec::new(),
             used: 0,
         });
@@ -279,8 +317,17 @@ impl DatagramCipher {
         } else {
             None
         };
-        if let Some((_, id)) = oldest {
-            self.sessions.remove(&id);
+        let Some((id, session)) = oldest.and_then(|(_, id)| self.sessions.remove_entry(&id)) else {
+            return;
+        };
+        let Retired { counters, order } = &mut self.retired;
+        if counters.insert(id, session.window.highest()).is_none() {
+            order.push_back(id);
+        }
+        if order.len() > RETIRED
+            && let Some(first) = order.pop_front()
+        {
+            counters.remove(&first);
         }
     }
 }

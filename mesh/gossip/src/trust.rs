@@ -1,6 +1,9 @@
 //! The identities that a node trusts. Gossip and the program share them.
 
-use std::net::SocketAddr;
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use portolan_identity::{NodeKey, PublicKey, Roster, Statement, message::Stage};
@@ -67,6 +70,7 @@ pub struct Trust {
     credentials: watch::Sender<Option<Credentials>>,
     pub(crate) note: watch::Sender<Option<Bytes>>,
     pub(crate) refusal: watch::Sender<Option<SocketAddr>>,
+    pub(crate) stranger: watch::Sender<Option<(IpAddr, Instant)>>,
     pub(crate) calls: mpsc::Sender<Call>,
 }
 
@@ -81,8 +85,11 @@ impl Trust {
     /// Returns the handle, and the channel with the calls of other nodes.
     pub fn new(credentials: Option<Credentials>) -> (Self, mpsc::Receiver<Call>) {
         let (calls, inbox) = mpsc::channel(CALLS);
-        let (note, refusal) = Default::default();
-        (Self { credentials: watch::Sender::new(credentials), note, refusal, calls }, inbox)
+        let (note, refusal, stranger) = Default::default();
+        (
+            Self { credentials: watch::Sender::new(credentials), note, refusal, stranger, calls },
+            inbox,
+        )
     }
 
     /// Reads the credentials, if there are any. `read` must not use this handle.
@@ -126,6 +133,11 @@ impl Trust {
     /// Returns a channel with the first node that has refused the shared key, because it requires identities.
     pub fn refusal(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.refusal.subscribe()
+    }
+
+    /// Returns the last address that has acted as a member without an admission, and the time. Nothing of it is proven.
+    pub fn stranger(&self) -> Option<(IpAddr, Instant)> {
+        *self.stranger.borrow()
     }
 
     pub(crate) fn stage(&self) -> Option<Stage> {

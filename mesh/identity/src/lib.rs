@@ -14,7 +14,7 @@ mod token;
 mod wire;
 
 pub use key::{Digest, NodeKey, PublicKey, Secret};
-pub use roster::{MAX_ADMISSIONS, Member, Merged, Roster, RosterError};
+pub use roster::{MAX_ADMISSIONS, MAX_CHAIN, Member, Merged, Roster, RosterError};
 pub use statement::{Admission, Content, Role, Statement, SwarmNode};
 pub use token::{Invitation, Invitations, Token, TokenError};
 pub use wire::Malformed;

@@ -21,12 +21,14 @@ use crate::{
 pub use members::Member;
 pub use signing::RosterError;
 
-/// The number of statements from which on a roster takes no more admissions.
+/// The number of statements from which on a roster takes no more admissions, except for roots.
 pub const MAX_ADMISSIONS: usize = 16_384;
 /// The number of statements from which on a roster takes none. Every admitted key can still be removed before that.
 const MAX_STATEMENTS: usize = 3 * MAX_ADMISSIONS;
 /// The maximum number of statements from a root to a member.
 const MAX_DEPTH: usize = 64;
+/// The greatest number of signers in a row, each admitted by the one before. The last one can still sign.
+pub const MAX_CHAIN: usize = MAX_DEPTH - 1;
 
 /// The statements that one node has accepted, and the members that follow from them.
 #[derive(Debug, Clone)]
@@ -44,6 +46,8 @@ pub struct Roster {
     awaited_root: Option<PublicKey>,
     members: BTreeMap<NodeId, Member>,
     by_key: BTreeMap<PublicKey, NodeId>,
+    /// The grants that allow statements, and belong to no member.
+    hidden: Vec<Digest>,
     digest: Digest,
 }
 
@@ -75,6 +79,7 @@ impl Roster {
             awaited_root: None,
             members: BTreeMap::new(),
             by_key: BTreeMap::new(),
+            hidden: Vec::new(),
             digest: cluster,
         };
         for statement in log {
@@ -107,6 +112,17 @@ impl Roster {
             self.derive();
         }
         merged
+    }
+
+    /// Takes the log of a signer that the operator trusts. The signer's view wins wherever the two rosters contradict each
+    /// other. Returns a new roster only then, and otherwise merges the log.
+    pub fn follow(&mut self, log: &[Statement]) -> Result<Option<Self>, RosterError> {
+        let mut theirs = Self::restore(log)?;
+        theirs.merge(&self.log);
+        self.merge(log);
+        let is_same = (self.digest, &self.members) == (theirs.digest, &theirs.members)
+            && self.unconfirmed_cuts() == theirs.unconfirmed_cuts();
+        Ok((!is_same).then_some(theirs))
     }
 
     /// Makes the roster accept one root of this key, by which the key becomes a signer.
@@ -147,27 +163,41 @@ impl Roster {
         self.valid().filter(|statement| !ids.contains(&statement.id())).cloned().collect()
     }
 
-    /// Returns the statements that prove a member's admission to a node that has not heard of it.
+    /// Returns the statements that prove a member's admission to a node that has not heard of it. That node may know the
+    /// member's name under an earlier key, so they also prove the end of those keys.
     pub fn proof_for(&self, key: &PublicKey) -> Vec<Statement> {
-        let admission = self.member_with(key).and_then(|member| self.by_id.get(&member.admission));
-        self.with_grants(admission)
+        let Some(member) = self.member_with(key) else { return Vec::new() };
+        let ends = self.cuts_above(|earlier| earlier.name == member.name && earlier.key != *key);
+        self.with_grants(self.by_id.get(&member.admission).into_iter().chain(ends))
     }
 
-    /// Returns the statements that prove to a former member that it is none any more.
+    /// Returns only the chain of admissions of [`Self::proof_for`]. Its length has a limit.
+    pub fn short_proof_for(&self, key: &PublicKey) -> Vec<Statement> {
+        self.with_grants(self.member_with(key).and_then(|it| self.by_id.get(&it.admission)))
+    }
+
+    /// Returns the statements that prove to a former member that it is none any more: it was cut off, or an earlier key has
+    /// its name.
     pub fn proof_against(&self, key: &PublicKey) -> Vec<Statement> {
-        let own = self.log.iter().filter(|it| it.admission().is_some_and(|it| it.key == *key));
-        let above: Vec<&Statement> = own.flat_map(|admission| self.chain(admission)).collect();
-        if above.is_empty() {
-            return Vec::new();
-        }
-        let cuts = self.valid().filter(|statement| match statement.content() {
-            Content::Removal { key, .. } => {
-                above.iter().any(|it| it.admission().is_some_and(|it| it.key == *key))
-            }
-            Content::Demotion { grant, .. } => above.iter().any(|it| it.id() == *grant),
+        let own = self.admissions().filter(|it| it.key == *key && !self.is_removed(key));
+        let rivals = own.filter_map(|it| self.by_id.get(&self.member(&it.name)?.admission));
+        self.with_grants(
+            self.cuts_above(|admission| admission.key == *key).into_iter().chain(rivals),
+        )
+    }
+
+    /// Returns the valid removals and demotions that concern some admissions or their grants.
+    fn cuts_above(&self, wanted: impl Fn(&Admission) -> bool) -> Vec<&Statement> {
+        let own = self.log.iter().filter(|it| it.admission().is_some_and(&wanted));
+        let above = own.flat_map(|admission| self.chain(admission));
+        let (ids, keys): (BTreeSet<Digest>, BTreeSet<PublicKey>) =
+            above.filter_map(|it| Some((it.id(), it.admission()?.key))).unzip();
+        let cuts = self.log.iter().filter(|statement| match statement.content() {
+            Content::Removal { key, .. } => keys.contains(key),
+            Content::Demotion { grant, .. } => ids.contains(grant),
             Content::Admission(_) => false,
         });
-        self.with_grants(cuts)
+        cuts.filter(|cut| self.is_valid(cut)).collect()
     }
 
     /// Returns true if a removal names the key.
@@ -177,7 +207,9 @@ impl Roster {
 
     /// Adds a new statement. The signature is checked last, because that costs the most.
     fn accept(&mut self, statement: &Statement) -> Result<(), Refusal> {
-        let limit = if statement.admission().is_some() { MAX_ADMISSIONS } else { MAX_STATEMENTS };
+        // A root needs the operator's word on each node, and a cluster without signers could remove nobody.
+        let admits = statement.admission().is_some() && statement.grant().is_some();
+        let limit = if admits { MAX_ADMISSIONS } else { MAX_STATEMENTS };
         let author = self.author(statement).ok_or(Refusal::Invalid)?.key;
         let is_trusted = match statement.grant() {
             None => self.awaited_root == Some(author),
@@ -243,5 +275,7 @@ fn cut<K: Ord>(cuts: &mut BTreeMap<K, BTreeSet<Digest>>, at: K, keep: &BTreeSet<
     cuts.entry(at).or_insert_with(|| keep.clone()).retain(|id| keep.contains(id));
 }
 
+#[cfg(test)]
+mod second_day;
 #[cfg(test)]
 mod tests;

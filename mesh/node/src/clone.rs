@@ -1,7 +1,9 @@
-//! Adapts the state of a cloned machine.
+//! Adapts the state of a cloned machine, and one from another cluster.
 //!
 //! The clone has a copy of the original's state. If it used the copy as it is, both machines would
 //! claim the same tasks and addresses, and only one of each pair would be served.
+
+use portolan_model::{Setting, Stage};
 
 use super::{
     origin::{Origin, hash_of},
@@ -39,6 +41,21 @@ impl LocalState {
         self.origin = here;
         copied
     }
+
+    /// Adapts the state to the cluster with this id. All nodes follow the latest setting of encryption that any of them has,
+    /// so one from another cluster must not count. `is_doubtful` is true if a state without an id may come from one. In
+    /// doubt, only a setting that encrypts is kept.
+    pub fn enter_cluster(&mut self, cluster: Option<String>, is_doubtful: bool) {
+        let encrypts = matches!(self.encryption.stage, Stage::Starting | Stage::On);
+        let is_foreign = match (&self.cluster, &cluster) {
+            (Some(before), Some(now)) => before != now,
+            (before, _) => !encrypts && (is_doubtful || before.is_some()),
+        };
+        if is_foreign {
+            (self.encryption, self.tunnel_address) = (Setting::default(), None);
+        }
+        self.cluster = cluster;
+    }
 }
 
 /// Returns false if a stack file assigns the task to another node.
@@ -55,6 +72,25 @@ mod tests {
 
     fn origin(machine_id: &str) -> Origin {
         serde_json::from_value(serde_json::json!({"machine_id": machine_id})).unwrap()
+    }
+
+    #[test]
+    fn a_state_from_another_cluster_does_not_turn_encryption_off() {
+        let keeps = |before: Option<&str>, now: Option<&str>, is_doubtful, stage| {
+            let mut state = LocalState::default();
+            state.cluster = before.map(str::to_owned);
+            state.encryption = Setting { round: 9, trial: 1, stage };
+            state.enter_cluster(now.map(str::to_owned), is_doubtful);
+            state.encryption.round == 9
+        };
+        for stage in [Stage::On, Stage::Opening, Stage::Off] {
+            assert!(
+                keeps(Some("a"), Some("a"), true, stage) && keeps(None, Some("a"), false, stage)
+            );
+            assert!(!keeps(Some("a"), Some("b"), false, stage));
+            assert_eq!(keeps(None, Some("a"), true, stage), stage == Stage::On);
+            assert_eq!(keeps(Some("a"), None, false, stage), stage == Stage::On);
+        }
     }
 
     #[test]

@@ -209,6 +209,9 @@ pub struct LocalState {
     /// The machine that wrote the state.
     #[serde(default)]
     pub origin: Origin,
+    /// The id of the cluster in which the state was written, if the node had an identity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// The start of the node's drain, in Unix milliseconds.
     pub draining_since_ms: Option<u64>,
     /// The services that this node publishes: its own and the repeated ones.
@@ -271,6 +274,7 @@ impl Default for LocalState {
         Self {
             format: FORMAT,
             origin: Origin::default(),
+            cluster: None,
             draining_since_ms: None,
             services: BTreeMap::new(),
             networks: BTreeMap::new(),

@@ -13,22 +13,30 @@ mod store;
 mod swarm;
 mod switch;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use portolan_api::Code;
 use portolan_config::{ClusterSettings, Config};
 use portolan_docker::EngineView;
 use portolan_gossip::{Call, Credentials, Gossip, Trust};
 use portolan_identity::{
-    Digest, NodeKey, Roster, RosterError, Secret,
+    Digest, Invitations, NodeKey, Roster, RosterError, Secret,
     message::{Reply, Stage},
 };
-use tokio::sync::{Mutex, mpsc, watch};
+use portolan_model::NodeId;
+use tokio::{
+    sync::{Mutex, mpsc, watch},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use error::IdentityError;
 pub(crate) use report::Summary;
-pub(crate) use start::{check, start};
+pub(crate) use start::{check, has_last_signer, start};
 use store::{Membership, NextKey, Stored};
 
 /// The wait before another attempt to write to a disk that has refused.
@@ -46,12 +54,38 @@ pub(crate) struct Identities {
     attempt: watch::Sender<Option<u64>>,
     /// The lasting problems, each with its text.
     troubles: watch::Sender<BTreeMap<Code, String>>,
+    started: Instant,
+    /// True if the disk had no admission at the agent's start.
+    is_newcomer: bool,
+    /// The tokens that were open at the agent's start, until it has heard the members. The disk may come from a backup.
+    old_tokens: watch::Sender<Invitations>,
+    /// The members whose rosters differ from this node's although they have been exchanged.
+    dissenters: watch::Sender<BTreeSet<NodeId>>,
+}
+
+/// The one on whose word this node trusts the signer that admits it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Voucher {
+    /// A token names the signer's key.
+    Operator,
+    /// The Swarm lists the signer's address as that of a manager.
+    Swarm,
 }
 
 impl Identities {
     /// Returns the handle for gossip.
     pub(crate) fn trust(&self) -> Trust {
         self.trust.clone()
+    }
+
+    /// Returns the id of the node's cluster, if it has an identity.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.trust.read(|own| own.roster.cluster().to_string())
+    }
+
+    /// Returns true if the node has got its first admission since the agent's start.
+    pub(crate) fn has_just_joined(&self) -> bool {
+        self.is_newcomer && self.has_identity()
     }
 
     /// Runs until `ends` is cancelled.
@@ -91,7 +125,9 @@ impl Identities {
     async fn save_changes(&self) -> bool {
         let mut stored = self.stored.lock().await;
         let Some(current) = self.trust.read(Credentials::clone) else { return true };
-        let next = Stored { membership: Some(Membership::of(&current)), ..stored.clone() };
+        let (membership, invitations) =
+            (Some(Membership::of(&current)), open_tokens(&stored, &current));
+        let next = Stored { membership, invitations, ..stored.clone() };
         let saved = if next == *stored { Ok(()) } else { self.save(&mut stored, next).await };
         if saved.is_ok() {
             self.saved.send_replace(Some((current.roster.digest(), current.stage)));
@@ -157,16 +193,26 @@ impl Identities {
     }
 
     /// Takes a signer's answer to the request that it admit `key`.
-    async fn take_admission(&self, key: NodeKey, answer: &[u8]) -> Result<(), IdentityError> {
+    async fn take_admission(
+        &self,
+        key: NodeKey,
+        answer: &[u8],
+        voucher: Voucher,
+    ) -> Result<(), IdentityError> {
         match serde_json::from_slice(answer) {
             Ok(Reply::Admitted(log)) => {
                 let is_member =
                     |own: &Credentials| own.is_member() && own.key.public() == key.public();
-                if self.trust.read(is_member) == Some(true) {
+                let roster = if self.trust.read(is_member) != Some(true) {
+                    Some(Roster::restore(&log)?)
+                } else if voucher == Voucher::Operator {
+                    self.change(|own| Ok(own.roster.follow(&log)?))?
+                } else {
                     self.trust.merge(&log);
-                    return Ok(());
-                }
-                self.enter(key, Roster::restore(&log)?, Stage::Required).await
+                    None
+                };
+                let Some(roster) = roster else { return Ok(()) };
+                self.enter(key, roster, Stage::Required).await
             }
             Ok(Reply::Removed) => {
                 // The key may have been admitted and removed while its first answer was lost.
@@ -192,6 +238,16 @@ impl Identities {
             None => drop(troubles.remove(&code)),
         });
     }
+}
+
+/// Returns the tokens that still count. None does on a restored disk, which cannot tell which ones were used or revoked since.
+fn open_tokens(stored: &Stored, own: &Credentials) -> Invitations {
+    let none = Invitations::default();
+    if stored.invitations == none || !stored.is_restored(own) {
+        return stored.invitations.clone();
+    }
+    tracing::warn!("this node's identity comes from a backup; revoking its open join tokens");
+    none
 }
 
 fn random_secret() -> Result<Secret, IdentityError> {

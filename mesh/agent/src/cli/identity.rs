@@ -3,7 +3,9 @@
 use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
-use portolan_api::{IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities};
+use portolan_api::{
+    DemoteNode, HiddenSigner, IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities,
+};
 
 use super::{
     failure::Failure,
@@ -46,7 +48,7 @@ enum IdentityCommand {
 /// The subcommands of `portolan node` that a signer runs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SignerCommand {
-    /// Remove a node from the cluster for ever. Run this on a signer
+    /// Remove a node from the cluster for ever, by its name or its key. Run this on a signer
     #[command(
         after_help = "Names the members that have not confirmed.\n\nExample: portolan node remove n3"
     )]
@@ -65,7 +67,13 @@ pub(crate) enum SignerCommand {
     Promote(NodeArgs),
     /// Make a signer a plain member
     #[command(after_help = "Example: portolan node demote n2")]
-    Demote(NodeArgs),
+    Demote {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Go on if the signer does not answer. The nodes that it has admitted unheard then need new tokens
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -120,8 +128,9 @@ pub(super) async fn sign(client: &Client, command: SignerCommand) -> Result<(), 
         SignerCommand::Promote(node) => {
             (client.post("/v1/node/promote", &named(&node)).await?, node, "is a signer")
         }
-        SignerCommand::Demote(node) => {
-            (client.post("/v1/node/demote", &named(&node)).await?, node, "is no signer")
+        SignerCommand::Demote { node, force } => {
+            let request = DemoteNode { name: node.name.clone(), force };
+            (client.post("/v1/node/demote", &request).await?, node, "is no signer")
         }
     };
     show(node.listing.format, &signed, |signed| outcome(&format!("{} {done}", node.name), signed))
@@ -163,6 +172,12 @@ fn list(list: &IdentityList) -> String {
         ]);
     }
     let mut text = table.render();
+    for HiddenSigner { name, key } in &list.hidden_signers {
+        let _ = writeln!(
+            text,
+            "\nThe key {key} has lost the name {name}, and can still sign: portolan node remove {key}"
+        );
+    }
     if list.accepts_shared_key {
         text.push_str("\nThe shared key still counts, until all nodes have their admissions.\n");
     }

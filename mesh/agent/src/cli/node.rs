@@ -2,7 +2,7 @@
 
 use std::{sync::Once, time::Duration};
 
-use portolan_api::Leave;
+use portolan_api::{IdentityList, Leave};
 use portolan_config::{Config, ConfigKey, Flags};
 
 use super::{
@@ -23,6 +23,8 @@ use crate::{
 
 /// The time limit for leaving. The agent waits for the drain times of the node's services.
 const LEAVE: Duration = Duration::from_hours(1);
+
+const LAST_SIGNER: &str = "this deletes the key of the cluster's only signer; the other nodes go on, but can admit and remove nobody until you run `portolan identity recover NAME` on each of them";
 
 /// Runs the agent until a signal or `portolan leave` stops it.
 pub(crate) fn agent(socket: Option<String>, args: AgentArgs) -> Result<(), Failure> {
@@ -96,7 +98,12 @@ fn wait_for_network() {
 pub(crate) fn leave(socket: Option<String>, args: LeaveArgs) -> Result<(), Failure> {
     let client = client(socket.clone()).with_timeout(LEAVE);
     let body = Leave { clean: args.clean };
-    let left = runtime()?.block_on(client.post::<serde_json::Value>("/v1/leave", &body));
+    let left = runtime()?.block_on(async {
+        if args.clean && client.get("/v1/identity").await.is_ok_and(|list| is_last_signer(&list)) {
+            complain(&[LAST_SIGNER.to_owned()]);
+        }
+        client.post::<serde_json::Value>("/v1/leave", &body).await
+    });
     match left {
         Ok(_) => print("left\n"),
         Err(ClientError::Unreachable { source, .. })
@@ -118,9 +125,16 @@ pub(crate) fn leave(socket: Option<String>, args: LeaveArgs) -> Result<(), Failu
                 Sources { config: args.config, flags },
                 ThisMachine::default(),
             )?;
+            if agent::has_last_signer(&config) {
+                complain(&[LAST_SIGNER.to_owned()]);
+            }
             agent::clean(&config).map_err(Failure::Failed)?;
             print("no agent was running; removed what an earlier agent had left behind\n")
         }
         Err(error) => Err(error.into()),
     }
+}
+
+fn is_last_signer(list: &IdentityList) -> bool {
+    list.nodes.len() > 1 && list.nodes.iter().all(|node| node.signer == node.me)
 }

@@ -75,6 +75,10 @@ codes! {
     SharedKeyRefused = "shared_key_refused", Error, Subject, "`portolan identity` on that node lists the admitted nodes";
     IdentityMoveUnfinished = "identity_move_unfinished", Error, Subject, "`portolan identity` shows who is missing";
     RemovalIncomplete = "removal_incomplete", Error, Subject, "`portolan identity` lists the admitted nodes";
+    RostersDiffer = "rosters_differ", Error, Subject, "compare `portolan identity` on these nodes";
+    HiddenSigner = "hidden_signer", Error, Subject, "`portolan identity` lists the key";
+    SecondCluster = "second_cluster", Error, Subject, "`portolan identity` on that node shows its cluster";
+    RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
     IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
     SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, "`portolan status` on a manager tells more";
     SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";

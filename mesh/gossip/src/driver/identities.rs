@@ -1,5 +1,7 @@
 //! Passes changes of the node's credentials and of its note to the cipher and the core.
 
+use std::{net::SocketAddr, time::Instant};
+
 use portolan_identity::message::Stage;
 
 use super::{Driver, DriverError};
@@ -20,6 +22,12 @@ impl Driver {
             Admitted::only(members.map(|(node, _)| *node).chain([self.core.me().node]))
         };
         self.step(Input::Admitted(admitted))
+    }
+
+    /// Counts a packet of a node that has no admission.
+    pub(super) fn note_stranger(&mut self, from: SocketAddr) {
+        self.traffic.drops.not_admitted += 1;
+        self.cipher.secrets().trust().stranger.send_replace(Some((from.ip(), Instant::now())));
     }
 
     /// Publishes the program's records and the note. The note waits for the first records, because others would take it

@@ -36,6 +36,8 @@ pub(crate) use noise::Visit;
 /// The maximum number of accepted streams. One address can hold at most as many streams as remain
 /// free, so that there is always room for others.
 const MAX_ACCEPTED: usize = 64;
+/// The number of further streams that only the addresses of members get.
+const RESERVED: usize = 32;
 /// The timeout of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The handshakes with identities that one address may start in a second, with bursts of twice as many.
@@ -82,6 +84,7 @@ pub(super) struct Streams {
     orders: BTreeMap<StreamId, mpsc::UnboundedSender<Order>>,
     accepted: u64,
     places: Arc<Shares<IpAddr>>,
+    reserved: Arc<Shares<IpAddr>>,
     handshakes: Arc<Mutex<Limiter>>,
     start: Instant,
     inboxes: Inboxes,
@@ -105,6 +108,7 @@ impl Streams {
             orders: BTreeMap::new(),
             accepted: 0,
             places: Shares::new(MAX_ACCEPTED, 1),
+            reserved: Shares::new(RESERVED, 1),
             handshakes: Arc::new(Mutex::new(Limiter::new(HANDSHAKES_PER_SECOND))),
             start: Instant::now(),
             inboxes: Inboxes { events: sender, questions: None, calls },
@@ -147,8 +151,14 @@ impl Streams {
 
     /// Serves an accepted connection. Closes it and returns false if its address has too many
     /// connections.
-    pub(super) fn accept(&mut self, socket: TcpStream, from: SocketAddr, secrets: Secrets) -> bool {
-        let Some(place) = self.places.take(source(from.ip())) else {
+    pub(super) fn accept(
+        &mut self,
+        (socket, from): (TcpStream, SocketAddr),
+        is_member: impl FnOnce() -> bool,
+        secrets: Secrets,
+    ) -> bool {
+        let reserved = || is_member().then(|| self.reserved.take(from.ip()))?;
+        let Some(place) = self.places.take(source(from.ip())).or_else(reserved) else {
             return false;
         };
         self.accepted += 1;

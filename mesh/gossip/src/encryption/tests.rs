@@ -22,6 +22,33 @@ fn a_datagram_opens_only_once() {
 }
 
 #[test]
+fn old_sessions_do_not_make_a_replay_possible() {
+    let key = Key::generate().unwrap();
+    let mut two = DatagramCipher::new(ring(&key), node("two"), 2, 10);
+    let mut senders: Vec<_> =
+        (0..20).map(|session| DatagramCipher::new(ring(&key), node("one"), session, 10)).collect();
+    let recorded: Vec<Bytes> = senders.iter_mut().map(|it| it.seal(b"hello")).collect();
+    assert!(recorded.iter().all(|packet| two.open(packet).is_ok()));
+    assert!(two.open(&senders[0].seal(b"still here")).is_ok());
+    assert!(recorded.iter().all(|packet| two.open(packet) == Err(DatagramError::Replay)));
+}
+
+#[test]
+fn a_machine_that_is_restored_with_its_memory_uses_no_nonce_again() {
+    let key = Key::generate().unwrap();
+    let mut two = DatagramCipher::new(ring(&key), node("two"), 2, 10);
+    // Each copy has the same state and the same random numbers, and goes on at another time.
+    for seconds in [1, 60, 120] {
+        let mut one = DatagramCipher::new(ring(&key), node("one"), 1, 10);
+        for at in [0, seconds] {
+            one.mind_the_clock(UNIX_EPOCH + Duration::from_secs(at), || 7);
+        }
+        assert_eq!(one.session == 1, seconds == 1);
+        assert!(two.open(&one.seal(b"hello")).is_ok(), "{seconds}");
+    }
+}
+
+#[test]
 fn no_byte_can_be_changed() {
     let key = Key::generate().unwrap();
     let mut one = DatagramCipher::new(ring(&key), node("one"), 1, 10);

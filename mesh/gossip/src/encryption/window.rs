@@ -12,6 +12,15 @@ pub(super) struct Window {
 }
 
 impl Window {
+    /// Returns a window that admits only greater counters.
+    pub(super) const fn above(highest: u64) -> Self {
+        Self { highest, seen: [u64::MAX; WORDS] }
+    }
+
+    pub(super) const fn highest(&self) -> u64 {
+        self.highest
+    }
+
     /// Records a counter. Returns true if it is new.
     pub(super) fn admit(&mut self, counter: u64) -> bool {
         if counter == 0 || self.highest.saturating_sub(counter) >= SIZE {

@@ -271,6 +271,25 @@ async fn idle_connections_from_one_address_keep_nobody_from_joining() {
 }
 
 #[tokio::test]
+async fn strangers_at_many_addresses_leave_streams_for_members() {
+    let setup = Setup::new();
+    let one = setup.node("one", 78).start().await;
+    let two = setup.node("two", 79).joining(&[&one]).start().await;
+    one.until("its second member", |view| view.members.contains_key(&two.id)).await;
+    let strangers = |hosts: std::ops::Range<u8>| hosts.map(|host| [127, 0, 6, host].into());
+    let mut streams = Vec::new();
+    for ip in strangers(1..70).chain([two.addr.ip()]).chain(strangers(70..71)) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((ip, 0).into()).unwrap();
+        streams.push(socket.connect(one.addr).await.unwrap());
+    }
+    let [.., member, last] = &streams[..] else { panic!("no streams") };
+    last.readable().await.unwrap();
+    assert_eq!(last.try_read(&mut [0]).unwrap(), 0, "there is room for a stranger");
+    assert!(member.try_read(&mut [0]).is_err(), "the member's stream is closed");
+}
+
+#[tokio::test]
 async fn a_lost_boot_number_is_found_again() {
     let setup = Setup::new();
     let one = setup.node("one", 81).start().await;

@@ -76,17 +76,55 @@ impl Roster {
         !removed.is_empty()
     }
 
+    /// Returns the admissions of keys that can sign, although they have lost their names to other keys.
+    pub fn hidden_signers(&self) -> impl Iterator<Item = &Admission> {
+        self.hidden.iter().filter_map(|id| self.by_id.get(id)?.admission())
+    }
+
+    /// Returns the admissions that a key has signed.
+    pub fn admitted_by(&self, signer: PublicKey) -> impl Iterator<Item = &Admission> {
+        let signed = move |it: &&Statement| self.author(it).is_some_and(|by| by.key == signer);
+        self.log.iter().filter(signed).filter_map(Statement::admission)
+    }
+
+    /// Returns the number of signers from a root to this one, or `None` if the member is no signer.
+    pub fn chain_of(&self, member: &Member) -> Option<usize> {
+        let grants = member.grants.iter().filter_map(|id| self.by_id.get(id));
+        grants.map(|grant| self.chain(grant).count()).min()
+    }
+
     /// Returns the names of the nodes that only some members refuse. Their removals come from a signer that was itself
-    /// removed or demoted before the others had heard of them.
-    pub fn partly_removed(&self) -> BTreeSet<&str> {
-        let mut keys: BTreeSet<&PublicKey> = self.removed.keys().collect();
-        for statement in self.valid() {
-            if let Content::Removal { key, .. } = statement.content() {
-                keys.remove(key);
+    /// removed or demoted before the others had heard of them. If another key has the name now, returns the fingerprint.
+    pub fn partly_removed(&self) -> BTreeSet<String> {
+        let (keys, _) = self.unconfirmed_cuts();
+        let admitted = self.valid().filter_map(Statement::admission);
+        let word = |it: &Admission| {
+            self.member(&it.name)
+                .map_or_else(|| it.name.clone(), |_| it.key.fingerprint().to_string())
+        };
+        admitted.filter(|it| keys.contains(&it.key)).map(word).collect()
+    }
+
+    /// Returns the names of the members that are still signers for others, for the same reason.
+    pub fn partly_demoted(&self) -> BTreeSet<&str> {
+        let grants = self.unconfirmed_cuts().1.into_iter().filter_map(|id| self.by_id.get(&id));
+        let grants = grants.filter(|grant| self.is_valid(grant)).filter_map(Statement::admission);
+        grants.filter_map(|it| Some(self.member_with(&it.key)?.name.as_str())).collect()
+    }
+
+    /// Returns the removed keys and the ended grants for which no valid statement is left.
+    pub(super) fn unconfirmed_cuts(&self) -> (BTreeSet<PublicKey>, BTreeSet<Digest>) {
+        let mut keys: BTreeSet<PublicKey> = self.removed.keys().copied().collect();
+        let mut grants: BTreeSet<Digest> = self.demoted.keys().copied().collect();
+        for statement in self.log.iter().filter(|it| it.admission().is_none() && self.is_valid(it))
+        {
+            match statement.content() {
+                Content::Removal { key, .. } => drop(keys.remove(key)),
+                Content::Demotion { grant, .. } => drop(grants.remove(grant)),
+                Content::Admission(_) => {}
             }
         }
-        let admitted = self.valid().filter_map(Statement::admission);
-        admitted.filter(|it| keys.contains(&it.key)).map(|it| it.name.as_str()).collect()
+        (keys, grants)
     }
 
     /// Computes the members and the digest. If two keys have one name, or one key has two names, the earlier admission
@@ -99,9 +137,14 @@ impl Roster {
             admissions.filter(|(_, it)| !self.is_removed(&it.key)).collect();
         admissions.sort_by_key(|(statement, admission)| (admission.at_ms, statement.id()));
         let (mut members, mut by_key) = (BTreeMap::new(), BTreeMap::new());
+        let mut hidden = Vec::new();
         for (statement, admission) in admissions {
             let node = NodeId::of_name(&admission.name);
+            let is_grant =
+                admission.role == Role::Signer && !self.demoted.contains_key(&statement.id());
+            let grant = is_grant.then(|| statement.id());
             if by_key.get(&admission.key).is_some_and(|known| *known != node) {
+                hidden.extend(grant);
                 continue;
             }
             let member = members.entry(node).or_insert_with(|| Member {
@@ -114,16 +157,15 @@ impl Roster {
                 grants: Vec::new(),
             });
             if member.key != admission.key {
+                hidden.extend(grant);
                 continue;
             }
             by_key.insert(admission.key, node);
             member.at_ms = admission.at_ms;
             member.swarm = admission.swarm.clone().or(member.swarm.take());
-            if admission.role == Role::Signer && !self.demoted.contains_key(&statement.id()) {
-                member.grants.push(statement.id());
-            }
+            member.grants.extend(grant);
         }
         self.digest = Digest::of("roster", ids.iter().map(|id| id.0.as_slice()));
-        (self.members, self.by_key) = (members, by_key);
+        (self.members, self.by_key, self.hidden) = (members, by_key, hidden);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{MAX_ADMISSIONS, MAX_DEPTH, Member, Roster};
+use super::{MAX_ADMISSIONS, MAX_CHAIN, Member, Roster};
 use crate::{
     key::{Digest, NodeKey, PublicKey},
     statement::{Admission, Content, Role, Statement},
@@ -40,11 +40,14 @@ pub enum RosterError {
     /// A name is not valid.
     #[error("a name is not valid; use letters, digits and hyphens")]
     Name(#[from] Malformed),
-    /// A limit is reached.
-    #[error(
-        "the cluster has {MAX_ADMISSIONS} admissions and removals, or a chain of {MAX_DEPTH} signers; found a new cluster"
-    )]
+    /// The roster takes no more admissions.
+    #[error("the cluster has {MAX_ADMISSIONS} admissions and removals; found a new cluster")]
     Full,
+    /// A new signer could sign nothing.
+    #[error(
+        "this node is the last of {MAX_CHAIN} signers of which each has made the next, and cannot make another; run `portolan identity recover {0}` here and then on every other node, which begins a new chain"
+    )]
+    LastSigner(String),
 }
 
 fn remedy(signers: &[String]) -> String {
@@ -74,6 +77,18 @@ impl Roster {
         self.grant_of(signer).map(drop)
     }
 
+    /// Fails unless the key may sign, and the limits allow it an admission with this role.
+    pub fn check_room(&self, signer: &PublicKey, role: Role) -> Result<(), RosterError> {
+        self.check_signer(signer)?;
+        match self.member_with(signer) {
+            _ if self.log.len() >= MAX_ADMISSIONS => Err(RosterError::Full),
+            Some(own) if role == Role::Signer && self.chain_of(own) >= Some(MAX_CHAIN) => {
+                Err(RosterError::LastSigner(own.name.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Admits a node, makes a member a signer, or gives it a place in a Swarm. Signs nothing if nothing would change.
     pub fn admit(&mut self, signer: &NodeKey, mut new: Admission) -> Result<(), RosterError> {
         let grant = self.grant_of(&signer.public())?;
@@ -93,12 +108,14 @@ impl Roster {
             }
             new.at_ms = later(member, new.at_ms);
         }
+        self.check_room(&signer.public(), new.role)?;
         self.add(Statement::sign(signer, Some(grant), &Content::Admission(new))?)
     }
 
-    /// Removes every key that was admitted under a name. Signs nothing if that has happened before.
+    /// Removes every key that was admitted under a name, or the key whose fingerprint `name` is. Signs nothing if
+    /// that has happened before.
     ///
-    /// If the node was a signer, its removals stay valid, and its admissions of the nodes for which `keeps` is true. So
+    /// If the node was a signer, its removals stay valid, and its admissions of the members for which `keeps` is true. So
     /// do the admissions on which this signer's own rights rest.
     pub fn remove(
         &mut self,
@@ -108,7 +125,10 @@ impl Roster {
         keeps: impl Fn(&str) -> bool,
     ) -> Result<(), RosterError> {
         let grant = self.grant_of(&signer.public())?;
-        let named = self.admissions().filter(|admission| admission.name == name);
+        let is_name = self.admissions().any(|admission| admission.name == name);
+        let named = self.admissions().filter(|it| {
+            if is_name { it.name == name } else { it.key.fingerprint().to_string() == name }
+        });
         let mut keys: BTreeSet<PublicKey> = named.map(|admission| admission.key).collect();
         if keys.is_empty() {
             return Err(RosterError::Unknown(name.to_owned()));
@@ -127,9 +147,11 @@ impl Roster {
             self.with_grants(self.by_id.get(&grant)).iter().map(Statement::id).collect();
         for key in keys {
             let signed = self.valid().filter(|it| self.author(it).is_some_and(|by| by.key == key));
+            // The operator sees only the key that has a name.
+            let is_hidden = |it: &Admission| self.hidden_signers().any(|hidden| hidden == it);
             let kept = signed.filter(|statement| {
                 needed.contains(&statement.id())
-                    || statement.admission().is_none_or(|admission| keeps(&admission.name))
+                    || statement.admission().is_none_or(|it| keeps(&it.name) && !is_hidden(it))
             });
             let keep = kept.map(Statement::id).collect();
             let removal = Content::Removal { key, may_return, keep };
@@ -145,7 +167,12 @@ impl Roster {
         if member.key == signer.public() {
             return Err(RosterError::Own);
         }
-        for grant in member.grants.clone() {
+        let is_its = |id: &Digest| {
+            self.by_id.get(id).and_then(Statement::admission).is_some_and(|it| it.key == member.key)
+        };
+        // Other members still obey the grants whose demotions are not valid any more.
+        let others = self.unconfirmed_cuts().1.into_iter().filter(is_its);
+        for grant in member.grants.iter().copied().chain(others).collect::<Vec<_>>() {
             let signed = self.valid().filter(|statement| statement.grant() == Some(grant));
             let keep = signed.map(Statement::id).collect();
             self.add(Statement::sign(signer, Some(own), &Content::Demotion { grant, keep })?)?;

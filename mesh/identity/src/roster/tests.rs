@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{NodeKey, Secret, SwarmNode};
 
-fn key(name: &str) -> NodeKey {
+pub(super) fn key(name: &str) -> NodeKey {
     let mut seed = [0; 32];
     seed[..name.len()].copy_from_slice(name.as_bytes());
     NodeKey::new(Secret::new(seed))
@@ -30,7 +30,7 @@ fn names(roster: &Roster) -> String {
     names.into_iter().collect()
 }
 
-fn learn(roster: &mut Roster, from: &Roster) -> Merged {
+pub(super) fn learn(roster: &mut Roster, from: &Roster) -> Merged {
     roster.merge(&from.missing_in(&roster.ids()))
 }
 
@@ -112,7 +112,10 @@ fn a_removal_stays_if_its_signer_is_removed_meanwhile() {
     apart.remove(&key("b"), "c", false, |_| true).unwrap();
     roster.remove(&key("a"), "b", false, |_| true).unwrap();
     learn(&mut apart, &roster);
-    assert_eq!((names(&apart), apart.partly_removed()), ("ade".to_owned(), ["c"].into()));
+    assert_eq!(
+        (names(&apart), apart.partly_removed()),
+        ("ade".to_owned(), ["c".to_owned()].into())
+    );
     assert_eq!(apart.digest(), roster.digest(), "nothing is left to exchange");
     roster.remove(&key("a"), "c", false, |_| true).unwrap();
     learn(&mut apart, &roster);
@@ -162,6 +165,65 @@ fn a_removed_node_of_a_swarm_returns_only_if_its_removal_allows_it() {
     assert!(roster.bars(&node));
     roster.remove(&key("a"), "c", true, |_| true).unwrap();
     assert!(!roster.bars(&node));
+}
+
+#[test]
+fn a_proof_frees_the_name_of_a_reinstalled_node() {
+    let (mut roster, mut away) = (cluster(), cluster());
+    for (name, signer, new) in [("a", "b", "a2"), ("b", "a2", "b2")] {
+        roster.remove(&key(signer), name, false, |_| true).unwrap();
+        let again = Admission { key: key(new).public(), ..admission(name, Role::Signer) };
+        roster.admit(&key(signer), Admission { at_ms: 9, ..again }).unwrap();
+    }
+    away.merge(&roster.proof_for(&key("b2").public()));
+    assert_eq!(away.members(), roster.members());
+}
+
+#[test]
+fn a_signer_that_has_lost_its_name_is_listed_and_ends_with_its_own_signer() {
+    let (mut roster, mut apart) = (cluster(), cluster());
+    roster.admit(&key("a"), admission("x", Role::Member)).unwrap();
+    let loser = Admission { key: key("loser").public(), at_ms: 9, ..admission("x", Role::Signer) };
+    apart.admit(&key("b"), loser.clone()).unwrap();
+    learn(&mut roster, &apart);
+    assert_eq!(roster.hidden_signers().collect::<Vec<_>>(), [&loser]);
+    apart.admit(&key("loser"), admission("y", Role::Member)).unwrap();
+    for name in ["b".to_owned(), loser.key.fingerprint().to_string()] {
+        let mut roster = roster.clone();
+        roster.remove(&key("a"), &name, false, |_| true).unwrap();
+        assert_eq!(learn(&mut roster, &apart), Merged { accepted: 0, refused: 1 });
+        assert!(roster.hidden_signers().next().is_none() && roster.member("x").is_some());
+    }
+}
+
+#[test]
+fn the_last_signer_of_a_chain_makes_no_other_until_it_is_recovered() {
+    let name = |number: usize| format!("s{number}");
+    let mut roster = Roster::found(&key("s1"), "s1", 1).unwrap();
+    for number in 1..MAX_CHAIN {
+        roster.admit(&key(&name(number)), admission(&name(number + 1), Role::Signer)).unwrap();
+    }
+    let last = key(&name(MAX_CHAIN));
+    roster.admit(&last, admission("x", Role::Member)).unwrap();
+    let refusal = roster.admit(&last, admission("x", Role::Signer));
+    assert_eq!(refusal, Err(RosterError::LastSigner(name(MAX_CHAIN))));
+    roster.add_root(&last, 9).unwrap();
+    roster.admit(&last, admission("x", Role::Signer)).unwrap();
+}
+
+#[test]
+fn a_full_roster_still_recovers_and_removes() {
+    let mut roster = cluster();
+    let (founder, grant, c) = (key("a"), Some(roster.cluster()), admission("c", Role::Member));
+    let again = (roster.log().len()..MAX_ADMISSIONS).map(|at| {
+        let content = Content::Admission(Admission { at_ms: at as u64 + 9, ..c.clone() });
+        Statement::sign(&founder, grant, &content).unwrap()
+    });
+    roster.merge(&again.collect::<Vec<_>>());
+    assert_eq!(roster.admit(&founder, admission("x", Role::Member)), Err(RosterError::Full));
+    roster.add_root(&key("d"), 9).unwrap();
+    roster.remove(&key("d"), "a", false, |_| true).unwrap();
+    assert_eq!(names(&roster), "bcde");
 }
 
 proptest! {

@@ -1,6 +1,7 @@
 //! Clusters in which each node has its own key, as docs/identity.md describes them.
 
 mod removal;
+mod restore;
 mod signers;
 mod switch;
 mod tokens;

@@ -1,6 +1,6 @@
 //! Answers the calls of other nodes: exchanges of statements, and requests for an admission.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use portolan_docker::EngineView;
@@ -12,13 +12,15 @@ use portolan_identity::{
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    Identities, IdentityError, encode,
+    Identities, IdentityError, encode, open_tokens,
     store::{Membership, Stored},
 };
 use crate::agent::now_ms;
 
 /// The maximum number of calls that are answered at a time. It equals the number of streams that gossip accepts.
 const MAX_CALLS: usize = 64;
+/// The time within which members call a node that has started. A new node tries its token for longer.
+const MEMBERS_CALL: Duration = Duration::from_secs(20);
 
 /// Answers calls for as long as the agent runs.
 pub(super) async fn answer_calls(
@@ -91,6 +93,10 @@ impl Identities {
         {
             return Err(TokenError::Spent.into());
         }
+        if self.started.elapsed() < MEMBERS_CALL && self.old_tokens.borrow().contains(secret) {
+            let reason = "its agent has just started, and has not heard the other members yet";
+            return Err(IdentityError::Later(reason.to_owned()));
+        }
         self.sign(|own, invitations| {
             if own.roster.is_removed(&key) {
                 return Err(RosterError::Removed.into());
@@ -119,7 +125,7 @@ impl Identities {
         if own.stage < Stage::Required {
             return Err(IdentityError::Moving);
         }
-        let (mut invitations, known) = (stored.invitations.clone(), own.roster.log().len());
+        let (mut invitations, known) = (open_tokens(&stored, &own), own.roster.log().len());
         let result = change(&mut own, &mut invitations)?;
         let new = own.roster.log().get(known..).unwrap_or_default();
         if !new.is_empty() || invitations != stored.invitations {

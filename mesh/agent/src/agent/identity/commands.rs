@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use portolan_api::{NewToken, RemoveNode, Signed};
+use portolan_api::{DemoteNode, NewToken, RemoveNode, Signed};
 use portolan_gossip::{Credentials, Gossip};
-use portolan_identity::{Admission, Invitation, Invitations, Role, Roster, RosterError, Token};
+use portolan_identity::{
+    Admission, Invitation, Invitations, Member, Role, Roster, RosterError, Token,
+};
 
-use super::{Identities, IdentityError, random_secret};
+use super::{Identities, IdentityError, random_secret, report::LONG_CHAIN};
 use crate::agent::now_ms;
 
 /// The time that living members have to confirm a statement.
@@ -23,7 +25,7 @@ impl Identities {
         let role = if terms.signer { Role::Signer } else { Role::Member };
         let expires_ms = now_ms.saturating_add(terms.expires_in_ms);
         self.sign(|own, invitations| {
-            own.roster.check_signer(&own.key.public())?;
+            own.roster.check_room(&own.key.public(), role)?;
             invitations.add(&secret, Invitation { role, expires_ms }, now_ms)?;
             Ok(Token {
                 secret,
@@ -88,6 +90,26 @@ impl Identities {
         Ok(self.confirmed(gossip).await)
     }
 
+    /// Makes a signer a plain member. A demotion ends the admissions that this node has not heard of, so it asks first.
+    pub(crate) async fn demote(
+        &self,
+        gossip: &Gossip,
+        DemoteNode { name, force }: DemoteNode,
+    ) -> Result<Signed, IdentityError> {
+        let may_have_signed = self.trust.read(|own| {
+            let is_other = |it: &Member| it.key != own.key.public() && it.swarm.is_none();
+            own.roster.check_signer(&own.key.public()).is_ok()
+                && own
+                    .roster
+                    .member(&name)
+                    .is_some_and(|it| it.role() == Role::Signer && is_other(it))
+        });
+        if may_have_signed == Some(true) && !self.exchange_with(gossip, &name).await && !force {
+            return Err(IdentityError::Unheard(name));
+        }
+        self.set_role(gossip, &name, Role::Member).await
+    }
+
     /// Trusts a member as a signer on the operator's word. On that member itself, this signs the statement that the
     /// others then accept.
     pub(crate) async fn recover(
@@ -98,8 +120,8 @@ impl Identities {
         self.change(|own| {
             let member =
                 own.roster.member(name).ok_or_else(|| RosterError::Unknown(name.to_owned()))?;
-            match (member.role(), member.key) {
-                (Role::Signer, _) => {}
+            match (own.roster.chain_of(member), member.key) {
+                (Some(chain), _) if chain < LONG_CHAIN => {}
                 (_, key) if key == own.key.public() => own.roster.add_root(&own.key, now_ms())?,
                 (_, key) => own.roster.await_root(Some(key)),
             }

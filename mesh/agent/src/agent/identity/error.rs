@@ -53,6 +53,10 @@ pub(crate) enum IdentityError {
         "the Swarm decides the role of node {0}; use `docker node promote` or `docker node demote`"
     )]
     RoleOfSwarm(String),
+    #[error(
+        "node {0} does not answer, and the nodes that it has admitted unheard would lose their admissions; try again when its agent runs, or add --force"
+    )]
+    Unheard(String),
     #[error("the same command is running already; wait for its end")]
     Running,
     /// Some nodes keep the cluster from moving to identities. Contains a line for each.

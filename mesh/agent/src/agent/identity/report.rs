@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use portolan_api::{Code, IdentityList, IdentityRow, Problem};
+use portolan_api::{Code, HiddenSigner, IdentityList, IdentityRow, Problem};
 use portolan_gossip::{Credentials, Gossip, View};
-use portolan_identity::{Member, Role, message::Stage};
+use portolan_identity::{MAX_ADMISSIONS, MAX_CHAIN, Member, Role, Roster, message::Stage};
 use portolan_model::NodeId;
 use tokio::time::{Instant, sleep_until};
 
@@ -13,6 +13,12 @@ use super::{
     spread::{address_of, notes, standing_in},
 };
 use crate::agent::now_ms;
+
+/// The number of statements, and that of signers in a chain, from which there is a warning.
+const MANY_STATEMENTS: usize = MAX_ADMISSIONS * 4 / 5;
+pub(super) const LONG_CHAIN: usize = MAX_CHAIN * 4 / 5;
+/// The time for which a packet of another cluster counts. Its nodes try again every 15 s.
+const STRANGER: Duration = Duration::from_secs(40);
 
 /// The state of identities, for `portolan status` and the metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,6 +54,7 @@ impl Identities {
                 accepts_shared_key: own.stage < Stage::Required,
                 open_tokens,
                 nodes,
+                hidden_signers: hidden_signers(&own.roster),
             }
         });
         list.unwrap_or(IdentityList { accepts_shared_key: true, ..IdentityList::default() })
@@ -75,6 +82,7 @@ impl Identities {
             });
             Summary { problems: problem.into_iter().collect(), ..Summary::default() }
         });
+        summary.problems.extend(self.second_cluster().into_iter().chain(self.dissent()));
         let troubles = self.troubles.borrow();
         summary.problems.extend(troubles.iter().map(|(code, text)| Problem::of_node(*code, text)));
         summary
@@ -83,6 +91,36 @@ impl Identities {
     /// Returns the problem of a node that its own roster excludes.
     pub(crate) fn exclusion(&self) -> Option<Problem> {
         self.trust.read(exclusion).flatten()
+    }
+
+    /// Returns a problem if the node is alone in the cluster that it has founded, and another cluster takes it for a member.
+    pub(crate) fn second_cluster(&self) -> Option<Problem> {
+        let (ip, _) = self.trust.stranger().filter(|(_, at)| at.elapsed() < STRANGER)?;
+        let is_alone =
+            |own: &Credentials| own.roster.admissions().all(|it| it.key == own.key.public());
+        (self.config.new_cluster && self.trust.read(is_alone)?).then(|| {
+            let observed = format!("this node has founded a cluster of its own, but {ip} takes it for a member of another one, so it has probably lost its state");
+            Problem::of_node(Code::SecondCluster, observed).remedy(format!(
+                "restore the state directory, or run `portolan leave --clean` here and `portolan node remove {}` on a signer, and join with a token in place of new_cluster (docs/identity.md)",
+                self.config.name
+            ))
+        })
+    }
+
+    /// Returns a problem if members keep other rosters than this node.
+    fn dissent(&self) -> Option<Problem> {
+        let dissenters = self.dissenters.borrow().clone();
+        self.trust.read(|own| {
+            let members = dissenters.iter().filter_map(|id| Some((*id, own.roster.members().get(id)?)));
+            let names = sorted_names(&members.collect::<Vec<_>>()).join(", ");
+            let signers = own.roster.signers().into_iter().collect::<Vec<_>>().join(", ");
+            (!names.is_empty()).then(|| {
+                let observed = format!("this node and {names} reject some of each other's admissions and removals; the signers here: {signers}");
+                Problem::of_node(Code::RostersDiffer, observed).remedy(
+                    "choose a signer whose `portolan identity` is right; on each node that differs from it, start the agent with a new --join-token",
+                )
+            })
+        })?
     }
 
     /// Returns true if the node has ever been admitted.
@@ -168,5 +206,77 @@ fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
         Problem::new(Code::RemovalIncomplete, format!("node {name}"), observed)
             .remedy(format!("run `portolan node remove {name}` on a signer"))
     });
-    moving.into_iter().chain(partly).collect()
+    let demoted = own.roster.partly_demoted().into_iter().map(|name| {
+        let observed = "it is still a signer for some members, because the signer of its demotion was removed or demoted meanwhile";
+        Problem::new(Code::RemovalIncomplete, format!("node {name}"), observed)
+            .remedy(format!("run `portolan node demote {name}` on another signer"))
+    });
+    let hidden = hidden_signers(&own.roster).into_iter().map(|HiddenSigner { name, key }| {
+        let observed = format!("it was admitted as the signer {name}, and can still admit and remove nodes although it has lost that name");
+        Problem::new(Code::HiddenSigner, format!("key {key}"), observed)
+            .remedy(format!("run `portolan node remove {key}` on a signer"))
+    });
+    moving
+        .into_iter()
+        .chain(partly)
+        .chain(demoted)
+        .chain(hidden)
+        .chain(limits(&own.roster))
+        .collect()
+}
+
+/// Warns of the limits from which no node can join, or no signer can make another.
+fn limits(roster: &Roster) -> impl Iterator<Item = Problem> {
+    let statements = roster.log().len();
+    let full = (statements >= MANY_STATEMENTS).then(|| {
+        let observed =
+            format!("it has {statements} of at most {MAX_ADMISSIONS} admissions and removals");
+        Problem::new(Code::RosterNearLimit, "cluster", observed)
+    });
+    let signers = roster.members().values().filter_map(|it| Some((roster.chain_of(it)?, &it.name)));
+    let long = signers.min().filter(|(chain, _)| *chain >= LONG_CHAIN).map(|(chain, name)| {
+        let observed = format!("{chain} of at most {MAX_CHAIN} signers have each made the next");
+        Problem::new(Code::RosterNearLimit, "cluster", observed).remedy(format!(
+            "run `portolan identity recover {name}` on {name} and then on every other node, which begins a new chain"
+        ))
+    });
+    full.into_iter().chain(long)
+}
+
+fn hidden_signers(roster: &Roster) -> Vec<HiddenSigner> {
+    let rows = roster
+        .hidden_signers()
+        .map(|it| HiddenSigner { name: it.name.clone(), key: it.key.fingerprint().to_string() });
+    let mut rows: Vec<HiddenSigner> = rows.collect();
+    rows.sort_by(|a, b| a.key.cmp(&b.key));
+    rows.dedup();
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_identity::{Admission, NodeKey, Secret};
+
+    use super::*;
+
+    #[test]
+    fn a_long_chain_of_signers_is_a_warning_until_one_is_recovered() {
+        let key = |number: usize| NodeKey::new(Secret::new([number as u8; 32]));
+        let mut roster = Roster::found(&key(1), "n1", 1).unwrap();
+        for next in 2..=LONG_CHAIN {
+            assert_eq!(limits(&roster).count(), 0);
+            let (name, role) = (format!("n{next}"), Role::Signer);
+            let admission =
+                Admission { name, key: key(next).public(), role, swarm: None, at_ms: 1 };
+            roster.admit(&key(next - 1), admission).unwrap();
+            roster.demote(&key(next), &format!("n{}", next - 1)).unwrap();
+        }
+        let warning = limits(&roster).next().unwrap().to_string();
+        assert!(
+            warning.contains("50 of at most 63") && warning.contains("recover n50"),
+            "{warning}"
+        );
+        roster.add_root(&key(LONG_CHAIN), 2).unwrap();
+        assert_eq!(limits(&roster).count(), 0);
+    }
 }

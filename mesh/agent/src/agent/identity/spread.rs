@@ -16,7 +16,7 @@ use std::{
 use portolan_api::Code;
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{
-    Digest, NodeKey, Roster,
+    Digest, Invitations, NodeKey, Roster,
     message::{Exchange, Note, Reply, Request, Stage, Standing},
 };
 use portolan_model::NodeId;
@@ -39,12 +39,17 @@ const STAGGER: Duration = Duration::from_millis(100);
 /// The number of this node's earlier digests by which it recognises a member that is behind.
 const HISTORY: usize = 64;
 
+/// The time after which rosters that have been exchanged, and still differ, are a problem.
+const AGREES_WITHIN: Duration = Duration::from_secs(7);
+
 /// The next exchange with a member.
 struct Attempt {
     /// The digests of this node and of the member that call for it.
     digests: (Option<Digest>, Option<Digest>),
     next: Instant,
     pause: Duration,
+    /// The end of the first exchange that was completed with these digests.
+    exchanged: Option<Instant>,
 }
 
 /// Follows the notes of the members until gossip ends.
@@ -82,13 +87,25 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
                 digests,
                 next: now + wait,
                 pause: RETRY.0,
+                exchanged: None,
             });
             if exchanges.len() < MAX_EXCHANGES && attempt.next <= now {
                 (attempt.next, attempt.pause) =
                     (now + attempt.pause, RETRY.1.min(attempt.pause * 2));
                 let (identities, gossip) = (Arc::clone(identities), gossip.clone());
-                exchanges.spawn(async move { identities.exchange(&gossip, node, addr).await });
+                exchanges.spawn(async move {
+                    identities.exchange(&gossip, node, addr).await.map(|()| (node, digests))
+                });
             }
+        }
+        let is_over = |since: Instant| now.saturating_duration_since(since) >= AGREES_WITHIN;
+        let dissenters = attempts.iter().filter(|(_, last)| {
+            matches!(last.digests, (Some(_), Some(_))) && last.exchanged.is_some_and(is_over)
+        });
+        identities.dissenters.send_replace(dissenters.map(|(node, _)| *node).collect());
+        let has_heard = notes.keys().any(|node| address_of(&view, *node).is_some());
+        if has_heard && attempts.values().all(|last| last.exchanged.is_some()) {
+            identities.old_tokens.send_replace(Invitations::default());
         }
         let due = attempts.values().map(|last| last.next).filter(|next| *next > now).min();
         let news = async {
@@ -102,7 +119,13 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
             }
         };
         tokio::select! {
-            Some(_) = exchanges.join_next() => {}
+            Some(done) = exchanges.join_next() => {
+                if let Ok(Some((node, digests))) = done
+                    && let Some(last) = attempts.get_mut(&node).filter(|it| it.digests == digests)
+                {
+                    last.exchanged.get_or_insert_with(Instant::now);
+                }
+            }
             goes_on = news => if !goes_on { return },
         }
     }
@@ -229,12 +252,11 @@ impl Identities {
         differing.into_iter().filter_map(with_address).collect()
     }
 
-    /// Exchanges statements with a member now, if it is another one and alive.
-    pub(super) async fn exchange_with(&self, gossip: &Gossip, name: &str) {
+    /// Exchanges statements with a member now, if it is another one and alive. Returns true if that has worked.
+    pub(super) async fn exchange_with(&self, gossip: &Gossip, name: &str) -> bool {
         let (node, view) = (NodeId::of_name(name), gossip.view().borrow().clone());
-        if let Some(addr) = address_of(&view, node).filter(|_| node != view.me) {
-            self.exchange(gossip, node, addr).await;
-        }
+        let Some(addr) = address_of(&view, node).filter(|_| node != view.me) else { return false };
+        self.exchange(gossip, node, addr).await.is_some()
     }
 
     /// Fetches what this node lacks, and then sends what the member lacks. After a failure the digests still differ, so

@@ -4,6 +4,7 @@ use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use portolan_api::Code;
 use portolan_config::Config;
 use portolan_gossip::{Call, Credentials, StreamError, Trust, call_issuer};
 use portolan_identity::{
@@ -15,7 +16,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Identities, IdentityError, encode, store::Stored};
+use super::{
+    Identities, IdentityError, Voucher, encode,
+    store::{Loaded, Stored},
+};
 use crate::agent::now_ms;
 
 /// The time for which a new node tries to reach the issuer of its token.
@@ -27,6 +31,16 @@ pub(crate) fn check(config: &Config) -> Result<(), IdentityError> {
     load(config).map(drop)
 }
 
+/// Returns true if the disk has the key of the only signer, and the cluster has other members.
+pub(crate) fn has_last_signer(config: &Config) -> bool {
+    let own = Stored::load(&config.state_dir, false).ok().and_then(|loaded| loaded.credentials);
+    own.is_some_and(|own| {
+        own.roster.check_signer(&own.key.public()).is_ok()
+            && own.roster.signers().len() == 1
+            && own.roster.members().len() > 1
+    })
+}
+
 /// Returns the node's identities, and the calls of other nodes. Redeems a new token first, and tells `waiting` while that
 /// takes long.
 ///
@@ -36,7 +50,7 @@ pub(crate) async fn start(
     config: Arc<Config>,
     waiting: fn(&str),
 ) -> anyhow::Result<(Arc<Identities>, mpsc::Receiver<Call>)> {
-    let (stored, credentials) = load(&config)?;
+    let Loaded { stored, credentials, notice } = load(&config)?;
     let token = new_token(&config, &stored).cloned();
     let is_member = credentials.as_ref().is_some_and(Credentials::is_member);
     let founds = config.new_cluster && stored.membership.is_none();
@@ -44,11 +58,20 @@ pub(crate) async fn start(
     let identities = Identities {
         config: Arc::clone(&config),
         trust,
+        started: Instant::now(),
+        is_newcomer: stored.membership.is_none(),
+        old_tokens: watch::Sender::new(stored.invitations.clone()),
+        dissenters: watch::Sender::default(),
         stored: Mutex::new(stored),
         saved: watch::Sender::default(),
         attempt: watch::Sender::default(),
         troubles: watch::Sender::default(),
     };
+    identities.set_trouble(Code::StateRestored, notice);
+    if is_member && !Stored::has_copy(&config.state_dir) {
+        // The agent runs without a disk too, and reports that at the next change.
+        drop(identities.stored.lock().await.save(&config.state_dir).await);
+    }
     if founds {
         let key = identities.next_key().await?;
         let roster = Roster::found(&key, &config.name, now_ms())?;
@@ -72,11 +95,14 @@ pub(crate) async fn start(
 }
 
 /// Returns the content of the file, and the credentials in it if they are this node's.
-fn load(config: &Config) -> Result<(Stored, Option<Credentials>), IdentityError> {
-    let (mut stored, credentials) = Stored::load(&config.state_dir)?;
+fn load(config: &Config) -> Result<Loaded, IdentityError> {
+    let Loaded { mut stored, credentials, notice } =
+        Stored::load(&config.state_dir, config.new_cluster)?;
     // A clone must not ask for the same key as its original.
     stored.next_key.take_if(|next| next.name != config.name);
-    let Some(mut own) = credentials else { return Ok((stored, None)) };
+    let Some(mut own) = credentials else {
+        return Ok(Loaded { stored, credentials: None, notice });
+    };
     if config.key_file.is_none() {
         // Without a shared key, the earlier stages would accept anybody.
         own.stage = Stage::Required;
@@ -87,12 +113,12 @@ fn load(config: &Config) -> Result<(Stored, Option<Credentials>), IdentityError>
     }
     let admissions = || own.roster.admissions().filter(|it| it.key == own.key.public());
     let Some(other) = admissions().find(|it| it.name != config.name) else {
-        return Ok((stored, Some(own)));
+        return Ok(Loaded { stored, credentials: Some(own), notice });
     };
     // The machine is a clone, or has a new name. It needs a key of its own, which a token or the Swarm gets admitted.
     let is_of_swarm = config.key_file.is_some() && admissions().any(|it| it.swarm.is_some());
     if token.is_some() || is_of_swarm {
-        return Ok((stored, None));
+        return Ok(Loaded { stored, credentials: None, notice });
     }
     Err(IdentityError::OtherName(other.name.clone()))
 }
@@ -154,7 +180,9 @@ impl Identities {
         let mut reasons = Vec::new();
         while let Some(answer) = calls.next().await {
             match answer {
-                Ok(answer) => return self.take_admission(key.clone(), &answer).await,
+                Ok(answer) => {
+                    return self.take_admission(key.clone(), &answer, Voucher::Operator).await;
+                }
                 Err(reason) => reasons.push(reason),
             }
         }

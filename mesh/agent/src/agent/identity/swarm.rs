@@ -18,7 +18,7 @@ use portolan_identity::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{Identities, IdentityError, commands::set_role, encode, start::no_answer};
+use super::{Identities, IdentityError, Voucher, commands::set_role, encode, start::no_answer};
 use crate::agent::now_ms;
 
 /// The first and the longest pause after a round that has failed.
@@ -141,7 +141,8 @@ impl Identities {
                 gossip.call_with_shared_key(to, &key, &request).await
             };
             match answer {
-                Ok(answer) => match self.take_admission(key.clone(), &answer).await {
+                Ok(answer) => match self.take_admission(key.clone(), &answer, Voucher::Swarm).await
+                {
                     Ok(()) => {
                         // A node that was removed has forgotten all members.
                         gossip.join(vec![to]);
@@ -213,6 +214,8 @@ impl Identities {
                     "this node of the Swarm {obstacle}; if it has lost its state, run `portolan node remove {name} --reinstalled` on a manager"
                 )));
             }
+            // The node is better a member than nothing. Its promotion then fails with the reason.
+            let role = own.roster.check_room(&own.key.public(), role).map_or(Role::Member, |()| role);
             let admission = Admission { name: name.clone(), key, role, swarm: Some(place), at_ms: now_ms() };
             own.roster.admit(&own.key, admission)?;
             tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node, because the Swarm lists it");

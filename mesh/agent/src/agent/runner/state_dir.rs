@@ -13,7 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use portolan_config::IDENTITY_FILE;
+use portolan_config::{IDENTITY_COPY, IDENTITY_FILE};
 use portolan_node::state::{FORMAT, LocalState};
 use rustix::fs::FlockOperation;
 use serde::Deserialize;
@@ -101,6 +101,7 @@ impl StateDir {
             (path.join(COPY), fs::remove_file(path.join(COPY))),
             (path.join(DAMAGED), fs::remove_file(path.join(DAMAGED))),
             (path.join(IDENTITY_FILE), fs::remove_file(path.join(IDENTITY_FILE))),
+            (path.join(IDENTITY_COPY), fs::remove_file(path.join(IDENTITY_COPY))),
             (path.join(MEMBERS), fs::remove_dir_all(path.join(MEMBERS))),
             // Earlier versions created this file.
             (path.join("lock"), fs::remove_file(path.join("lock"))),

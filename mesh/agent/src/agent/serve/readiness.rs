@@ -40,7 +40,9 @@ pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
     if snapshot.nodes.get(&snapshot.me).is_some_and(|node| node.state == NodeState::Leaving) {
         return vec![Obstacle::Leaving];
     }
-    let excluded = shared.identities.exclusion().or_else(|| {
+    // Anybody can forge the evidence for a second cluster, so it counts only while the node has nothing to serve.
+    let second = || shared.identities.second_cluster().filter(|_| snapshot.tasks.is_empty());
+    let excluded = shared.identities.exclusion().or_else(second).or_else(|| {
         let has_identity = shared.identities.has_identity();
         refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
     });

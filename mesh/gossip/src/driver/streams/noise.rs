@@ -19,7 +19,7 @@ use super::{
 use crate::{
     encryption::{PAIRED, Secrets, derive},
     keyring::KeyId,
-    trust::Caller,
+    trust::{Caller, Credentials},
 };
 
 const PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";
@@ -61,7 +61,7 @@ pub(super) async fn connect(
     secrets: &Secrets,
 ) -> Result<EncryptedStream, StreamError> {
     let trust = secrets.trust();
-    let own = trust.read(|own| (own.key.clone(), own.roster.proof_for(&own.key.public())));
+    let own = trust.read(|own| (own.key.clone(), own_proof(own, MAX_PROOF)));
     let (key, proof) = own.ok_or(StreamError::Refused)?;
     let (mut stream, server) = initiate(socket, secrets, &key, None).await?;
     // The first byte is reserved. A message cannot be empty.
@@ -74,6 +74,13 @@ pub(super) async fn connect(
     }
     stream.admit(Caller::Member(server))?;
     Ok(stream)
+}
+
+/// Returns the longest proof of this node's admission that fits into a message.
+fn own_proof(own: &Credentials, limit: usize) -> Vec<Statement> {
+    let whole = own.roster.proof_for(&own.key.public());
+    let fits = Statement::encode_list(&whole).len() < limit;
+    if fits { whole } else { own.roster.short_proof_for(&own.key.public()) }
 }
 
 /// Opens a stream on which a node asks for the admission of `key`.
@@ -127,7 +134,7 @@ pub(super) async fn accept(
     trust.merge(&parse_proof(&stream.read().await?)?.1);
     let admitted = stream.admit(Caller::Member(client));
     let (verdict, proof) = match admitted {
-        Ok(()) => (ACCEPTED, trust.read(|own| own.roster.proof_for(&key.public()))),
+        Ok(()) => (ACCEPTED, trust.read(|own| own_proof(own, MAX_VERDICT))),
         Err(_) => (REFUSED, trust.read(|own| own.roster.proof_against(&client))),
     };
     stream

@@ -9,7 +9,8 @@ use axum::{
     routing::{get, post},
 };
 use portolan_api::{
-    IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed, SwitchToIdentities,
+    DemoteNode, IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
+    SwitchToIdentities,
 };
 use portolan_identity::{Role, RosterError};
 
@@ -75,8 +76,8 @@ async fn promote(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> A
     Ok(Json(shared.identities.set_role(&shared.gossip, &node.name, Role::Signer).await?))
 }
 
-async fn demote(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {
-    Ok(Json(shared.identities.set_role(&shared.gossip, &node.name, Role::Member).await?))
+async fn demote(State(shared): State<Shared>, Body(node): Body<DemoteNode>) -> Answer<Signed> {
+    Ok(Json(shared.identities.demote(&shared.gossip, node).await?))
 }
 
 impl From<IdentityError> for Refusal {
