@@ -79,7 +79,7 @@ fn is_reported(printed: &str) -> Result<()> {
     let is_web = |line: &&str| line.starts_with("8080/tcp") && line.contains(" web ");
     let web = printed.lines().find(is_web).context("no port")?;
     ensure!(web.ends_with("the fast path on all nodes"), "{printed}");
-    let tested = printed.lines().filter(|line| line.contains(" 8080 ") && line.ends_with(" ok"));
+    let tested = printed.lines().filter(|line| line.contains(" 8080") && line.ends_with(" ok"));
     ensure!(tested.count() == 3, "{printed}");
     Ok(())
 }
