@@ -1,6 +1,8 @@
 //! Runs the parts of the agent. When one part ends, or the agent is told to stop, all others end
 //! too.
 
+mod outlast;
+
 use std::{collections::HashMap, future::Future, time::Duration};
 
 use anyhow::Context;
@@ -19,7 +21,10 @@ use super::{
     shared::{LeaveRequest, Shared},
     systemd,
 };
-use crate::reload::{self, Checked};
+use crate::{
+    advice::Deployment,
+    reload::{self, Checked},
+};
 
 /// The time that the parts have to end.
 const GRACE: Duration = Duration::from_secs(5);
@@ -138,12 +143,15 @@ impl Parts {
             Ending::Again { .. } => sd_notify::NotifyState::Reloading,
             Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
         }]);
-        if end == Ending::Stayed && shared.floating.holds_any() {
-            if shared.has_fast_path() {
-                tokio::time::sleep(DRAIN_NEWS).await;
-            } else {
+        let is_service = end == Ending::Stayed && Deployment::here() == Deployment::Service;
+        if is_service && outlast::is_last_agent(&shared).await {
+            tokio::join!(shared.floating.hand_over(), outlast::tasks_end(&shared));
+        } else if end == Ending::Stayed && shared.floating.holds_any() {
+            if !shared.has_fast_path() {
                 // Nothing serves the addresses until the next agent starts.
                 shared.floating.hand_over().await;
+            } else if !is_service {
+                tokio::time::sleep(DRAIN_NEWS).await;
             }
         }
         shared.floating.keep_for_next_agent().await;

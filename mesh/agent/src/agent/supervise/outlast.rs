@@ -1,0 +1,64 @@
+//! Lets an agent that is a service of a Swarm outlast the other tasks of its node.
+//!
+//! Docker stops the agent with the same signal for an upgrade, for a drain, and when the engine stops. In the last two
+//! cases no agent follows, and nobody else would tell the members that the node's tasks have ended.
+
+use std::time::Duration;
+
+use portolan_docker::{Control, is_of_swarm};
+use portolan_gossip::View;
+use portolan_model::{RecordKey, Snapshot, TaskState};
+use tokio::time::{sleep, timeout};
+
+use crate::agent::shared::Shared;
+
+/// The time that a manager's agent needs to report a drain, and that the engine has to answer.
+const NEWS: Duration = Duration::from_secs(1);
+/// The longest wait for the tasks. The service's `stop_grace_period` is 30 s.
+const TASKS_END: Duration = Duration::from_secs(22);
+
+/// Returns true if the node is drained, or its engine takes no more requests.
+pub(super) async fn is_last_agent(shared: &Shared) -> bool {
+    let mut snapshots = shared.snapshots.clone();
+    let drained = async { timeout(NEWS, snapshots.wait_for(|it| is_drained(it))).await.is_ok() };
+    let (drained, answers) = tokio::join!(drained, timeout(NEWS, engine_answers(shared)));
+    drained || answers.is_err()
+}
+
+fn is_drained(snapshot: &Snapshot) -> bool {
+    snapshot.placements.get(&snapshot.me).is_some_and(|placement| placement.is_drained)
+}
+
+/// Ends when the engine has answered a new request. With socket activation, systemd accepts the connection for an engine that
+/// stops, so only time tells that one from a slow one.
+async fn engine_answers(shared: &Shared) {
+    if let Some(socket) = shared.config.docker.socket()
+        && Control::connect(socket).await.is_err()
+    {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Waits until gossip has the end of the Swarm's tasks on this node, and of other containers that are being stopped.
+pub(super) async fn tasks_end(shared: &Shared) {
+    let snapshot = shared.snapshot();
+    let own = snapshot.tasks.values().filter(|view| view.node == snapshot.me);
+    let ending = own.filter(|view| {
+        let service = view.task.service.as_ref().and_then(|id| snapshot.services.get(id));
+        view.task.state == TaskState::Draining
+            || service.is_some_and(|it| is_of_swarm(it.service.spec_version))
+    });
+    let keys: Vec<Vec<u8>> =
+        ending.map(|it| RecordKey::Task(it.task.id.clone()).encode()).collect();
+    let have_ended = |view: &View| {
+        let own = view.owners.get(&view.me);
+        own.is_none_or(|own| keys.iter().all(|key| !own.records.contains_key(key.as_slice())))
+    };
+    tracing::info!(tasks = keys.len(), "the node's tasks end with this agent; waiting for them");
+    let mut views = shared.gossip.view();
+    tokio::select! {
+        _ = views.wait_for(|view| have_ended(view)) => {}
+        () = engine_answers(shared), if !is_drained(&snapshot) => {}
+        () = sleep(TASKS_END) => tracing::info!("some tasks have not ended in time"),
+    }
+}
