@@ -67,6 +67,18 @@ const SETTING_UP: Duration = Duration::from_secs(10);
 /// taken down, its agent may have ended already.
 const TAKING_DOWN: Duration = Duration::from_secs(2);
 
+/// The option in which a Swarm stores the VNI that the agent has chosen for a network.
+const VNI_OPTION: &str = "portolan.vni";
+
+/// Returns the answer to a call that allocates a network which has a VNI already.
+///
+/// A new leader allocates all networks again, perhaps before an agent runs. After an error it would forget their addresses.
+pub(crate) fn allocated_before(name: &str, body: &[u8]) -> Option<Value> {
+    let call: Value = serde_json::from_slice(body).ok().filter(|_| name == "AllocateNetwork")?;
+    let vni: u32 = call.get("Options")?.get(VNI_OPTION)?.as_str()?.parse().ok()?;
+    (1..1 << 24).contains(&vni).then(|| json!({ "Options": { VNI_OPTION: vni.to_string() } }))
+}
+
 impl Call {
     /// Determines the call by the request's path and its `Accept` header.
     pub fn of(path: &str, accepts: Option<&str>, scope: Scope) -> Self {

@@ -1,6 +1,6 @@
 //! The server for Docker's calls.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -15,7 +15,10 @@ use hyper_util::rt::TokioIo;
 use serde_json::json;
 use tokio::{net::UnixListener, task::JoinSet};
 
-use crate::{Agent, Call, Scope, call::MEDIA_TYPE};
+use crate::{
+    Agent, Call, Scope,
+    call::{MEDIA_TYPE, allocated_before},
+};
 
 /// The longest call, in bytes.
 const MAX_CALL: usize = 1 << 20;
@@ -61,12 +64,7 @@ impl Plugin {
             Call::Answer(answer) => (StatusCode::OK, answer.to_string().into()),
             Call::Agent { name, patience } => {
                 match Limited::new(request.into_body(), MAX_CALL).collect().await {
-                    Ok(body) => match self.agent.ask(name, body.to_bytes(), patience).await {
-                        Ok(answer) => (StatusCode::OK, answer),
-                        Err(error) => {
-                            failure(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
-                        }
-                    },
+                    Ok(body) => self.pass_on(name, body.to_bytes(), patience).await,
                     Err(error) => failure(StatusCode::BAD_REQUEST, &error.to_string()),
                 }
             }
@@ -84,6 +82,16 @@ impl Plugin {
         let kind = hyper::header::HeaderValue::from_static(MEDIA_TYPE);
         response.headers_mut().insert(CONTENT_TYPE, kind);
         Ok(response)
+    }
+
+    async fn pass_on(&self, name: &str, body: Bytes, patience: Duration) -> (StatusCode, Bytes) {
+        if let Some(answer) = allocated_before(name, &body) {
+            return (StatusCode::OK, answer.to_string().into());
+        }
+        match self.agent.ask(name, body, patience).await {
+            Ok(answer) => (StatusCode::OK, answer),
+            Err(error) => failure(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        }
     }
 }
 

@@ -13,6 +13,7 @@ fn a_swarm() -> Result<()> {
     Shared::new(|| start("sw", Machines::Swarm, 3, Plane::Ebpf))
         .check(a_network_of_the_swarm)
         .check(a_stack_on_a_network_of_the_plugin)
+        .check(a_manager_restarts_before_its_agent)
         .end()
 }
 
@@ -182,6 +183,35 @@ fn a_network_of_the_swarm(cluster: &mut Cluster) -> Result<()> {
         Ok(Some(()))
     })?;
     nothing_left(cluster)
+}
+
+/// A new leader allocates all networks again. An agent that is a service of the Swarm starts only after that.
+fn a_manager_restarts_before_its_agent(cluster: &mut Cluster) -> Result<()> {
+    cluster.docker(0, "network create -d portolan:latest --subnet 10.10.5.0/24 again")?;
+    let create = "service create -d -q --no-resolve-image --network again --constraint node.hostname==n2 --name";
+    let runs = |cluster: &Cluster, count: usize| {
+        wait_until(DOCKER, format!("{count} tasks have addresses of their own"), || {
+            let ids = cluster.docker(1, "ps -q")?.replace('\n', " ");
+            let format = "--format {{.NetworkSettings.Networks.again.IPAddress}}";
+            let addresses = cluster.docker(1, &format!("inspect {format} {ids}"))?;
+            let states = cluster.docker(0, "node ps n2 --format {{.CurrentState}}")?;
+            ensure!(
+                addresses.lines().collect::<BTreeSet<_>>().len() == count,
+                "{addresses}\n{states}"
+            );
+            Ok(Some(()))
+        })
+    };
+    cluster.docker(0, &format!("{create} before web:blue"))?;
+    runs(cluster, 1)?;
+    cluster.kill_agent(0)?;
+    cluster.engine_mut(0)?.stop()?;
+    cluster.engine_mut(0)?.start_again()?;
+    wait_until(DOCKER, "the Swarm has a leader", || cluster.docker(0, "service ls").map(Some))?;
+    cluster.docker(0, &format!("{create} after web:blue"))?;
+    runs(cluster, 2)?;
+    start_agent(cluster, 0, Machines::Swarm)?;
+    cluster.wait_ready()
 }
 
 /// Checks that no container's link is left, and no network except the built-in one.

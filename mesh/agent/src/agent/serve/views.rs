@@ -228,6 +228,7 @@ impl Facts {
         problems.extend(self.other_ingress());
         problems
             .extend(self.snapshot.networks.values().flat_map(|view| self.network_problems(view)));
+        problems.extend(self.shared_addresses());
         problems.extend(self.encryption_problems());
         problems.extend(self.address_problems());
         problems

@@ -1,10 +1,10 @@
 //! Networks whose addresses are also in use elsewhere.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnetwork::Ipv4Network;
 use portolan_api::{Code, Problem};
-use portolan_model::{NetworkName, NetworkView, claims};
+use portolan_model::{NetworkName, NetworkView, Standing, TaskState, TaskView, claims};
 
 use super::Facts;
 
@@ -36,6 +36,35 @@ impl Facts {
         routes.into_iter().map(word).collect()
     }
 
+    /// Returns the addresses that Docker has given to tasks on two nodes. Containers of one node may share a namespace, and
+    /// Docker rightly reuses the address of a task that has ended.
+    pub(super) fn shared_addresses(&self) -> Vec<Problem> {
+        let snapshot = &self.snapshot;
+        let is_dockers = |name: &NetworkName| {
+            snapshot.networks.get(name).is_some_and(|view| view.network.own_range.is_some())
+        };
+        let living = snapshot.tasks.values().filter(|view| {
+            (view.task.state, view.standing) == (TaskState::Healthy, Standing::Normal)
+                && snapshot.nodes.contains_key(&view.node)
+        });
+        let mut first = BTreeMap::<(&NetworkName, IpAddr), &TaskView>::new();
+        let name = |it: &TaskView| {
+            format!("{} on {}", snapshot.task_name(&it.task), snapshot.node_name(&it.node))
+        };
+        let mut problems = Vec::new();
+        for view in living {
+            for end in view.task.endpoints.iter().filter(|end| is_dockers(&end.network)) {
+                let other = *first.entry((&end.network, end.ip)).or_insert(view);
+                if other.node != view.node {
+                    let subject = format!("address {} of network {}", end.ip, end.network);
+                    let observed = format!("both {} and {} have it", name(other), name(view));
+                    problems.push(Problem::new(Code::AddressShared, subject, observed));
+                }
+            }
+        }
+        problems
+    }
+
     /// Returns a problem if this node is configured with another ingress subnet than the cluster
     /// uses.
     pub(super) fn other_ingress(&self) -> Option<Problem> {
@@ -62,4 +91,48 @@ fn named(nodes: &[&str]) -> String {
         more => format!(" and {more} more"),
     };
     format!("nodes {}{more} have", shown.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use portolan_model::{Catalog, Network, NodeId, NodeState, Record};
+
+    use super::{
+        super::testing::{facts, node, task},
+        *,
+    };
+
+    #[test]
+    fn two_living_tasks_with_one_address_of_docker_are_a_problem() {
+        let network = Network {
+            name: "back".parse().unwrap(),
+            vni: 7,
+            subnet: "10.10.3.0/24".parse().unwrap(),
+            internal: false,
+            encrypted: false,
+            spec_version: 1,
+            created_ms: 1,
+            removed: false,
+            stack: None,
+            own_range: "10.209.0.0/24".parse().ok(),
+        };
+        for (second, expected) in [(TaskState::Healthy, 1), (TaskState::Draining, 0)] {
+            let mut catalog = Catalog::new(NodeId::of_name("n1"));
+            for (name, id, state) in [("n1", "t1", TaskState::Healthy), ("n2", "t2", second)] {
+                let mut task = task(id, None, 0, "10.10.3.4", state);
+                task.endpoints[0].network = network.name.clone();
+                let records = [
+                    node(name, NodeState::Up),
+                    Record::Network(network.clone()),
+                    Record::Task(task),
+                ];
+                catalog.set_owner(NodeId::of_name(name), true, records);
+            }
+            let problems =
+                Facts { snapshot: Arc::new(catalog.snapshot(true)), ..facts() }.problems();
+            assert_eq!(problems.iter().filter(|it| it.code == "address_shared").count(), expected);
+        }
+    }
 }
