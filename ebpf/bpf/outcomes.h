@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* What becomes of new flows at the client's node: the counts from which the agent learns that clients fail, and the notes of
- * how far another agent's test of a port has come. */
+/* Counts the outcomes of new flows at the client's node, from which the agent learns that clients fail. Also notes how far
+ * another agent's test of a port has come. */
 #pragma once
 #include "flow.h"
 

@@ -9,7 +9,7 @@ use super::machine::Machine;
 
 /// The file in the state directory that holds the node's identity.
 pub const IDENTITY_FILE: &str = "identity.json";
-/// Its copy, which stands in if the file is damaged.
+/// The copy of [`IDENTITY_FILE`], which stands in if that file is damaged.
 pub const IDENTITY_COPY: &str = "identity.json.copy";
 
 /// The settings that all nodes of a cluster share. They are the defaults of the keys with these names.

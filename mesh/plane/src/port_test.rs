@@ -14,11 +14,11 @@ pub const MARK: u32 = u32::from_be_bytes(*b"ptpt");
 /// The last place at which the fast path has seen a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passage {
-    /// It came by a network card, and was left to the kernel.
+    /// The test came by a network card, and the fast path left it to the kernel.
     Arrived,
-    /// It was sent to the task.
+    /// The fast path sent the test to the task.
     Forwarded,
-    /// The task's answer was sent back.
+    /// The fast path sent the task's answer back.
     Answered,
 }
 
