@@ -98,6 +98,7 @@ fn node(n: u8) -> [Record; 2] {
         peers: Vec::new(),
         max_records: None,
         capabilities: None,
+        boot: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,

@@ -12,6 +12,7 @@ pub(crate) const SERVICE: &str = "portolan_agent";
 const MARKS: [&str; 3] = ["/.dockerenv", "/etc/portolan.key", "/host/bpf"];
 
 const REJOIN: &str = "let the node leave the Swarm and join it again (docs/identity.md)";
+const REPAIR: &str = "run `portolan swarm install` on a manager";
 const RAISE: &str =
     "raise the limit with `docker service update --ulimit-add nofile=1048576 portolan_agent`";
 
@@ -39,20 +40,36 @@ const PHRASES: &[(&str, &str)] = &[
     ),
     ("; to start without state, run `portolan leave --clean`", ""),
     ("clean it with `portolan leave --clean`, or start the agent with a new --join-token", REJOIN),
-    ("start the agent with a new --join-token", REJOIN),
+    (
+        "choose a signer whose `portolan identity` is right; on each node that differs from it, start the agent with a new --join-token",
+        REPAIR,
+    ),
+    ("start the agent with a new --join-token", REPAIR),
+    ("docs/identity.md says how to replace lost signers", REPAIR),
+    ("if this machine was in another cluster, run `portolan leave --clean` here", REPAIR),
+    ("compare `portolan identity` on both nodes", REPAIR),
+    ("compare `portolan identity` and `portolan keys` with those of a member", REPAIR),
+    ("`portolan status` on that node says how it gets one", REPAIR),
+    (
+        "`portolan status` on a manager tells more",
+        "if the agents of the managers run, run `portolan swarm install` on one",
+    ),
     (
         "start the agent with that --name, or if this machine is a clone, give it a new --join-token",
         "give the machine that host name again, or if it is a clone, remove its volume portolan_state",
     ),
     (
         "start this agent with a --join-token, which `portolan join-token` prints on a signer; in a Swarm, a manager's agent admits the node",
-        "a manager's agent admits the node, and `portolan problems` on a manager tells if none can",
+        "a manager's agent admits the node; if none does, run `portolan swarm install` on a manager",
     ),
-    ("give it a --join-token", "run `portolan swarm install` on a manager"),
+    ("give it a --join-token", REPAIR),
     (", or admit it with a --join-token", ""),
     ("give it a name of its own (--name)", "give it a host name of its own"),
     ("give this node another --name", "give this machine another host name"),
-    ("choose another --name", "choose another host name"),
+    (
+        "choose another --name",
+        "choose another host name and run `portolan swarm install` on a manager",
+    ),
     ("set another one with --advertise", "join the Swarm again with another --advertise-addr"),
     (
         "and set --public-address",

@@ -5,6 +5,7 @@
 //! pages follow its snapshots. If a part ends, the agent ends and reports the reason.
 
 mod address;
+mod errands;
 mod identity;
 mod kernel;
 mod monitor;
@@ -34,7 +35,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::reload::{self, Inheritance};
+use crate::{
+    advice::Deployment,
+    reload::{self, Inheritance},
+};
+pub(crate) use errands::{ERRAND_LABEL, NODE_USR, VERSION_LABEL};
 pub(crate) use identity::has_last_signer;
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
@@ -52,7 +57,7 @@ use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, answers, http, port_test};
 use shared::Shared;
-use sources::{docker, gossip::GossipThread, join, machine, used_ranges};
+use sources::{docker, gossip::GossipThread, join, machine, task_ends, used_ranges};
 pub(crate) use start::check_start;
 use start::{dns_config, overlay_config};
 use supervise::{Ending, Parts};
@@ -98,6 +103,17 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let port_limit = PortLimit { ports: relay_config.ports, open_files };
     let relay = Relay::resume(relay_config, tokio::runtime::Handle::current(), inheritance.relay);
     address::appears(config.advertise).await;
+    if start::is_of_earlier_swarm(&config).await {
+        tracing::info!(
+            "this node has left its Swarm since its last agent; starting without that agent's state"
+        );
+        let config = Arc::clone(&config);
+        for error in
+            tokio::task::spawn_blocking(move || clean(&config)).await?.err().unwrap_or_default()
+        {
+            tracing::warn!(error, "cannot remove everything");
+        }
+    }
     let state_dir = StateDir::new(&config.state_dir);
     let _exclusive = state_dir.lock()?;
     let (identities, calls) = identity::start(Arc::clone(&config), report_waiting).await?;
@@ -151,6 +167,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let (keeper, floating) = floating::Keeper::new(Arc::clone(&config), &state.address_parts)?;
     let mut node = Node::new(identity, state)
         .with_zone(config.zone.clone())
+        .with_boot(machine::boot())
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())
         .with_used_ranges(used_ranges::read())
@@ -177,12 +194,14 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let (silence_sender, silence) = watch::channel(Silence::default());
     let (closed_sender, closed) = watch::channel(listening::Closed::new());
     let (clients_sender, clients) = watch::channel(Clients::default());
+    let (ended_sender, ended) = watch::channel(Vec::new());
     let wires = Wires {
         commands: command_inbox,
         snapshots: snapshot_sender,
         docker: docker.clone(),
         silence: silence.clone(),
         closed,
+        ended,
         address_parts: floating.parts.clone(),
         reasons: reason_sender,
         beat: beat_sender,
@@ -252,7 +271,13 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         "Docker",
         docker::follow(docker_watcher, docker, gossip.clone(), config.gossip_port, ends.clone()),
     );
-    if config.docker.socket().is_some() {
+    if let Some((socket, docker)) = config.docker.socket().zip(shared.docker.clone()) {
+        let (socket, members, watched) = (socket.to_owned(), gossip.view(), snapshots.clone());
+        if Deployment::here() == Deployment::Service {
+            parts.add_endless("the errands", errands::run(socket.clone(), docker.clone()));
+        }
+        let sources = task_ends::Sources { socket, docker, members, snapshots: watched };
+        parts.add_endless("the ends of tasks", task_ends::follow(sources, ended_sender));
         parts.add(
             docker_vips::PART,
             docker_vips::follow(

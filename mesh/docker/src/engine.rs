@@ -5,21 +5,22 @@ mod control;
 mod event;
 mod http;
 mod nodes;
+mod task_ends;
 mod task_errors;
 
 use std::{
     io,
-    net::IpAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use serde_json::Value;
 
-use crate::observed::{Engine, read};
+use crate::observed::{Engine, Swarm, read};
 pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
+pub use task_ends::ended_tasks;
 pub use task_errors::task_errors;
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.
@@ -105,15 +106,14 @@ impl EngineError {
     }
 }
 
-/// Returns the address of an engine in its Swarm. Returns `None` if the engine is in no Swarm or
-/// does not report an address.
+/// Returns the role of an engine in its Swarm, or `None` if it is in none.
 ///
 /// # Errors
 /// The engine cannot be asked, or does not answer.
-pub async fn swarm_address(socket: &Path) -> Result<Option<IpAddr>, EngineError> {
+pub async fn own_swarm(socket: &Path) -> Result<Option<Swarm>, EngineError> {
     let info = Client::connect(socket).await?.get("/info").await?;
     let engine = read::<Engine>(info).ok();
-    Ok(engine.and_then(|engine| engine.swarm?.address))
+    Ok(engine.and_then(|engine| engine.swarm))
 }
 
 /// Returns true if an answer to `/version` comes from Podman.

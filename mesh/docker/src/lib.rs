@@ -19,7 +19,9 @@ pub mod observed;
 mod translate;
 mod watch;
 
-pub use engine::{Control, EngineError, ListedNode, NodeLookup, swarm_address, task_errors};
+pub use engine::{
+    Control, EngineError, ListedNode, NodeLookup, ended_tasks, own_swarm, task_errors,
+};
 pub use images::KnownImages;
 pub use observed::Observed;
 pub use translate::{

@@ -89,6 +89,8 @@ pub enum Request {
         /// Docker's id of the sender.
         node: String,
     },
+    /// Asks for the whole log, which only a key whose root the receiver awaits gets.
+    Log,
 }
 
 /// One side's part of an exchange of statements.
@@ -106,7 +108,7 @@ pub struct Exchange {
 pub enum Reply {
     /// The other side's part of an exchange.
     Exchange(Exchange),
-    /// The sender is a member. Contains the signer's whole log.
+    /// The sender is a member, or is about to become a signer. Contains the whole log.
     Admitted(Vec<Statement>),
     /// The sender's key was removed. Another key may be admitted.
     Removed,

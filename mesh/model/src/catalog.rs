@@ -53,7 +53,8 @@ enum Held {
     Task(Arc<Task>),
     Floating(Box<Floating>),
     Placement(Arc<Placement>),
-    Repeat,
+    /// A record whose key says everything.
+    Key,
 }
 
 impl From<Record> for Held {
@@ -66,7 +67,7 @@ impl From<Record> for Held {
             Record::Task(task) => Self::Task(Arc::new(task)),
             Record::Floating(floating) => Self::Floating(Box::new(floating)),
             Record::Placement(placement) => Self::Placement(Arc::new(placement)),
-            Record::Repeat(_) => Self::Repeat,
+            Record::Ended(_) | Record::Repeat(_) => Self::Key,
         }
     }
 }
@@ -186,6 +187,12 @@ impl Catalog {
         self.owners.keys()
     }
 
+    /// Returns true if a node publishes a task, even if the task is known to have ended.
+    pub fn has_task(&self, id: &TaskId) -> bool {
+        let key = RecordKey::Task(id.clone());
+        self.owners.values().any(|owner| owner.records.contains_key(&key))
+    }
+
     /// Returns true if a node other than `except` still publishes an older declaration of the
     /// service.
     pub fn repeats_older_service(&self, except: NodeId, service: &Service) -> bool {
@@ -219,9 +226,13 @@ impl Catalog {
     fn follow_task(&mut self, id: &TaskId) {
         let key = RecordKey::Task(id.clone());
         let present = self.owners.iter().filter(|(_, owner)| !owner.has_left());
-        let found = present.filter_map(|(node, owner)| match owner.records.get(&key) {
-            Some(Held::Task(task)) => Some((*node, owner, task)),
-            _ => None,
+        let ended = RecordKey::Ended(id.clone());
+        let has_ended = self.owners.values().any(|owner| owner.records.contains_key(&ended));
+        let found = present.filter(|_| !has_ended).filter_map(|(node, owner)| {
+            match owner.records.get(&key) {
+                Some(Held::Task(task)) => Some((*node, owner, task)),
+                _ => None,
+            }
         });
         let new = found.min_by_key(|(_, owner, _)| !owner.visible);
         let new =

@@ -153,6 +153,10 @@ pub struct Node {
     #[n(13)]
     #[serde(default)]
     pub capabilities: Option<Vec<u32>>,
+    /// A random number that changes when the machine boots. 0.2 publishes none.
+    #[n(14)]
+    #[serde(default)]
+    pub boot: Option<u32>,
 }
 
 impl Node {
@@ -370,6 +374,8 @@ pub enum RecordKey {
     Floating(IpAddr),
     /// The settings of the Swarm's node with this name.
     Placement(String),
+    /// A statement that another node's task has ended.
+    Ended(TaskId),
     /// A note that the owner only repeats another node's declaration, which has this key.
     Repeat(Box<Self>),
 }
@@ -390,6 +396,7 @@ impl RecordKey {
             Self::NodeSlices(name) => (b'a', name.as_str()),
             Self::Service(id) => (b's', id.as_str()),
             Self::Task(id) => (b't', id.as_str()),
+            Self::Ended(id) => (b'e', id.as_str()),
         };
         let mut key = Vec::with_capacity(1 + name.len());
         key.push(kind);
@@ -412,6 +419,7 @@ impl RecordKey {
             b'a' => Self::NodeSlices(parse(name)?),
             b's' => Self::Service(parse(name)?),
             b't' => Self::Task(parse(name)?),
+            b'e' => Self::Ended(parse(name)?),
             b'f' => Self::Floating(parse(name)?),
             b'p' => Self::Placement(name.to_owned()),
             // Reject a repeat of a repeat, so that the nesting of keys has a limit.
@@ -445,6 +453,8 @@ pub enum Record {
     Floating(Floating),
     /// The settings of a node in its Swarm.
     Placement(Placement),
+    /// A manager's statement that its Swarm has seen another node's task end. Agents of 0.2 ignore it.
+    Ended(TaskId),
     /// A note that the owner only repeats the declaration with this key, which other nodes have
     /// made.
     ///
@@ -464,6 +474,7 @@ impl Record {
             Self::Task(task) => RecordKey::Task(task.id.clone()),
             Self::Floating(floating) => RecordKey::Floating(floating.ip),
             Self::Placement(placement) => RecordKey::Placement(placement.node.clone()),
+            Self::Ended(id) => RecordKey::Ended(id.clone()),
             Self::Repeat(key) => RecordKey::Repeat(Box::new(key.clone())),
         }
     }
@@ -485,7 +496,7 @@ impl Record {
             Self::Task(task) => minicbor::to_vec(task),
             Self::Floating(floating) => minicbor::to_vec(floating),
             Self::Placement(placement) => minicbor::to_vec(placement),
-            Self::Repeat(_) => minicbor::to_vec(()),
+            Self::Ended(_) | Self::Repeat(_) => minicbor::to_vec(()),
         }
         .expect("encoding to memory");
         if bytes.len() > MAX_RECORD_BYTES {
@@ -507,6 +518,7 @@ impl Record {
             RecordKey::Task(_) => Self::Task(minicbor::decode(value)?),
             RecordKey::Floating(_) => Self::Floating(minicbor::decode(value)?),
             RecordKey::Placement(_) => Self::Placement(minicbor::decode(value)?),
+            RecordKey::Ended(id) => Self::Ended(id.clone()),
             RecordKey::Repeat(key) => Self::Repeat((**key).clone()),
         };
         if record.key() == *key {

@@ -1,7 +1,7 @@
 //! The effect of a node's silence on its tasks. Silence is not removal: the records of a silent node stay, and only the
 //! choice of backends changes.
 
-use crate::{TaskState, TaskView};
+use crate::{NodeId, Snapshot, TaskState, TaskView};
 
 /// The reach of another node's kernel through the overlay, as this node sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -59,5 +59,22 @@ impl TaskView {
     pub fn is_last_resort(&self) -> bool {
         self.task.state == TaskState::Healthy
             && !matches!(self.standing, Standing::Normal | Standing::Lost)
+    }
+}
+
+impl Snapshot {
+    /// Returns an earlier snapshot in which the tasks of the machines that have booted since are lost, or `None` if no
+    /// machine has. Their connections have ended without a word, even if the same tasks are back.
+    pub fn losses_by_reboot(&self, before: &Self) -> Option<Self> {
+        let has_booted = |node: &NodeId| {
+            let boots = [self, before].map(|snapshot| snapshot.node(node)?.boot);
+            matches!(boots, [Some(now), Some(then)] if now != then)
+        };
+        self.nodes.keys().find(|node| has_booted(node))?;
+        let mut losses = before.clone();
+        for (id, view) in before.tasks.iter().filter(|(_, view)| has_booted(&view.node)) {
+            losses.tasks.insert(id.clone(), TaskView { standing: Standing::Lost, ..view.clone() });
+        }
+        Some(losses)
     }
 }

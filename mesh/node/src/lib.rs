@@ -11,6 +11,7 @@ mod containers;
 mod declare;
 mod docker;
 mod encryption;
+mod ends;
 mod floating;
 mod follow;
 pub mod origin;
@@ -89,6 +90,9 @@ pub struct Node {
     closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     own_end: encryption::OwnEnd,
     zone: Option<String>,
+    boot: Option<u32>,
+    /// The tasks of other nodes that this node's Swarm reports as ended.
+    ended: BTreeSet<TaskId>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// True once the catalog is complete, so that a missing record means a removed one.
@@ -133,6 +137,8 @@ impl Node {
             closed: BTreeMap::new(),
             own_end: encryption::OwnEnd::default(),
             zone: None,
+            boot: None,
+            ended: BTreeSet::new(),
             synced_ms: None,
             settled: false,
             attach,
@@ -249,6 +255,7 @@ impl Node {
             self.follow_encryption(now_ms);
             self.follow_addresses(now_ms);
             self.follow_placements();
+            self.forget_ended();
             self.follow_docker(now_ms);
             self.follow_declarations(now_ms);
             self.trust_unchecked();
@@ -295,6 +302,7 @@ impl Node {
             encryption: Some(self.encryption_record()),
             zone: self.zone.clone(),
             capabilities: Some(Capability::own()),
+            boot: self.boot,
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })
@@ -313,6 +321,7 @@ impl Node {
             .chain(self.repeats())
             .chain(self.address_records())
             .chain(self.state.placements.iter().cloned().map(Record::Placement))
+            .chain(self.ended.iter().cloned().map(Record::Ended))
             .chain(tasks)
             .collect()
     }

@@ -41,7 +41,7 @@ pub use crate::{
     floating::{Leases, Misfit, Neighbours, Place},
     host::{
         changes::{Changes, Looks},
-        docker_sandboxes::{DOCKER_SANDBOXES, on_docker_overlays},
+        docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
         node_address::outside_addresses,
         node_network::NodeNetwork,
     },

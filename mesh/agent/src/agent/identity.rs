@@ -6,11 +6,13 @@
 mod admit;
 mod commands;
 mod error;
+mod repair;
 mod report;
 mod spread;
 mod start;
 mod store;
 mod swarm;
+mod swarm_admit;
 mod switch;
 
 use std::{
@@ -36,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use error::IdentityError;
 pub(crate) use report::Summary;
-pub(crate) use start::{check, has_last_signer, start};
+pub(crate) use start::{check, has_last_signer, start, stored_swarm_node};
 use store::{Membership, NextKey, Stored};
 
 /// The wait before another attempt to write to a disk that has refused.
@@ -46,6 +48,8 @@ const SAVE_RETRY: Duration = Duration::from_secs(5);
 pub(crate) struct Identities {
     config: Arc<Config>,
     trust: Trust,
+    /// The credentials that the machine had under its earlier name.
+    former: Option<Credentials>,
     /// The content of the file. The lock lets one change happen at a time.
     stored: Mutex<Stored>,
     /// The digest of the roster on the disk, and the stage there.
@@ -66,7 +70,7 @@ pub(crate) struct Identities {
 /// The one on whose word this node trusts the signer that admits it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Voucher {
-    /// A token names the signer's key.
+    /// A token or a repair names the signer's key.
     Operator,
     /// The Swarm lists the signer's address as that of a manager.
     Swarm,
@@ -160,6 +164,17 @@ impl Identities {
         let next = Stored { next_key, ..stored.clone() };
         self.save(&mut stored, next).await?;
         Ok(NodeKey::new(seed))
+    }
+
+    /// Returns the node's key, or the next one if it has none or that was removed.
+    async fn usable_key(&self) -> Result<NodeKey, IdentityError> {
+        let present = |own: &Credentials| {
+            (!own.roster.is_removed(&own.key.public())).then(|| own.key.clone())
+        };
+        match self.trust.read(present).flatten() {
+            Some(key) => Ok(key),
+            None => self.next_key().await,
+        }
     }
 
     /// Makes this node a member with a roster that admits `key`. Nothing changes if the disk refuses.

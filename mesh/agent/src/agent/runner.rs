@@ -61,6 +61,8 @@ pub(super) struct Wires {
     pub docker: Option<watch::Receiver<EngineView>>,
     pub silence: watch::Receiver<Silence>,
     pub closed: watch::Receiver<Closed>,
+    /// The tasks of other nodes that the Swarm has seen end.
+    pub ended: watch::Receiver<Vec<TaskId>>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
@@ -178,6 +180,9 @@ impl Runner {
                 }
                 Ok(()) = self.wires.closed.changed() => {
                     self.node.set_closed(self.wires.closed.borrow_and_update().clone());
+                }
+                Ok(()) = self.wires.ended.changed() => {
+                    self.node.set_ended(self.wires.ended.borrow_and_update().clone());
                 }
                 Ok(()) = self.wires.address_parts.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {

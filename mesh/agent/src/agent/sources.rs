@@ -4,4 +4,5 @@ pub(super) mod docker;
 pub(super) mod gossip;
 pub(super) mod join;
 pub(super) mod machine;
+pub(super) mod task_ends;
 pub(super) mod used_ranges;

@@ -17,6 +17,7 @@ use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
 use super::{identity, runner::state_dir::StateDir, serve::admin};
+use crate::advice::Deployment;
 
 /// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
 /// Call this in the context of a runtime.
@@ -45,6 +46,18 @@ pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
         admin::remove(&config.socket)?;
     }
     Ok(())
+}
+
+/// Returns true if the agent is a service, and its volume is from a time when the node had another id in a Swarm.
+pub(super) async fn is_of_earlier_swarm(config: &Config) -> bool {
+    let socket = config.docker.socket().filter(|_| Deployment::here() == Deployment::Service);
+    let Some((socket, stored)) =
+        socket.and_then(|it| Some((it, identity::stored_swarm_node(config)?)))
+    else {
+        return false;
+    };
+    let swarm = portolan_docker::own_swarm(socket).await.ok().flatten();
+    swarm.is_some_and(|swarm| !swarm.node_id.is_empty() && swarm.node_id != stored)
 }
 
 /// Returns the listener of the admin API. It is the inherited one if that has the right path.

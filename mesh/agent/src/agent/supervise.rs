@@ -71,6 +71,20 @@ impl Parts {
         self.names.insert(handle.id(), (name, handle));
     }
 
+    /// Starts a part that needs no notice of the agent's end, and whose own end is harmless.
+    pub(super) fn add_endless(
+        &mut self,
+        name: &'static str,
+        part: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let ends = self.ends.clone();
+        self.add(name, async move {
+            ends.run_until_cancelled(part).await;
+            ends.cancelled().await;
+            Ok(())
+        });
+    }
+
     /// Runs until a signal, a request to leave, or the end of a part. Then leaves the cluster if it
     /// was told to, and ends the other parts.
     pub(super) async fn run_until_stopped(

@@ -34,8 +34,8 @@ impl Machine for ThisMachine {
         // The configuration is needed before the agent's runtime exists, so this call has its own.
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().ok()?;
-        let asked = portolan_docker::swarm_address(engine);
-        runtime.block_on(asked).ok().flatten()
+        let asked = portolan_docker::own_swarm(engine);
+        runtime.block_on(asked).ok()??.address
     }
 
     fn exists(&self, path: &Path) -> bool {

@@ -5,6 +5,7 @@
 
 mod args;
 mod choice;
+mod clean;
 mod credentials;
 mod encryption;
 mod identities;
@@ -18,6 +19,7 @@ mod port_test;
 mod ports;
 mod preflight;
 mod program;
+mod repair;
 mod rollout;
 mod spec;
 mod ssh;

@@ -86,6 +86,21 @@ impl Control {
         parse(path, &self.request(Method::POST, path, object.to_string().into(), TIMEOUT).await?)
     }
 
+    /// Waits until a container has ended.
+    pub async fn wait(&self, id: &str) -> Result<(), EngineError> {
+        let path = format!("/containers/{id}/wait");
+        self.request(Method::POST, &path, Bytes::new(), Duration::MAX).await.map(drop)
+    }
+
+    /// Starts a container, and creates it unless one has this name.
+    pub async fn run(&self, name: &str, container: &Value) -> Result<(), EngineError> {
+        if self.find::<Value>(&format!("/containers/{name}/json")).await?.is_none() {
+            self.post::<Value>(&format!("/containers/create?name={name}"), container).await?;
+        }
+        let start = format!("/containers/{name}/start");
+        self.request(Method::POST, &start, Bytes::new(), TIMEOUT).await.map(drop)
+    }
+
     /// Removes an object. Accepts that it does not exist.
     pub async fn remove(&self, path: &str) -> Result<(), EngineError> {
         match self.request(Method::DELETE, path, Bytes::new(), TIMEOUT).await {

@@ -22,6 +22,8 @@ pub struct NodeLookup {
 /// A node that the Swarm lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedNode {
+    /// The host name.
+    pub name: String,
     /// True if the node is a manager, or is about to become one.
     pub is_manager: bool,
     /// True if the node's engine is connected to the Swarm.
@@ -84,6 +86,7 @@ fn interpret(
     let of_manager = text(&node, "/ManagerStatus/Addr").parse().map(|at: SocketAddr| at.ip());
     let addresses = of_manager.into_iter().chain(text(&node, "/Status/Addr").parse());
     Ok(Some(ListedNode {
+        name: text(&node, "/Description/Hostname").to_owned(),
         is_manager,
         is_ready: text(&node, "/Status/State") == "ready",
         addresses: addresses.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).collect(),
@@ -119,7 +122,8 @@ mod tests {
         let node = json!({"ID": "abc", "Spec": {"Role": "manager"},
             "Status": {"State": "ready", "Addr": "0.0.0.0"}, "ManagerStatus": {"Addr": "10.0.0.1:2377"}});
         let addresses = vec![IpAddr::from([10, 0, 0, 1])];
-        let expected = ListedNode { is_manager: true, is_ready: true, addresses };
+        let expected =
+            ListedNode { name: String::new(), is_manager: true, is_ready: true, addresses };
         assert_eq!(interpret("abc", "", Ok(node.clone())).unwrap(), Some(expected));
         assert_eq!(interpret("ab", "", Ok(node)).unwrap(), None);
     }

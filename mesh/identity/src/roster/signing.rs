@@ -72,6 +72,30 @@ impl Roster {
         self.add(root)
     }
 
+    /// Does the same for a key that need not be a member, and removes the other keys with its name.
+    pub fn take_over(&mut self, key: &NodeKey, name: &str, now_ms: u64) -> Result<(), RosterError> {
+        if self.member(name).is_some_and(|member| member.key == key.public()) {
+            return self.add_root(key, now_ms);
+        }
+        if self.is_removed(&key.public()) {
+            return Err(RosterError::Removed);
+        }
+        let root = root(key, name, now_ms)?;
+        let grant = root.id();
+        self.await_root(Some(key.public()));
+        self.add(root)?;
+        let rivals = self.admissions().filter(|it| it.name == name && it.key != key.public());
+        let rivals = rivals.map(|it| it.key).filter(|rival| !self.is_removed(rival)).collect();
+        self.remove_keys((key, grant), rivals, true, |_| true)
+    }
+
+    /// Removes one key whose node may come back with another. All that the key has signed stays valid.
+    pub fn retire(&mut self, signer: &NodeKey, key: PublicKey) -> Result<(), RosterError> {
+        let grant = self.grant_of(&signer.public())?;
+        let keys = (!self.is_removed(&key)).then_some(key).into_iter().collect();
+        self.remove_keys((signer, grant), keys, true, |_| true)
+    }
+
     /// Fails unless the key may sign.
     pub fn check_signer(&self, signer: &PublicKey) -> Result<(), RosterError> {
         self.grant_of(signer).map(drop)
@@ -143,6 +167,16 @@ impl Roster {
                 keys.remove(key);
             }
         }
+        self.remove_keys((signer, grant), keys, may_return, keeps)
+    }
+
+    fn remove_keys(
+        &mut self,
+        (signer, grant): (&NodeKey, Digest),
+        keys: BTreeSet<PublicKey>,
+        may_return: bool,
+        keeps: impl Fn(&str) -> bool,
+    ) -> Result<(), RosterError> {
         let needed: BTreeSet<Digest> =
             self.with_grants(self.by_id.get(&grant)).iter().map(Statement::id).collect();
         for key in keys {

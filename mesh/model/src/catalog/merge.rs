@@ -10,7 +10,8 @@ use imbl::OrdMap;
 use super::{Held, Owner, floating};
 use crate::{
     Capability, Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach,
-    Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
+    RecordKey, Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState,
+    TaskView, claims,
 };
 
 /// A task with its node.
@@ -22,7 +23,7 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
     let mut tasks: Vec<Owned<'_>> = Vec::new();
-    let (mut addresses, mut placements) = (Vec::new(), Vec::new());
+    let (mut addresses, mut placements, mut ended) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (&node, owner) in owners {
         let has_left = owner.has_left();
         if !has_left && matches!(owner.reach, Reach::Silent { .. }) {
@@ -35,6 +36,11 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     .entry(attach.network.clone())
                     .or_default()
                     .extend(attach.slices.iter().map(|slice| (node, *slice))),
+                Held::Key => {
+                    if let RecordKey::Ended(task) = key {
+                        ended.insert(task);
+                    }
+                }
                 _ if has_left => {}
                 Held::Node(record) => {
                     let nodes =
@@ -52,10 +58,10 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                 Held::Task(task) => tasks.push((node, owner, task)),
                 Held::Floating(record) => addresses.push((node, &**record)),
                 Held::Placement(placement) => placements.push((owner.visible, placement)),
-                Held::Repeat => {}
             }
         }
     }
+    tasks.retain(|(.., task)| !ended.contains(&task.id));
     // If two nodes have a task with the same id, that of a node which is not away counts, then that
     // of the smaller node id.
     tasks.sort_by_key(|(_, owner, task)| (&task.id, !owner.visible));

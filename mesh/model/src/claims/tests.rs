@@ -191,6 +191,7 @@ fn used(ranges: &[&str]) -> Snapshot {
             peers: Vec::new(),
             max_records: None,
             capabilities: None,
+            boot: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -13,6 +13,7 @@ fn node(name: &str) -> Record {
         peers: Vec::new(),
         max_records: None,
         capabilities: None,
+        boot: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,

@@ -72,6 +72,7 @@ fn node() -> impl Strategy<Value = Record> {
             peers: Vec::new(),
             max_records: None,
             capabilities: None,
+            boot: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -30,6 +30,7 @@ fn node(name: &str, state: NodeState) -> Record {
         peers: Vec::new(),
         max_records: None,
         capabilities: None,
+        boot: None,
         unserved: Vec::new(),
         local: None,
         encryption: None,

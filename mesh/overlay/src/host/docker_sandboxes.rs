@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, ErrorKind},
+    net::IpAddr,
     os::fd::AsFd,
     path::{Path, PathBuf},
 };
@@ -29,14 +30,10 @@ pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<S
     let (mut overlays, mut containers) = (Vec::new(), Vec::new());
     for entry in entries {
         let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        match name.split_once('-') {
-            // A network's file name is a number and the start of the network's id: `1-n7q7irht4z`.
-            Some((number, id)) if number.parse::<u32>().is_ok() => {
-                overlays.push((id.to_owned(), path));
-            }
+        match network_of(&path) {
+            Some(id) => overlays.push((id, path)),
             // A file that is not a namespace belongs to a container that is starting or has ended.
-            _ => containers.extend(File::open(&path).map(|file| (path, file))),
+            None => containers.extend(File::open(&path).map(|file| (path, file))),
         }
     }
     let mut found = BTreeMap::<PathBuf, BTreeSet<String>>::new();
@@ -47,6 +44,24 @@ pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<S
         }
     }
     Ok(found)
+}
+
+/// Returns the addresses on other nodes to which Docker has a way, by the first ten characters of each network's id. Docker
+/// learns them by its own gossip, which can take a minute after a restart. Leaves out the networks that cannot be read.
+pub fn docker_peers(dir: &Path) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let networks = paths.filter_map(|path| {
+        let id = network_of(&path)?;
+        let peers = Netns::open(&NetnsRef::Path(path)).ok()?.netlink().ok()?.neighbours().ok()?;
+        Some((id, peers.into_iter().map(|peer| peer.ip).collect()))
+    });
+    networks.collect()
+}
+
+/// Returns the start of the id in the file name of a network's namespace, such as `1-n7q7irht4z`.
+fn network_of(path: &Path) -> Option<String> {
+    let (number, id) = path.file_name()?.to_str()?.split_once('-')?;
+    number.parse::<u32>().is_ok().then(|| id.to_owned())
 }
 
 /// Returns the containers to which links from a network's namespace lead.

@@ -146,6 +146,7 @@ impl Cluster {
                     peers: Vec::new(),
                     max_records: None,
                     capabilities: None,
+                    boot: None,
                     unserved: Vec::new(),
                     local: None,
                     encryption: None,

@@ -40,6 +40,7 @@ impl World {
             peers: Vec::new(),
             max_records: None,
             capabilities: None,
+            boot: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -63,6 +63,11 @@ impl Identities {
             (Request::JoinSwarm { name, node }, Caller::KeyHolder(key) | Caller::Member(key)) => {
                 self.admit_by_swarm(docker, (name, key), &node, addr.ip()).await
             }
+            (Request::Log, Caller::Guest(key)) => {
+                let is_awaited = self.trust.read(|own| own.roster.awaited_root() == Some(key))?;
+                let reason = || IdentityError::Later("it has no orders to repair yet".to_owned());
+                is_awaited.then_some(()).ok_or_else(reason)
+            }
             _ => return None,
         };
         Some(match admitted {

@@ -93,6 +93,12 @@ impl Identities {
         self.trust.read(exclusion).flatten()
     }
 
+    /// Returns the problem of a node without an identity, if the Swarm's managers have not given it one in time.
+    pub(crate) fn missing_admission(&self) -> Option<Problem> {
+        let text = self.troubles.borrow().get(&Code::SwarmAdmissionFailed).cloned();
+        Some(Problem::of_node(Code::SwarmAdmissionFailed, text.filter(|_| !self.has_identity())?))
+    }
+
     /// Returns a problem if the node is alone in the cluster that it has founded, and another cluster takes it for a member.
     pub(crate) fn second_cluster(&self) -> Option<Problem> {
         let (ip, _) = self.trust.stranger().filter(|(_, at)| at.elapsed() < STRANGER)?;

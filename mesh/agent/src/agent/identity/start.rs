@@ -31,6 +31,13 @@ pub(crate) fn check(config: &Config) -> Result<(), IdentityError> {
     load(config).map(drop)
 }
 
+/// Returns the id under which a Swarm's node has got the identity on the disk.
+pub(crate) fn stored_swarm_node(config: &Config) -> Option<String> {
+    let own = Stored::load(&config.state_dir, false).ok()?.credentials?;
+    let admissions = own.roster.admissions().filter(|it| it.key == own.key.public());
+    Some(admissions.filter_map(|it| it.swarm.as_ref()).last()?.node.clone())
+}
+
 /// Returns true if the disk has the key of the only signer, and the cluster has other members.
 pub(crate) fn has_last_signer(config: &Config) -> bool {
     let own = Stored::load(&config.state_dir, false).ok().and_then(|loaded| loaded.credentials);
@@ -50,7 +57,7 @@ pub(crate) async fn start(
     config: Arc<Config>,
     waiting: fn(&str),
 ) -> anyhow::Result<(Arc<Identities>, mpsc::Receiver<Call>)> {
-    let Loaded { stored, credentials, notice } = load(&config)?;
+    let (Loaded { stored, credentials, notice }, former) = load(&config)?;
     let token = new_token(&config, &stored).cloned();
     let is_member = credentials.as_ref().is_some_and(Credentials::is_member);
     let founds = config.new_cluster && stored.membership.is_none();
@@ -58,6 +65,7 @@ pub(crate) async fn start(
     let identities = Identities {
         config: Arc::clone(&config),
         trust,
+        former,
         started: Instant::now(),
         is_newcomer: stored.membership.is_none(),
         old_tokens: watch::Sender::new(stored.invitations.clone()),
@@ -94,14 +102,14 @@ pub(crate) async fn start(
     Ok((Arc::new(identities), calls))
 }
 
-/// Returns the content of the file, and the credentials in it if they are this node's.
-fn load(config: &Config) -> Result<Loaded, IdentityError> {
+/// Returns the content of the file, and the credentials in it if they are this node's. Returns those of another name apart.
+fn load(config: &Config) -> Result<(Loaded, Option<Credentials>), IdentityError> {
     let Loaded { mut stored, credentials, notice } =
         Stored::load(&config.state_dir, config.new_cluster)?;
     // A clone must not ask for the same key as its original.
     stored.next_key.take_if(|next| next.name != config.name);
     let Some(mut own) = credentials else {
-        return Ok(Loaded { stored, credentials: None, notice });
+        return Ok((Loaded { stored, credentials: None, notice }, None));
     };
     if config.key_file.is_none() {
         // Without a shared key, the earlier stages would accept anybody.
@@ -113,12 +121,12 @@ fn load(config: &Config) -> Result<Loaded, IdentityError> {
     }
     let admissions = || own.roster.admissions().filter(|it| it.key == own.key.public());
     let Some(other) = admissions().find(|it| it.name != config.name) else {
-        return Ok(Loaded { stored, credentials: Some(own), notice });
+        return Ok((Loaded { stored, credentials: Some(own), notice }, None));
     };
     // The machine is a clone, or has a new name. It needs a key of its own, which a token or the Swarm gets admitted.
     let is_of_swarm = config.key_file.is_some() && admissions().any(|it| it.swarm.is_some());
     if token.is_some() || is_of_swarm {
-        return Ok(Loaded { stored, credentials: None, notice });
+        return Ok((Loaded { stored, credentials: None, notice }, Some(own)));
     }
     Err(IdentityError::OtherName(other.name.clone()))
 }
@@ -203,6 +211,9 @@ pub(super) fn no_answer(at: SocketAddr, error: &StreamError) -> String {
         StreamError::Stalled | StreamError::Busy => "check the load of that machine".to_owned(),
         StreamError::Decrypt | StreamError::OurKey(_) => {
             "give both nodes the same --cluster, and on a Swarm the same key".to_owned()
+        }
+        StreamError::Refused => {
+            "if this machine was in another cluster, run `portolan leave --clean` here".to_owned()
         }
         _ => "`portolan identity` shows there whether it is a signer".to_owned(),
     };

@@ -3,22 +3,24 @@
 //! The watcher's list of nodes only tells a manager what to ask. It signs nothing without the engine's answer about that
 //! one node, which comes from the Swarm's leader.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, time::Duration};
 
 use portolan_api::Code;
-use portolan_docker::{EngineState, EngineView, NodeLookup, observed::Swarm};
+use portolan_docker::{EngineState, EngineView, observed::Swarm};
 use portolan_gossip::{Credentials, Gossip};
 use portolan_identity::{
-    Admission, PublicKey, Role, SwarmNode,
+    Admission, Role, SwarmNode,
     message::{Request, Stage},
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{Identities, IdentityError, Voucher, commands::set_role, encode, start::no_answer};
+use super::{
+    Identities, IdentityError, Voucher,
+    commands::set_role,
+    encode,
+    start::no_answer,
+    swarm_admit::{active, is_signer, later, role_of},
+};
 use crate::agent::now_ms;
 
 /// The first and the longest pause after a round that has failed.
@@ -70,7 +72,9 @@ async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>
         let state = docker.borrow_and_update().known.clone();
         let done = match (state.as_deref().zip(active(state.as_ref())), duty) {
             (None, _) => Ok(()),
-            (Some((_, swarm)), Duty::Ask(gossip)) => identities.ask_managers(gossip, swarm).await,
+            (Some((state, swarm)), Duty::Ask(gossip)) => {
+                identities.get_admitted(gossip, state, swarm).await
+            }
             (Some((state, swarm)), Duty::Sign) => identities.follow_list(state, swarm).await,
         };
         if let Err(error) = done {
@@ -93,25 +97,41 @@ async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>
     }
 }
 
-fn active(state: Option<&Arc<EngineState>>) -> Option<&Swarm> {
-    let swarm = state?.observed.engine.swarm.as_ref();
-    swarm.filter(|swarm| swarm.state == "active" && !swarm.node_id.is_empty())
-}
-
 /// Returns the place in the Swarm that the roster gives this node.
 fn own_place(own: &Credentials) -> Option<&SwarmNode> {
     own.roster.member_with(&own.key.public())?.swarm.as_ref()
 }
 
-fn is_signer(own: &Credentials) -> bool {
-    own.stage == Stage::Required && own.roster.check_signer(&own.key.public()).is_ok()
-}
-
-const fn role_of(is_manager: bool) -> Role {
-    if is_manager { Role::Signer } else { Role::Member }
-}
-
 impl Identities {
+    /// Returns the credentials that this node of the Swarm had under its earlier name, until it has new ones.
+    fn former_key(&self, swarm: &Swarm) -> Option<&Credentials> {
+        let is_own = |own: &&Credentials| own_place(own).is_some_and(|it| it.node == swarm.node_id);
+        self.former.as_ref().filter(is_own).filter(|_| !self.has_identity())
+    }
+
+    /// Gets this node admitted. A renamed signer does that itself, because it may be the only one.
+    async fn get_admitted(
+        &self,
+        gossip: &Gossip,
+        state: &EngineState,
+        swarm: &Swarm,
+    ) -> Result<(), IdentityError> {
+        let (name, mut listed) = (self.config.name.clone(), state.observed.nodes.iter());
+        let is_renamed = listed.any(|node| node.id == swarm.node_id && node.name == name);
+        let Some(former) = self.former_key(swarm).filter(|it| is_renamed && is_signer(it)) else {
+            return self.ask_managers(gossip, swarm).await;
+        };
+        let (key, mut roster) = (self.next_key().await?, former.roster.clone());
+        let (role, swarm) = (Role::Signer, own_place(former).cloned());
+        let admission = Admission { name, key: key.public(), role, swarm, at_ms: now_ms() };
+        roster.admit(&former.key, admission)?;
+        roster.retire(&key, former.key.public())?;
+        self.enter(key, roster, Stage::Required).await?;
+        let peers = state.wanted.peers.iter();
+        gossip.join(peers.map(|ip| SocketAddr::new(*ip, self.config.gossip_port)).collect());
+        Ok(())
+    }
+
     /// Asks the managers for an admission, unless this node has one under its id or needs none.
     async fn ask_managers(&self, gossip: &Gossip, swarm: &Swarm) -> Result<(), IdentityError> {
         let is_due = self.trust.read(|own| {
@@ -124,17 +144,17 @@ impl Identities {
         if !can_ask || !is_due.unwrap_or_else(|| self.trust.refusal().borrow().is_some()) {
             return Ok(());
         }
-        let present =
-            self.trust.read(|own| (own.key.clone(), own.roster.is_removed(&own.key.public())));
-        let key = match present {
-            Some((key, false)) => key,
-            Some((_, true)) | None => self.next_key().await?,
-        };
+        let key = self.usable_key().await?;
+        let former = self.former_key(swarm);
         let (name, node) = (self.config.name.clone(), swarm.node_id.clone());
         let request = encode(&Request::JoinSwarm { name, node });
         let mut reasons = Vec::new();
         for manager in swarm.managers.iter().filter(|ip| Some(**ip) != swarm.address) {
             let to = SocketAddr::new(*manager, self.config.gossip_port);
+            if let Some(former) = former {
+                // The manager removes a key that asks under a new name. The next answer shows if it has.
+                drop(gossip.call_with_shared_key(to, &former.key, &request).await);
+            }
             let answer = if is_member {
                 gossip.call(to, &request).await
             } else {
@@ -159,71 +179,6 @@ impl Identities {
         Err(IdentityError::Later(reasons.join("; ")))
     }
 
-    /// Admits a key if the Swarm lists the node at the address from which the request comes, and the node has no other key.
-    pub(super) async fn admit_by_swarm(
-        &self,
-        docker: Option<&watch::Receiver<EngineView>>,
-        (name, key): (String, PublicKey),
-        node: &str,
-        from: IpAddr,
-    ) -> Result<(), IdentityError> {
-        let state = docker.and_then(|docker| docker.borrow().known.clone());
-        let is_manager = active(state.as_ref()).is_some_and(|swarm| swarm.manager);
-        if !is_manager || self.trust.read(is_signer) != Some(true) {
-            return Err(IdentityError::Later("it is not both a manager and a signer".to_owned()));
-        }
-        let lookup = self.lookup().await?;
-        let refused = |reason: String| Err(IdentityError::Refused(reason));
-        let Some(listed) = lookup.node(node).await.map_err(|error| later(&error))? else {
-            return refused(
-                "the Swarm does not list this node; join it with `docker swarm join`".to_owned(),
-            );
-        };
-        if !listed.addresses.contains(&from.to_canonical()) {
-            return refused(format!(
-                "the request comes from {from}, but the Swarm lists the node at {:?}; let the node reach the managers from that address, or admit it with a --join-token",
-                listed.addresses
-            ));
-        }
-        if !listed.is_ready {
-            return Err(IdentityError::Later(
-                "the Swarm does not list the node as ready".to_owned(),
-            ));
-        }
-        let place = SwarmNode { swarm: lookup.swarm().to_owned(), node: node.to_owned() };
-        self.place(name, key, place, role_of(listed.is_manager)).await
-    }
-
-    /// Signs that a key belongs to a node of the Swarm.
-    async fn place(
-        &self,
-        name: String,
-        key: PublicKey,
-        place: SwarmNode,
-        role: Role,
-    ) -> Result<(), IdentityError> {
-        self.sign(|own, _| {
-            let mut members = own.roster.members().values();
-            let other = members.find(|it| it.swarm.as_ref() == Some(&place) && it.key != key);
-            let obstacle = match other {
-                Some(other) => Some(("has another key", other.name.as_str())),
-                None => own.roster.bars(&place).then_some(("was removed", name.as_str())),
-            };
-            if let Some((obstacle, name)) = obstacle.filter(|_| !own.roster.is_removed(&key)) {
-                return Err(IdentityError::Refused(format!(
-                    "this node of the Swarm {obstacle}; if it has lost its state, run `portolan node remove {name} --reinstalled` on a manager"
-                )));
-            }
-            // The node is better a member than nothing. Its promotion then fails with the reason.
-            let role = own.roster.check_room(&own.key.public(), role).map_or(Role::Member, |()| role);
-            let admission = Admission { name: name.clone(), key, role, swarm: Some(place), at_ms: now_ms() };
-            own.roster.admit(&own.key, admission)?;
-            tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node, because the Swarm lists it");
-            Ok(())
-        })
-        .await
-    }
-
     /// Signs the removals and the changes of role that Docker confirms, if this node is a manager and a signer.
     async fn follow_list(&self, state: &EngineState, swarm: &Swarm) -> Result<(), IdentityError> {
         let doubts = self.trust.read(|own| {
@@ -238,7 +193,9 @@ impl Identities {
             (swarm.manager && is_signer(own))
                 .then(|| (own_key, doubtful.cloned().collect::<Vec<_>>()))
         });
-        let Some((own_key, doubtful)) = doubts.flatten() else { return Ok(()) };
+        let Some((own_key, doubtful)) = doubts.flatten() else {
+            return self.check_signers(state);
+        };
         if own_key.is_none() && doubtful.is_empty() {
             return Ok(());
         }
@@ -268,15 +225,21 @@ impl Identities {
         }
         let Some(key) = own_key else { return Ok(()) };
         let place = SwarmNode { swarm: lookup.swarm().to_owned(), node: swarm.node_id.clone() };
-        self.place(self.config.name.clone(), key, place, Role::Member).await
+        self.place((self.config.name.clone(), key), place, Role::Member, &[]).await
     }
 
-    async fn lookup(&self) -> Result<NodeLookup, IdentityError> {
-        let socket = self.config.docker.socket().ok_or(IdentityError::Worker)?;
-        NodeLookup::connect(socket).await.map_err(|error| later(&error))
+    /// Fails on a manager whose Swarm has had signers and has none among its managers now.
+    fn check_signers(&self, state: &EngineState) -> Result<(), IdentityError> {
+        let nodes = &state.observed.nodes;
+        let is_manager = |place: &SwarmNode| {
+            nodes.iter().any(|node| node.id == place.node && node.role == "manager")
+        };
+        let has_none = self.trust.read(|own| {
+            let mut signers = own.roster.members().values().filter(|it| it.role() == Role::Signer);
+            own_place(own).is_some_and(is_manager)
+                && !signers.any(|it| it.swarm.as_ref().is_none_or(is_manager))
+        });
+        let reason = "no manager is a signer; docs/identity.md says how to replace lost signers";
+        if has_none == Some(true) { Err(IdentityError::Later(reason.to_owned())) } else { Ok(()) }
     }
-}
-
-fn later(error: &portolan_docker::EngineError) -> IdentityError {
-    IdentityError::Later(portolan_model::with_causes(error))
 }

@@ -16,9 +16,8 @@ pub(crate) struct LostTasks<'a> {
 }
 
 impl<'a> LostTasks<'a> {
-    /// Returns `None` if there are none.
+    /// Returns `None` if there are none. Reads all tasks.
     pub(crate) fn between(before: &Snapshot, snapshot: &'a Snapshot) -> Option<Self> {
-        snapshot.silent.first()?;
         let is_lost = |view: &&TaskView| view.standing == Standing::Lost;
         let lost = snapshot.tasks.values().filter(is_lost);
         let new =
@@ -42,7 +41,7 @@ impl<'a> LostTasks<'a> {
                     Ok(0) => {}
                     Ok(connections) => tracing::info!(
                         connections,
-                        "aborted connections to the tasks of a silent node"
+                        "aborted connections to the tasks of a silent or rebooted node"
                     ),
                     Err(error) if netns.is_none() => {
                         tracing::warn!(%error, "cannot abort the connections of this node's processes to a silent node; the kernel needs CONFIG_INET_DIAG_DESTROY");

@@ -1,12 +1,12 @@
 //! Docker's own virtual addresses. Docker serves them with IPVS. If the node's kernel has no IPVS,
 //! this part serves them for the node's containers.
 
+mod backends;
 mod connected;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -14,16 +14,17 @@ use std::{
 
 use portolan_docker::EngineView;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
-use portolan_model::{Service, Snapshot, TaskView};
+use portolan_model::Snapshot;
 use portolan_overlay::DOCKER_SANDBOXES;
 use tokio::{
     sync::watch,
     task::block_in_place,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{bpf_fs, cgroup::Cgroup, ipvs::has_ipvs, link_changes::LinkChanges};
+use backends::Peers;
 
 /// The name of this part of the agent.
 pub(crate) const PART: &str = "Docker's virtual addresses";
@@ -32,6 +33,8 @@ pub(crate) const PART: &str = "Docker's virtual addresses";
 const SOON: Duration = Duration::from_millis(5);
 /// The interval of the search while nothing changes.
 const LOOK: Duration = Duration::from_secs(5);
+/// The interval at which Docker's ways to other nodes are read while a task lacks one.
+const UNREACHED: Duration = Duration::from_millis(200);
 /// The wait before another attempt to load the programs after the kernel has refused them.
 const RELOAD: Duration = Duration::from_secs(30);
 
@@ -76,6 +79,7 @@ pub(crate) async fn follow(
                 continue;
             }
             () = sleep_until(look_at), if searches => {}
+            () = sleep(UNREACHED), if server.peers.is_incomplete => {}
         }
         let sandboxes = docker.as_ref().and_then(|engine| sandboxes(&engine.borrow()));
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
@@ -141,6 +145,7 @@ struct Server {
     cookies: BTreeMap<PathBuf, u64>,
     /// The last contents of the programs' maps.
     programmed: Option<Programmed>,
+    peers: Peers,
 }
 
 /// The state of Docker on this node.
@@ -169,12 +174,14 @@ impl Server {
             refused: None,
             cookies: BTreeMap::new(),
             programmed: None,
+            peers: Peers::default(),
         }
     }
 
     /// Reads the current state of Docker on this node.
     fn look(&mut self, sandboxes: &Path) {
         self.attached = false;
+        self.peers = Peers::below(sandboxes);
         self.seen = Some(if has_ipvs() {
             Seen::Ipvs
         } else if sandboxes.exists() {
@@ -188,6 +195,7 @@ impl Server {
     }
 
     fn serve(&mut self, snapshot: &Snapshot) -> VipsStatus {
+        self.peers.is_incomplete = false;
         // Until the snapshot is complete, the programs of an earlier agent stay.
         let Some(seen) = self.seen.as_ref().filter(|_| snapshot.synced) else {
             return VipsStatus::Unused;
@@ -259,7 +267,7 @@ impl Server {
             inside.insert(cookie, overlays.clone());
         }
         let overlays = inside.values().flatten().copied().collect();
-        let wanted = (vips(snapshot, &overlays), inside);
+        let wanted = (self.peers.vips(snapshot, &overlays), inside);
         if self.programmed.as_ref() == Some(&wanted) {
             return Ok(());
         }
@@ -282,81 +290,4 @@ fn containers(sandboxes: &Path) -> io::Result<Containers> {
         (netns, overlays.collect())
     });
     Ok(containers.collect())
-}
-
-/// Returns the virtual addresses on the given networks, with the addresses of their tasks.
-fn vips(snapshot: &Snapshot, overlays: &BTreeSet<DockerOverlay>) -> VipTasks {
-    let mut vips = VipTasks::new();
-    for service in snapshot.services.values().map(|view| &view.service) {
-        for vip in &service.docker_vips {
-            let overlay = DockerOverlay::of_id(&vip.network);
-            if let Some(overlay) = overlay.filter(|overlay| overlays.contains(overlay)) {
-                vips.insert((overlay, vip.ip), tasks(snapshot, service, &vip.network));
-            }
-        }
-    }
-    vips
-}
-
-/// Returns the addresses of a service's tasks on a network. Contains other tasks only if there
-/// are no healthy ones, because such a task may still answer, and without tasks no connection
-/// can succeed.
-fn tasks(snapshot: &Snapshot, service: &Service, network: &str) -> BTreeSet<Ipv4Addr> {
-    let fitting = |fits: &fn(&TaskView) -> bool| -> BTreeSet<Ipv4Addr> {
-        let tasks = snapshot.tasks_of(&service.id);
-        let tasks = tasks.filter(|view| fits(view) && view.task.weight > 0);
-        let addresses = tasks.flat_map(|view| &view.task.docker);
-        let there = addresses.filter(|address| address.network == network);
-        there.map(|address| address.ip).collect()
-    };
-    TaskView::PREFERENCE.iter().map(fitting).find(|found| !found.is_empty()).unwrap_or_default()
-}
-
-#[cfg(test)]
-mod tests {
-    use portolan_model::TaskState;
-    use portolan_model::{Catalog, DockerAddress, NodeId, Record, Task};
-
-    use super::*;
-
-    fn on(network: &str, ip: &str) -> Vec<DockerAddress> {
-        vec![DockerAddress { network: network.to_owned(), ip: ip.parse().unwrap() }]
-    }
-
-    /// Returns the tasks behind the VIP of a service on the network `back0000`. Each task is in one
-    /// of the given states.
-    fn behind(states: &[TaskState]) -> Vec<String> {
-        let mut redis = Service::new("redis".parse().unwrap());
-        redis.docker_vips = on("back0000", "10.0.1.2");
-        let tasks = states.iter().enumerate().map(|(number, state)| {
-            Record::Task(Task {
-                id: format!("t{number}").parse().unwrap(),
-                service: Some(redis.id.clone()),
-                slot: 1,
-                endpoints: Vec::new(),
-                state: *state,
-                weight: 1,
-                docker: on("back0000", &format!("10.0.1.{}", 10 + number)),
-                closed: Vec::new(),
-            })
-        });
-        let me = NodeId::of_name("n1");
-        let mut catalog = Catalog::new(me);
-        catalog.set_owner(me, true, tasks.chain([Record::Service(redis.clone())]));
-        let snapshot = catalog.snapshot(true);
-        let [back, other] = ["back0000", "other000"].map(|id| DockerOverlay::of_id(id).unwrap());
-        assert!(vips(&snapshot, &BTreeSet::from([other])).is_empty());
-        let vips = vips(&snapshot, &BTreeSet::from([back, other]));
-        let tasks = vips.get(&(back, Ipv4Addr::new(10, 0, 1, 2))).unwrap();
-        tasks.iter().map(ToString::to_string).collect()
-    }
-
-    #[test]
-    fn tasks_that_drain_are_used_only_while_there_are_no_others() {
-        use TaskState::{Draining, Healthy, Starting, Unhealthy};
-        let all = [Healthy, Draining, Starting, Healthy, Unhealthy];
-        assert_eq!(behind(&all), ["10.0.1.10", "10.0.1.13"]);
-        assert_eq!(behind(&[Starting, Draining]), ["10.0.1.11"]);
-        assert!(behind(&[Unhealthy]).is_empty());
-    }
 }

@@ -204,7 +204,10 @@ impl Runner {
     /// Aborts the connections to the tasks that are lost since an earlier snapshot.
     pub(super) fn abort_lost(&self, before: &Snapshot) {
         let snapshot = self.node.snapshot();
-        if let Some(lost) = LostTasks::between(before, snapshot) {
+        let rebooted = snapshot.losses_by_reboot(before);
+        let silent = snapshot.silent.first().map(|_| &**snapshot);
+        for lost in rebooted.iter().chain(silent).filter_map(|now| LostTasks::between(before, now))
+        {
             let tasks = self.node.state().tasks.values();
             lost.abort(tasks.filter_map(|task| {
                 Some((netns(&task.place)?, &*snapshot.tasks.get(&task.id)?.task))

@@ -42,10 +42,13 @@ pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
     }
     // Anybody can forge the evidence for a second cluster, so it counts only while the node has nothing to serve.
     let second = || shared.identities.second_cluster().filter(|_| snapshot.tasks.is_empty());
-    let excluded = shared.identities.exclusion().or_else(second).or_else(|| {
-        let has_identity = shared.identities.has_identity();
-        refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
-    });
+    let is_alone = |_: &Problem| snapshot.nodes.len() == 1;
+    let unadmitted = || shared.identities.missing_admission().filter(is_alone);
+    let excluded =
+        shared.identities.exclusion().or_else(second).or_else(unadmitted).or_else(|| {
+            let has_identity = shared.identities.has_identity();
+            refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
+        });
     let waits = shared.waiting_for().into_iter().filter(|_| !shared.is_taking_over());
     let elsewhere = served_only_elsewhere(&snapshot, &shared.silence());
     (excluded.into_iter().map(Obstacle::Excluded))

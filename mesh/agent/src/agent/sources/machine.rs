@@ -21,6 +21,11 @@ pub(crate) fn origin() -> Origin {
     }
 }
 
+/// Returns a number that the kernel draws at each boot.
+pub(crate) fn boot() -> Option<u32> {
+    u32::from_str_radix(read("/proc/sys/kernel/random/boot_id")?.get(..8)?, 16).ok()
+}
+
 /// Returns the hash of an ID of the machine. machine-id(5) asks programs not to store the ID
 /// itself.
 fn read(file: &str) -> Option<String> {

@@ -11,7 +11,7 @@ pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SwarmCommand {
-    /// Run an agent on every node, or upgrade the agents. Run this on a manager
+    /// Run an agent on every node, or upgrade or repair the agents. Run this on a manager
     #[command(
         after_help = "Checks every node first, and changes nothing if one lacks the image or closes Portolan's ports. \
                       Running it again is harmless.\n\n\
@@ -97,6 +97,24 @@ pub(crate) enum Step {
     Encrypt,
     /// Move the agents from the shared key to identities
     Identities,
+    /// Mend the node's identity
+    Repair {
+        /// The orders, as JSON
+        orders: String,
+    },
+    /// Make the agent start again without its state, on some nodes
+    Reset {
+        /// The ids of the nodes
+        nodes: Vec<String>,
+    },
+    /// Install the program
+    Program,
+    /// Clean the node if it leaves its Swarm before another agent starts
+    Cleanup {
+        /// The task of the present agent
+        #[arg(long)]
+        after: String,
+    },
     /// Test the published ports of all nodes
     Ports,
     /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh

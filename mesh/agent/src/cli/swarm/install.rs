@@ -1,8 +1,8 @@
-//! `portolan swarm install`: checks the nodes, deploys the service, and sums up what the agents report.
+//! `portolan swarm install`: checks the nodes, deploys the service, repairs identities, and sums up what the agents report.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use portolan_gossip::Key;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use super::{
     manager::{Manager, Node, Service, names},
     port_test, ports,
     preflight::{self, Plan},
-    rollout,
+    repair, rollout,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
 };
@@ -25,6 +25,8 @@ use crate::cli::status::count;
 
 /// The highest number of the agents' problems to show.
 const SHOWN: usize = 15;
+/// The number of rounds within which a repair has to end. A reset, a new signer, and the keys that it asks for take one each.
+const REPAIRS: usize = 4;
 
 pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> {
     let (nodes, installed) = (manager.nodes().await?, manager.service().await?);
@@ -37,7 +39,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
 
     let service = deploy(&manager, args, &image, &plan).await?;
     let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();
-    let mut reports = rollout::follow(&manager, &service, &fit, args.target.timeout).await?;
+    let (fit, mut reports) = start_and_repair(&manager, &service, fit, args.target.timeout).await?;
     let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
     let deployed = Spec(service.spec.clone());
     let is_unfinished = installed.is_none() || identities_are_due(&deployed, &reports);
@@ -91,6 +93,31 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };
     say(&format!("{runs}{caveat}. On a manager, `portolan status` shows more."));
     Ok(())
+}
+
+/// Waits for the agents, and repairs their identities. Returns the nodes that may be members, and their reports.
+async fn start_and_repair<'a>(
+    manager: &Manager,
+    service: &Service,
+    mut nodes: Vec<&'a Node>,
+    timeout: Duration,
+) -> Result<(Vec<&'a Node>, BTreeMap<String, Report>)> {
+    let spec = Spec(service.spec.clone());
+    for _ in 0..REPAIRS {
+        let mut reports = rollout::follow(manager, service, &nodes, timeout).await?;
+        let plan = repair::plan(&nodes, &reports);
+        for node in nodes.extract_if(.., |node| plan.barred.contains(&node.id)) {
+            reports.remove(&node.id);
+            node.say(&format!(
+                "stays out: it was removed with `portolan node remove`; `portolan node remove {} --reinstalled` lets it return",
+                node.name
+            ));
+        }
+        if !repair::run(manager, &spec, (&plan, &nodes), timeout).await? {
+            return Ok((nodes, reports));
+        }
+    }
+    bail!("the repair has not finished; remove the causes above and run the command again")
 }
 
 /// Returns true if the agents should have identities and have none. The move is the last step of a first installation, so that

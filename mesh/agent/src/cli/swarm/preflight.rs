@@ -46,6 +46,9 @@ pub(super) async fn run<'a>(
         }
     }
     let active: Vec<&Node> = nodes.iter().filter(|node| node.obstacle.is_none()).collect();
+    if spec.uses_host_names() {
+        refuse_twins(&active)?;
+    }
     let identify = image.build.iter().flat_map(|_| ["--image".to_owned(), image.name.clone()]);
     let options: Vec<String> =
         identify.chain(["--peers".to_owned()]).chain(addresses(active.iter().copied())).collect();
@@ -103,6 +106,18 @@ fn describe(obstacle: Obstacle, node: &Node, image: &Image) -> String {
         None => String::new(),
     };
     format!("the node is {state}; Swarm starts this agent there once the node is active{first}")
+}
+
+/// Fails if two nodes have one host name. Swarm allows that, but an agent is known by its name.
+fn refuse_twins(nodes: &[&Node]) -> Result<()> {
+    for twins in nodes.chunk_by(|a, b| a.name == b.name).filter(|twins| twins.len() > 1) {
+        twins.iter().for_each(|node| node.say("has the host name of another node"));
+    }
+    ensure!(
+        nodes.is_sorted_by(|a, b| a.name < b.name),
+        "each node needs a host name of its own; change one with `hostnamectl set-hostname NAME`, and try again when `docker node ls` shows it; {UNCHANGED}"
+    );
+    Ok(())
 }
 
 /// Returns the nodes that could run the image, but have none or another one of that name.

@@ -4,6 +4,8 @@ use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
 use sha2::{Digest, Sha256};
 
+use crate::agent::NODE_USR;
+
 /// The paths below the node's `/usr`.
 const PROGRAM: &str = "local/bin/portolan";
 const PACKAGED: &str = "bin/portolan";
@@ -11,8 +13,15 @@ const PACKAGED: &str = "bin/portolan";
 const RECEIPT: &str = "local/bin/.portolan.sha256";
 const PARTIAL: &str = "local/bin/.portolan.part";
 
+/// Does [`install`] with the running program, in a job or an errand. One of them waits for the other.
+pub(super) fn install_own() -> io::Result<()> {
+    let usr = fs::File::open(NODE_USR)?;
+    usr.lock()?;
+    install(Path::new(NODE_USR), &fs::read("/proc/self/exe")?)
+}
+
 /// Installs or upgrades the program, unless the node has one of the package or the operator.
-pub(super) fn install(usr: &Path, program: &[u8]) -> io::Result<()> {
+fn install(usr: &Path, program: &[u8]) -> io::Result<()> {
     if usr.join(PACKAGED).exists() {
         // Ours would hide the package's.
         return remove(usr);

@@ -10,6 +10,7 @@ use super::{
     image::Image,
     json::{items, text},
 };
+use crate::agent::{NODE_USR, VERSION_LABEL};
 
 const STACK_FILE: &str = include_str!("../../../../../deploy/portolan-stack.yml");
 
@@ -18,16 +19,12 @@ const STACK: &str = "portolan";
 pub(super) const SERVICE: &str = crate::advice::SERVICE;
 pub(super) const SECRET: &str = "portolan_key";
 pub(super) const VOLUME: &str = "portolan_state";
-/// The path of the node's `/usr` in a job.
-pub(super) const NODE_USR: &str = "/host/usr";
 
 /// The labels that `docker stack deploy` sets.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// The label of the jobs. No label begins with `portolan.`, because the agents read those.
 pub(super) const JOB_LABEL: &str = "org.portolan.job";
-/// The label with the version of the installed agents.
-const VERSION_LABEL: &str = "org.portolan.version";
 /// The label with the ids of the nodes that failed their check. It tells their constraints from the operator's.
 const EXCLUDED_LABEL: &str = "org.portolan.excluded";
 /// The label of an installation whose agents get identities. It lets a later run finish an installation that failed.
@@ -104,6 +101,11 @@ impl Spec {
 
     pub(super) fn set_wants_encryption(&mut self, wants: bool) {
         self.set(&format!("/Labels/{ENCRYPTION_LABEL}"), Some(json!(wants.to_string())));
+    }
+
+    /// Returns true if the agents are named after their hosts.
+    pub(super) fn uses_host_names(&self) -> bool {
+        !items(&self.0, ENV).iter().any(|it| text(it, "").starts_with("PORTOLAN_NAME="))
     }
 
     /// Keeps the agents off some nodes. Swarm would try for ever to start them there, and an update would stop there.

@@ -1,11 +1,12 @@
 //! The work of a job on one node. Each step prints its answer as one line of JSON.
 
-use std::{fs, io, net::IpAddr, os::unix::net::UnixStream, path::Path, time::Duration};
+use std::{net::IpAddr, path::Path, time::Duration};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 use portolan_api::{IdentityList, PeerRow, PortRow, Status};
-use portolan_config::{Config, ConfigKey, DEFAULT_SOCKET, DockerChoice, Flags};
+use portolan_config::{Config, ConfigKey, DockerChoice, Flags};
 use portolan_docker::Control;
+use portolan_identity::repair::Survey;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{
@@ -15,15 +16,16 @@ use tokio::{
 
 use super::{
     args::{DEFAULT_ENGINE, Step},
+    clean::{self, agents, end_of_agent, is_answered},
     encryption, identities, image,
     job::{ANSWER, POLL},
     json::text,
     manager::is_manager,
-    port_test, program,
-    spec::{NODE_USR, SERVICE, VOLUME},
+    port_test, program, repair,
+    spec::SERVICE,
 };
 use crate::{
-    agent::{self, ClosedPorts},
+    agent::{self, ClosedPorts, NODE_USR},
     cli::{
         configuration::{Sources, configuration},
         machine::ThisMachine,
@@ -34,8 +36,6 @@ use crate::{
 
 /// The time after which a job ends by itself, if the command that started it was killed.
 const LIFETIME: Duration = Duration::from_hours(6);
-/// The time that Docker has to stop an agent, or to remove its container.
-const REMOVAL: Duration = Duration::from_mins(1);
 /// The time that a ready agent has to meet the others.
 const SETTLING: Duration = Duration::from_secs(20);
 /// The time for which ports and problems have to stay the same.
@@ -70,6 +70,8 @@ pub(super) struct Report {
     pub(super) gossip_port: u16,
     /// True if the agent has a key of its own.
     pub(super) has_identity: bool,
+    /// The agent's identity. An agent of 0.2 gives none, nor does one that is moving to identities.
+    pub(super) survey: Option<Survey>,
     /// The encryption of the overlay. The step of 0.2 reports none.
     pub(super) encryption: Option<encryption::State>,
     /// The ports that are published on all addresses of the node.
@@ -115,11 +117,26 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             "true".to_owned()
         }
         Step::Clean => {
-            runtime.block_on(end_of_agent(&engine, &config))?;
-            let mut errors = agent::clean(&config).err().unwrap_or_default();
-            let rest = [remove_files(&config), runtime.block_on(remove_volume(&engine))];
-            errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
-            ensure!(errors.is_empty(), "{}", errors.join("; "));
+            runtime.block_on(clean::end_errands(&engine))?;
+            clean::node(runtime, &engine, &config)?;
+            "true".to_owned()
+        }
+        Step::Cleanup { after } => {
+            if runtime.block_on(clean::leaves_swarm(&engine, socket, &after)) {
+                clean::node(runtime, &engine, &config)?;
+            }
+            "true".to_owned()
+        }
+        Step::Program => {
+            program::install_own()?;
+            "true".to_owned()
+        }
+        Step::Repair { orders } => {
+            runtime.block_on(repair::step(&engine, &Client::new(&config.socket), &orders))?;
+            "true".to_owned()
+        }
+        Step::Reset { nodes } => {
+            runtime.block_on(repair::reset(&engine, &Client::new(&config.socket), &nodes))?;
             "true".to_owned()
         }
     };
@@ -175,17 +192,17 @@ async fn report(
             .get::<IdentityList>("/v1/identity")
             .await
             .is_ok_and(|it| it.cluster.is_some()),
+        survey: client.get("/v1/identity/repair").await.ok(),
         encryption: encryption::state(&client).await,
         losses,
         ports: status.ports.into_iter().filter(is_published).collect(),
         version: status.version,
         problems: status.problems,
     };
-    let usr = Path::new(NODE_USR);
     let placed = if is_manager(&engine.get("/info").await?) {
-        fs::read("/proc/self/exe").and_then(|own| program::install(usr, &own))
+        program::install_own()
     } else {
-        program::remove(usr)
+        program::remove(Path::new(NODE_USR))
     };
     report.problems.extend(placed.err().map(|error| {
         format!("cannot write /usr/local/bin/portolan: {error}; put `docker exec $(docker ps -qf name={SERVICE})` before each `portolan`")
@@ -256,55 +273,4 @@ async fn losses(client: &Client, peers: &[IpAddr]) -> Vec<String> {
         }
     }
     losses
-}
-
-/// Returns the ids of the service's tasks that run on this node.
-async fn agents(engine: &Control) -> Result<Vec<String>> {
-    let label = format!("com.docker.swarm.service.name={SERVICE}");
-    let containers: Vec<Value> = engine.list("/containers/json", ("label", &label)).await?;
-    Ok(containers
-        .iter()
-        .map(|it| text(it, "/Labels/com.docker.swarm.task.id").to_owned())
-        .collect())
-}
-
-fn is_answered(config: &Config) -> bool {
-    UnixStream::connect(&config.socket).is_ok()
-}
-
-async fn end_of_agent(engine: &Control, config: &Config) -> Result<()> {
-    let begin = Instant::now();
-    while !agents(engine).await?.is_empty() {
-        ensure!(
-            begin.elapsed() < REMOVAL,
-            "the agent still runs; `docker ps -f name={SERVICE}` shows its container"
-        );
-        sleep(POLL).await;
-    }
-    ensure!(!is_answered(config), "another agent runs here; stop it with `portolan leave --clean`");
-    Ok(())
-}
-
-fn remove_files(config: &Config) -> Result<()> {
-    let absent = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotFound => Ok(()),
-        _ => Err(error),
-    };
-    let socket = &config.socket;
-    fs::remove_file(socket).or_else(absent).with_context(|| socket.display().to_string())?;
-    if let Some(dir) = Path::new(DEFAULT_SOCKET).parent() {
-        fs::remove_dir(dir).or_else(absent).with_context(|| dir.display().to_string())?;
-    }
-    program::remove(Path::new(NODE_USR)).context("cannot remove /usr/local/bin/portolan")
-}
-
-/// Removes the volume, once Swarm has removed the ended containers that use it.
-async fn remove_volume(engine: &Control) -> Result<()> {
-    let begin = Instant::now();
-    loop {
-        match engine.remove(&format!("/volumes/{VOLUME}")).await {
-            Err(_) if begin.elapsed() < REMOVAL => sleep(POLL).await,
-            done => return Ok(done?),
-        }
-    }
 }

@@ -38,6 +38,7 @@ fn world() -> Snapshot {
             peers: Vec::new(),
             max_records: None,
             capabilities: None,
+            boot: None,
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -146,6 +146,7 @@ mod tests {
                 peers: Vec::new(),
                 max_records: None,
                 capabilities: None,
+                boot: None,
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,

@@ -108,6 +108,9 @@ impl Worker {
             }
             let has_snapshot = snapshot.is_some() || self.status.borrow().is_some();
             if let Some(snapshot) = snapshot {
+                if let Some(losses) = snapshot.losses_by_reboot(&self.snapshot) {
+                    self.planes.update(&Arc::new(losses));
+                }
                 (self.snapshot, pass.configures, pass.work) = (snapshot, true, Work::Update);
             }
             let slack = self.add_due_work(&mut pass);

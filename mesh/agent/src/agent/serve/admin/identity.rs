@@ -12,7 +12,10 @@ use portolan_api::{
     DemoteNode, IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
     SwitchToIdentities,
 };
-use portolan_identity::{Role, RosterError};
+use portolan_identity::{
+    Role, RosterError,
+    repair::{Repair, Survey},
+};
 
 use super::{
     commands::Answer,
@@ -25,6 +28,7 @@ pub(super) fn routes() -> Router<Shared> {
         .route("/v1/identity", get(list))
         .route("/v1/identity/on", post(switch))
         .route("/v1/identity/recover", post(recover))
+        .route("/v1/identity/repair", get(survey).post(repair))
         .route("/v1/identity/tokens", post(issue).delete(revoke))
         .route("/v1/node/remove", post(remove))
         .route("/v1/node/promote", post(promote))
@@ -53,6 +57,15 @@ async fn switch(
 
 async fn recover(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {
     Ok(Json(shared.identities.recover(&shared.gossip, &node.name).await?))
+}
+
+async fn survey(State(shared): State<Shared>) -> Answer<Survey> {
+    Ok(Json(shared.identities.survey().await?))
+}
+
+async fn repair(State(shared): State<Shared>, Body(repair): Body<Repair>) -> Answer<Signed> {
+    shared.identities.repair(&shared.gossip, &repair).await?;
+    Ok(Json(Signed::default()))
 }
 
 async fn issue(State(shared): State<Shared>, Body(terms): Body<NewToken>) -> Answer<IssuedToken> {

@@ -1,0 +1,136 @@
+//! Removes Portolan from one node, after an uninstallation or after the node has left its Swarm.
+
+use std::{fs, io, os::unix::net::UnixStream, path::Path, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use portolan_config::{Config, DEFAULT_SOCKET};
+use portolan_docker::Control;
+use serde_json::Value;
+use tokio::{
+    runtime::Runtime,
+    time::{Instant, sleep},
+};
+
+use super::{
+    job::POLL,
+    json::text,
+    program,
+    spec::{SERVICE, VOLUME},
+};
+use crate::agent::{self, ERRAND_LABEL, NODE_USR};
+
+/// The time that Docker has to stop an agent, or to remove its container.
+const REMOVAL: Duration = Duration::from_mins(1);
+/// The interval of the questions whether the node has left its Swarm.
+const WATCH: Duration = Duration::from_secs(1);
+/// The longest time for which a node without an agent is watched.
+const DRAINED: Duration = Duration::from_hours(30 * 24);
+
+/// Waits for the end of the agent, and removes all that it and the installation have left.
+pub(super) fn node(runtime: &Runtime, engine: &Control, config: &Config) -> Result<()> {
+    runtime.block_on(end_of_agent(engine, config))?;
+    let mut errors = agent::clean(config).err().unwrap_or_default();
+    let rest = [remove_files(config), runtime.block_on(remove_volume(engine))];
+    errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
+    ensure!(errors.is_empty(), "{}", errors.join("; "));
+    Ok(())
+}
+
+/// Removes the containers that agents have started.
+pub(super) async fn end_errands(engine: &Control) -> Result<()> {
+    let begin = Instant::now();
+    loop {
+        // An agent that is still ending may start one.
+        let has_agent = !agents(engine).await?.is_empty();
+        let errands: Vec<Value> = engine.list("/containers/json", ("label", ERRAND_LABEL)).await?;
+        for errand in &errands {
+            // The engine refuses this for a container that it is removing already.
+            drop(engine.remove(&format!("/containers/{}?force=1", text(errand, "/Id"))).await);
+        }
+        if (!has_agent && errands.is_empty()) || begin.elapsed() > REMOVAL {
+            return Ok(());
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Waits for the end of an agent's task. Returns true once the node has left its Swarm, and false if another agent starts first.
+pub(super) async fn leaves_swarm(engine: &Control, socket: &Path, last_agent: &str) -> bool {
+    let label = format!("com.docker.swarm.task.id={last_agent}");
+    let listed: Vec<Value> =
+        engine.list("/containers/json", ("label", &label)).await.unwrap_or_default();
+    for agent in listed {
+        // After an error the questions below notice the end.
+        drop(engine.wait(text(&agent, "/Id")).await);
+    }
+    let ask = async || {
+        let engine = Control::connect(socket).await.ok()?;
+        let info: Value = engine.get("/info").await.ok()?;
+        Some((text(&info, "/Swarm/LocalNodeState") == "inactive", agents(&engine).await.ok()?))
+    };
+    let (begin, mut had_left) = (Instant::now(), false);
+    while begin.elapsed() < DRAINED {
+        let (has_left, agents) = ask().await.unwrap_or_default();
+        // An engine that stops also leaves its Swarm, but takes no more connections.
+        if has_left && had_left {
+            return true;
+        }
+        if agents.iter().any(|task| task != last_agent) {
+            return false;
+        }
+        had_left = has_left;
+        sleep(if has_left || begin.elapsed() < WATCH { POLL } else { WATCH }).await;
+    }
+    false
+}
+
+/// Returns the ids of the service's tasks that run on this node.
+pub(super) async fn agents(engine: &Control) -> Result<Vec<String>> {
+    let label = format!("com.docker.swarm.service.name={SERVICE}");
+    let containers: Vec<Value> = engine.list("/containers/json", ("label", &label)).await?;
+    Ok(containers
+        .iter()
+        .map(|it| text(it, "/Labels/com.docker.swarm.task.id").to_owned())
+        .collect())
+}
+
+pub(super) fn is_answered(config: &Config) -> bool {
+    UnixStream::connect(&config.socket).is_ok()
+}
+
+pub(super) async fn end_of_agent(engine: &Control, config: &Config) -> Result<()> {
+    let begin = Instant::now();
+    while !agents(engine).await?.is_empty() {
+        ensure!(
+            begin.elapsed() < REMOVAL,
+            "the agent still runs; `docker ps -f name={SERVICE}` shows its container"
+        );
+        sleep(POLL).await;
+    }
+    ensure!(!is_answered(config), "another agent runs here; stop it with `portolan leave --clean`");
+    Ok(())
+}
+
+fn remove_files(config: &Config) -> Result<()> {
+    let absent = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
+    };
+    let socket = &config.socket;
+    fs::remove_file(socket).or_else(absent).with_context(|| socket.display().to_string())?;
+    if let Some(dir) = Path::new(DEFAULT_SOCKET).parent() {
+        fs::remove_dir(dir).or_else(absent).with_context(|| dir.display().to_string())?;
+    }
+    program::remove(Path::new(NODE_USR)).context("cannot remove /usr/local/bin/portolan")
+}
+
+/// Removes the volume, once Swarm has removed the ended containers that use it.
+async fn remove_volume(engine: &Control) -> Result<()> {
+    let begin = Instant::now();
+    loop {
+        match engine.remove(&format!("/volumes/{VOLUME}")).await {
+            Err(_) if begin.elapsed() < REMOVAL => sleep(POLL).await,
+            done => return Ok(done?),
+        }
+    }
+}
