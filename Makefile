@@ -111,6 +111,7 @@ test-docker: root programs ## Test only Docker and Swarm, with the installed Doc
 	@.ci/deps demo test && $(FETCH_NFT)
 	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
 	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="--workspace --test docker --run-ignored all" || exit; \
+	    $(MAKE) --no-print-directory test-second-day TEST_DOCKER=$$docker || exit; \
 	done
 
 NFT_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/nft
@@ -156,12 +157,18 @@ test-upgrade: root programs previous ## Upgrade a cluster and a Swarm under load
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
 CHAOS_SECONDS ?= 180
 CHAOS_SEED ?=
+CHAOS = CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) $(MAKE) --no-print-directory nextest \
+    TESTS="$(TESTS) -E 'binary(chaos)' --run-ignored only --no-capture" ONLY=
 
 .PHONY: test-chaos
 test-chaos: root programs ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
 	@.ci/deps demo test
-	CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) \
-	    $(CARGO) nextest run --locked $(TESTS) -E 'binary(chaos)' --run-ignored only --no-capture --retries 0
+	@NEXTEST_RETRIES=0 $(CHAOS)the_promises_hold
+
+.PHONY: test-second-day
+test-second-day: root programs ## Drain, reboot, rename and prune the nodes of a Swarm under load, with the same two settings
+	@.ci/deps demo test
+	@$(CHAOS)a_swarm_lives
 
 .PHONY: test-packages
 test-packages: root programs packages ## Install, upgrade and remove the packages on machines with systemd

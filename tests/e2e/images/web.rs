@@ -12,6 +12,7 @@
 //! | `PAGE` | the page; the default is `web` |
 //! | `PORT` | the port; the default is 80 |
 //! | `START_AFTER_MS` | the delay before it listens |
+//! | `GREET` | the name of its node, such as `n2`. It then greets and echoes as the servers of the chaos test do |
 
 use std::env;
 use std::ffi::c_int;
@@ -65,6 +66,9 @@ fn serve() {
             exit(1);
         }
     };
+    if let Some(node) = env::var("GREET").ok().and_then(|name| name.get(1..2)?.parse::<u8>().ok()) {
+        return greet(&tcp, udp, node - 1);
+    }
     thread::spawn(move || {
         let mut question = [0; 2048];
         while let Ok((_, client)) = udp.recv_from(&mut question) {
@@ -73,6 +77,23 @@ fn serve() {
     });
     for stream in tcp.incoming().flatten() {
         thread::spawn(move || answer(&stream));
+    }
+}
+
+/// Greets each client with the node and the client's address, and then echoes.
+fn greet(tcp: &TcpListener, udp: UdpSocket, node: u8) {
+    let greeting = move |client: SocketAddr| format!("{node} false {}\n", client.ip());
+    thread::spawn(move || {
+        let mut number = [0; 8];
+        while let Ok((_, client)) = udp.recv_from(&mut number) {
+            udp.send_to(&[&number, greeting(client).as_bytes()].concat(), client).ok();
+        }
+    });
+    for stream in tcp.incoming().flatten() {
+        thread::spawn(move || {
+            (&stream).write_all(greeting(stream.peer_addr()?).as_bytes())?;
+            std::io::copy(&mut &stream, &mut &stream)
+        });
     }
 }
 

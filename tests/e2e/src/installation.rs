@@ -9,6 +9,9 @@ use std::{
 
 use anyhow::{Result, ensure};
 use portolan_testbed::{Engine, Output, Process, binary, output_within, require};
+use serde_json::Value;
+
+use crate::{Cluster, Machines, Options, Plane};
 
 /// The name under which `make image` loads the image.
 pub const IMAGE: &str = concat!("portolan:", env!("CARGO_PKG_VERSION"));
@@ -22,6 +25,36 @@ const COMMAND: Duration = Duration::from_mins(10);
 /// Returns the path of a file in `deploy`.
 pub fn deploy(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(file)
+}
+
+/// Creates a Swarm of three nodes with the tests' images. Only the manager has Portolan's.
+pub fn swarm(prefix: &str) -> Result<Cluster> {
+    let options = Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf);
+    let cluster = Cluster::prepare(prefix, options)?;
+    cluster.load_images()?;
+    for node in 0..cluster.len() {
+        // Give each node a second address. The service is the same for all nodes, so it cannot say which address to use.
+        let second = format!("192.0.2.{}/24", node + 1);
+        cluster.node(node).run(["ip", "address", "add", &second, "dev", "eth0"])?;
+        prepare(cluster.engine(node)?)?;
+    }
+    let manager = cluster.engine(0)?;
+    load(manager, &pack(manager)?)?;
+    Ok(cluster)
+}
+
+/// Like [`swarm`], and installs Portolan without encryption, which not every kernel has.
+pub fn installed_swarm(prefix: &str) -> Result<Cluster> {
+    let cluster = swarm(prefix)?;
+    let tar = pack(cluster.engine(0)?)?;
+    (1..cluster.len()).try_for_each(|node| load(cluster.engine(node)?, &tar))?;
+    sh(cluster.engine(0)?, "$PORTOLAN swarm install --no-encryption")?;
+    Ok(cluster)
+}
+
+/// Runs `portolan WORDS --format json` against the agent that is a service on a node.
+pub fn ask(engine: &Engine, words: &str) -> Result<Value> {
+    Ok(serde_json::from_str(&sh(engine, &format!("$PORTOLAN {words} --format json"))?)?)
 }
 
 /// Gives a node shared mounts and the BPF file system, as systemd does, and a `/usr/local/bin` of its own.
@@ -41,6 +74,9 @@ pub fn pack(engine: &Engine) -> Result<PathBuf> {
         return Ok(tar.into());
     }
     let tar = engine.dir().join("portolan.tar");
+    if tar.exists() {
+        return Ok(tar);
+    }
     let mut pack = Command::new(deploy("image"));
     output_within(pack.arg(binary()?).arg(IMAGE).arg(&tar), COMMAND)?.success()?;
     Ok(tar)

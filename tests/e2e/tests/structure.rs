@@ -91,6 +91,7 @@ const AGENT: &[(&str, &[&str])] = &[
 const DAEMON: &[(&str, &[&str])] = &[
     ("process", &[]),
     ("kernel", &[]),
+    ("errands", &[]),
     ("identity", &[]),
     ("sources", &[]),
     ("monitor", &["kernel"]),

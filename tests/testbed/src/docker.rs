@@ -53,6 +53,8 @@ pub struct Engine {
     holder: Process,
     node: Node,
     dir: tempfile::TempDir,
+    /// The host name of the next start, if it is not the node's.
+    host_name: Option<String>,
 }
 
 impl Engine {
@@ -79,8 +81,14 @@ impl Engine {
             ensure!(holder.is_running(), "{}", holder.log_tail());
             Ok(mounted.exists().then_some(()))
         })?;
-        let mut engine =
-            Self { daemon: None, containers: cgroup::Parent::new(node.name())?, holder, dir, node };
+        let mut engine = Self {
+            daemon: None,
+            containers: cgroup::Parent::new(node.name())?,
+            holder,
+            dir,
+            node,
+            host_name: None,
+        };
         engine.start_again()?;
         Self::load(&[&engine], &[], &[(Self::IMAGE, r#"{"Cmd":["/bin/sh"]}"#)])?;
         Ok(engine)
@@ -208,11 +216,24 @@ impl Engine {
         Ok(status)
     }
 
+    /// Sets the host name that the engine and its containers on the node's network have from its next start on.
+    pub fn rename(&mut self, host_name: &str) {
+        self.host_name = Some(host_name.to_owned());
+    }
+
     /// Starts the engine after [`Engine::stop`] or [`Engine::kill`]. Waits until it answers.
     pub fn start_again(&mut self) -> Result<()> {
         ensure!(self.daemon.is_none(), "the engine runs");
         let host = |path: &Path| format!("unix://{}", path.display());
-        let mut command = self.command("dockerd");
+        let mut command = self.command("unshare");
+        let name = self.host_name.as_deref().unwrap_or(self.node.label());
+        command.args([
+            "--uts",
+            "sh",
+            "-c",
+            "echo \"$0\" >/proc/sys/kernel/hostname && exec dockerd \"$@\"",
+            name,
+        ]);
         command
             .arg("--data-root")
             .arg(self.dir.path().join("data"))

@@ -15,7 +15,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::schedule::{Event, Fault};
 
-const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
+pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
 /// The promises are 4 s without a holder, and 5 s with two after a split. The rest is for a machine that runs five agents
 /// and all clients.
 const WITHOUT: Duration = Duration::from_secs(6);

@@ -1,5 +1,5 @@
 //! Five agents under steady traffic, with several faults at once. Every connection is recorded, and the record is held
-//! against the promises in `docs/operate.md`.
+//! against the promises in `docs/operate.md`. [`second_day`] does the same with a Swarm and its operator's chores.
 //!
 //! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length. With `CHAOS_ENCRYPTED=1`, the cluster turns
 //! encryption on under the traffic, which needs a kernel with WireGuard.
@@ -12,7 +12,9 @@
 
 mod check;
 mod holders;
+mod promises;
 mod schedule;
+mod second_day;
 mod traffic;
 mod world;
 
@@ -28,12 +30,10 @@ use portolan_testbed::wait_until;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use holders::Holders;
+use promises::PROMISES;
 use schedule::Event;
 use traffic::Traffic;
 use world::World;
-
-/// The number of broken promises that a failure shows.
-const SHOWN: usize = 12;
 
 fn setting(name: &str) -> Result<Option<u64>> {
     let given = env::var(name).ok().filter(|text| !text.is_empty());
@@ -43,18 +43,29 @@ fn setting(name: &str) -> Result<Option<u64>> {
 #[test]
 #[ignore = "takes minutes: `make test-chaos` runs it"]
 fn the_promises_hold_under_faults() -> Result<()> {
+    seeded("test-chaos", run)
+}
+
+#[test]
+#[ignore = "takes minutes: `make test-second-day` runs it"]
+fn a_swarm_lives_through_its_second_day() -> Result<()> {
+    seeded("test-second-day", second_day::run)
+}
+
+/// Runs a test with its seed and its length. `target` is its name in the Makefile.
+fn seeded(target: &str, run: fn(u64, Duration) -> Result<()>) -> Result<()> {
     let seed =
         setting("CHAOS_SEED")?.unwrap_or_else(|| RandomState::new().hash_one(()) % 1_000_000);
     let length = Duration::from_secs(setting("CHAOS_SECONDS")?.unwrap_or(180));
     println!("seed {seed}");
-    run(seed, length).with_context(|| format!("repeat it with: make test-chaos CHAOS_SEED={seed}"))
+    run(seed, length).with_context(|| format!("repeat it with: make {target} CHAOS_SEED={seed}"))
 }
 
 fn run(seed: u64, length: Duration) -> Result<()> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut world = World::start()?;
     Holders::add(&world.cluster)?;
-    let traffic = Traffic::start(&world.cluster)?;
+    let traffic = Traffic::start(&world.cluster, &world.ways())?;
     let holders = Holders::watch(&world.cluster, traffic.now())?;
     if setting("CHAOS_ENCRYPTED")?.is_some() {
         println!("{}", world.cluster.cli(0, &["encryption", "on"])?);
@@ -80,31 +91,22 @@ fn run(seed: u64, length: Duration) -> Result<()> {
         println!("round {round}: {}", told.join(", "));
         events.extend(happened);
         world.agrees().with_context(|| format!("after round {round}: {}", told.join(", ")))?;
-        // A long run shows what it finds at once.
-        let broken = check::broken_promises(&traffic.record(), &events, traffic.now());
-        broken.iter().skip(shown).take(SHOWN).for_each(|line| println!("  {line}"));
-        shown = broken.len();
+        let broken = check::broken_promises(&PROMISES, &traffic.record(), &events, traffic.now());
+        check::show_new(&broken, &mut shown);
         if is_last {
             break;
         }
     }
     wait_quiet(&world)?;
     let (record, end) = traffic.stop()?;
-    println!("{}", check::summary(&record, &events));
+    println!("{}", check::summary(&PROMISES, &record, &events));
     let (changes, mut broken) = holders.check(&events)?;
     println!(
         "floating address: {changes} changes of its holders; {} against a promise",
         broken.len()
     );
-    broken.extend(check::broken_promises(&record, &events, end));
-    let first = &broken[..broken.len().min(SHOWN)];
-    ensure!(
-        broken.is_empty(),
-        "{} broken promises, among them:\n{}",
-        broken.len(),
-        first.join("\n")
-    );
-    Ok(())
+    broken.extend(check::broken_promises(&PROMISES, &record, &events, end));
+    check::verdict(&broken)
 }
 
 /// Waits until all ports pass their test and no node has a problem, which must take less than a minute.

@@ -51,6 +51,28 @@ pub(crate) enum Fault {
     MutePort,
     /// A saboteur in the switch drops the SYNs to the node's port of `mixed`.
     LostPort,
+    /// An operator's work on a node of a Swarm.
+    Chore(Chore),
+}
+
+/// The work of an operator on a Swarm's second day.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Chore {
+    Drain,
+    /// The engine is stopped and started.
+    Restart,
+    /// The same, and the node loses all that its kernel had.
+    Reboot,
+    /// A reboot with another host name.
+    Rename,
+    /// The node loses its volume while it is drained, and `portolan swarm install` repairs that.
+    Prune,
+    /// The node becomes the only manager.
+    Promotion,
+    /// The node leaves the Swarm, and joins it again.
+    Rejoin,
+    /// The same after a drain, with `docker node rm`.
+    Replacement,
 }
 
 use Fault::{
@@ -116,7 +138,11 @@ impl Event {
 
     /// Returns true if the fault ends the process of a node's agent.
     pub(crate) fn ends_agent(&self, node: usize) -> bool {
-        self.node == node && matches!(self.fault, Kill | Restart | Leave | Abandon | Death)
+        let ends = match self.fault {
+            Fault::Chore(chore) => chore != Chore::Promotion,
+            fault => matches!(fault, Kill | Restart | Leave | Abandon | Death),
+        };
+        self.node == node && ends
     }
 
     /// Returns true if a node's agent does not work during the fault.

@@ -3,7 +3,7 @@
 use std::{
     fs::File,
     io,
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     os::fd::AsFd,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread::{self, JoinHandle},
@@ -23,8 +23,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::world::{NODES, SERVICES};
-
 /// The time after which a new connection counts as failed. It covers three repetitions of a SYN.
 const CONNECT: Duration = Duration::from_secs(9);
 /// The same time for a datagram, and for `/readyz`.
@@ -33,18 +31,20 @@ const ANSWER: Duration = Duration::from_secs(6);
 const LAST: Duration = Duration::from_secs(130);
 /// The pause between two new connections, datagrams or exchanges of one client.
 const PACE: Duration = Duration::from_millis(250);
-/// The number of open connections from outside to each service through each node. Each node has a few of its own.
-const OPEN: usize = 18;
 
 /// The way to a service.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Way {
     pub entry: usize,
-    /// The place in [`SERVICES`].
+    /// The place in the test's list of services.
     pub service: usize,
     /// True if the client is a process of the entry node.
     pub is_local: bool,
-    to: SocketAddr,
+    pub to: SocketAddr,
+    /// The kinds of datagrams that clients send.
+    pub datagrams: &'static [Kind],
+    /// The number of connections that are kept open.
+    pub open: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,10 @@ pub(crate) enum Kind {
     Short,
     /// A connection that is kept.
     Open,
+    /// A datagram of a lasting flow.
     Datagram,
+    /// A datagram that begins a flow.
+    Query,
 }
 
 /// The server's greeting.
@@ -146,23 +149,28 @@ pub(crate) fn serve(netns: &Namespace, node: usize, is_extra: bool) -> Result<Se
 }
 
 impl Traffic {
-    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+    /// Starts the clients of some ways, and asks each node for its problems and its readiness.
+    pub(crate) fn start(cluster: &Cluster, ways: &[Way]) -> Result<Self> {
         let recorder = Recorder {
             start: Instant::now(),
             record: Arc::default(),
             stop: CancellationToken::new(),
         };
         let mut threads = Vec::new();
-        for (entry, is_local) in (0..NODES).flat_map(|entry| [(entry, false), (entry, true)]) {
-            let (recorder, node) = (recorder.clone(), cluster.node(entry));
-            let address = if is_local { Ipv4Addr::LOCALHOST } else { node.ipv4() };
-            threads.push(inside(if is_local { node } else { &cluster.client }, async move || {
+        // The entry after the last node is a floating address.
+        let entries = (0..=cluster.len()).flat_map(|entry| [(entry, false), (entry, true)]);
+        for (entry, is_local) in entries.take(2 * cluster.len() + 1) {
+            let own = ways.iter().filter(|way| (way.entry, way.is_local) == (entry, is_local));
+            let (recorder, own): (_, Vec<Way>) = (recorder.clone(), own.copied().collect());
+            let from = if is_local { cluster.node(entry) } else { &cluster.client };
+            threads.push(inside(from, async move || {
                 let mut clients = JoinSet::new();
-                for (service, (_, port, _)) in SERVICES.into_iter().enumerate() {
-                    let way = Way { entry, service, is_local, to: (address, port).into() };
+                for way in own {
                     clients.spawn(recorder.clone().connect_steadily(way));
-                    clients.spawn(recorder.clone().send_steadily(way));
-                    for number in 0..if is_local { 4 } else { OPEN } {
+                    for kind in way.datagrams {
+                        clients.spawn(recorder.clone().send_steadily(way, *kind));
+                    }
+                    for number in 0..way.open {
                         clients.spawn(recorder.clone().keep_open(way, number % 3 == 0));
                     }
                 }
@@ -289,11 +297,14 @@ impl Recorder {
         Ok(())
     }
 
-    /// Sends datagrams of one flow, each after the answer to the last one.
-    async fn send_steadily(self, way: Way) -> io::Result<()> {
-        let socket = UdpSocket::bind("0.0.0.0:0").await?;
+    /// Sends datagrams, each after the answer to the last one.
+    async fn send_steadily(self, way: Way, kind: Kind) -> io::Result<()> {
+        let mut socket = UdpSocket::bind("0.0.0.0:0").await?;
         while self.stop.run_until_cancelled(sleep(2 * PACE)).await.is_some() {
-            let attempt = self.begin(Kind::Datagram, way);
+            if kind == Kind::Query {
+                socket = UdpSocket::bind("0.0.0.0:0").await?;
+            }
+            let attempt = self.begin(kind, way);
             let exchange = async {
                 let (number, mut answer) = ((attempt as u64).to_be_bytes(), [0; 64]);
                 socket.send_to(&number, way.to).await?;

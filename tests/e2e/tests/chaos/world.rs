@@ -3,18 +3,18 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::Write,
-    net::TcpListener,
+    net::{Ipv4Addr, TcpListener},
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, links::nft, stream};
 use portolan_testbed::{Namespace, Process, Signal, wait_until};
 
 use crate::{
     schedule::Fault,
-    traffic::{Server, serve},
+    traffic::{Kind, Server, Way, serve},
 };
 
 pub(crate) const NODES: usize = 5;
@@ -88,6 +88,27 @@ impl World {
         Ok(world)
     }
 
+    /// Returns the ways to each service through each node, from outside and from the node itself.
+    pub(crate) fn ways(&self) -> Vec<Way> {
+        let entries = (0..NODES).flat_map(|entry| [(entry, false), (entry, true)]);
+        let ways = entries.flat_map(|(entry, is_local)| {
+            let (address, open) = if is_local {
+                (Ipv4Addr::LOCALHOST, 4)
+            } else {
+                (self.cluster.node(entry).ipv4(), 18)
+            };
+            SERVICES.into_iter().enumerate().map(move |(service, (_, port, _))| Way {
+                entry,
+                service,
+                is_local,
+                to: (address, port).into(),
+                datagrams: &[Kind::Datagram],
+                open,
+            })
+        });
+        ways.collect()
+    }
+
     fn add_task(&mut self, service: &str, node: usize, is_extra: bool) -> Result<()> {
         self.made += 1;
         let netns = self.cluster.lab.task(&format!("t{}", self.made))?;
@@ -99,6 +120,7 @@ impl World {
     pub(crate) fn begin(&mut self, fault: Fault, node: usize) -> Result<()> {
         let cluster = &mut self.cluster;
         match fault {
+            Fault::Chore(chore) => bail!("{chore:?} needs a Swarm"),
             Fault::Pause => cluster.agent(node)?.signal(Signal::STOP),
             Fault::Kill => cluster.kill_agent(node),
             Fault::Restart => cluster.agent(node)?.signal(Signal::QUIT),
@@ -155,6 +177,7 @@ impl World {
     pub(crate) fn end(&mut self, fault: Fault, node: usize) -> Result<()> {
         let cluster = &mut self.cluster;
         match fault {
+            Fault::Chore(chore) => bail!("{chore:?} needs a Swarm"),
             Fault::Pause => cluster.agent(node)?.signal(Signal::CONT),
             Fault::Kill => cluster.start_agent(node),
             Fault::Restart | Fault::Leave => {

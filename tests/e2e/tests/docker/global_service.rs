@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, Options, Plane,
-    floating::has_address,
+    Cluster,
     installation::{self, DOCKER_RUN, IMAGE, REGISTRY, sh},
-    rows,
     stream::PacedStream,
 };
 use portolan_testbed::{Load, LoadOptions, Protocol, Report, wait_until};
@@ -15,23 +13,6 @@ use serde_json::Value;
 
 /// The maximum time for Docker to carry out a command.
 const DOCKER: Duration = Duration::from_mins(1);
-
-/// Creates a Swarm of three nodes. Only the manager has Portolan's image.
-fn machines() -> Result<Cluster> {
-    let options = Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf);
-    let cluster = Cluster::prepare("pl-gs", options)?;
-    cluster.load_images()?;
-    for node in 0..cluster.len() {
-        // Give each node a second address. The service is the same for all nodes, so it cannot say which address to use.
-        let second = format!("192.0.2.{}/24", node + 1);
-        let add = ["ip", "address", "add", &second, "dev", "eth0"];
-        cluster.node(node).run(add)?;
-        installation::prepare(cluster.engine(node)?)?;
-    }
-    let manager = cluster.engine(0)?;
-    installation::load(manager, &installation::pack(manager)?)?;
-    Ok(cluster)
-}
 
 /// Returns the id of the agent's container on a node.
 fn agent(cluster: &Cluster, node: usize) -> Result<Option<String>> {
@@ -86,72 +67,9 @@ fn is_reported(printed: &str) -> Result<()> {
     Ok(())
 }
 
-/// Drains a worker, and stops the engine of another. Each has a task, and holds a floating address at that moment.
-fn nodes_end_without_a_loss(cluster: &mut Cluster) -> Result<()> {
-    const FLOATING: &str = "10.77.0.200";
-    let ask = |cluster: &Cluster, words: &str| -> Result<Value> {
-        let line = format!("/usr/local/bin/portolan {words} --format json");
-        Ok(serde_json::from_str(&sh(cluster.engine(0)?, &line)?)?)
-    };
-    let healthy_on = |cluster: &Cluster, nodes: &[&str]| {
-        wait_until(DOCKER, format!("only {nodes:?} have a task"), || {
-            let tasks = ask(cluster, "tasks")?;
-            let own: Vec<&Value> = rows(&tasks).filter(|it| it["service"] == "every").collect();
-            let is_there =
-                |node: &&str| own.iter().any(|it| it["node"] == *node && it["state"] == "healthy");
-            ensure!(own.len() == nodes.len() && nodes.iter().all(is_there), "{own:#?}");
-            Ok(Some(()))
-        })
-    };
-    cluster.docker(
-        0,
-        "service create -d -q --no-resolve-image --name every --mode global -p 8060:80 web:blue",
-    )?;
-    let nodes = ["n1", "n2", "n3"];
-    healthy_on(cluster, &nodes)?;
-    for node in [2, 1] {
-        let (add, name) =
-            (format!("/usr/local/bin/portolan address add {FLOATING} --nodes"), nodes[node]);
-        sh(cluster.engine(0)?, &format!("{add} {name}"))?;
-        wait_until(DOCKER, format!("{name} holds the address"), || {
-            Ok(has_address(cluster.node(node), FLOATING.parse()?)?.then_some(()))
-        })?;
-        sh(cluster.engine(0)?, &format!("{add} n1,{name}"))?;
-        let places = [cluster.node(0).at(8060), format!("{FLOATING}:8060").parse()?];
-        let loads = places.map(|at| cluster.load_path(at, "/page", LoadOptions::per_second(30)));
-        if node == 2 {
-            cluster.docker(0, "node update --availability drain n3")?;
-        } else {
-            cluster.engine_mut(node)?.stop()?;
-        }
-        healthy_on(cluster, &nodes[..node])?;
-        wait_until(DOCKER, "the address moves as planned", || {
-            let all = ask(cluster, "addresses")?;
-            let is_planned = !all.to_string().contains("silent");
-            ensure!(is_planned && has_address(cluster.node(0), FLOATING.parse()?)?, "{all:#}");
-            Ok(Some(()))
-        })?;
-        for load in loads {
-            load?.stop()?.without_failures()?;
-        }
-    }
-    cluster.engine_mut(1)?.start_again()?;
-    cluster.docker(0, "node update --availability active n3")?;
-    healthy_on(cluster, &nodes)
-}
-
-#[test]
-fn a_drain_and_a_stop_of_the_engine_end_the_nodes_tasks() -> Result<()> {
-    let mut cluster = machines()?;
-    let _sshd =
-        installation::start_sshd(cluster.engine(0)?, &[cluster.engine(1)?, cluster.engine(2)?])?;
-    sh(cluster.engine(0)?, "$PORTOLAN swarm install --ssh --no-encryption")?;
-    nodes_end_without_a_loss(&mut cluster).with_context(|| logs(&cluster))
-}
-
 #[test]
 fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<()> {
-    let cluster = machines()?;
+    let cluster = installation::swarm("pl-gs")?;
     let engines = [cluster.engine(0)?, cluster.engine(1)?, cluster.engine(2)?];
     let manager = engines[0];
     let _sshd = installation::start_sshd(manager, &engines[1..])?;

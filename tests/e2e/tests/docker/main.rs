@@ -20,6 +20,7 @@ mod own_mesh;
 mod plain;
 mod plugin;
 mod removal;
+mod repair;
 mod reports;
 mod stacks;
 mod tasks_end;
@@ -52,6 +53,7 @@ fn a_swarm_changes_under_load() -> Result<()> {
         .check(tasks_end::a_killed_task_is_missed_for_a_moment_only)
         .check(tasks_end::an_ill_task_gets_no_request)
         .check(tasks_end::a_drained_node_loses_no_request)
+        .check(tasks_end::a_manager_reports_the_ends_that_no_agent_sees)
         .check(outages::a_worker_is_cut_off_under_load)
         .check(outages::an_engine_is_started_again_under_load)
         .check(outages::a_worker_leaves_and_joins_again)

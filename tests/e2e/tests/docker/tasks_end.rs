@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::Cluster;
+use portolan_e2e::{Cluster, rows};
 use portolan_testbed::wait_until;
 
 use crate::answered::{self, DOCKER, LOST_TWICE, Loads};
@@ -58,6 +58,21 @@ pub(crate) fn a_drained_node_loses_no_request(cluster: &mut Cluster) -> Result<(
         ensure!(report.slowest < LOST_TWICE, "{report}");
     }
     Ok(())
+}
+
+pub(crate) fn a_manager_reports_the_ends_that_no_agent_sees(cluster: &mut Cluster) -> Result<()> {
+    cluster.docker(0, "service create -d --name web --mode global -p 8080:80 web:blue")?;
+    cluster.wait_served("web", 3)?;
+    cluster.kill_agent(2)?;
+    cluster.wait_problem(1, "its agent is silent")?;
+    cluster.wait_healthy(1, "web", 3)?;
+    cluster.docker(0, "node update --availability drain n3")?;
+    let ended = cluster.wait_for(1, "two tasks", &["tasks"], |all| rows(all).count() == 2);
+    cluster.docker(0, "node update --availability active n3")?;
+    cluster.start_agent(2)?;
+    ended?;
+    cluster.wait_ready()?;
+    cluster.wait_served("web", 3)
 }
 
 pub(crate) fn an_ill_task_gets_no_request(cluster: &mut Cluster) -> Result<()> {

@@ -26,6 +26,7 @@ on_both_planes! {
     connections_outlive_a_short_cut,
     connections_to_a_dead_node_are_reset_after_the_time_of_their_service,
     a_restarted_agent_remembers_a_node_that_it_cannot_hear,
+    connections_to_a_node_that_has_rebooted_are_reset_when_it_is_back,
 }
 
 /// Starts a cluster whose only task runs on n2, and answers on port 9000 with an echo.
@@ -166,6 +167,40 @@ fn connections_to_a_dead_node_are_reset_after_the_time_of_their_service(
     cluster.wait_served("quick", 1)?;
     echo(&mut patient, b"more")?;
     open(&cluster.client, cluster.node(0).at(9001)).map(drop)
+}
+
+fn connections_to_a_node_that_has_rebooted_are_reset_when_it_is_back(plane: Plane) -> Result<()> {
+    // An agent sees the file `boot` of its node as the id of the kernel's boot.
+    let script = r#"boot=${4%/key}/boot; [ ! -e "$boot" ] || mount --bind "$boot" /proc/sys/kernel/random/boot_id; exec "$@""#;
+    let under = ["unshare", "--mount", "--propagation", "slave", "sh", "-c", script, "sh"];
+    let options = Options::nodes(3).plane(plane).under(under.map(str::to_owned).into());
+    let mut cluster = Cluster::with_stack("reboot", options, STACK)?;
+    let task = cluster.whoami("a2", 1, "web")?;
+    let _echo = echo_server(&task.netns, 90)?;
+    cluster.wait_served("web", 1)?;
+    let mut streams = [
+        open(&cluster.client, cluster.node(0).at(9000))?,
+        open(cluster.node(0), "127.0.0.1:9000".parse()?)?,
+    ];
+    let mut restart = |boot: Option<&str>| {
+        cluster.kill_agent(1)?;
+        boot.map_or(Ok(()), |id| std::fs::write(cluster.file(1, "boot"), id))?;
+        cluster.start_agent(1)?;
+        cluster.wait_ready()?;
+        cluster.wait_served("web", 1)
+    };
+    restart(None)?;
+    streams.iter_mut().try_for_each(|stream| echo(stream, b"more"))?;
+    restart(Some("another"))?;
+    for mut stream in streams {
+        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+        let read = stream.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(
+            matches!(read, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionAborted)),
+            "{read:?}"
+        );
+    }
+    open(&cluster.client, cluster.node(0).at(9000)).map(drop)
 }
 
 fn a_restarted_agent_remembers_a_node_that_it_cannot_hear(plane: Plane) -> Result<()> {

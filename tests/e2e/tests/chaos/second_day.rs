@@ -1,0 +1,357 @@
+//! A Swarm that `portolan swarm install` has set up, with a proxy and an application under load, while its operator drains,
+//! reboots, renames and prunes nodes. Only the clients of the node at hand may notice.
+//!
+//! `CHAOS_CHORES=Drain,Prune` selects some chores.
+
+use std::{env, fs, net::IpAddr, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{
+    Cluster,
+    installation::{self, ask, sh},
+    rows,
+};
+use portolan_testbed::{Engine, wait_until};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
+
+use crate::{
+    check::{self, NOTICE, Promises, START, during},
+    holders::ADDRESS,
+    schedule::{Chore, Event, Fault},
+    traffic::{Attempt, Kind, Record, Traffic, Way},
+};
+
+const NODES: usize = 3;
+/// The entry of the clients of the floating address.
+const FLOATING: usize = NODES;
+/// The place of the proxy among the services. The application comes first.
+const PROXY: usize = 1;
+/// The time within which the Swarm and the agents recover from a chore.
+const RECOVERY: Duration = Duration::from_secs(90);
+const CHORES: [Chore; 8] = [
+    Chore::Drain,
+    Chore::Restart,
+    Chore::Reboot,
+    Chore::Rename,
+    Chore::Prune,
+    Chore::Promotion,
+    Chore::Rejoin,
+    Chore::Replacement,
+];
+const PROMISES: Promises = Promises { may_end, may_fail, is_right, missed_effects };
+
+const HAPROXY: &str =
+    r#"{"Cmd":["haproxy","-W","-db","-f","/haproxy.cfg"],"StopSignal":"SIGUSR1"}"#;
+const STACK: &str = "
+version: '3.8'
+services:
+  app:
+    image: web:blue
+    environment: {GREET: '{{.Node.Hostname}}'}
+    ports: ['8001:80', '8001:80/udp']
+    deploy: {mode: global, restart_policy: {delay: 1s}}
+  proxy:
+    image: haproxy:lts
+    ports: ['8002:80']
+    configs: [{source: proxy, target: /haproxy.cfg}]
+    deploy: {mode: global, restart_policy: {delay: 1s}}
+configs:
+  proxy: {file: ./haproxy.cfg}
+";
+/// HAProxy does not try again, so that each failed call by name reaches the client. It ends as gracefully as the application.
+const HAPROXY_CFG: &str = "
+global
+  grace 2s
+  hard-stop-after 3s
+defaults
+  mode tcp
+  retries 0
+  timeout connect 8s
+  timeout client 1d
+  timeout server 1d
+listen app
+  bind :80
+  server app app:80
+";
+
+struct Swarm {
+    cluster: Cluster,
+    manager: usize,
+    renames: usize,
+}
+
+pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
+    let (mut random, mut swarm) = (SmallRng::seed_from_u64(seed), Swarm::start()?);
+    let traffic = Traffic::start(&swarm.cluster, &swarm.ways())?;
+    let (mut events, mut shown, mut deck) = (Vec::new(), 0, Vec::new());
+    let chosen = env::var("CHAOS_CHORES").unwrap_or_default();
+    // Each chore has its turn before any comes again.
+    while !deck.is_empty() || traffic.now() < length {
+        if deck.is_empty() {
+            deck = CHORES.to_vec();
+            deck.retain(|chore| chosen.is_empty() || chosen.contains(&format!("{chore:?}")));
+            deck.shuffle(&mut random);
+        }
+        let chore = deck.pop().context("CHAOS_CHORES names no chore")?;
+        let node = match chore {
+            Chore::Promotion | Chore::Rejoin | Chore::Replacement => {
+                (swarm.manager + random.random_range(1..NODES)) % NODES
+            }
+            _ => [swarm.manager, swarm.holder()?, random.random_range(0..NODES)]
+                [random.random_range(0..3)],
+        };
+        let role = if node == swarm.manager { "the manager" } else { "a worker" };
+        let from = traffic.now();
+        let done = swarm.carry_out(chore, node);
+        let (begun, done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
+        let event = Event { fault: Fault::Chore(chore), node, from, begun, until: traffic.now() };
+        println!("{event}, {role}");
+        done.with_context(|| format!("{event}\n{}", swarm.state()))?;
+        events.push(event);
+        let broken = check::broken_promises(&PROMISES, &traffic.record(), &events, traffic.now());
+        check::show_new(&broken, &mut shown);
+    }
+    let (record, end) = traffic.stop()?;
+    println!("{}", check::summary(&PROMISES, &record, &events));
+    check::verdict(&check::broken_promises(&PROMISES, &record, &events, end))
+}
+
+impl Swarm {
+    fn start() -> Result<Self> {
+        let cluster = installation::installed_swarm("day")?;
+        cluster.load_programs(&["haproxy"], &[("haproxy:lts", HAPROXY)])?;
+        fs::write(cluster.file(0, "haproxy.cfg"), HAPROXY_CFG)?;
+        let stack = cluster.file(0, "shop.yml");
+        fs::write(&stack, STACK)?;
+        cluster.docker(0, "swarm update --dispatcher-heartbeat 2s")?;
+        cluster.docker(
+            0,
+            &format!("stack deploy --resolve-image never -c {} shop", stack.display()),
+        )?;
+        sh(cluster.engine(0)?, &format!("$PORTOLAN address add {ADDRESS}"))?;
+        let swarm = Self { cluster, manager: 0, renames: 0 };
+        swarm.is_whole().with_context(|| swarm.state())?;
+        Ok(swarm)
+    }
+
+    fn ways(&self) -> Vec<Way> {
+        let nodes = (0..NODES).map(|node| IpAddr::from(self.cluster.node(node).ipv4()));
+        let ways = nodes.chain([ADDRESS]).enumerate().flat_map(|(entry, ip)| {
+            [8001, 8002].into_iter().enumerate().map(move |(service, port)| {
+                let datagrams: &[Kind] =
+                    if service == PROXY { &[] } else { &[Kind::Datagram, Kind::Query] };
+                Way { entry, service, is_local: false, to: (ip, port).into(), datagrams, open: 6 }
+            })
+        });
+        ways.collect()
+    }
+
+    fn engine(&self, node: usize) -> Result<&Engine> {
+        self.cluster.engine(node)
+    }
+
+    fn holder(&self) -> Result<usize> {
+        self.cluster.wait_holder(ADDRESS)
+    }
+
+    /// Runs `docker node WORDS ID` on the manager, which may have just started.
+    fn manage(&self, words: &str, id: &str) -> Result<()> {
+        let line = format!("node {words} {id}");
+        wait_until(RECOVERY, &line, || self.cluster.docker(self.manager, &line).map(Some)).map(drop)
+    }
+
+    fn drain(&self, node: usize, id: &str) -> Result<()> {
+        self.manage("update --availability drain", id)?;
+        wait_until(RECOVERY, "the node has no task", || {
+            let left = self.cluster.docker(node, "ps --filter is-task=true --format {{.Names}}")?;
+            ensure!(left.is_empty(), "{left}");
+            Ok(Some(()))
+        })?;
+        self.have_dropped(node)
+    }
+
+    /// Waits until the other nodes list no task of a node, and one of them has taken the address in a planned move.
+    fn have_dropped(&self, node: usize) -> Result<()> {
+        wait_until(2 * NOTICE, "the other nodes drop the node's tasks", || {
+            for other in (0..NODES).filter(|other| *other != node) {
+                let tasks = ask(self.engine(other)?, "tasks")?;
+                ensure!(rows(&tasks).count() == 2 * (NODES - 1), "n{}: {tasks:#}", other + 1);
+            }
+            let addresses = ask(self.engine((node + 1) % NODES)?, "addresses")?;
+            let is_planned = addresses[0]["moved"]["reason"] != "silent";
+            ensure!(self.holder()? != node && is_planned, "{addresses:#}");
+            Ok(Some(()))
+        })
+    }
+
+    fn carry_out(&mut self, chore: Chore, node: usize) -> Result<()> {
+        let id = self.cluster.docker(node, "info -f {{.Swarm.NodeID}}")?;
+        match chore {
+            Chore::Drain => {
+                self.drain(node, &id)?;
+                self.manage("update --availability active", &id)
+            }
+            Chore::Restart | Chore::Reboot | Chore::Rename => {
+                self.cluster.engine_mut(node)?.stop()?;
+                self.have_dropped(node)?;
+                if chore != Chore::Restart {
+                    let links = "ip -o link | grep -Eo ': (pt|docker)[^:@]*' | cut -c3- | xargs -rn1 ip link delete";
+                    sh(
+                        self.engine(node)?,
+                        &format!(
+                            "{links}; nft flush ruleset; rm -rf /sys/fs/bpf/portolan /run/portolan"
+                        ),
+                    )?;
+                }
+                if chore == Chore::Rename {
+                    self.renames += 1;
+                    self.cluster.engine_mut(node)?.rename(&format!(
+                        "n{}-{}",
+                        node + 1,
+                        self.renames
+                    ));
+                }
+                self.cluster.engine_mut(node)?.start_again()
+            }
+            Chore::Prune => {
+                self.drain(node, &id)?;
+                wait_until(RECOVERY, "the volume is removed", || {
+                    sh(
+                        self.engine(node)?,
+                        "docker container prune -f && docker volume rm portolan_state",
+                    )
+                    .map(Some)
+                })?;
+                self.manage("update --availability active", &id)?;
+                wait_until(RECOVERY, "the node names the remedy", || {
+                    let status = ask(self.engine(node)?, "status")?;
+                    let has_remedy =
+                        status["problems"].to_string().contains("run `portolan swarm install`");
+                    ensure!(has_remedy && status["ready"] == false, "{status:#}");
+                    Ok(Some(()))
+                })?;
+                let printed =
+                    sh(self.engine(self.manager)?, "/usr/local/bin/portolan swarm install")?;
+                ensure!(printed.contains("Repairing") && printed.contains("3 of 3"), "{printed}");
+                Ok(())
+            }
+            Chore::Promotion => {
+                let earlier = self.cluster.docker(self.manager, "info -f {{.Swarm.NodeID}}")?;
+                self.manage("promote", &id)?;
+                wait_until(RECOVERY, "the new manager has the program, and is a signer", || {
+                    let listed = sh(self.engine(node)?, "/usr/local/bin/portolan identity")?;
+                    Ok((listed.matches(" signer ").count() == 2).then_some(()))
+                })?;
+                self.manager = node;
+                self.manage("demote", &earlier)
+            }
+            Chore::Rejoin | Chore::Replacement => {
+                if chore == Chore::Replacement {
+                    self.drain(node, &id)?;
+                }
+                self.cluster.docker(node, "swarm leave")?;
+                wait_until(RECOVERY, "nothing is left", || {
+                    installation::is_clean(self.engine(node)?).map(Some)
+                })?;
+                if chore == Chore::Replacement {
+                    self.manage("rm --force", &id)?;
+                }
+                let token = self.cluster.docker(self.manager, "swarm join-token -q worker")?;
+                self.engine(node)?.join_swarm(&token, self.cluster.node(self.manager).ipv4())
+            }
+        }
+    }
+
+    /// Waits until each agent knows all tasks and one signer, and has no problem.
+    fn is_whole(&self) -> Result<()> {
+        wait_until(RECOVERY, "the cluster is whole", || {
+            std::thread::park_timeout(Duration::from_millis(500));
+            for node in 0..NODES {
+                let engine = self.engine(node)?;
+                let (status, tasks) = (ask(engine, "status")?, ask(engine, "tasks")?);
+                let healthy = rows(&tasks).filter(|task| task["state"] == "healthy").count();
+                let ports = rows(&status["ports"]).filter(|port| port["plane"] == "ebpf").count();
+                ensure!(
+                    healthy == 2 * NODES && ports >= 3,
+                    "n{}: {tasks:#} {:#}",
+                    node + 1,
+                    status["ports"]
+                );
+                ensure!(
+                    rows(&status["problems"]).count() == 0,
+                    "n{}: {:#}",
+                    node + 1,
+                    status["problems"]
+                );
+                let count = "docker exec $(docker ps -qf name=shop_proxy) nslookup -type=a tasks.app 127.0.0.11";
+                let known = sh(engine, count)?;
+                ensure!(
+                    known.matches("Name:").count() == NODES,
+                    "Docker on n{}: {known}",
+                    node + 1
+                );
+                let identity = ask(engine, "identity")?;
+                let signers = rows(&identity["nodes"]).filter(|it| it["signer"] == true).count();
+                ensure!((rows(&identity["nodes"]).count(), signers) == (NODES, 1), "{identity:#}");
+            }
+            self.holder().map(|_| Some(()))
+        })
+    }
+
+    /// Returns the containers and the end of the agents' logs, for the message of a failure.
+    fn state(&self) -> String {
+        let line = "docker ps -a; docker logs --tail 25 $(docker ps -qf name=portolan_agent) 2>&1; $PORTOLAN status";
+        let of = |node| self.engine(node).and_then(|it| installation::try_sh(it, line));
+        let all = (0..NODES)
+            .map(|node| of(node).map_or_else(|error| format!("{error:#}"), |it| it.stdout));
+        all.collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// A connection may end with its task, its proxy or its node's agent. The client does not know the proxy's node.
+fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
+    let (way, Some(answer)) = (attempt.way, attempt.answer) else { return false };
+    during(events, attempt.began, at, NOTICE).any(|event| {
+        let is_unknown = way.service == PROXY || way.entry == FLOATING && answer.is_relayed;
+        event.ends_agent(event.node)
+            && (is_unknown || [way.entry, answer.node].contains(&event.node))
+    })
+}
+
+fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
+    during(events, attempt.began, at, Duration::ZERO).any(|event| {
+        // A lasting flow stays with its task until that has ended.
+        let meets_end = attempt.kind == Kind::Datagram
+            && event.ends_agent(event.node)
+            && attempt.began < event.from + 2 * NOTICE;
+        event.ends_agent(attempt.way.entry) || meets_end || is_dockers(event, attempt)
+    })
+}
+
+/// Returns true if Docker itself fails a client. `docker swarm leave` kills the tasks of an active node without a warning. After
+/// the start of an engine, its own gossip can take a minute to lead its overlay both ways again.
+fn is_dockers(event: &Event, attempt: &Attempt) -> bool {
+    match event.fault {
+        Fault::Chore(Chore::Rejoin) if attempt.began < event.from + 2 * NOTICE => true,
+        Fault::Chore(Chore::Restart | Chore::Reboot | Chore::Rename) => {
+            attempt.way.service == PROXY && attempt.began > event.begun
+        }
+        _ => false,
+    }
+}
+
+fn is_right(node: usize, at: Duration, response: &str, events: &[Event]) -> bool {
+    response.starts_with("200")
+        || during(events, at, at + NOTICE, START).any(|it| it.ends_agent(node))
+}
+
+/// No new connection of another node's clients waits for a repeated SYN.
+fn missed_effects(event: &Event, record: &Record, _: &[Event]) -> Vec<String> {
+    let new = record.attempts.iter().filter(|it| (event.from..event.until).contains(&it.began));
+    let slow = new.filter(|attempt| {
+        let is_slow =
+            attempt.answer.is_some_and(|it| it.at > attempt.began + Duration::from_millis(950));
+        is_slow && attempt.way.entry != event.node && !is_dockers(event, attempt)
+    });
+    slow.map(|attempt| format!("slow: {attempt}")).collect()
+}
