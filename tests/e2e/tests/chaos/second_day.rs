@@ -77,6 +77,9 @@ listen app
 struct Swarm {
     cluster: Cluster,
     manager: usize,
+    /// The earlier manager, which reboots next. An engine looks for Docker's gossip at the managers that it knew at its start,
+    /// so Docker's overlay stays split after a restart of the new manager unless some engine has started under it.
+    demoted: Option<usize>,
     renames: usize,
 }
 
@@ -86,8 +89,10 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
     let (mut events, mut shown, mut deck) = (Vec::new(), 0, Vec::new());
     let chosen = env::var("CHAOS_CHORES").unwrap_or_default();
     // Each chore has its turn before any comes again.
-    while !deck.is_empty() || traffic.now() < length {
-        if deck.is_empty() {
+    while !deck.is_empty() || swarm.demoted.is_some() || traffic.now() < length {
+        if swarm.demoted.is_some() {
+            deck.push(Chore::Reboot);
+        } else if deck.is_empty() {
             deck = CHORES.to_vec();
             deck.retain(|chore| chosen.is_empty() || chosen.contains(&format!("{chore:?}")));
             deck.shuffle(&mut random);
@@ -100,6 +105,7 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
             _ => [swarm.manager, swarm.holder()?, random.random_range(0..NODES)]
                 [random.random_range(0..3)],
         };
+        let node = swarm.demoted.take().unwrap_or(node);
         let role = if node == swarm.manager { "the manager" } else { "a worker" };
         let from = traffic.now();
         let done = swarm.carry_out(chore, node);
@@ -129,7 +135,7 @@ impl Swarm {
             &format!("stack deploy --resolve-image never -c {} shop", stack.display()),
         )?;
         sh(cluster.engine(0)?, &format!("$PORTOLAN address add {ADDRESS}"))?;
-        let swarm = Self { cluster, manager: 0, renames: 0 };
+        let swarm = Self { cluster, manager: 0, demoted: None, renames: 0 };
         swarm.is_whole().with_context(|| swarm.state())?;
         Ok(swarm)
     }
@@ -242,7 +248,7 @@ impl Swarm {
                     let listed = sh(self.engine(node)?, "/usr/local/bin/portolan identity")?;
                     Ok((listed.matches(" signer ").count() == 2).then_some(()))
                 })?;
-                self.manager = node;
+                self.demoted = Some(std::mem::replace(&mut self.manager, node));
                 self.manage("demote", &earlier)
             }
             Chore::Rejoin | Chore::Replacement => {

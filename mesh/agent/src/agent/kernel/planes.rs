@@ -149,6 +149,12 @@ impl PlaneHandle {
         self.mailbox.ask(Request::Configure).await;
     }
 
+    /// Waits until this agent's fast path has replaced that of an earlier one, or cannot.
+    pub(crate) async fn loaded(&self) {
+        let mut status = self.status();
+        drop(status.wait_for(|it| it.as_ref().is_some_and(|it| it.fast.reliable.is_some())).await);
+    }
+
     /// Returns the planes' counters.
     pub(crate) async fn stats(&self) -> PlanesStats {
         let answer = self.mailbox.ask(Request::Stats).await;

@@ -78,12 +78,16 @@ impl Runner {
             self.attachments.busy.insert(id.clone());
             let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
             let (id, place) = (id.clone(), place.clone());
+            let meets_old_programs = self.left_at_work && !self.attachments.inherited.contains(&id);
             self.attachments.work.spawn(async move {
                 let result = match attachment(&id, &place) {
                     Some(attachment) => {
                         let attached = overlay.attach(attachment).await;
                         // Wait until the fast path knows the task, before other nodes hear of it.
                         // Otherwise the fast path could not handle their packets.
+                        if meets_old_programs {
+                            plane.loaded().await;
+                        }
                         plane.configured().await;
                         attached
                     }
