@@ -3,7 +3,7 @@
 #pragma once
 #include "flow.h"
 
-/* The number of backends that are tried for one packet. From LAST_TRIES on, ejected backends are accepted too. */
+/* The number of backends that are tried for one packet. From LAST_TRIES on, far and ejected backends are accepted too. */
 #define TRIES 8
 #define LAST_TRIES 6
 /* The number of backends that are compared to find the one with the fewest flows. */
@@ -160,6 +160,33 @@ struct caller {
 	__u32 by_table; /* use the Maglev table, which gives the same backend on every node */
 };
 
+/* If a backend did not answer, its whole node may be down. */
+static __always_inline int is_doubtful(const struct backend *backend, const struct caller *caller, __u64 now)
+{
+	return backend->ejected > now || (caller->avoided && backend->node == caller->avoided);
+}
+
+/* Chooses a backend that is farther away, because the near ones have failed. Returns its index plus 1, or 0. */
+__noinline int pick_far(const struct packet *p, const struct frontend *frontend, const struct caller *caller)
+{
+	if (!p || !frontend || !caller)
+		return 0;
+	__u32 hash = frontend->flags & FRONTEND_SOURCE ? maglev_hash(frontend, &p->tuple) : bpf_get_prandom_u32();
+	for (__u32 try = 0; try < TRIES; try++) {
+		int is_last = try >= TRIES / 2 && frontend->farthest;
+		__u32 count = is_last ? frontend->farthest : frontend->farther;
+		__u32 first = frontend->slots + (is_last ? frontend->farther : 0);
+		__u32 *found = count ? slot(frontend->id, frontend->generation, first + (hash + try) % count) : 0;
+		if (!found)
+			return 0;
+		__u32 index = *found;
+		struct backend *backend = bpf_map_lookup_elem(&backends, &index);
+		if (backend && !is_doubtful(backend, caller, p->now) && (backend->network || !p->gated))
+			return index + 1;
+	}
+	return 0;
+}
+
 /* Chooses a backend. Returns its index in `backends` plus 1, or the negative counter of the reason if the relay has to
  * serve the flow. The function is global, so the kernel verifies it once and not for every call. */
 __noinline int choose(const struct packet *p, const struct frontend *frontend, const struct caller *caller)
@@ -171,14 +198,15 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 	for (__u32 try = 0; try < TRIES; try++) {
 		__u32 index = 0;
 		int by_table = caller->by_table && !try;
-		if (by_table ? !maglev_lookup(frontend, maglev_hash(frontend, &p->tuple), &index) : !pick(frontend, p, try, now, &index))
+		int far = try == LAST_TRIES && frontend->farther ? pick_far(p, frontend, caller) : 0;
+		if (far)
+			index = far - 1;
+		else if (by_table ? !maglev_lookup(frontend, maglev_hash(frontend, &p->tuple), &index) : !pick(frontend, p, try, now, &index))
 			continue;
 		struct backend *backend = bpf_map_lookup_elem(&backends, &index);
 		if (!backend || (p->v6 && is_none(&backend->ip6)))
 			continue;
-		/* If a backend did not answer, its whole node may be down. */
-		int doubtful = backend->ejected > now || (caller->avoided && backend->node == caller->avoided);
-		if (doubtful && !by_table && try < LAST_TRIES)
+		if (is_doubtful(backend, caller, now) && !by_table && try < LAST_TRIES)
 			continue;
 		/* The relay gives the flow to this backend. There is no way from the gate to the relay. */
 		if (!backend->network && p->gated)

@@ -494,7 +494,11 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 	if (to_task && put(skb, 0, f->macs))
 		return drop(DROP_FAILED);
 	set_exit(scratch, f->ifindex, to_task ? INTO_TASK : f->state & GATED ? INTO_GATE : TO_NEIGHBOUR);
-	if (is_to_move(f))
-		move(&scratch->tuple, f);
+	if (!is_to_move(f))
+		return READY;
+	move(&scratch->tuple, f);
+	/* The agent checks such a flow against the firewall. */
+	if (f == &scratch->flow)
+		count(MOVED_FLOW);
 	return READY;
 }

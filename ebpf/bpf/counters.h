@@ -43,3 +43,5 @@ COUNTER(TO_GATE, "to_gate", "left to the kernel: the flow passes the firewall an
 COUNTER(FOREIGN, "foreign", "left to the kernel: the flow belongs to Swarm's mesh or to the relay, or a container of the node began it")
 COUNTER(MARTIAN, "martian", "left to the kernel: it refuses packets with this source or destination on this link")
 COUNTER(FROM_CONTAINER, "from_container", "left to the kernel: the client is a container of this node; the gate or the relay gives it the node's address")
+COUNTER(PASSED_ON, "passed_on", "sent on to the holder of a floating address: a router has not noticed that the address has moved")
+COUNTER(MOVED_FLOW, "moved_flow", "this node learned a flow from the task's reply, because the flow began at another node or in a flood")

@@ -8,6 +8,7 @@
  * A task can also be the client, of a virtual address. Its packets then come through `from_task`. All other packets go
  * to the next program and to the kernel. IPv4 and IPv6 are treated alike, and neither is translated into the other. */
 #include "client.h"
+#include "floating.h"
 #include "gate.h"
 #include "proof.h"
 #include "trace.h"
@@ -205,7 +206,7 @@ __noinline int handle_from_outside(struct __sk_buff *skb)
 		/* Connection tracking has to see all packets of the flow. */
 		int is_at_card = f->state & GATED && !p->gated;
 		if (is_at_card && (p->tuple.proto == IPPROTO_TCP ? !(f->state & CLOSED && is_syn(p)) : !is_idle(f, p->now)))
-			return leave(TO_GATE);
+			return leave_to_gate(skb);
 		reason = is_at_card ? NEW : new_flow_reason(p, f, scratch);
 		if (!reason)
 			return continue_flow(skb, p, f, scratch);
@@ -466,6 +467,8 @@ static __always_inline int handle(struct __sk_buff *skb, struct scratch *scratch
 		verdict = handle_from_mesh(skb);
 	else
 		verdict = handle_from_task(skb);
+	if (program == FROM_OUTSIDE && verdict != READY && (signed char)verdict == TCX_NEXT)
+		verdict = pass_on(skb, verdict);
 	verdict = check_size(skb, scratch, verdict);
 	int is_for_gate = verdict == READY && scratch->exit == INTO_GATE;
 	verdict = leave_if_ready(skb, scratch, verdict, program == FROM_MESH && scratch->origin.has_key);

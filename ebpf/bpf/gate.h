@@ -9,6 +9,17 @@
 /* The upper byte of the mark of a packet that has passed `input`. The rest is the link on which it came. */
 #define SCREENED 0x6f
 
+/* The priority of a packet whose flow takes the gate: `ptgt` in ASCII. Other programs' rules use the mark. */
+#define OF_GATED_FLOW 0x70746774
+
+/* Leaves a packet of an open flow to the kernel. If connection tracking has forgotten the flow, a rule knows the packet by its
+ * priority, and translates it again. */
+static __always_inline int leave_to_gate(struct __sk_buff *skb)
+{
+	skb->priority = OF_GATED_FLOW;
+	return leave(TO_GATE);
+}
+
 /* Replaces one address of a packet by what a map has for it. Returns the new address, or 0. */
 static __always_inline const struct address *translate(struct __sk_buff *skb, const struct packet *p, void *map, enum end end)
 {
@@ -35,6 +46,8 @@ __noinline int leave_gate(struct __sk_buff *skb)
 	p->tuple.daddr = *dialled;
 	p->first = 0;
 	p->gated = 1;
+	if (skb->priority == OF_GATED_FLOW)
+		skb->priority = 0;
 	return 1;
 }
 

@@ -169,6 +169,7 @@ HELPER(5, __u64, bpf_ktime_get_ns, void);
 HELPER(7, __u32, bpf_get_prandom_u32, void);
 HELPER(8, __u32, bpf_get_smp_processor_id, void);
 HELPER(9, long, bpf_skb_store_bytes, struct __sk_buff *, __u32, const void *, __u32, __u64);
+HELPER(10, long, bpf_l3_csum_replace, struct __sk_buff *, __u32, __u64, __u64, __u64);
 HELPER(11, long, bpf_l4_csum_replace, struct __sk_buff *, __u32, __u64, __u64, __u64);
 HELPER(13, long, bpf_clone_redirect, struct __sk_buff *, __u32, __u64);
 HELPER(20, long, bpf_skb_get_tunnel_key, struct __sk_buff *, struct bpf_tunnel_key *, __u32, __u64);

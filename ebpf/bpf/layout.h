@@ -105,6 +105,8 @@ struct frontend {
 	__u32 idle_ms; /* the idle timeout of new flows; 0 is none */
 	__u32 table;   /* the size of its Maglev table; 0 is none */
 	__u32 list;    /* the list of clients, with FRONTEND_LISTED; 0 is the one with the frontend's id */
+	/* The slots that follow the first `slots`: of the backends that are farther away, and of the farthest. */
+	__u32 farther, farthest;
 };
 
 /* Only the clients on a list may begin flows. */
@@ -374,6 +376,8 @@ MAP(BPF_MAP_TYPE_HASH, own, struct address, __u32, 2048);
 struct floating {
 	__u32 holder; /* the label of a node that holds it, in host order; 0 is none */
 	__u32 flags;
+	__u32 link; /* the link that this node shares with the holder; 0 is none, or this node is a holder */
+	__u8 macs[12]; /* of the holder and of this node on that link */
 };
 /* Published ports answer there although the node may not have the address, because it has just moved or is about to. */
 #define FLOATING_ANSWERS 1

@@ -54,7 +54,9 @@ pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
 pub use node_config::{FloatingAddress, NodeConfig, Ways};
-pub use plane::{EbpfPlane, Intake, Lease, OpenOptions, Predecessor, Proof, Swept};
+pub use plane::{
+    EbpfPlane, GatedFlow, Intake, Lease, OpenOptions, Predecessor, Proof, Swept, Verdicts,
+};
 pub use sockets::cgroup2_root;
 pub use stamps::Stamps;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
@@ -74,6 +76,6 @@ pub(crate) static STAMPS: &[u8] =
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.
-pub(crate) const ABI: &str = "v15";
+pub(crate) const ABI: &str = "v16";
 /// The directory of the pins, below the usual mount point of the BPF file system.
 pub const DEFAULT_PINS: &str = "/sys/fs/bpf/portolan";

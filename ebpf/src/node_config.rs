@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, NodeId, TaskLink};
+use portolan_model::{Card, GateLinks, MacAddress, NetworkLink, NetworkName, NodeId, TaskLink};
 
 /// The node's links, addresses and networks, and the cluster's other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,6 +64,9 @@ pub struct FloatingAddress {
     pub answers: bool,
     /// True if only the ports that name the address answer there.
     pub is_exclusive: bool,
+    /// The index of the link that this node shares with another holder, with the Ethernet addresses of that holder and of this
+    /// node. Packets that only the kernel could serve go on there.
+    pub onward: Option<(u32, [MacAddress; 2])>,
 }
 
 /// The translation between the labels by which flows know other nodes, and the addresses of VXLAN packets.

@@ -3,6 +3,7 @@
 mod adopt;
 mod allow;
 mod backends;
+mod bans;
 mod choice;
 mod gate;
 mod lease;
@@ -44,6 +45,8 @@ use crate::{
     sockets::{self, Sockets},
 };
 use allow::Lists;
+use bans::Bans;
+pub use bans::{GatedFlow, Verdicts};
 use choice::Choice;
 pub use gate::Intake;
 pub use lease::Lease;
@@ -80,6 +83,7 @@ pub struct EbpfPlane {
     /// Separate handles to the maps of flows, for reading in slices.
     table: FlowTable,
     sweep: Sweep,
+    bans: Bans,
     /// Choices that no frontend refers to any more, by frontend, with their generations. A program may still be using
     /// one, so the next sweep removes them.
     outdated: BTreeMap<u32, Vec<(u32, Choice)>>,

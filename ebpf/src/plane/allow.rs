@@ -1,6 +1,6 @@
 //! The lists of clients that may begin flows. The prefixes of all lists are in one trie of the kernel. A client
 //! that is not on the list is left to the relay, which refuses and counts it. The list is checked only when a flow
-//! begins, so a change does not affect open flows.
+//! begins; `bans.rs` deals with open flows.
 //!
 //! The longest prefix that contains a client decides. A list of all clients but some therefore has one entry for
 //! everyone, and one for each exception.

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use portolan_model::{Balancing, TaskId};
+use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{
     Backend, BackendState, FrontendAddress, FrontendSpec, OpError,
     balancing::{gcd, maglev},
@@ -27,8 +27,11 @@ pub(super) struct Choice {
     /// One round of round robin, or with `LeastConnections` each backend once. If this is empty, new flows are left to
     /// the relay.
     pub(super) slots: Vec<u32>,
-    /// Backends that get no new flows, but may have old ones. Their slots follow those in `slots`.
+    /// The slots that follow those in `slots`. The backends at a greater distance come first, and get new flows only if the
+    /// nearer ones fail. The rest may have old flows.
     pub(super) others: Vec<u32>,
+    /// The number of slots for the second distance, and for the third.
+    pub(super) far: [u32; 2],
     /// The Maglev table. It has the same tasks in the same places on every node.
     pub(super) table: Vec<u32>,
 }
@@ -42,8 +45,8 @@ impl Choice {
     /// Computes the choice among backends, and returns it with its tasks that the fast path does not reach. `places`
     /// contains the backends' indexes and places. A backend without a place is out of reach. It keeps its share, and
     /// the programs leave these flows to the relay.
-    pub(super) fn of(
-        spec: &FrontendSpec,
+    pub(super) fn of<'a>(
+        spec: &'a FrontendSpec,
         places: &BTreeMap<TaskId, (u32, Option<BackendLocation>)>,
         node_config: &NodeConfig,
     ) -> (Self, Vec<TaskId>) {
@@ -52,29 +55,43 @@ impl Choice {
         let mut candidates: Vec<&Backend> =
             spec.backends.iter().filter(|backend| takes_flows(backend)).collect();
         candidates.retain(|backend| is_reached(backend) || !needs_link(backend, node_config));
-        if spec.policy.local_first && candidates.iter().any(|backend| backend.local) {
-            candidates.retain(|backend| backend.local);
-        }
-        if candidates.iter().any(|backend| !backend.far) {
-            candidates.retain(|backend| !backend.far);
-        }
+        let distance = |it: &Backend| {
+            let is_local = spec.policy.local_first && it.local;
+            (!is_local, it.far && !is_local)
+        };
+        candidates.sort_by_key(|backend| distance(backend));
+        let mut tiers = candidates.chunk_by(|a, b| distance(a) == distance(b));
+        let candidates = tiers.next().unwrap_or_default();
         let beyond_reach = candidates.iter().filter(|backend| !is_reached(backend));
         let beyond_reach: Vec<TaskId> = beyond_reach.map(|backend| backend.task.clone()).collect();
         let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));
         if beyond_reach.len() == candidates.len() || (is_vip && !beyond_reach.is_empty()) {
             return Default::default();
         }
-        let active: Vec<(&Backend, u32)> = candidates
-            .into_iter()
-            .filter_map(|backend| Some((backend, places.get(&backend.task)?.0)))
-            .collect();
-        let taking: BTreeSet<u32> = active.iter().map(|(_, index)| *index).collect();
-        let reached = places.values().filter(|(_, place)| place.is_some());
+        // Nothing notes a datagram or a task's connection that only a far backend of the relay gets.
+        let may_relay = spec.frontend.protocol == Protocol::Tcp && !is_vip;
+        let indexed = |tier: &[&'a Backend]| -> Vec<(&'a Backend, u32)> {
+            tier.iter()
+                .filter_map(|backend| Some((*backend, places.get(&backend.task)?.0)))
+                .collect()
+        };
+        let active = indexed(candidates);
+        let rounds = tiers.map(|tier| {
+            let mut tier = indexed(tier);
+            tier.retain(|(backend, _)| may_relay || is_reached(backend));
+            round(&tier)
+        });
+        let rounds: Vec<Vec<u32>> = rounds.filter(|round| !round.is_empty()).collect();
+        let spares = rounds.concat();
+        let taking: BTreeSet<u32> =
+            active.iter().map(|(_, index)| *index).chain(spares.clone()).collect();
+        let reached = places.values().filter(|(_, place)| place.is_some()).map(|(index, _)| *index);
         let choice = Self {
-            others: reached
-                .map(|(index, _)| *index)
-                .filter(|index| !taking.contains(index))
+            others: spares
+                .into_iter()
+                .chain(reached.filter(|index| !taking.contains(index)))
                 .collect(),
+            far: array(rounds.iter().map(|round| round.len() as u32)).0,
             slots: match spec.policy.balancing {
                 Balancing::LeastConnections => active.iter().map(|(_, index)| *index).collect(),
                 Balancing::RoundRobin | Balancing::SourceHash => round(&active),
@@ -133,6 +150,7 @@ impl EbpfPlane {
         Choice {
             slots: (0..value.slots).filter_map(slot).collect(),
             others: (value.slots..).map_while(slot).collect(),
+            far: [value.farther, value.farthest],
             table: table.take(value.table as usize).collect(),
         }
     }

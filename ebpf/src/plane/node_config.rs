@@ -71,7 +71,10 @@ impl EbpfPlane {
         let floating = node_config.floating.iter().map(|(ip, it)| {
             let flags =
                 bit(it.answers, FLOATING_ANSWERS) | bit(it.is_exclusive, FLOATING_EXCLUSIVE);
-            (address(*ip), Floating { holder: it.holder.map_or(0, host_order), flags })
+            let (link, macs) = it.onward.map_or((0, [0; 12]), |(link, [to, from])| {
+                (link, array(to.0.into_iter().chain(from.0)).0)
+            });
+            (address(*ip), Floating { holder: it.holder.map_or(0, host_order), flags, link, macs })
         });
         fill(&mut self.maps.floating, &floating.collect(), "floating addresses")?;
         let cards = node_config.cards.iter();

@@ -8,7 +8,9 @@ use std::{
 use aya::maps::Array;
 use portolan_plane::{Frontends, OpError};
 
-use super::{EbpfPlane, Free, allow::Lists, proof::Proofs, sweep::Sweep, totals::Totals};
+use super::{
+    EbpfPlane, Free, allow::Lists, bans::Bans, proof::Proofs, sweep::Sweep, totals::Totals,
+};
 use crate::{
     ABI, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
     error::Doing,
@@ -136,6 +138,7 @@ impl EbpfPlane {
             free_backends: Free::default(),
             table,
             sweep: Sweep::default(),
+            bans: Bans::default(),
             outdated: BTreeMap::new(),
             ports: BTreeMap::new(),
             shared_ports: None,

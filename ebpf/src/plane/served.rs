@@ -179,6 +179,8 @@ impl EbpfPlane {
             idle_ms: idle_ms(spec),
             table: choice.table.len() as u32,
             list: list.unwrap_or(0),
+            farther: choice.far[0],
+            farthest: choice.far[1],
         }
     }
 

@@ -32,8 +32,7 @@ use crate::{
 const BUDGET: Duration = Duration::from_millis(10);
 /// The time from a whole sweep to the next one.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time between two readings of the table, in ns. The programs do not count flows that began at another node,
-/// whose address has moved here.
+/// The longest time between two readings of the table, in ns.
 const UNREAD: u64 = 30_000 * MS;
 /// The longest time between two sweeps that nothing waits for, in ns.
 const UNHURRIED: u64 = 15_000 * MS;
@@ -73,6 +72,8 @@ pub(super) struct Sweep {
     pub(super) entries: [usize; MAPS.len()],
     /// The number of new flows before the current or last sweep.
     new_flows: Option<u64>,
+    /// The same for flows that began at another node.
+    moved_flows: Option<u64>,
     /// The time from which one of the entries that were read needs another look, in ns.
     due: u64,
     /// The time until which the connections have to be checked every second, in ns.
@@ -112,6 +113,7 @@ impl EbpfPlane {
             || sweep.begun < sweep.urgent_until
             || sweep.begun + UNHURRIED < now()
             || !self.outdated.is_empty()
+            || (self.has_bans() && self.moved_flows() != sweep.moved_flows)
             || self.served.values().any(|served| depends_on_sweeps(&served.spec.policy))
             || added.is_none_or(|(all, before)| self.is_crowded(all.saturating_sub(before)))
     }
@@ -140,8 +142,11 @@ impl EbpfPlane {
             // Even an empty table takes a millisecond to read.
             let new_flows = Some(self.new_flows()?);
             let before = std::mem::replace(&mut self.sweep.new_flows, new_flows);
+            let moved_flows = self.moved_flows();
+            let has_moved =
+                std::mem::replace(&mut self.sweep.moved_flows, moved_flows) != moved_flows;
             let stays_empty = self.served.is_empty() && self.sweep.entries == [0; MAPS.len()];
-            if before == new_flows && (now < self.sweep.due || stays_empty) {
+            if before == new_flows && !has_moved && (now < self.sweep.due || stays_empty) {
                 self.write_load()?;
                 swept.next = INTERVAL;
                 return Ok(swept);
@@ -189,6 +194,11 @@ impl EbpfPlane {
         Ok(new.into_iter().map(|(_, count)| count).sum())
     }
 
+    fn moved_flows(&self) -> Option<u64> {
+        let moved = self.counters_that(|counter| counter.name == "moved_flow").ok()?;
+        Some(moved.into_iter().map(|(_, count)| count).sum())
+    }
+
     /// Tells the programs how many flows each backend has, for balancing by least connections.
     fn write_load(&mut self) -> Result<(), OpError> {
         let least = self
@@ -217,7 +227,15 @@ impl EbpfPlane {
         now: u64,
     ) {
         let current = self.is_current(known, flow);
+        // A reset can miss a busy connection, and a banned client need not heed it.
+        let is_live = flow.state & CLOSED == 0 || flow.seen + 2000 * MS > now;
         match (Life::of(flow, current, now), tuple.proto) {
+            (_, TCP) if is_live && self.is_banned(tuple, flow) => {
+                swept.untold += self.reset(tuple, flow);
+                self.mark_closed(tuple, flow);
+                self.sweep.hurry();
+            }
+            (_, proto) if proto != TCP && self.is_banned(tuple, flow) => self.forget(tuple, flow),
             // If the address came back, the client's port might belong to another connection by then.
             (Life::Live, _) if self.has_floated_away(tuple, flow, now) => self.forget(tuple, flow),
             (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(0), now) => {

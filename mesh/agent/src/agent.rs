@@ -40,6 +40,7 @@ use crate::{
     reload::{self, Inheritance},
 };
 pub(crate) use errands::{ERRAND_LABEL, NODE_USR, VERSION_LABEL};
+pub(crate) use floating::NODE_ROOT;
 pub(crate) use identity::has_last_signer;
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};

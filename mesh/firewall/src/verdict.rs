@@ -66,6 +66,10 @@ pub struct Verdict {
     pub is_metered: bool,
     /// Clients for whom only the kernel can decide, and who are not in `gated`.
     pub ungated: Clients,
+    /// Clients that are not in `open`, and whose open flows can take the gate.
+    pub judged: Clients,
+    /// Clients of whose open flows a rule certainly drops the packets, at a place that the gate cannot stand in for.
+    pub cut_off: Clients,
     /// Clients whose packets certainly reach a process on the node. Default policies may keep out the
     /// others, but do not concern published ports on the fast path.
     pub let_in: Clients,
@@ -182,7 +186,8 @@ impl Firewall {
 
     fn evaluate(&self, protocol: Protocol, port: u16) -> Verdict {
         let node = &self.node;
-        let [mut refused, mut dropped_early, mut beside_docker] = <[OverLinks; 3]>::default();
+        let [mut refused, mut dropped_early, mut beside_docker, mut cut_early, mut cut_at_input] =
+            <[OverLinks; 5]>::default();
         // `firm` are the clients that the relay must not serve unless its packets pass the rules of `forward`.
         let [mut doubted, mut firm, mut optional, mut unaskable, mut gateable, mut ungated] =
             <[Clients; 6]>::default();
@@ -235,7 +240,15 @@ impl Firewall {
             }
             named.add(expected);
             inputs.add(input);
-            later.add(walk(&[Hook::Input], Packet { is_first: false, ..local }, Counted::Named));
+            let midway = Packet { is_first: false, ..local };
+            let midway_input = walk(&[Hook::Input], midway, Counted::Named);
+            cut_at_input.add(&clients, &midway_input.closed);
+            later.add(midway_input);
+            if early_local.closed.is_empty() {
+                cut_early.add(&clients, &Clients::none());
+            } else {
+                cut_early.add(&clients, &walk(EARLY, midway, Counted::All).closed);
+            }
             at_node.add(early_local);
             at_node.add(walk(&[Hook::Input], local, Counted::All));
         }
@@ -268,6 +281,13 @@ impl Firewall {
             closing: texts(&named.closing),
             deciding: texts(&named.deciding),
             ungated: undecided.less(&gated),
+            judged: gateable.less(&open),
+            cut_off: cut_early
+                .all()
+                .less(&gateable)
+                .or(&cut_at_input.all())
+                .less(&open)
+                .less(&here),
             is_metered: later.is_metered,
             by_docker_user,
             gated,

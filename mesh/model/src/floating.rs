@@ -3,6 +3,8 @@
 //! An operator's command or a service declares an address. Every node repeats the latest declaration of a command, so it
 //! outlives any node. A candidate holds the address by a [`Claim`], which ends with the address's lease in its kernel.
 
+mod shortfall;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -12,6 +14,8 @@ use std::{
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+
+pub use shortfall::{HostService, HostServices, Shortfall};
 
 use crate::{MacAddress, NodeId, Protocol, Snapshot, TUNNEL_RANGE, ipv6_prefix};
 
@@ -65,6 +69,10 @@ pub struct AddressOptions {
     /// True if only the published ports that name the address answer there.
     #[n(2)]
     pub exclusive: bool,
+    /// The name of the link that gets the address. With `None`, each node finds it.
+    #[n(3)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link: Option<String>,
 }
 
 impl AddressOptions {
@@ -135,6 +143,15 @@ pub struct Candidate {
     /// The Ethernet address of that link.
     #[n(3)]
     pub mac: Option<MacAddress>,
+    /// True if the node has no default route for the address's version of IP.
+    #[n(4)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_route: bool,
+    /// The index of the link, for the node's own fast path.
+    #[n(5)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<u32>,
 }
 
 /// A node's statement that it holds an address.
@@ -251,6 +268,16 @@ pub enum AddressError {
         "{0} is not an address that other machines can dial; choose a free one of your network"
     )]
     NotUnicast(IpAddr),
+    /// The kernel allows no link of this name.
+    #[error("'{0}' is not the name of a link; write one as `ip link` shows it, such as eth1")]
+    Link(String),
+}
+
+/// Parses the name of a link.
+pub fn parse_link(text: &str) -> Result<String, AddressError> {
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"/:".contains(c);
+    let is_name = (1..16).contains(&text.len()) && text.chars().all(is_allowed);
+    is_name.then(|| text.to_owned()).ok_or_else(|| AddressError::Link(text.to_owned()))
 }
 
 /// Parses a floating address.
@@ -300,6 +327,19 @@ impl Snapshot {
             "it is inside the overlay network {0} ({1}); choose an address of the nodes' own network, or run `portolan network move {0}`",
             network.name, network.subnet
         ))
+    }
+
+    /// Returns the address that another one has to follow. Clouds route a whole /64 to a machine, so its addresses of the mode
+    /// `command` stay with the lowest one, unless their lists of nodes differ.
+    pub fn leader_of(&self, ip: IpAddr, options: &AddressOptions) -> Option<IpAddr> {
+        let prefix = |ip| if let IpAddr::V6(ip) = ip { Some(ip.to_bits() >> 64) } else { None };
+        let own = prefix(ip).filter(|_| options.mode == AddressMode::Command)?;
+        let mut lower = self.floating().take_while(|(other, ..)| *other < ip);
+        let leader = lower.find(|(other, its, view)| {
+            (prefix(*other), its.mode, &its.nodes) == (Some(own), options.mode, &options.nodes)
+                && view.is_usable()
+        });
+        leader.map(|(ip, ..)| ip)
     }
 
     /// Returns the published ports that name an address.

@@ -32,7 +32,8 @@ pub use closed_ports::ClosedPorts;
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use floating::{
     AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,
-    Candidate, Claim, Fitness, Floating, MAX_ADDRESSES, ServiceAddresses, parse_floating,
+    Candidate, Claim, Fitness, Floating, HostService, HostServices, MAX_ADDRESSES,
+    ServiceAddresses, Shortfall, parse_floating, parse_link,
 };
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};

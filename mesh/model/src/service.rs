@@ -247,6 +247,11 @@ pub struct Service {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub zone_first: bool,
+    /// The ports in host mode of a Swarm's service. Docker serves them, and floating addresses follow their tasks.
+    #[n(25)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub docker_ports: Vec<PublishedPort>,
 }
 
 impl Service {
@@ -289,6 +294,7 @@ impl Service {
             proxy_every_datagram: false,
             floating: None,
             zone_first: false,
+            docker_ports: Vec::new(),
         }
     }
 

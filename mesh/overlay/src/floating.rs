@@ -1,21 +1,24 @@
 //! Floating addresses in the node's kernel: the link that can have one, and its lease. The agent decides which node holds it.
 
+mod echo;
 mod neighbours;
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
     time::Duration,
 };
 
 use ipnetwork::IpNetwork;
-use portolan_model::{AddressMode, MacAddress};
+use portolan_model::{AddressMode, AddressOptions};
 
-pub use neighbours::Neighbours;
+pub use echo::Echo;
+pub use neighbours::{Heard, Neighbours, Station};
 
 use crate::{
     OverlayError,
     error::Doing,
-    host::{node_address::has_only_containers, underlay::underlay_link},
+    host::{node_address::has_only_containers, sysctl::has_strict_arp, underlay::underlay_link},
     names,
     netlink::{Address, Family, Framing, Link, Netlink},
     networks::program::ignore_gone,
@@ -35,9 +38,11 @@ pub struct Leases {
     links: Vec<Link>,
     /// The addresses of other programs.
     fixed: Vec<Address>,
-    leased: Vec<Address>,
-    /// The default gateways, each with its link.
-    gateways: Vec<(u32, IpAddr)>,
+    leased: BTreeMap<IpAddr, Address>,
+    /// The links with `arp_ignore=2`.
+    strict: BTreeSet<u32>,
+    /// The link and the gateway of the default route, by the address in [`FAR_AWAY`].
+    defaults: BTreeMap<IpAddr, (u32, Option<IpAddr>)>,
 }
 
 /// The link on which a node can hold an address.
@@ -45,10 +50,12 @@ pub struct Leases {
 pub struct Place {
     /// The link's index.
     pub link: u32,
-    /// The node's own address on the subnet, and the link's Ethernet address. Only [`AddressMode::Arp`] has them.
-    pub station: Option<(IpAddr, MacAddress)>,
+    /// The node's own addresses on the link. Only [`AddressMode::Arp`] has them.
+    pub station: Option<Station>,
     /// The default gateway, if it is on that link.
     pub gateway: Option<IpAddr>,
+    /// True if the node has no default route for the address's version of IP.
+    pub lacks_route: bool,
 }
 
 /// The reason why a node cannot hold an address.
@@ -71,14 +78,19 @@ pub enum Misfit {
         "it is in the subnet of link {0}; use mode arp, or an address that only routes lead to"
     )]
     OnLink(String),
+    /// The kernel would not answer for the address. Other nodes may be able to hold it.
+    #[error(
+        "link {0} has arp_ignore=2 and no address in its subnet; give the link one, or set net.ipv4.conf.all.arp_ignore and that of the link to 1"
+    )]
+    StrictArp(String),
 }
 
 impl Leases {
     /// Opens a socket in the namespace of the calling thread, and reads the node's links.
     pub fn open(underlay: IpAddr) -> Result<Self, OverlayError> {
         let netlink = Netlink::open().map_err(OverlayError::Open)?;
-        let (links, fixed, leased, gateways) = Default::default();
-        let mut leases = Self { netlink, underlay, links, fixed, leased, gateways };
+        let (links, fixed, leased, strict, defaults) = Default::default();
+        let mut leases = Self { netlink, underlay, links, fixed, leased, strict, defaults };
         leases.read()?;
         Ok(leases)
     }
@@ -90,70 +102,148 @@ impl Leases {
         let leased = self.netlink.leases().doing("list", || "addresses".into())?;
         self.fixed = self.netlink.addresses().doing("list", || "addresses".into())?;
         self.fixed.retain(|address| !leased.contains(address));
-        (self.links, self.leased) = (links, leased);
-        self.gateways = FAR_AWAY.into_iter().filter_map(|ip| self.netlink.gateway_to(ip)).collect();
+        self.leased = leased.into_iter().map(|address| (address.ip, address)).collect();
+        self.links = links;
+        let outside = self.links.iter().filter(|link| {
+            self.fixed.iter().any(|own| own.link == link.index) && self.leads_outside(link)
+        });
+        self.strict =
+            outside.filter(|link| has_strict_arp(&link.name)).map(|link| link.index).collect();
+        self.read_routes();
         Ok(())
+    }
+
+    /// Looks up the default routes again. That costs little, and the kernel does not report their loss.
+    pub fn read_routes(&mut self) {
+        let routes = FAR_AWAY.into_iter().filter_map(|ip| Some((ip, self.netlink.route_to(ip)?)));
+        self.defaults = routes.collect();
     }
 
     /// Returns the floating addresses that the kernel had, each with the index of its link.
     pub fn found(&self) -> impl Iterator<Item = (IpAddr, u32)> {
-        self.leased.iter().map(|address| (address.ip, address.link))
+        self.leased.values().map(|address| (address.ip, address.link))
     }
 
     /// Returns the place for an address.
-    pub fn place(&self, ip: IpAddr, mode: AddressMode) -> Result<Place, Misfit> {
-        let link = |address: &Address| self.links.iter().find(|link| link.index == address.link);
-        if let Some(own) = self.fixed.iter().filter(|own| own.ip == ip).find_map(link) {
+    pub fn place(&mut self, ip: IpAddr, options: &AddressOptions) -> Result<Place, Misfit> {
+        if let Some(own) =
+            self.fixed.iter().filter(|own| own.ip == ip).find_map(|own| self.link(own.link))
+        {
             return Err(Misfit::Own(own.name.clone()));
         }
-        if self.gateways.iter().any(|(_, gateway)| *gateway == ip) {
+        if self.defaults.values().any(|(_, gateway)| *gateway == Some(ip)) {
             return Err(Misfit::Gateway);
         }
-        let mut on_subnet = self.fixed.iter().filter_map(|own| {
-            let subnet = IpNetwork::new(own.ip, own.prefix).ok().filter(|it| it.contains(ip))?;
-            Some((link(own).filter(|link| self.leads_outside(link))?, subnet))
-        });
-        let bare = |link: &Link| Place { link: link.index, station: None, gateway: None };
-        let place = match mode {
-            AddressMode::Routed => {
-                if let Some((link, _)) = on_subnet.next() {
-                    return Err(Misfit::OnLink(link.name.clone()));
-                }
-                self.links.iter().find(|link| link.framing == Framing::Loopback).map(bare)
+        let near =
+            self.on_subnet(ip).find(|(link, _)| link.has_carrier).map(|(link, _)| link.index);
+        let index = match (options.mode, &options.link) {
+            (AddressMode::Routed, _) if let Some((link, _)) = self.on_subnet(ip).next() => {
+                return Err(Misfit::OnLink(link.name.clone()));
             }
-            AddressMode::Command => underlay_link(&self.links, &self.fixed, self.underlay)
-                .filter(|link| link.has_carrier)
-                .map(bare),
-            AddressMode::Arp => {
-                let (link, subnet) =
-                    on_subnet.find(|(link, _)| link.has_carrier).ok_or(Misfit::NoLink)?;
-                let is_edge = ip == subnet.network() || (ip.is_ipv4() && ip == subnet.broadcast());
-                if is_edge && subnet.prefix() + 1 < Family::of(ip).bits() {
-                    return Err(Misfit::Edge(
-                        IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet),
-                    ));
-                }
-                let mut gateways = self.gateways.iter().filter(|(index, _)| *index == link.index);
-                let gateway = gateways.find(|(_, gateway)| gateway.is_ipv4() == ip.is_ipv4());
-                link.mac.map(|mac| Place {
-                    station: Some((subnet.ip(), mac)),
-                    gateway: gateway.map(|(_, ip)| *ip),
-                    ..bare(link)
-                })
+            (_, Some(name)) => {
+                self.links.iter().find(|link| link.name == *name).map(|link| link.index)
             }
+            (AddressMode::Routed, None) => self
+                .links
+                .iter()
+                .find(|link| link.framing == Framing::Loopback)
+                .map(|link| link.index),
+            (AddressMode::Command, None) => {
+                underlay_link(&self.links, &self.fixed, self.underlay).map(|link| link.index)
+            }
+            (AddressMode::Arp, None) => near.or_else(|| self.routed_link(ip)),
         };
-        place.ok_or(Misfit::NoLink)
+        let link = index.and_then(|index| self.link(index)).ok_or(Misfit::NoLink)?;
+        let default = self.defaults.iter().find(|(far, _)| far.is_ipv4() == ip.is_ipv4());
+        let bare = Place {
+            link: link.index,
+            station: None,
+            gateway: None,
+            lacks_route: default.is_none(),
+        };
+        match options.mode {
+            _ if !link.has_carrier && link.framing != Framing::Loopback => Err(Misfit::NoLink),
+            AddressMode::Routed | AddressMode::Command => Ok(bare),
+            AddressMode::Arp => {
+                let gateway =
+                    default.and_then(|(_, (by, gateway))| gateway.filter(|_| *by == link.index));
+                Ok(Place { station: Some(self.station(link, ip)?), gateway, ..bare })
+            }
+        }
     }
 
     /// Gives the node an address for a time of whole seconds, or renews it.
     pub fn hold(&mut self, ip: IpAddr, link: u32, time: Duration) -> Result<(), OverlayError> {
-        self.netlink.lease(&single(ip, link), time).doing("add", || format!("address {ip}"))
+        // With the subnet's prefix, the address ends with the node's own one. So it gets that only where the kernel needs it.
+        let subnet =
+            self.subnet_on(link, ip).filter(|_| ip.is_ipv4() && self.strict.contains(&link));
+        let address =
+            Address { link, ip, prefix: subnet.map_or(Family::of(ip).bits(), |it| it.prefix()) };
+        self.netlink.lease(&address, time).doing("add", || format!("address {ip}"))?;
+        let before = self.leased.insert(ip, address).filter(|before| *before != address);
+        before.map_or(Ok(()), |before| self.remove(&before))
     }
 
     /// Takes an address away from the node, unless it is gone already.
-    pub fn release(&mut self, ip: IpAddr, link: u32) -> Result<(), OverlayError> {
-        ignore_gone(self.netlink.remove_address(&single(ip, link)))
-            .doing("remove", || format!("address {ip}"))
+    pub fn release(&mut self, ip: IpAddr) -> Result<(), OverlayError> {
+        self.leased.remove(&ip).map_or(Ok(()), |address| self.remove(&address))
+    }
+
+    fn remove(&mut self, address: &Address) -> Result<(), OverlayError> {
+        ignore_gone(self.netlink.remove_address(address))
+            .doing("remove", || format!("address {}", address.ip))
+    }
+
+    /// Returns the node's own addresses on a link at which it would answer for `ip`.
+    fn station(&self, link: &Link, ip: IpAddr) -> Result<Station, Misfit> {
+        let mac = link.mac.filter(|_| self.leads_outside(link)).ok_or(Misfit::NoLink)?;
+        let Some(subnet) = self.subnet_on(link.index, ip) else {
+            if ip.is_ipv4() && self.strict.contains(&link.index) {
+                return Err(Misfit::StrictArp(link.name.clone()));
+            }
+            let mut own = self.fixed.iter().filter(|own| own.link == link.index).map(|own| own.ip);
+            let none = if ip.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            return Ok(Station {
+                link: link.index,
+                ip: own.find(|own| own.is_ipv4() == ip.is_ipv4()).unwrap_or(none),
+                mac,
+            });
+        };
+        let is_edge = ip == subnet.network() || (ip.is_ipv4() && ip == subnet.broadcast());
+        if is_edge && subnet.prefix() + 1 < Family::of(ip).bits() {
+            return Err(Misfit::Edge(
+                IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet),
+            ));
+        }
+        Ok(Station { link: link.index, ip: subnet.ip(), mac })
+    }
+
+    /// Returns the link on which a route reaches an address without a gateway. For an own address the kernel names no route.
+    fn routed_link(&mut self, ip: IpAddr) -> Option<u32> {
+        let held = self.leased.get(&ip).map(|address| address.link);
+        held.or_else(|| {
+            self.netlink.route_to(ip).filter(|(_, via)| via.is_none()).map(|(link, _)| link)
+        })
+    }
+
+    /// Returns the node's addresses whose subnets contain `ip`, each with its link.
+    fn on_subnet(&self, ip: IpAddr) -> impl Iterator<Item = (&Link, IpNetwork)> {
+        self.fixed.iter().filter_map(move |own| {
+            let subnet = IpNetwork::new(own.ip, own.prefix).ok().filter(|it| it.contains(ip))?;
+            Some((self.link(own.link).filter(|link| self.leads_outside(link))?, subnet))
+        })
+    }
+
+    fn subnet_on(&self, index: u32, ip: IpAddr) -> Option<IpNetwork> {
+        self.on_subnet(ip).find(|(link, _)| link.index == index).map(|(_, subnet)| subnet)
+    }
+
+    fn link(&self, index: u32) -> Option<&Link> {
+        self.links.iter().find(|link| link.index == index)
     }
 
     fn leads_outside(&self, link: &Link) -> bool {
@@ -168,9 +258,5 @@ impl Leases {
 pub(crate) fn clean(underlay: IpAddr) -> Result<(), OverlayError> {
     let mut leases = Leases::open(underlay)?;
     let found: Vec<_> = leases.found().collect();
-    found.into_iter().try_for_each(|(ip, link)| leases.release(ip, link))
-}
-
-fn single(ip: IpAddr, link: u32) -> Address {
-    Address { link, ip, prefix: Family::of(ip).bits() }
+    found.into_iter().try_for_each(|(ip, _)| leases.release(ip))
 }

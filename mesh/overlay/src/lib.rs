@@ -38,7 +38,7 @@ mod tunnel;
 pub use crate::{
     config::{Config, DEFAULT_PORT, VipSockets},
     error::{Failure, OverlayError, Subject},
-    floating::{Leases, Misfit, Neighbours, Place},
+    floating::{Echo, Heard, Leases, Misfit, Neighbours, Place, Station},
     host::{
         changes::{Changes, Looks},
         docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
@@ -46,7 +46,11 @@ pub use crate::{
         node_network::NodeNetwork,
     },
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
-    netlink::{NetlinkError, conntrack::forget_udp_flows, sock_diag::abort_connections},
+    netlink::{
+        NetlinkError,
+        conntrack::{Tracker, forget_udp_flows},
+        sock_diag::abort_connections,
+    },
     overlay::{Overlay, leftovers::LeftLink},
     packet_filter::Counters,
     probe::{PROBE_PORT, probe_socket, vxlan_datagram},

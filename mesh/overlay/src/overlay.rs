@@ -164,7 +164,9 @@ impl Overlay {
 
     fn settings(&self) -> Settings {
         let Config { underlay, public_address, data_path_port: port, .. } = self.config;
-        Settings { underlay, announced: public_address.unwrap_or(underlay), port, mtu: self.mtu }
+        let announced = public_address.unwrap_or(underlay);
+        let has_strict_arp = sysctl::has_strict_arp("default");
+        Settings { underlay, announced, port, mtu: self.mtu, has_strict_arp }
     }
 }
 

@@ -31,6 +31,6 @@ pub use frontend::{
 pub use frontend_status::{FrontendStatus, Server, Way};
 pub use plan::{Op, Plan};
 pub use planes::Planes;
-pub use portolan_firewall::Clients;
+pub use portolan_firewall::{Clients, Verdict};
 pub use reconciler::{PlaneStatus, Reconciler};
 pub use remainder::{Remainder, Remainders};

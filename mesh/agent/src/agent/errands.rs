@@ -84,6 +84,7 @@ fn container(own: &Value, words: &[&str]) -> Value {
     let is_key = |it: &&Value| it.as_str().is_some_and(|it| it.starts_with("PORTOLAN_KEY_FILE="));
     let usr = json!({"Type": "bind", "Source": "/usr", "Target": NODE_USR});
     let binds = list("/HostConfig/Mounts").filter(|it| it.get("Type") == usr.get("Type"));
+    let binds = binds.filter(|it| it.get("Target").is_none_or(|target| target != super::NODE_ROOT));
     let task = own.pointer("/Config/Labels/com.docker.swarm.task.id").and_then(Value::as_str);
     let filled = words.iter().map(|word| task.filter(|_| *word == OWN_TASK).unwrap_or(word));
     json!({

@@ -7,7 +7,7 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser},
 };
 use portolan_api::{AddAddress, AddressRow};
-use portolan_model::{AddressMode, AddressOptions, parse_floating};
+use portolan_model::{AddressMode, AddressOptions, parse_floating, parse_link};
 
 use super::{
     failure::Failure,
@@ -44,6 +44,9 @@ pub(crate) enum AddressCommand {
         /// Let only the ports answer there that name the address, such as 192.0.2.100:443:443
         #[arg(long)]
         exclusive: bool,
+        /// The link that gets the address on each node [default: the one with its subnet, or with a route to it]
+        #[arg(long, value_name = "NAME", value_parser = parse_link)]
+        link: Option<String>,
         #[command(flatten)]
         listing: Listing,
     },
@@ -68,8 +71,8 @@ fn mode() -> impl TypedValueParser<Value = AddressMode> {
 pub(super) async fn change(client: &Client, command: AddressCommand) -> Result<(), Failure> {
     let client = client.clone().with_timeout(TIMEOUT);
     match command {
-        AddressCommand::Add { address, mode, nodes, exclusive, listing } => {
-            let options = AddressOptions { mode, nodes, exclusive };
+        AddressCommand::Add { address, mode, nodes, exclusive, link, listing } => {
+            let options = AddressOptions { mode, nodes, exclusive, link };
             let row: AddressRow =
                 client.post(PATH, &AddAddress { address: address.to_string(), options }).await?;
             show(listing.format, &row, |row| table(std::slice::from_ref(row)))

@@ -11,6 +11,8 @@ use super::{DesiredService, Finding, Origin, network::Networks, version};
 use crate::observed::{SwarmPort, SwarmService};
 
 const STACK_LABEL: &str = "com.docker.stack.namespace";
+/// The number of ranges of ports in host mode that a service's record lists. It has little room.
+const LISTED_HOST_PORTS: usize = 4;
 
 /// Converts a service to a declaration. Returns `None` if Portolan does not serve it, or if it is
 /// invalid.
@@ -45,6 +47,7 @@ pub(super) fn of_swarm(
     let mut service = Service {
         name: name.as_str().to_owned(),
         ports,
+        docker_ports: left_to_docker.iter().take(LISTED_HOST_PORTS).cloned().collect(),
         networks: places(swarm, networks, &mut complain),
         endpoint_mode: if swarm.dnsrr { EndpointMode::Dnsrr } else { EndpointMode::Vip },
         stack: stack.filter(|stack| stack.parse::<ServiceId>().is_ok()).cloned(),

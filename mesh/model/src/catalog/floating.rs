@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use crate::{AddressView, Floating, MAX_ADDRESSES, NodeId, Snapshot};
+use crate::{AddressDeclaration, AddressView, Floating, MAX_ADDRESSES, NodeId, Snapshot};
 
 /// Returns all addresses that a record or a service names. The snapshot must have the nodes, networks and services.
 pub(super) fn merge(
@@ -14,7 +14,7 @@ pub(super) fn merge(
         let view = all.entry(record.ip).or_default();
         view.parts.insert(*node, record.part.clone());
         if let Some(new) = &record.declaration
-            && view.declaration.as_ref().is_none_or(|known| known.version < new.version)
+            && view.declaration.as_ref().is_none_or(|known| rank(known) < rank(new))
         {
             (view.declaration, view.options) = (Some(new.clone()), new.options.clone());
         }
@@ -39,4 +39,9 @@ pub(super) fn merge(
         view.obstacle = snapshot.conflict_with(*ip).or((count >= MAX_ADDRESSES).then(beyond_limit));
     }
     all
+}
+
+/// An agent of 0.2 repeats a command without its link.
+fn rank(declaration: &AddressDeclaration) -> (u64, bool) {
+    (declaration.version, declaration.options.as_ref().is_some_and(|it| it.link.is_some()))
 }

@@ -29,7 +29,14 @@ fn part(fitness: Fitness, term: Option<u64>) -> AddressPart {
     let claim =
         |term| Claim { term, since_ms: 0, reason: "new".into(), from: None, is_pending: false };
     AddressPart {
-        candidate: Some(Candidate { fitness, is_doubtful: false, ip: None, mac: None }),
+        candidate: Some(Candidate {
+            fitness,
+            is_doubtful: false,
+            ip: None,
+            mac: None,
+            lacks_route: false,
+            link: None,
+        }),
         claim: term.map(claim),
         ..AddressPart::default()
     }

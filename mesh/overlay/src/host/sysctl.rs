@@ -65,6 +65,12 @@ pub(crate) fn card(link: &str) -> Card {
     }
 }
 
+/// Returns true if a link answers ARP only to senders in the subnet of the address that they ask for.
+pub(crate) fn has_strict_arp(link: &str) -> bool {
+    let number = |link| read(&path(4, link, "arp_ignore")).ok()?.parse::<u8>().ok();
+    number("all").max(number(link)) == Some(2)
+}
+
 /// Lets eBPF programs look up the node's own routes to IPv4 addresses (`bpf_fib_lookup`). If `tell` is false,
 /// restores the default. The kernel answers only for links with forwarding turned on, and the node's own packets
 /// count as packets from the loopback link. The setting has no other effect, because the loopback link forwards

@@ -1,25 +1,124 @@
-//! Removes entries of connection tracking. The layouts are from `linux/netfilter/nfnetlink_conntrack.h`.
+//! Adds and removes entries of connection tracking. The layouts are from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::{
     io,
     net::{IpAddr, SocketAddr},
 };
 
-use netlink_packet_core::NlasIterator;
+use netlink_packet_core::{NLA_F_NESTED, NlasIterator};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use portolan_model::Protocol;
 
 use crate::netlink::{ACK, DUMP, exchange};
 
+const NEW: u16 = 1 << 8;
 const LIST: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 /// The attributes of an entry, of a tuple, and of its two parts.
+const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_STATE: u16 = 4;
+const TIMEOUT: u16 = 7;
+const TRANSLATED_DESTINATION: u16 = 13;
 const ZONE: u16 = 18;
 const ADDRESSES: u16 = 1;
 const PORTS: u16 = 2;
 const SOURCES: [u16; 2] = [1, 3];
 const PROTOCOL: u16 = 1;
 const SOURCE_PORT: u16 = 2;
+const DESTINATION_PORT: u16 = 3;
+
+/// `NLM_F_CREATE` and `NLM_F_EXCL`.
+const CREATE: u16 = 0x600;
+/// `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
+const ESTABLISHED: u32 = 0b1110;
+
+/// A socket that adds entries. It is opened on first use.
+#[derive(Debug, Default)]
+pub struct Tracker(Option<Socket>);
+
+impl Tracker {
+    /// Adds an established flow whose packets go to another address than the client has dialled. Replaces an earlier entry.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses.
+    pub fn translate(
+        &mut self,
+        protocol: Protocol,
+        client: SocketAddr,
+        dialled: SocketAddr,
+        to: IpAddr,
+    ) -> io::Result<()> {
+        let socket = match &mut self.0 {
+            Some(socket) => socket,
+            none => none.insert(Socket::new(NETLINK_NETFILTER)?),
+        };
+        let family = if client.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        let named =
+            [vec![family as u8, 0, 0, 0], tuple(ORIGINAL, protocol, client, dialled)].concat();
+        // The kernel's default timeouts. The flow's next packet sets the node's own.
+        let (seconds, state) = match protocol {
+            Protocol::Tcp => (432_000_u32, nested(PROTOCOL_STATE, &[established_tcp()])),
+            Protocol::Udp => (120, Vec::new()),
+        };
+        let lowest = if to.is_ipv4() { 1 } else { 4 };
+        let entry = [
+            named.clone(),
+            tuple(REPLY, protocol, dialled, client),
+            attribute(STATUS, &ESTABLISHED.to_be_bytes()),
+            attribute(TIMEOUT, &seconds.to_be_bytes()),
+            nested(TRANSLATED_DESTINATION, &[attribute(lowest, &octets(to))]),
+            state,
+        ];
+        let add = || exchange(socket, (NEW, ACK | CREATE), &entry.concat(), |_| ());
+        match add() {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                exchange(socket, (DELETE, ACK), &named, |_| ()).and_then(|()| add())
+            }
+            done => done,
+        }
+    }
+}
+
+/// Returns the state of a connection whose windows the kernel does not check, because it has not seen their scale.
+fn established_tcp() -> Vec<u8> {
+    const BE_LIBERAL: [u8; 2] = [8, 8];
+    let (tcp, state, flags) =
+        (1, attribute(1, &[3]), [4, 5].map(|side| attribute(side, &BE_LIBERAL)));
+    nested(tcp, &[state, flags.concat()])
+}
+
+fn tuple(kind: u16, protocol: Protocol, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
+    let source = if from.is_ipv4() { SOURCES[0] } else { SOURCES[1] };
+    let number = if protocol == Protocol::Tcp { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP };
+    let addresses =
+        [attribute(source, &octets(from.ip())), attribute(source + 1, &octets(to.ip()))];
+    let ports = [
+        attribute(PROTOCOL, &[number as u8]),
+        attribute(SOURCE_PORT, &from.port().to_be_bytes()),
+        attribute(DESTINATION_PORT, &to.port().to_be_bytes()),
+    ];
+    nested(kind, &[nested(ADDRESSES, &addresses), nested(PORTS, &ports)])
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().into(),
+        IpAddr::V6(ip) => ip.octets().into(),
+    }
+}
+
+fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
+    attribute(kind | NLA_F_NESTED, &parts.concat())
+}
+
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = 4 + value.len();
+    let mut bytes = [&(length as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(length.next_multiple_of(4), 0);
+    bytes
+}
 
 /// Makes connection tracking forget the UDP flows whose replies come from a socket for which `is_gone` is true. Otherwise
 /// a translated flow goes on to its old destination for as long as its client sends.

@@ -37,8 +37,8 @@ impl Netlink {
         })
     }
 
-    /// Returns the link and the gateway through which the node reaches an address. Sends no packet.
-    pub(crate) fn gateway_to(&mut self, ip: IpAddr) -> Option<(u32, IpAddr)> {
+    /// Returns the link through which the node reaches an address, and the gateway if there is one. Sends no packet.
+    pub(crate) fn route_to(&mut self, ip: IpAddr) -> Option<(u32, Option<IpAddr>)> {
         let mut message = RouteMessage::default();
         message.header.address_family = Family::of(ip).number();
         message.header.destination_prefix_length = Family::of(ip).bits();
@@ -56,7 +56,7 @@ impl Netlink {
             }
         };
         self.receive(read).ok()?;
-        link.zip(gateway)
+        Some((link?, gateway))
     }
 }
 

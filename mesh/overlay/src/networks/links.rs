@@ -26,6 +26,8 @@ pub(crate) struct Settings {
     pub(crate) port: u16,
     /// The MTU of all links, in bytes.
     pub(crate) mtu: u32,
+    /// True if new links have `arp_ignore=2`.
+    pub(crate) has_strict_arp: bool,
 }
 
 /// The indexes of the links that a network uses.

@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use super::{
     desired::{DesiredNetwork, SliceLocation},
-    links::Pair,
+    links::{Pair, Settings},
 };
 use crate::{
     OverlayError,
@@ -40,13 +40,13 @@ pub(crate) enum Key {
 pub(crate) struct Objects(pub(crate) BTreeMap<Key, (u32, Object)>);
 
 impl Objects {
-    /// Adds the desired objects of a network. `underlay` is the node's own underlay address.
+    /// Adds the desired objects of a network.
     ///
     /// The metric of a route is the network's VNI. So the overlay's routes are told apart, and a route of another
     /// program to the same addresses usually has precedence.
     pub(crate) fn want(
         &mut self,
-        underlay: IpAddr,
+        Settings { underlay, has_strict_arp, .. }: Settings,
         vni: u32,
         network: &DesiredNetwork,
         links: Pair,
@@ -55,6 +55,10 @@ impl Objects {
         for ip in network.addresses() {
             let address = Address { link: links.bridge, ip: ip.into(), prefix: 32 };
             self.put(vni, Object::Address(address));
+        }
+        if has_strict_arp {
+            // The kernel answers only if some prefix of the link has both the task and the gateway. This one gets no route.
+            self.put(vni, Object::Address(Address { link: links.bridge, ip: source, prefix: 0 }));
         }
         for (&ip, &mac) in &network.neighbours {
             let ip = ip.into();

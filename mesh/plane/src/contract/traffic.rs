@@ -52,7 +52,7 @@ pub trait Traffic {
     fn connect(&mut self, client: usize) -> io::Result<Self::Stream>;
     /// Returns a connection that a task has accepted, with the task's number. Does not wait.
     fn accept(&mut self) -> Option<(usize, Self::Stream)>;
-    /// Makes a task refuse connections from now on. Only the last clause calls this.
+    /// Makes a task refuse connections from now on. Only the last two clauses call this.
     fn refuse(&mut self, task: usize);
     /// Closes the sending direction of a connection.
     fn finish(stream: &Self::Stream);
@@ -73,7 +73,7 @@ pub trait Traffic {
 
 /// Runs all clauses, and panics with the name of the broken one. The plane serves nothing before and after.
 pub fn check(traffic: &mut impl Traffic) {
-    let clauses: [(&str, Clause<_>); 11] = [
+    let clauses: [(&str, Clause<_>); 12] = [
         ("round robin is exact, and follows the weights", turns),
         ("balancing follows the policy", balancing),
         ("draining keeps open connections, removal ends them", ends),
@@ -85,6 +85,7 @@ pub fn check(traffic: &mut impl Traffic) {
         ("idle flows end", idle_datagrams),
         ("bytes and flows are counted", counting),
         ("clients do not notice a task that refuses", refusal),
+        ("a far task serves if the near one refuses", near_refusal),
     ];
     for (name, clause) in clauses {
         let mut bench = Bench { traffic, name };
@@ -330,6 +331,26 @@ fn refusal<T: Traffic>(bench: &mut Bench<'_, T>) {
         let mut failed = backends.filter(|stats| stats.connect_failures > 0).peekable();
         stats.retries > 0 && failed.peek().is_some() && failed.all(|stats| stats.quarantined)
     });
+}
+
+fn near_refusal<T: Traffic>(bench: &mut Bench<'_, T>) {
+    bench.traffic.refuse(0);
+    for (local_first, far, balancing, wanted) in [
+        (true, [false, false, true], Balancing::RoundRobin, [0, 4, 0]),
+        (false, [false, true, true], Balancing::LeastConnections, [0, 4, 0]),
+        (true, [false, true, false], Balancing::SourceHash, [0, 0, 4]),
+    ] {
+        bench.serve(Protocol::Tcp, |spec| {
+            (spec.policy.local_first, spec.policy.balancing) = (local_first, balancing);
+            spec.backends.iter_mut().zip(far).for_each(|(backend, far)| backend.far = far);
+            if !local_first {
+                spec.backends.truncate(2);
+            }
+        });
+        let counts = bench.count(4);
+        bench.holds(counts == wanted, "the nearest of the other tasks gets all clients");
+        bench.remove(Protocol::Tcp);
+    }
 }
 
 fn is_refusal<V>(result: &io::Result<V>) -> bool {

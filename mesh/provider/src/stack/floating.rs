@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use portolan_model::{AddressMode, AddressOptions, Service, ServiceId, parse_floating};
+use portolan_model::{AddressMode, AddressOptions, Service, ServiceId, parse_floating, parse_link};
 
 use crate::cursor::{At, Field};
 
@@ -20,6 +20,7 @@ pub(super) fn read(option: &Field<'_>, service: &mut Service) {
             floating.ips.dedup();
         }
         "address_mode" => options.mode = at.choice(&AddressMode::WORDS).unwrap_or(options.mode),
+        "address_link" => options.link = at.parse(parse_link),
         // An invalid value may mean "yes", so expose no other ports.
         "address_exclusive" => options.exclusive = at.flag().unwrap_or(true),
         _ => {

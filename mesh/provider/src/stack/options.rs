@@ -13,6 +13,7 @@ use crate::{
 pub(crate) const KEYS: &[&str] = &[
     "address",
     "address_exclusive",
+    "address_link",
     "address_mode",
     "address_nodes",
     "allow",
@@ -59,7 +60,7 @@ pub(crate) fn read_option(
         }
         "local_first" => set(&mut service.local_first, at.flag()),
         "zone_first" => set(&mut service.zone_first, at.flag()),
-        "address" | "address_exclusive" | "address_mode" | "address_nodes" => {
+        "address" | "address_exclusive" | "address_link" | "address_mode" | "address_nodes" => {
             floating::read(option, service);
         }
         "ipv6" => set(&mut service.ipv6, at.flag()),

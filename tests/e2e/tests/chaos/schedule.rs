@@ -138,11 +138,8 @@ impl Event {
 
     /// Returns true if the fault ends the process of a node's agent.
     pub(crate) fn ends_agent(&self, node: usize) -> bool {
-        let ends = match self.fault {
-            Fault::Chore(chore) => chore != Chore::Promotion,
-            fault => matches!(fault, Kill | Restart | Leave | Abandon | Death),
-        };
-        self.node == node && ends
+        self.node == node
+            && matches!(self.fault, Fault::Chore(_) | Kill | Restart | Leave | Abandon | Death)
     }
 
     /// Returns true if a node's agent does not work during the fault.

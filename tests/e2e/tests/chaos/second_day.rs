@@ -106,10 +106,16 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
                 [random.random_range(0..3)],
         };
         let node = swarm.demoted.take().unwrap_or(node);
-        let role = if node == swarm.manager { "the manager" } else { "a worker" };
+        let role = if node == swarm.manager || chore == Chore::Promotion {
+            "the manager"
+        } else {
+            "a worker"
+        };
         let from = traffic.now();
         let done = swarm.carry_out(chore, node);
         let (begun, done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
+        // The earlier manager joins anew as a worker. If that takes three heartbeats, Swarm replaces its tasks.
+        let node = swarm.demoted.unwrap_or(node);
         let event = Event { fault: Fault::Chore(chore), node, from, begun, until: traffic.now() };
         println!("{event}, {role}");
         done.with_context(|| format!("{event}\n{}", swarm.state()))?;
@@ -233,12 +239,15 @@ impl Swarm {
                     let status = ask(self.engine(node)?, "status")?;
                     let has_remedy =
                         status["problems"].to_string().contains("run `portolan swarm install`");
-                    ensure!(has_remedy && status["ready"] == false, "{status:#}");
+                    ensure!(has_remedy && rows(&status["not_ready"]).count() > 0, "{status:#}");
                     Ok(Some(()))
                 })?;
                 let printed =
                     sh(self.engine(self.manager)?, "/usr/local/bin/portolan swarm install")?;
-                ensure!(printed.contains("Repairing") && printed.contains("3 of 3"), "{printed}");
+                ensure!(
+                    printed.contains("Repairing") && printed.contains("runs on 3 of"),
+                    "{printed}"
+                );
                 Ok(())
             }
             Chore::Promotion => {
@@ -248,8 +257,16 @@ impl Swarm {
                     let listed = sh(self.engine(node)?, "/usr/local/bin/portolan identity")?;
                     Ok((listed.matches(" signer ").count() == 2).then_some(()))
                 })?;
-                self.demoted = Some(std::mem::replace(&mut self.manager, node));
-                self.manage("demote", &earlier)
+                let demoted = std::mem::replace(&mut self.manager, node);
+                self.demoted = Some(demoted);
+                self.manage("demote", &earlier)?;
+                // An engine that stops before it has become a worker does not find its Swarm again.
+                wait_until(RECOVERY, "the earlier manager is a worker", || {
+                    let line = "info -f {{.Swarm.ControlAvailable}}/{{.Swarm.LocalNodeState}}/{{.Swarm.RemoteManagers}}";
+                    let info = self.cluster.docker(demoted, line)?;
+                    ensure!(info.starts_with("false/active") && !info.contains(&earlier), "{info}");
+                    Ok(Some(()))
+                })
             }
             Chore::Rejoin | Chore::Replacement => {
                 if chore == Chore::Replacement {
@@ -339,6 +356,7 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
 fn is_dockers(event: &Event, attempt: &Attempt) -> bool {
     match event.fault {
         Fault::Chore(Chore::Rejoin) if attempt.began < event.from + 2 * NOTICE => true,
+        Fault::Chore(Chore::Promotion) => attempt.way.service == PROXY,
         Fault::Chore(Chore::Restart | Chore::Reboot | Chore::Rename) => {
             attempt.way.service == PROXY && attempt.began > event.begun
         }

@@ -5,6 +5,7 @@ mod command;
 mod election;
 mod holding;
 mod survey;
+mod wire;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +17,10 @@ use std::{
 use anyhow::Context;
 use portolan_config::Config;
 use portolan_gossip::{MemberState, View};
-use portolan_model::{AddressMode, AddressPart, Claim, Fitness, NodeId, NodeState, Snapshot};
+use portolan_model::{
+    AddressMode, AddressOptions, AddressPart, Claim, Fitness, HostServices, NodeId, NodeState,
+    Snapshot,
+};
 use portolan_overlay::Leases;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -24,23 +28,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use command::NODE_ROOT;
 pub(in crate::agent) use election::answered_by;
-pub(in crate::agent) use survey::{Survey, survey};
+pub(in crate::agent) use survey::Survey;
 
 use super::link_changes::LinkChanges;
 use crate::agent::with_causes;
 use election::{HANDOVER, QUICK};
-use holding::{Holding, Round};
+use holding::{Holding, IMPAIRED_AFTER, Round};
+use wire::{Pace, Wires};
 
 /// The longest time between two steps.
 const TICK: Duration = Duration::from_secs(1);
-/// The time for which the node has to fail clients before its addresses move.
-const IMPAIRED_AFTER: Duration = Duration::from_secs(2);
 /// The lease while the node waits for its next agent, and the time that this agent then has to get ready.
 const RESTART: Duration = Duration::from_secs(30);
 /// The time that routers have to withdraw an address before the node stops serving it.
 const WITHDRAWAL: Duration = Duration::from_millis(500);
-/// The longest time between two readings of the links. The kernel does not report a new gateway.
+/// The longest time between two readings of the links. The kernel does not report a change of `arp_ignore`.
 const REREAD: Duration = Duration::from_secs(10);
 
 /// This node's parts in the addresses.
@@ -69,6 +73,7 @@ pub(in crate::agent) struct Sources {
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct FloatingHandle {
     requests: mpsc::Sender<(Request, oneshot::Sender<()>)>,
+    pace: Pace,
     pub parts: watch::Receiver<Parts>,
 }
 
@@ -95,6 +100,16 @@ impl FloatingHandle {
         self.ask(Request::KeepForNextAgent).await;
     }
 
+    /// Finds out if this node could hold an address. With `is_held`, a member answers for it.
+    pub(in crate::agent) async fn survey(
+        &self,
+        config: &Config,
+        address: (IpAddr, &AddressOptions),
+        is_held: bool,
+    ) -> Survey {
+        survey::survey((config, &self.pace), address, is_held).await
+    }
+
     /// Returns true if the node holds an address.
     pub(in crate::agent) fn holds_any(&self) -> bool {
         self.parts.borrow().values().any(|part| part.claim.is_some())
@@ -112,6 +127,7 @@ impl FloatingHandle {
 pub(in crate::agent) struct Keeper {
     config: Arc<Config>,
     leases: Leases,
+    wires: Wires,
     holdings: BTreeMap<IpAddr, Holding>,
     parts: watch::Sender<Parts>,
     requests: mpsc::Receiver<(Request, oneshot::Sender<()>)>,
@@ -146,6 +162,7 @@ impl Keeper {
         let keeper = Self {
             config,
             leases,
+            wires: Wires::default(),
             holdings,
             parts: sender,
             requests: inbox,
@@ -155,7 +172,8 @@ impl Keeper {
             is_leaving: false,
             withdrawn: now,
         };
-        Ok((keeper, FloatingHandle { requests, parts }))
+        let pace = keeper.wires.pace.clone();
+        Ok((keeper, FloatingHandle { requests, pace, parts }))
     }
 
     /// Runs the thread until `ends` is cancelled.
@@ -236,7 +254,7 @@ impl Keeper {
         for (ip, mut holding) in self.holdings.extract_if(.., |ip, _| is_gone(ip)) {
             holding.release(&mut self.leases, ip);
         }
-        let mut parts = Parts::new();
+        let (mut parts, mut is_urgent) = (Parts::new(), false);
         if snapshot.floating().next().is_some() {
             self.read_links(now);
             let fitness = self.fitness(snapshot, readiness(), now);
@@ -244,18 +262,30 @@ impl Keeper {
             let (present, alive) =
                 (snapshot.nodes.keys().copied().collect(), alive(snapshot, members));
             let successors = snapshot.successors(|node| alive.contains(node));
-            let mut is_urgent =
-                self.read.1 || self.is_leaving || self.readiness.0 == Readiness::Starting;
+            let (services, groups) = (HostServices::of(snapshot), groups(snapshot, &successors));
+            self.wires.read();
+            is_urgent = self.read.1 || self.is_leaving || self.readiness.0 == Readiness::Starting;
             for (ip, options, view) in snapshot.floating() {
-                let alive = if options.mode == AddressMode::Command { &present } else { &alive };
-                let is_excluded = self.readiness.0 == Readiness::Excluded;
-                let round =
-                    Round { config: &self.config, snapshot, alive, fitness, is_excluded, now };
-                let successors = successors.get(&ip).map_or(&[][..], Vec::as_slice);
+                let leader = snapshot.leader_of(ip, options);
+                let round = Round {
+                    config: &self.config,
+                    snapshot,
+                    alive: if options.mode == AddressMode::Command { &present } else { &alive },
+                    fitness,
+                    is_excluded: self.readiness.0 == Readiness::Excluded,
+                    services: &services,
+                    successors: successors.get(&ip).map_or(&[][..], Vec::as_slice),
+                    group: groups
+                        .iter()
+                        .find(|group| group.contains(&ip))
+                        .map_or(std::slice::from_ref(&ip), Vec::as_slice),
+                    holds_leader: leader.map(|leader| is_held(&parts, &leader)),
+                    now,
+                };
                 let holding = self.holdings.entry(ip).or_default();
                 let had_it = holding.link().is_some();
                 let (part, is_due) =
-                    holding.step(&mut self.leases, &round, (ip, options, view), successors);
+                    holding.step((&mut self.leases, &mut self.wires), &round, (ip, options, view));
                 if options.mode == AddressMode::Routed && had_it {
                     self.withdrawn = now + WITHDRAWAL;
                 }
@@ -263,9 +293,9 @@ impl Keeper {
                 is_urgent |= is_due;
                 parts.insert(ip, part);
             }
-            if is_urgent {
-                next = next.min(now + QUICK);
-            }
+        }
+        if self.wires.flush(|ip| is_held(&parts, ip)) || is_urgent {
+            next = next.min(now + QUICK);
         }
         self.parts.send_if_modified(|before| std::mem::replace(before, parts) != *before);
         next
@@ -283,6 +313,8 @@ impl Keeper {
                     "floating addresses follow the links as they were"
                 );
             }
+        } else {
+            self.leases.read_routes();
         }
     }
 
@@ -350,6 +382,28 @@ impl Keeper {
             self.parts.send_replace(Parts::new());
         }
     }
+}
+
+fn is_held(parts: &Parts, ip: &IpAddr) -> bool {
+    parts.get(ip).is_some_and(|part| part.claim.is_some())
+}
+
+/// Returns the addresses that can share their probes: they are on one link of one holder, and this node would take them at the
+/// same time.
+fn groups(snapshot: &Snapshot, successors: &BTreeMap<IpAddr, Vec<NodeId>>) -> Vec<Vec<IpAddr>> {
+    let mut groups: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
+    for (ip, _, view) in snapshot.floating() {
+        let holder = view.claims().into_iter().max_by_key(|(.., claim)| claim.term);
+        let station =
+            holder.and_then(|(_, part, _)| part.candidate).and_then(|it| Some((it.mac?, it.ip)));
+        let rank = successors
+            .get(&ip)
+            .and_then(|nodes| nodes.iter().position(|node| *node == snapshot.me));
+        if let Some(station) = station {
+            groups.entry((station, ip.is_ipv4(), rank)).or_default().push(ip);
+        }
+    }
+    groups.into_values().collect()
 }
 
 /// Returns the members whose agents answer, and whose records are those of the running agent.

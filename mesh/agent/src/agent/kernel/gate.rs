@@ -12,11 +12,11 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use portolan_ebpf::{EbpfPlane, Intake};
+use portolan_ebpf::{EbpfPlane, Intake, Verdicts};
 use portolan_firewall::{Clients, Family, Verdict};
 use portolan_model::{Capability, INGRESS_NETWORK, Protocol, Snapshot};
 use portolan_netfilter::Table;
-use portolan_overlay::{NodeNetwork, forget_udp_flows};
+use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
 use socket2::{Domain, Socket, Type};
 
@@ -38,6 +38,8 @@ pub(crate) struct Gate {
     /// True if the nodes use direct server return.
     direct_return: bool,
     problem: Option<String>,
+    /// The reason why the last open flows could not be moved to the gate.
+    untracked: Option<String>,
 }
 
 /// The clients of a port that take the gate if the fast path leaves their packets to the kernel.
@@ -73,6 +75,7 @@ impl Gate {
             renewed: None,
             direct_return,
             problem: None,
+            untracked: None,
         }
     }
 
@@ -83,6 +86,13 @@ impl Gate {
         snapshot: &Snapshot,
         node: &NodeNetwork,
     ) -> BTreeSet<Frontend> {
+        let verdicts = verdicts(planes);
+        if verdicts.is_empty() {
+            self.untracked = None;
+        }
+        if let Some(plane) = planes.fast_path_mut() {
+            plane.set_verdicts(verdicts);
+        }
         let (Some(links), Some(plane)) = (&node.gate, planes.fast_path()) else {
             // The rules must not lead to links that are gone.
             if self.applied.is_some() {
@@ -162,6 +172,21 @@ impl Gate {
         if self.applied.is_some() && has_clients { frontends } else { BTreeSet::new() }
     }
 
+    /// Takes over the open flows that the last sweep has found, whose clients the kernel has to judge now. Returns true if
+    /// [`Self::problem`] has changed.
+    pub(crate) fn take_over(&mut self, plane: &mut EbpfPlane) -> bool {
+        let (mut tracker, mut has_flows) = (Tracker::default(), false);
+        let done = plane.gate_flows(|flow| {
+            has_flows = self.applied.is_some();
+            self.applied.as_ref().ok_or_else(|| std::io::Error::other("the gate has no rules"))?;
+            tracker.translate(flow.protocol, flow.client, flow.dialled, flow.behind.ip())
+        });
+        let untracked = done.err().map(|error| {
+            format!("new rules of the firewall do not reach some open connections, which cannot take the gate: {error}; check that the kernel has the module nf_conntrack_netlink, or restart the service's tasks")
+        });
+        has_flows && std::mem::replace(&mut self.untracked, untracked) != self.untracked
+    }
+
     /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
     pub(crate) fn check(&mut self) {
         self.applied.take_if(|_| self.table.is_lost());
@@ -195,8 +220,8 @@ impl Gate {
     }
 
     /// Returns the reason why the gate does not work.
-    pub(crate) const fn problem(&self) -> Option<&String> {
-        self.problem.as_ref()
+    pub(crate) fn problem(&self) -> Option<&String> {
+        self.problem.as_ref().or(self.untracked.as_ref())
     }
 
     fn apply(&mut self, rules: Rules) -> Result<(), String> {
@@ -229,6 +254,15 @@ pub(crate) fn end_lease() -> Result<(), String> {
     }
     let ended = table.change(&format!("flush set {TABLE} lease\n"));
     ended.map_err(|error| format!("cannot change the table {TABLE}: {error}"))
+}
+
+/// Returns the verdicts that concern open flows.
+fn verdicts<R: DataPlane>(planes: &Planes<R, EbpfPlane>) -> Verdicts {
+    let ports =
+        planes.desired_state().keys().filter(|it| !matches!(it.address, FrontendAddress::Vip(..)));
+    let all =
+        ports.map(|it| ((it.protocol, it.port), planes.firewall().verdict(it.protocol, it.port)));
+    all.filter(|(_, it)| !it.judged.is_empty() || !it.cut_off.is_empty()).collect()
 }
 
 /// Lets the UDP flows to some ports leave the gate, so that the relay or Docker gets their next datagram.

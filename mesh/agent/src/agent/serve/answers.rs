@@ -10,7 +10,7 @@ use super::{
     record_diff,
     views::Facts,
 };
-use crate::agent::{kernel::floating::survey, shared::Shared};
+use crate::agent::shared::Shared;
 
 /// The maximum number of problems in an answer, which has to fit into one message.
 const MAX_PROBLEMS: usize = 1000;
@@ -65,9 +65,9 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         Question::Trial { setting } => {
             serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
         }
-        Question::Address { ip, options, is_held } => {
-            serde_json::to_vec(&survey(&shared.config, ip, &options, is_held).await)
-        }
+        Question::Address { ip, options, is_held } => serde_json::to_vec(
+            &shared.floating.survey(&shared.config, (ip, &options), is_held).await,
+        ),
         Question::Ports { after } => serde_json::to_vec(&port_test::page(shared, after).await),
         Question::Dial { from, syns } => {
             serde_json::to_vec(&port_test::dial(shared, &from, &syns).await)

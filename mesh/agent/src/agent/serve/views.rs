@@ -36,7 +36,7 @@ pub(in crate::agent) use rows::task_word;
 pub(in crate::agent) use swarm::SwarmReport;
 
 use super::readiness::{self, Obstacle};
-use crate::advice::Deployment;
+use crate::advice::{self, Deployment};
 use crate::agent::{
     identity,
     kernel::{
@@ -113,7 +113,11 @@ impl Facts {
             silence: shared.silence(),
             clients: shared.failing_clients(),
             broken_ports: shared.broken_ports(),
-            not_ready: readiness::obstacles(shared).iter().map(Obstacle::line).collect(),
+            not_ready: readiness::obstacles(shared)
+                .iter()
+                .map(Obstacle::line)
+                .map(advice::fit)
+                .collect(),
             deployment: Deployment::here(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             identity: shared.identities.summary(&shared.view()),

@@ -43,6 +43,9 @@ pub(crate) struct InstallArgs {
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
+    /// A program on each node that leads a floating address to it, in a cloud. An empty path removes it [default: as installed]
+    #[arg(long, value_name = "FILE", value_parser = program)]
+    pub(super) address_command: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -149,6 +152,13 @@ fn image(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err("not the name of an image; give one such as registry.example.com/portolan:0.2.0".to_owned())
+}
+
+fn program(text: &str) -> Result<String, String> {
+    if text.is_empty() || (text.starts_with('/') && !text.contains(char::is_control)) {
+        return Ok(text.to_owned());
+    }
+    Err("not an absolute path; give the program's path on the nodes, such as /usr/local/bin/hetzner-address".to_owned())
 }
 
 fn user(text: &str) -> Result<String, String> {

@@ -137,6 +137,9 @@ async fn deploy(
     let installed = manager.service().await?;
     let mut spec = Spec::new(installed.as_ref().map(|service| &service.spec), image)?;
     spec.exclude(&plan.excluded.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
+    if let Some(path) = &args.address_command {
+        spec.set_address_command(path);
+    }
     if let Some((_, checked)) = plan.fit.first() {
         spec.set_version(&checked.version);
     }

@@ -10,7 +10,7 @@ use super::{
     image::Image,
     json::{items, text},
 };
-use crate::agent::{NODE_USR, VERSION_LABEL};
+use crate::agent::{NODE_ROOT, NODE_USR, VERSION_LABEL};
 
 const STACK_FILE: &str = include_str!("../../../../../deploy/portolan-stack.yml");
 
@@ -108,6 +108,19 @@ impl Spec {
         !items(&self.0, ENV).iter().any(|it| text(it, "").starts_with("PORTOLAN_NAME="))
     }
 
+    /// Lets the agents run a program of their nodes for floating addresses. An empty path takes that away.
+    pub(super) fn set_address_command(&mut self, path: &str) {
+        const VARIABLE: &str = "PORTOLAN_ADDRESS_COMMAND=";
+        self.retain(ENV, |variable| !text(variable, "").starts_with(VARIABLE));
+        self.retain(MOUNTS, |mount| text(mount, "/Target") != NODE_ROOT);
+        self.retain(CAPABILITIES, |name| name != "CAP_SYS_CHROOT");
+        if !path.is_empty() {
+            self.push(ENV, json!(format!("{VARIABLE}{path}")));
+            self.push(MOUNTS, json!({"Type": "bind", "Source": "/", "Target": NODE_ROOT}));
+            self.push(CAPABILITIES, json!("CAP_SYS_CHROOT"));
+        }
+    }
+
     /// Keeps the agents off some nodes. Swarm would try for ever to start them there, and an update would stop there.
     pub(super) fn exclude(&mut self, nodes: &[&str]) {
         for node in nodes {
@@ -157,7 +170,9 @@ impl Spec {
         }
         // A job needs no key, and must not create the volume or keep it in use.
         job.retain(ENV, |variable| !text(variable, "").starts_with("PORTOLAN_KEY_FILE="));
-        job.retain(MOUNTS, |mount| text(mount, "/Source") != VOLUME);
+        job.retain(MOUNTS, |mount| {
+            text(mount, "/Source") != VOLUME && text(mount, "/Target") != NODE_ROOT
+        });
         job.push(MOUNTS, json!({"Type": "bind", "Source": "/usr", "Target": NODE_USR}));
         let words = ["swarm", "node", step].into_iter().chain(options.iter().map(String::as_str));
         job.set(&format!("{CONTAINER}/Args"), Some(words.collect()));

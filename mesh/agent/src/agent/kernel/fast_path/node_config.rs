@@ -72,7 +72,11 @@ fn floating(
         let mut holders = holders.filter(|node| !snapshot.silent.contains(node));
         let label = |node| if node == snapshot.me { Some(own) } else { peers.get(&node).copied() };
         let part = view.parts.get(&snapshot.me);
+        let mac_of = |node| view.parts.get(&node)?.candidate?.mac;
+        let station = part.filter(|part| part.claim.is_none()).and_then(|part| part.candidate);
         let floating = FloatingAddress {
+            onward: station
+                .and_then(|it| Some((it.link?, [holders.clone().find_map(mac_of)?, it.mac?]))),
             holder: holders.find_map(label),
             // Until a node holds the address, it may be another machine's.
             answers: !view.claims().is_empty() && part.is_some_and(|part| part.candidate.is_some()),

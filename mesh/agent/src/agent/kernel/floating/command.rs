@@ -1,6 +1,7 @@
 //! Runs the operator's command that leads an address to this node, with a time limit and retries.
 
 use std::{
+    ffi::CString,
     io,
     net::IpAddr,
     path::Path,
@@ -11,7 +12,7 @@ use std::{
 
 use futures_util::FutureExt;
 use portolan_config::Config;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, chdir, chroot, kill_process_group};
 use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 
 use super::election::CommandState;
@@ -26,6 +27,9 @@ const FAILURES: u32 = 3;
 const STAND_BACK: Duration = Duration::from_mins(5);
 /// The bytes of the command's error output that are kept. The problem shows the last line of them.
 const KEPT: u64 = 4096;
+
+/// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so the command runs there.
+pub(crate) const NODE_ROOT: &str = "/host/node";
 
 /// The runs of the command for one address.
 #[derive(Debug, Default)]
@@ -121,6 +125,14 @@ async fn run(program: &Path, ip: IpAddr, node: &str) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg(ip.to_string()).arg(node).process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    if Path::new(NODE_ROOT).is_dir() {
+        let root = CString::new(NODE_ROOT)?;
+        // SAFETY: the closure makes two system calls, and allocates nothing.
+        #[expect(unsafe_code, reason = "the standard library has no stable chroot for a child")]
+        unsafe {
+            command.pre_exec(move || Ok(chroot(&*root).and_then(|()| chdir(c"/"))?));
+        }
+    }
     let cannot = |error| io::Error::other(format!("cannot run {}: {error}", program.display()));
     let mut child = command.spawn().map_err(cannot)?;
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));

@@ -4,6 +4,8 @@
 //! on the link every second, and all of them do while gossip doubts the holder. A node takes an address only if nobody answers
 //! for it, or if the holder is less fit. Two holders for a moment do little harm, because any node finds a connection's task.
 
+mod watch;
+
 use std::{
     collections::BTreeSet,
     net::IpAddr,
@@ -12,32 +14,35 @@ use std::{
 
 use portolan_model::{
     AddressMode, AddressPart, AddressView, Candidate, Claim, Fitness, MacAddress, NodeId,
-    NodeState, Snapshot,
+    NodeState, Shortfall, Snapshot,
 };
+use portolan_overlay::{Heard, Station};
+
+pub(super) use watch::Asker;
+use watch::{Patience, Watch};
 
 /// The time between two probes while one is unanswered, and between two steps while a decision is due.
 pub(super) const QUICK: Duration = Duration::from_millis(100);
 /// The time between two probes otherwise.
 const CALM: Duration = Duration::from_secs(1);
-/// The number of unanswered probes before a node takes an address whose holder is gone, one that nobody has held yet, and one
+/// The time without an answer before a node takes an address whose holder is gone, one that nobody has held yet, and one
 /// whose holder's agent answers.
-const MISSES_IF_GONE: u32 = 3;
-const MISSES_IF_NEW: u32 = 10;
-const MISSES_IF_ALIVE: u32 = 15;
-/// Each successor waits this many probes longer than the one before it.
-const STAGGER: u32 = 5;
+const IF_GONE: Duration = Duration::from_millis(270);
+const IF_NEW: Duration = Duration::from_secs(1);
+const IF_ALIVE: Duration = Duration::from_millis(1500);
+/// Each successor waits this much longer than the one before it.
+const STAGGER: Duration = Duration::from_millis(500);
 /// The time for which a better claim has to last. The records of a node that is just back are out of date.
 const CONTEST: Duration = Duration::from_secs(1);
-/// The time for which a holder stays doubtful after its link is back. Gossip finds the other holder within it.
-const DOUBT: Duration = Duration::from_secs(10);
 /// The longest wait for the command of a successor.
 pub(super) const HANDOVER: Duration = Duration::from_secs(20);
 /// The wait of a holder that has to give up and knows no successor. The other nodes may not have offered themselves yet.
 const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(2);
-/// The number of other candidates that a node asks to test its link.
-const WITNESSES: usize = 3;
+/// The time between two searches for another machine with the address, and between two defences against it (`DEFEND_INTERVAL`
+/// of RFC 5227).
+const DEFENCE: Duration = Duration::from_secs(10);
 /// The announcements after a move, one each second. Later ones repair a switch that has forgotten the address.
-const BURST: u32 = 5;
+const BURST: u32 = 4;
 const REMINDER: Duration = Duration::from_mins(1);
 
 /// The state of the cluster and of this node at one step.
@@ -52,10 +57,17 @@ pub(super) struct Situation<'a> {
     pub successors: &'a [NodeId],
     /// This node's state, or `None` if the address's list of nodes does not have it.
     pub fitness: Option<Fitness>,
-    pub station: Option<(IpAddr, MacAddress)>,
+    pub station: Option<Station>,
     pub gateway: Option<IpAddr>,
-    /// The answers on the link since the last step.
-    pub answers: &'a [(IpAddr, MacAddress)],
+    pub lacks_route: bool,
+    pub shortfall: &'a dyn Fn(NodeId) -> Shortfall,
+    /// The addresses that share their probes, because they have one holder. It includes this one.
+    pub group: &'a [IpAddr],
+    /// For an address that follows another one: true if this node holds that.
+    pub holds_leader: Option<bool>,
+    /// The answers and announcements on the link since the last step, and the addresses that have replied to an echo.
+    pub heard: &'a [Heard],
+    pub echoes: &'a [IpAddr],
     pub command: CommandState,
     pub now: Instant,
     pub now_ms: u64,
@@ -75,8 +87,8 @@ pub(super) enum CommandState {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Decision {
     pub part: AddressPart,
-    /// The addresses to ask for on the link.
-    pub asks: Vec<IpAddr>,
+    /// True if the node has to ask whether another machine has the address too.
+    pub searches: bool,
     /// True if the node has to tell the network that it has the address.
     pub announces: bool,
     /// True if the next step is due after [`QUICK`].
@@ -87,16 +99,12 @@ pub(super) struct Decision {
 #[derive(Debug, Default)]
 pub(super) struct Election {
     claim: Option<Claim>,
-    /// The time of the last probe, and the number of probes since the last answer.
-    asked: Option<Instant>,
-    misses: u32,
-    /// The machine that has answered last while no node claimed the address, and if it did so twice in a row. A single answer
-    /// may be the last one of a holder that has just given up.
-    answerer: Option<(MacAddress, bool)>,
-    /// True if any machine has answered since the first of the unanswered probes.
-    has_heard: bool,
-    /// The last time at which the link seemed dead.
-    doubted: Option<Instant>,
+    watch: Watch,
+    /// A machine outside the cluster that has the address too, and the last time at which it said so.
+    intruder: Option<(MacAddress, Instant)>,
+    /// The last search for such a machine, and the last announcement against it.
+    searched: Option<Instant>,
+    defended: Option<Instant>,
     /// The time since which this node would take the address, or give it up.
     due_since: Option<Instant>,
     /// The last claim of another node, with the reason that a move away from it would have.
@@ -120,17 +128,22 @@ impl Election {
     }
 
     /// Takes a step. Call this at least every second.
-    pub(super) fn step(&mut self, at: &Situation<'_>) -> Decision {
+    pub(super) fn step(&mut self, at: &Situation<'_>, asker: Option<&mut dyn Asker>) -> Decision {
         let mut decision = Decision::default();
-        self.listen(at);
+        self.watch.listen(at, self.holds());
         self.remember_holder(at);
-        if self.holds() {
-            self.defend(at, &mut decision);
-        } else {
-            self.follow(at, &mut decision);
+        match at.holds_leader.map(|holds| holds && at.fitness.is_some()) {
+            Some(false) => self.give_up(),
+            Some(true) if self.holds() => {}
+            Some(true) => self.take(at),
+            None if self.holds() => self.defend(at, asker, &mut decision),
+            None => self.follow(at, asker, &mut decision),
         }
         if self.holds() && at.mode != AddressMode::Routed {
             decision.announces = self.is_announcement_due(at);
+        }
+        if self.holds() && at.mode == AddressMode::Arp {
+            self.resist_intruder(at, &mut decision);
         }
         if let Some(claim) = &mut self.claim {
             claim.is_pending =
@@ -141,29 +154,44 @@ impl Election {
     }
 
     fn part(&self, at: &Situation<'_>) -> AddressPart {
-        let is_doubtful = self.doubted.is_some() || at.command == CommandState::Failing;
-        let (ip, mac) = at.station.unzip();
-        let is_member =
-            |mac| at.view.parts.values().any(|it| it.candidate.and_then(|it| it.mac) == Some(mac));
-        let stranger = self.answerer.filter(|(mac, is_repeated)| *is_repeated && !is_member(*mac));
+        let is_doubtful = self.watch.is_doubtful() || at.command == CommandState::Failing;
+        let ip = at.station.map(|it| it.ip).filter(|ip| !ip.is_unspecified());
+        let ((mac, link), lacks_route) =
+            (at.station.map(|it| (it.mac, it.link)).unzip(), at.lacks_route);
+        let stranger = self.watch.answerer().filter(|mac| at.member_with(*mac).is_none());
+        let intruder = self.intruder.map(|(mac, _)| {
+            format!("the machine {mac} has it too, and gets some of its clients; take it from that machine, and out of the range of your DHCP server")
+        });
         AddressPart {
-            candidate: at.fitness.map(|fitness| Candidate { fitness, is_doubtful, ip, mac }),
+            candidate: at.fitness.map(|fitness| Candidate {
+                fitness,
+                is_doubtful,
+                ip,
+                mac,
+                lacks_route,
+                link,
+            }),
             claim: self.claim.clone(),
-            problem: stranger.map(|(mac, _)| answered_by(mac)),
+            problem: stranger.map(answered_by).or(intruder),
             forbids: false,
         }
     }
 
-    fn listen(&mut self, at: &Situation<'_>) {
-        if let Some((_, mac)) = at.answers.iter().find(|(ip, _)| *ip == at.ip) {
-            let is_repeated = self.answerer.is_some_and(|(last, _)| last == *mac);
-            (self.misses, self.answerer) = (0, Some((*mac, is_repeated)));
+    /// Keeps the address against a machine outside the cluster, as section 2.4 (c) of RFC 5227 has it.
+    fn resist_intruder(&mut self, at: &Situation<'_>, decision: &mut Decision) {
+        let is_recent = |time: Instant| at.now - time < DEFENCE;
+        // A member with two cards on the link answers from both.
+        let is_contested = at.others().iter().any(|(node, ..)| at.alive.contains(node));
+        let mut others = at.heard.iter().filter(|it| it.ip == at.ip && !is_contested);
+        if let Some(other) = others.find(|it| at.member_with(it.mac).is_none()) {
+            self.intruder = Some((other.mac, at.now));
+            if !self.defended.is_some_and(is_recent) {
+                (self.defended, decision.announces) = (Some(at.now), true);
+            }
         }
-        self.answerer.take_if(|_| !at.view.claims().is_empty());
-        self.has_heard |= !at.answers.is_empty();
-        let doubt = if self.holds() { DOUBT } else { Duration::ZERO };
-        if !at.answers.is_empty() {
-            self.doubted.take_if(|since| at.now - *since >= doubt);
+        self.intruder.take_if(|(_, heard)| at.now - *heard > DEFENCE * 5 / 2);
+        if !is_recent(*self.searched.get_or_insert(at.now)) {
+            (self.searched, decision.searches) = (Some(at.now), true);
         }
     }
 
@@ -190,20 +218,26 @@ impl Election {
             None => "excluded",
             Some(Fitness::Unavailable) => "stop",
             Some(Fitness::Draining) => "drain",
-            Some(Fitness::Impaired) => "not_ready",
+            Some(Fitness::Impaired) => at.why_impaired(node),
             Some(Fitness::Ready) if at.mode == AddressMode::Command && part.is_doubtful() => {
                 "command"
             }
             Some(Fitness::Ready) => "unanswered",
         };
         if self.previous.is_none_or(|(before, term, _)| (before, term) != (node, claim.term)) {
-            (self.misses, self.due_since) = (0, None);
+            self.watch.restart();
+            self.due_since = None;
         }
         self.previous = Some((node, claim.term, reason));
     }
 
     /// Gives the address up if another node should have it.
-    fn defend(&mut self, at: &Situation<'_>, decision: &mut Decision) {
+    fn defend(
+        &mut self,
+        at: &Situation<'_>,
+        asker: Option<&mut dyn Asker>,
+        decision: &mut Decision,
+    ) {
         let (me, own) = (at.snapshot.me, self.part(at));
         let mut rivals = at.others();
         rivals.retain(|(node, ..)| at.alive.contains(node));
@@ -224,23 +258,30 @@ impl Election {
             })
         };
         decision.is_urgent = wait.is_some();
-        if self.has_waited(at, wait) {
-            *self = Self { previous: self.previous, ..Self::default() };
-        } else if self.doubted.is_some() && self.is_probe_due(at, CALM) {
-            if !std::mem::take(&mut self.has_heard) {
-                self.doubted = Some(at.now);
-            }
-            decision.asks = at.witnesses();
+        if self.has_waited(at, wait) || at.is_replaced_unseen() {
+            self.give_up();
+        } else if let Some(asker) = asker {
+            self.watch.test_link(at, asker);
         }
     }
 
+    fn give_up(&mut self) {
+        *self = Self { previous: self.previous, ..Self::default() };
+    }
+
     /// Watches the holder, and takes the address if that is due.
-    fn follow(&mut self, at: &Situation<'_>, decision: &mut Decision) {
+    fn follow(
+        &mut self,
+        at: &Situation<'_>,
+        asker: Option<&mut dyn Asker>,
+        decision: &mut Decision,
+    ) {
         let own = self.part(at);
         let mut alive = at.view.parts.iter().filter(|(node, _)| at.alive.contains(node));
         let is_forbidden = at.view.obstacle.is_some() || alive.any(|(_, part)| part.forbids);
         if own.fitness() == Fitness::Unavailable || is_forbidden {
-            (self.misses, self.due_since, self.answerer) = (0, None, None);
+            self.watch.restart();
+            self.due_since = None;
             return;
         }
         let others = at.others();
@@ -248,8 +289,8 @@ impl Election {
             others.iter().find(|(node, ..)| at.alive.contains(node)).map(|(_, part, _)| *part);
         let rank = at.successors.iter().position(|node| *node == at.snapshot.me);
         let rank = rank.unwrap_or(at.successors.len()) as u32;
-        let delay = QUICK * STAGGER * rank;
-        let first = if self.previous.is_some() { Duration::ZERO } else { QUICK * MISSES_IF_NEW };
+        let delay = STAGGER * rank;
+        let first = if self.previous.is_some() { Duration::ZERO } else { IF_NEW };
         let is_better = |holder: &AddressPart| {
             let has_failed = at.mode == AddressMode::Command && holder.is_doubtful();
             !own.is_doubtful() && (own.fitness() < holder.fitness() || has_failed)
@@ -267,55 +308,24 @@ impl Election {
             (AddressMode::Arp, None) => None,
         };
         decision.is_urgent = wait.is_some();
-        let is_due = self.has_waited(at, wait);
-        if is_due
-            || (at.mode == AddressMode::Arp && self.probe(at, holder.is_some(), rank, decision))
-        {
+        let mut is_due = self.has_waited(at, wait);
+        let has_holder = holder.is_some();
+        if has_holder && rank > 0 && !self.watch.is_doubtful() {
+            self.watch.restart();
+        } else if let Some(asker) = asker.filter(|_| !is_due) {
+            let time = match (has_holder, self.previous) {
+                (true, _) => IF_ALIVE,
+                (false, Some(_)) => IF_GONE,
+                (false, None) => IF_NEW,
+            };
+            let is_next = rank == 0 && self.previous.is_some();
+            let patience = Patience { time: time + delay, has_holder, is_next };
+            let (is_unanswered, is_urgent) = self.watch.probe(at, patience, asker);
+            (is_due, decision.is_urgent) = (is_unanswered, decision.is_urgent || is_urgent);
+        }
+        if is_due {
             self.take(at);
         }
-    }
-
-    /// Asks for the address if that is due. Returns true if it has been unanswered for long enough.
-    fn probe(
-        &mut self,
-        at: &Situation<'_>,
-        has_holder: bool,
-        rank: u32,
-        decision: &mut Decision,
-    ) -> bool {
-        if has_holder && rank > 0 && self.doubted.is_none() {
-            self.misses = 0;
-            return false;
-        }
-        let needed = match (has_holder, self.previous) {
-            (true, _) => MISSES_IF_ALIVE,
-            (false, Some(_)) => MISSES_IF_GONE,
-            (false, None) => MISSES_IF_NEW,
-        } + STAGGER * rank;
-        // The kernel of a dead agent answers until the lease ends, and the first successor has to notice that at once.
-        let is_expecting = !has_holder && rank == 0 && !at.view.claims().is_empty();
-        let is_quick = is_expecting || (1..=needed).contains(&self.misses);
-        decision.is_urgent |= is_quick;
-        if !self.is_probe_due(at, if is_quick { QUICK } else { CALM }) {
-            return false;
-        }
-        let witnesses = at.witnesses();
-        if self.misses >= MISSES_IF_GONE {
-            self.answerer = None;
-            self.doubted = (!self.has_heard && !witnesses.is_empty()).then_some(at.now);
-        }
-        if self.misses >= needed && (self.has_heard || !has_holder) {
-            return true;
-        }
-        if self.misses == 0 {
-            self.has_heard = false;
-        } else {
-            decision.asks = witnesses;
-        }
-        self.misses = self.misses.saturating_add(1);
-        decision.asks.push(at.ip);
-        decision.is_urgent = true;
-        false
     }
 
     fn take(&mut self, at: &Situation<'_>) {
@@ -329,7 +339,8 @@ impl Election {
             from: previous.and_then(|(node, ..)| Some(at.snapshot.node(&node)?.name.clone())),
             is_pending: false,
         };
-        *self = Self { doubted: self.doubted, ..Self::resume(claim) };
+        self.watch.restart();
+        *self = Self { watch: std::mem::take(&mut self.watch), ..Self::resume(claim) };
     }
 
     /// Announces anew when a rival gives up and when a candidate comes back, because it may have held the address unseen.
@@ -367,15 +378,6 @@ impl Election {
         self.due_since = wait.and(self.due_since.or(Some(at.now)));
         self.due_since.zip(wait).is_some_and(|(since, wait)| at.now - since >= wait)
     }
-
-    fn is_probe_due(&mut self, at: &Situation<'_>, interval: Duration) -> bool {
-        // Steps come a little earlier or later than asked for.
-        let is_due = self.asked.is_none_or(|last| at.now - last >= interval * 9 / 10);
-        if is_due {
-            self.asked = Some(at.now);
-        }
-        is_due
-    }
 }
 
 impl Situation<'_> {
@@ -386,13 +388,30 @@ impl Situation<'_> {
         claims
     }
 
-    /// Returns addresses on the link that should answer.
-    fn witnesses(&self) -> Vec<IpAddr> {
-        let others = self.view.parts.iter().filter(|(node, _)| **node != self.snapshot.me);
-        let others = others
-            .filter_map(|(node, part)| Some((!self.alive.contains(node), part.candidate?.ip?)));
-        let others: BTreeSet<_> = others.collect();
-        others.into_iter().take(WITNESSES).map(|(_, ip)| ip).chain(self.gateway).collect()
+    fn member_with(&self, mac: MacAddress) -> Option<&NodeId> {
+        let mut parts = self.view.parts.iter();
+        parts
+            .find(|(_, part)| part.candidate.and_then(|it| it.mac) == Some(mac))
+            .map(|(node, _)| node)
+    }
+
+    /// Returns true if a member announces the address while this node hears neither its agent nor most of the others.
+    fn is_replaced_unseen(&self) -> bool {
+        let mut announced = self.heard.iter().filter(|it| it.ip == self.ip && it.is_announcement);
+        self.snapshot.nodes.len() <= self.snapshot.away.len()
+            && announced.any(|it| {
+                self.member_with(it.mac).is_some_and(|node| self.snapshot.away.contains_key(node))
+            })
+    }
+
+    /// Returns the reason for a move from an impaired holder to this node.
+    fn why_impaired(&self, holder: NodeId) -> &'static str {
+        let (its, own) = ((self.shortfall)(holder), (self.shortfall)(self.snapshot.me));
+        match (its > own, its.lacks_route == own.lacks_route) {
+            (true, true) => "no_task",
+            (true, false) => "no_route",
+            (false, _) => "not_ready",
+        }
     }
 
     fn has_majority(&self) -> bool {

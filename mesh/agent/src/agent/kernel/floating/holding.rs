@@ -9,14 +9,16 @@ use std::{
 
 use portolan_config::Config;
 use portolan_model::{
-    AddressMode, AddressOptions, AddressPart, AddressView, Claim, Fitness, NodeId, Snapshot,
+    AddressMode, AddressOptions, AddressPart, AddressView, Claim, Fitness, HostServices, NodeId,
+    Shortfall, Snapshot,
 };
-use portolan_overlay::{Leases, Misfit, Neighbours, OverlayError, Place};
+use portolan_overlay::{Leases, Misfit, OverlayError, Place};
 
 use super::{
     command::Runs,
-    election::{Election, Situation},
+    election::{Asker, Election, Situation},
     survey::{may_hold, no_socket},
+    wire::{Wire, Wires},
 };
 use crate::agent::{now_ms, with_causes};
 
@@ -26,10 +28,12 @@ pub(super) const LEASE: Duration = Duration::from_secs(3);
 const RENEWAL: Duration = Duration::from_millis(900);
 /// The wait after the kernel has refused the address, so that another node takes it.
 const REFUSED: Duration = Duration::from_secs(30);
+/// The time for which the node has to fail clients before its addresses move.
+pub(super) const IMPAIRED_AFTER: Duration = Duration::from_secs(2);
 /// The maximum length of a problem in a record, in bytes.
 const PROBLEM_LENGTH: usize = 250;
 
-/// The input that all addresses share at one step.
+/// The input for one address at one step.
 pub(super) struct Round<'a> {
     pub config: &'a Arc<Config>,
     pub snapshot: &'a Snapshot,
@@ -38,6 +42,11 @@ pub(super) struct Round<'a> {
     pub fitness: (Fitness, Fitness),
     /// True if the node may hold no address at all.
     pub is_excluded: bool,
+    pub services: &'a HostServices<'a>,
+    /// See [`Situation`].
+    pub successors: &'a [NodeId],
+    pub group: &'a [IpAddr],
+    pub holds_leader: Option<bool>,
     pub now: Instant,
 }
 
@@ -48,7 +57,10 @@ pub(super) struct Holding {
     mode: Option<AddressMode>,
     /// The link that has the address, and the time of the last renewal.
     lease: Option<(u32, Instant)>,
-    neighbours: Option<(Place, Neighbours)>,
+    /// The node's shortfall at the last step, and the time from which it gives way to a node with less.
+    shortfall: (Shortfall, Option<Instant>),
+    /// True if the node has had a default route.
+    had_route: bool,
     runs: Runs,
     /// The last refusal of the kernel, with its time.
     refusal: Option<(String, Instant)>,
@@ -70,39 +82,49 @@ impl Holding {
     /// Takes a step. Returns the node's part, and true if the next step is due soon.
     pub(super) fn step(
         &mut self,
-        leases: &mut Leases,
+        (leases, wires): (&mut Leases, &mut Wires),
         round: &Round<'_>,
         (ip, options, view): (IpAddr, &AddressOptions, &AddressView),
-        successors: &[NodeId],
     ) -> (AddressPart, bool) {
-        let place = match self.prepare(leases, (ip, options.mode), round.now) {
-            Ok(place) => place,
+        let prepared = self.prepare(leases, (ip, options), round.now).and_then(|place| {
+            Ok((place, wires.at(&place).map_err(|error| unfit(no_socket(&error)))?))
+        });
+        let (place, mut wire) = match prepared {
+            Ok(prepared) => prepared,
             Err(part) => {
                 self.release(leases, ip);
-                (self.election, self.neighbours) = Default::default();
+                self.election = Election::default();
                 return (*part, false);
             }
         };
-        let neighbours = self.neighbours.as_ref().map(|(_, neighbours)| neighbours);
-        let fitness = if self.election.holds() { round.fitness.0 } else { round.fitness.1 };
+        let shortfall = |node| round.services.shortfall((ip, options, view), node);
+        let (fitness, is_new) = (self.fitness(round, view, &shortfall), self.lease.is_none());
+        let (heard, echoes) = wire.as_deref().map(Wire::news).unwrap_or_default();
         self.runs.advance(round.config, ip, round.now);
-        let mut decision = self.election.step(&Situation {
+        let situation = Situation {
             snapshot: round.snapshot,
             ip,
             mode: options.mode,
             view,
             alive: round.alive,
-            successors,
+            successors: round.successors,
             fitness: (may_hold(round.config, options) && !round.is_excluded).then_some(fitness),
             station: place.station,
             gateway: place.gateway,
-            answers: &neighbours.map(Neighbours::answers).unwrap_or_default(),
+            lacks_route: place.lacks_route,
+            shortfall: &shortfall,
+            group: round.group,
+            holds_leader: round.holds_leader,
+            heard: &heard,
+            echoes: &echoes,
             command: self.runs.state(),
             now: round.now,
             now_ms: now_ms(),
-        });
+        };
+        let asker = wire.as_deref_mut().map(|wire| wire as &mut dyn Asker);
+        let mut decision = self.election.step(&situation, asker);
         if let Some(Claim { reason, from, .. }) = &decision.part.claim {
-            if self.lease.is_none() {
+            if is_new {
                 tracing::info!(address = %ip, reason, from, "this node takes the floating address");
             }
             if let Err(error) = self.renew(leases, ip, place.link, round.now) {
@@ -114,16 +136,55 @@ impl Holding {
         } else {
             self.release(leases, ip);
         }
-        if let Some((_, neighbours)) = &self.neighbours {
-            // A packet that cannot be sent is like one that gets lost.
-            decision.asks.iter().for_each(|ip| drop(neighbours.ask(*ip)));
-            drop(decision.announces.then(|| neighbours.announce(ip)));
+        if let Some(wire) = wire {
+            decision.announces.then(|| wire.announce(ip, is_new));
+            decision.searches.then(|| wire.search(ip));
         } else if decision.announces {
             self.runs.request(round.now);
             self.runs.advance(round.config, ip, round.now);
         }
-        decision.part.problem = decision.part.problem.or(self.runs.problem()).map(shortened);
+        self.had_route |= !place.lacks_route;
+        let lost_route = (self.had_route && place.lacks_route).then(|| {
+            "it has lost its default route, and answers only clients nearby; restore the route"
+                .to_owned()
+        });
+        let problem = decision.part.problem.or(self.runs.problem()).or(lost_route);
+        decision.part.problem = problem.map(shortened);
         (decision.part, decision.is_urgent || self.runs.is_busy())
+    }
+
+    /// Returns the node's fitness for the address. It is impaired if a ready node would serve more of the clients.
+    fn fitness(
+        &mut self,
+        round: &Round<'_>,
+        view: &AddressView,
+        shortfall: &dyn Fn(NodeId) -> Shortfall,
+    ) -> Fitness {
+        let (own, (before, due)) = (shortfall(round.snapshot.me), self.shortfall);
+        let rivals = view.parts.iter().filter(|(node, part)| {
+            round.alive.contains(node) && part.fitness() == Fitness::Ready && !part.is_doubtful()
+        });
+        let is_starting = round.fitness.1 == Fitness::Unavailable;
+        let best = rivals
+            .map(|(node, _)| shortfall(*node))
+            .min()
+            .filter(|best| *best < own && !is_starting);
+        let due = best.map(|best| {
+            // The tasks of a new service do not start at the same moment on all nodes.
+            let may_catch_up = own <= before && Shortfall { others: own.others, ..best } == own;
+            if may_catch_up && self.election.holds() {
+                due.unwrap_or(round.now + IMPAIRED_AFTER)
+            } else {
+                round.now
+            }
+        });
+        self.shortfall = (own, due);
+        let fitness = if self.election.holds() { round.fitness.0 } else { round.fitness.1 };
+        if due.is_some_and(|due| due <= round.now) {
+            fitness.max(Fitness::Impaired)
+        } else {
+            fitness
+        }
     }
 
     /// Renews the lease of an adopted address, about which the agent knows too little yet.
@@ -142,8 +203,8 @@ impl Holding {
     /// Removes the address from the kernel.
     pub(super) fn release(&mut self, leases: &mut Leases, ip: IpAddr) {
         self.runs.cancel(Instant::now());
-        let Some((link, _)) = self.lease.take() else { return };
-        match leases.release(ip, link) {
+        let Some(_) = self.lease.take() else { return };
+        match leases.release(ip) {
             Ok(()) => tracing::info!(address = %ip, "this node gives up the floating address"),
             Err(error) => tracing::warn!(
                 error = with_causes(&error),
@@ -156,18 +217,16 @@ impl Holding {
     fn prepare(
         &mut self,
         leases: &mut Leases,
-        (ip, mode): (IpAddr, AddressMode),
+        (ip, options): (IpAddr, &AddressOptions),
         now: Instant,
     ) -> Result<Place, Box<AddressPart>> {
-        let unfit = |problem: String| AddressPart {
-            problem: Some(shortened(problem)),
-            ..AddressPart::default()
-        };
         if let Some((error, _)) = self.refusal.as_ref().filter(|(_, at)| now - *at < REFUSED) {
             return Err(unfit(error.clone()).into());
         }
-        let place = leases.place(ip, mode).map_err(|misfit| match misfit {
+        let mode = options.mode;
+        let place = leases.place(ip, options).map_err(|misfit| match misfit {
             Misfit::NoLink => AddressPart::default(),
+            Misfit::StrictArp(_) => unfit(misfit.to_string()),
             misfit => AddressPart { forbids: true, ..unfit(misfit.to_string()) },
         })?;
         // After a hang, another node may have the address.
@@ -176,11 +235,6 @@ impl Holding {
         if has_ended || self.mode.replace(mode).is_some_and(|before| before != mode) {
             self.release(leases, ip);
             (self.election, self.mode) = (Election::default(), Some(mode));
-        }
-        if self.neighbours.as_ref().map(|(at, _)| *at) != Some(place) {
-            let opened = place.station.map(|station| Neighbours::open(place.link, station));
-            let opened = opened.transpose().map_err(|error| unfit(no_socket(&error)))?;
-            self.neighbours = opened.map(|neighbours| (place, neighbours));
         }
         Ok(place)
     }
@@ -203,6 +257,10 @@ impl Holding {
     pub(super) fn renewal(&self) -> Option<Instant> {
         self.lease.map(|(_, at)| at + RENEWAL)
     }
+}
+
+fn unfit(problem: String) -> AddressPart {
+    AddressPart { problem: Some(shortened(problem)), ..AddressPart::default() }
 }
 
 fn shortened(mut problem: String) -> String {

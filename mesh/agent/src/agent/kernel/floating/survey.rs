@@ -7,11 +7,14 @@ use portolan_model::{AddressMode, AddressOptions, MacAddress};
 use portolan_overlay::{Leases, Misfit, Neighbours};
 use serde::{Deserialize, Serialize};
 
-use super::election::QUICK;
+use super::{
+    election::QUICK,
+    wire::{Pace, Urgency},
+};
 use crate::agent::with_causes;
 
-/// The number of probes. Only answers to the second half count, because a node may be giving the address up just now.
-const PROBES: u32 = 6;
+/// The number of probes.
+const PROBES: u32 = 3;
 
 /// A node's answer about an address. Agents send it to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,30 +33,39 @@ pub(crate) enum Survey {
 }
 
 /// Looks at the node's links, and asks the machines on the address's subnet unless a member holds it.
-pub(crate) async fn survey(
-    config: &Config,
-    ip: IpAddr,
-    options: &AddressOptions,
+pub(super) async fn survey(
+    (config, pace): (&Config, &Pace),
+    (ip, options): (IpAddr, &AddressOptions),
     is_held: bool,
 ) -> Survey {
-    let place = match Leases::open(config.advertise).map(|leases| leases.place(ip, options.mode)) {
+    let place = match Leases::open(config.advertise).map(|mut leases| leases.place(ip, options)) {
         Ok(Ok(place)) => place,
         Ok(Err(Misfit::NoLink)) => return Survey::Unfit,
+        Ok(Err(misfit @ Misfit::StrictArp(_))) => return Survey::Failed(misfit.to_string()),
         Ok(Err(misfit)) => return Survey::Taken(misfit.to_string()),
         Err(error) => return Survey::Failed(with_causes(&error)),
     };
     if let Some(station) = place.station.filter(|_| !is_held) {
-        let neighbours = match Neighbours::open(place.link, station) {
+        // A node may be giving the address up just now.
+        tokio::time::sleep(3 * QUICK).await;
+        let neighbours = match Neighbours::open(station) {
             Ok(neighbours) => neighbours,
             Err(error) => return Survey::Failed(no_socket(&error)),
         };
-        for probe in 0..PROBES {
-            // A probe that cannot be sent stays unanswered.
-            drop(neighbours.ask(ip));
+        let mut sent = 0;
+        // The node that has asked waits for 3 s.
+        for _ in 0..20 {
+            if pace.admits(Urgency::Probe) {
+                // A probe that cannot be sent stays unanswered.
+                drop(neighbours.ask(ip));
+                sent += 1;
+            }
             tokio::time::sleep(QUICK).await;
-            let answer = neighbours.answers().into_iter().find(|(answered, _)| *answered == ip);
-            if let Some((_, mac)) = answer.filter(|_| probe >= PROBES / 2) {
-                return Survey::Answered(mac);
+            if let Some(heard) = neighbours.heard().into_iter().find(|heard| heard.ip == ip) {
+                return Survey::Answered(heard.mac);
+            }
+            if sent == PROBES {
+                break;
             }
         }
     }

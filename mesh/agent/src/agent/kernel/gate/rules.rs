@@ -1,5 +1,5 @@
 //! The rules of the table `inet portolan_gate`. Its chains are of the type `nat`, so they see only the first packet of a
-//! flow, and a flow stays on its way whatever the rules become. They come just before Docker's.
+//! flow, and a flow stays in the gate whatever the rules become. They come just before Docker's.
 //!
 //! Packets to the gate do not pass `input`. If a rule there decides on a flow, its first packet is *screened*: it goes to the
 //! node itself, and if it reaches the end of `input`, the fast path lets it arrive once more. This time it takes the gate.
@@ -22,6 +22,8 @@ const NAME: &str = "portolan_gate";
 pub(super) const TABLES: [&str; 3] = [TABLE, "ip portolan_gate", "ip6 portolan_gate"];
 /// Connection tracking also takes a packet from the middle of a TCP connection for a new flow.
 const ONLY_FIRST: &str = "tcp flags & (syn | ack) != syn accept";
+/// The priority by which the fast path tells such a packet that belongs here (`OF_GATED_FLOW` in `ebpf/bpf/gate.h`).
+const OF_GATED_FLOW: &str = "meta priority 7074:6774";
 /// The mark of the packets that renew the lease: `ptgt` in ASCII. Only privileged processes can set a mark.
 pub(super) const RENEWAL_MARK: u32 = 0x7074_6774;
 /// The mark of a screened packet, without the index of its link (`SCREENED` in `ebpf/bpf/gate.h`).
@@ -140,7 +142,7 @@ impl Rules {
             let _ = writeln!(
                 chains,
                 "chain enter_{ip} {{\nmeta pkttype != @lease jump abandoned\ndnat {ip} to {ip} daddr map @there_{ip}\n}}\n\
-                 chain ports_{ip} {{\n{ONLY_FIRST}\n{ports}}}"
+                 chain ports_{ip} {{\n{OF_GATED_FLOW} dnat {ip} to {ip} daddr map @there_{ip}\n{ONLY_FIRST}\n{ports}}}"
             );
         }
         let shared: String = by_protocol(&self.shared).map(|ports| ports + " accept\n").collect();

@@ -128,7 +128,9 @@ impl Worker {
                 self.follow_gate();
             }
             self.maintain(slack);
-            if has_changes && has_snapshot {
+            let has_news =
+                self.planes.fast_path_mut().is_some_and(|plane| self.gate.take_over(plane));
+            if (has_changes || has_news) && has_snapshot {
                 self.publish_status();
             }
             for reply in pass.waiting {

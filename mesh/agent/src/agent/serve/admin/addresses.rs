@@ -13,7 +13,9 @@ use axum::{
 };
 use futures_util::{StreamExt, future::join_all, stream};
 use portolan_api::{AddAddress, AddressRow};
-use portolan_model::{AddressOptions, MAX_ADDRESSES, Service, ServiceId, Snapshot, parse_floating};
+use portolan_model::{
+    AddressOptions, MAX_ADDRESSES, Service, ServiceId, Snapshot, parse_floating, parse_link,
+};
 use tokio::time::timeout;
 
 use super::{
@@ -21,7 +23,7 @@ use super::{
     refusal::{Body, Refusal},
 };
 use crate::agent::{
-    kernel::floating::{Survey, answered_by, survey},
+    kernel::floating::{Survey, answered_by},
     runner::Command,
     serve::{
         questions::{self, Question},
@@ -52,6 +54,9 @@ pub(super) async fn add(
     let mut names = options.nodes.iter().map(|name| name.parse::<ServiceId>());
     if let Some(error) = names.find_map(Result::err) {
         return Err(Refusal::bad_input(format!("a node's name: {error}")));
+    }
+    if let Some(Err(error)) = options.link.as_deref().map(parse_link) {
+        return Err(Refusal::bad_input(error.to_string()));
     }
     check(&shared, [(ip, &options)].into()).await?;
     declare(&shared, ip, Some(options.clone()), |snapshot| {
@@ -145,7 +150,7 @@ async fn obstacle(
         .into_iter()
         .map(async |(id, member)| {
             let answer = if *id == view.me {
-                survey(&shared.config, ip, options, is_held).await
+                shared.floating.survey(&shared.config, (ip, options), is_held).await
             } else {
                 let asked = questions::ask(&shared.gossip, (&member.name, member.addr), &question);
                 timeout(SURVEY_TIMEOUT, asked).await.ok()?.ok()?.answer

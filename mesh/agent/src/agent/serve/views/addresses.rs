@@ -3,7 +3,9 @@
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
 use portolan_api::{AddressMove, AddressRow, Code, Problem};
-use portolan_model::{AddressMode, AddressOptions, AddressView, Claim, Fitness, NodeId};
+use portolan_model::{
+    AddressMode, AddressOptions, AddressView, Claim, Fitness, HostServices, NodeId,
+};
 
 use super::Facts;
 
@@ -13,10 +15,16 @@ const LISTED: usize = 3;
 impl Facts {
     /// Returns all floating addresses, in order.
     pub(in crate::agent) fn addresses(&self) -> Vec<AddressRow> {
-        self.snapshot
-            .floating()
-            .map(|(ip, options, view)| self.address(ip, options, view))
-            .collect()
+        if self.snapshot.floating().next().is_none() {
+            return Vec::new();
+        }
+        let services = HostServices::of(&self.snapshot);
+        let rows = self.snapshot.floating().map(|(ip, options, view)| {
+            let mut row = self.address(ip, options, view);
+            row.problems.extend(self.dead_ports(&services, (ip, options, view)));
+            row
+        });
+        rows.collect()
     }
 
     pub(super) fn address_problems(&self) -> impl Iterator<Item = Problem> {
@@ -64,6 +72,31 @@ impl Facts {
         }
     }
 
+    /// Returns the ports in host mode that have a healthy task, but not at a holder of the address.
+    fn dead_ports(
+        &self,
+        services: &HostServices<'_>,
+        (ip, options, view): (IpAddr, &AddressOptions, &AddressView),
+    ) -> Vec<String> {
+        let holders = self.snapshot.holders(view).into_iter().take(1);
+        let missing = holders.flat_map(|(node, _)| {
+            services.missing((ip, options), node).map(move |missing| (node, missing))
+        });
+        let lines = missing.filter_map(|(holder, (service, ports))| {
+            let there = service.nodes.iter().find(|node| self.snapshot.nodes.contains_key(node))?;
+            let ports: Vec<_> =
+                ports.iter().map(|port| format!("{}/{}", port.published, port.protocol)).collect();
+            Some(format!(
+                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {} has; run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
+                ports.join(", "),
+                service.name,
+                self.snapshot.node_name(&holder),
+                self.snapshot.node_name(there),
+            ))
+        });
+        lines.take(LISTED).collect()
+    }
+
     fn moved(&self, claim: &Claim) -> AddressMove {
         let from = claim.from.as_deref().unwrap_or("its node");
         let text = match claim.reason.as_str() {
@@ -71,6 +104,8 @@ impl Facts {
             "drain" => format!("{from} was drained"),
             "stop" => format!("{from} was stopped"),
             "not_ready" => format!("{from} was not ready"),
+            "no_task" => format!("{from} had no task for a port in host mode"),
+            "no_route" => format!("{from} had no default route"),
             "excluded" => format!("{from} was no longer allowed to hold it"),
             "link" => format!("{from} lost its link"),
             "silent" => format!("the agent of {from} fell silent"),
@@ -95,9 +130,15 @@ pub(in crate::agent) fn no_candidate(options: &AddressOptions) -> String {
         [] => "no node".to_owned(),
         names => format!("none of the nodes {}", names.join(", ")),
     };
+    if let Some(link) = &options.link {
+        return format!(
+            "{nodes} has a working link {link} and the settings for mode {}; check the name with `ip link` (docs/addresses.md)",
+            options.mode
+        );
+    }
     match options.mode {
         AddressMode::Arp => format!(
-            "{nodes} has a working link in its subnet; choose a free address of the nodes' subnet, or the mode command or routed (docs/addresses.md)"
+            "{nodes} has a working link in its subnet; choose a free address of the nodes' subnet, name the link with --link or address_link, or choose the mode command or routed (docs/addresses.md)"
         ),
         AddressMode::Command => format!(
             "{nodes} has an address_command; add one to the nodes' configuration (docs/addresses.md)"

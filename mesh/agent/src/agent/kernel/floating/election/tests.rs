@@ -24,8 +24,20 @@ struct World {
     rank: usize,
     /// The machines that n1 hears, by their addresses.
     link: Vec<(IpAddr, MacAddress)>,
-    asked: Vec<IpAddr>,
+    asked: Asked,
     now: Instant,
+}
+
+#[derive(Default)]
+struct Asked(Vec<IpAddr>);
+
+impl Asker for Asked {
+    fn ask(&mut self, group: &[IpAddr]) -> bool {
+        self.0.extend(group);
+        true
+    }
+
+    fn echo(&mut self, _: IpAddr) {}
 }
 
 impl World {
@@ -35,7 +47,14 @@ impl World {
             let claim =
                 Claim { term: 4, since_ms: 0, reason: "new".into(), from: None, is_pending: false };
             AddressPart {
-                candidate: Some(Candidate { fitness: Fitness::Ready, is_doubtful: false, ip, mac }),
+                candidate: Some(Candidate {
+                    fitness: Fitness::Ready,
+                    is_doubtful: false,
+                    ip,
+                    mac,
+                    lacks_route: false,
+                    link: None,
+                }),
                 claim: (holder == Some(node)).then_some(claim),
                 ..AddressPart::default()
             }
@@ -55,7 +74,7 @@ impl World {
             dead: Vec::new(),
             rank: 0,
             link,
-            asked: Vec::new(),
+            asked: Asked::default(),
             now: Instant::now(),
         }
     }
@@ -69,25 +88,35 @@ impl World {
                 if self.dead.contains(&node) { &mut snapshot.away } else { &mut snapshot.nodes };
             nodes.insert(id(node), Arc::new(serde_json::from_value::<Node>(record).unwrap()));
         }
-        let answers: Vec<_> =
-            self.link.iter().copied().filter(|(ip, _)| self.asked.contains(ip)).collect();
-        let decision = self.election.step(&Situation {
-            snapshot: &snapshot,
-            ip: IP,
-            mode: self.mode,
-            view: &self.view,
-            alive: &snapshot.nodes.keys().copied().collect(),
-            successors: &[id(3), id(1)][1 - self.rank..],
-            fitness: Some(Fitness::Ready),
-            station: Some(station(1)),
-            gateway: None,
-            answers: &answers,
-            command: CommandState::Pending,
-            now: self.now,
-            now_ms: 1,
-        });
+        let asked = std::mem::take(&mut self.asked).0;
+        let answers = self.link.iter().filter(|(ip, _)| asked.contains(ip));
+        let heard: Vec<_> =
+            answers.map(|&(ip, mac)| Heard { ip, mac, is_announcement: false }).collect();
+        let asker = (self.mode == AddressMode::Arp).then_some(&mut self.asked as &mut dyn Asker);
+        let decision = self.election.step(
+            &Situation {
+                snapshot: &snapshot,
+                ip: IP,
+                mode: self.mode,
+                view: &self.view,
+                alive: &snapshot.nodes.keys().copied().collect(),
+                successors: &[id(3), id(1)][1 - self.rank..],
+                fitness: Some(Fitness::Ready),
+                station: Some(Station { ip: station(1).0, mac: station(1).1, link: 2 }),
+                gateway: None,
+                lacks_route: false,
+                shortfall: &|_| Shortfall::default(),
+                group: &[IP],
+                holds_leader: None,
+                heard: &heard,
+                echoes: &[],
+                command: CommandState::Pending,
+                now: self.now,
+                now_ms: 1,
+            },
+            asker,
+        );
         self.now += QUICK;
-        self.asked.clone_from(&decision.asks);
         self.view.parts.insert(id(1), decision.part.clone());
         decision
     }
@@ -160,7 +189,8 @@ fn a_command_moves_an_address_only_with_half_of_the_nodes() {
 #[test]
 fn the_last_answer_of_a_holder_that_gives_up_is_not_that_of_a_stranger() {
     let mut world = World::new(AddressMode::Arp, Some(2));
-    assert!(world.step().asks.contains(&IP));
+    world.step();
+    assert!(world.asked.0.contains(&IP));
     world.view.parts.remove(&id(2));
     assert_eq!(world.step().part.problem, None);
     world.link.pop();

@@ -1,0 +1,182 @@
+//! Asks for an address on its link, and judges the answers.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use portolan_model::{Candidate, MacAddress, NodeId};
+use portolan_overlay::Heard;
+
+use super::{CALM, QUICK, Situation};
+
+/// The number of unanswered probes before a node takes an address (`PROBE_NUM` of RFC 5227).
+const MISSES: u32 = 3;
+/// The time between two probes that are neither urgent nor routine.
+const STEADY: Duration = Duration::from_millis(300);
+/// The time for which a holder stays doubtful after its link is back. Gossip finds the other holder within it.
+const DOUBT: Duration = Duration::from_secs(10);
+/// The number of other candidates that a node asks to test its link.
+const WITNESSES: usize = 3;
+
+/// The means to ask other machines.
+pub(in super::super) trait Asker {
+    /// Asks the link for one of some addresses, in turn. Returns false if the node has sent too much lately.
+    fn ask(&mut self, group: &[IpAddr]) -> bool;
+    /// Sends an echo request.
+    fn echo(&mut self, ip: IpAddr);
+}
+
+/// The time for which an address has to stay unanswered, and how soon the node has to know.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Patience {
+    pub time: Duration,
+    /// True if a living agent claims the address.
+    pub has_holder: bool,
+    /// True if clients wait for this node.
+    pub is_next: bool,
+}
+
+/// The probes for one address.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    asked: Option<Instant>,
+    /// The number of probes since the last answer, and the time of the first one.
+    misses: Option<(u32, Instant)>,
+    /// The machine that has answered last while no node claimed the address, and if it did so twice in a row. A single answer
+    /// may be the last one of a holder that has just given up.
+    answerer: Option<(MacAddress, bool)>,
+    /// True if any machine has answered since the second of the unanswered probes.
+    has_heard: bool,
+    /// The last time at which the link seemed dead.
+    doubted: Option<Instant>,
+}
+
+impl Watch {
+    pub(super) const fn is_doubtful(&self) -> bool {
+        self.doubted.is_some()
+    }
+
+    /// Returns the machine that answers for an address without a claim.
+    pub(super) fn answerer(&self) -> Option<MacAddress> {
+        self.answerer.filter(|(_, is_repeated)| *is_repeated).map(|(mac, _)| mac)
+    }
+
+    /// Begins to count anew. The doubt about the link stays.
+    pub(super) const fn restart(&mut self) {
+        (self.misses, self.answerer) = (None, None);
+    }
+
+    pub(super) fn listen(&mut self, at: &Situation<'_>, holds: bool) {
+        let mut answers = at.heard.iter().filter(|it| at.group.contains(&it.ip));
+        let answer = answers.find(|it| !is_from_switch(at, it));
+        if let Some(Heard { mac, .. }) = answer {
+            self.answerer = Some((*mac, self.answerer.is_some_and(|(last, _)| last == *mac)));
+        }
+        if !holds && (answer.is_some() || at.echoes.contains(&at.ip)) {
+            // All addresses of a group get the same time, and so share their next probe.
+            (self.misses, self.asked) = (None, at.now.checked_sub(QUICK));
+        }
+        self.answerer.take_if(|_| !at.view.claims().is_empty());
+        if at.heard.is_empty() {
+            return;
+        }
+        self.has_heard = true;
+        let doubt = if holds { DOUBT } else { Duration::ZERO };
+        // Probes on a dead link prove nothing.
+        if self.doubted.take_if(|since| at.now - *since >= doubt).is_some() {
+            self.misses = None;
+        }
+    }
+
+    /// Tests the link of a doubtful holder.
+    pub(super) fn test_link(&mut self, at: &Situation<'_>, asker: &mut dyn Asker) {
+        if self.is_doubtful() && self.is_due(at, CALM) {
+            self.asked = Some(at.now);
+            if !std::mem::take(&mut self.has_heard) {
+                self.doubted = Some(at.now);
+            }
+            witnesses(at).chunks(1).for_each(|one| _ = asker.ask(one));
+        }
+    }
+
+    /// Asks for the address if that is due. Returns true if it has been unanswered for long enough, and true if the next step
+    /// is due soon.
+    pub(super) fn probe(
+        &mut self,
+        at: &Situation<'_>,
+        patience: Patience,
+        asker: &mut dyn Asker,
+    ) -> (bool, bool) {
+        let (misses, since) = self.misses.unwrap_or((0, at.now));
+        let is_over = misses >= MISSES && at.now - since >= patience.time;
+        if misses >= MISSES && self.is_due(at, QUICK) {
+            self.answerer = None;
+            self.doubted = (!self.has_heard && !witnesses(at).is_empty()).then_some(at.now);
+            if is_over && (self.has_heard || !patience.has_holder) {
+                return (true, true);
+            }
+        }
+        let interval = match misses {
+            // The kernel of a dead agent answers until the lease ends, and the first successor has to notice that at once.
+            0 if patience.is_next && !patience.has_holder && !at.view.claims().is_empty() => {
+                2 * QUICK
+            }
+            1..MISSES if patience.is_next => QUICK,
+            _ if misses == 0 || (is_over && self.is_doubtful()) => CALM,
+            _ => STEADY,
+        };
+        if !self.is_due(at, interval) {
+            return (false, interval < CALM);
+        }
+        if asker.ask(at.group) {
+            (self.asked, self.misses) = (Some(at.now), Some((misses.saturating_add(1), since)));
+            self.has_heard &= misses > 1;
+            let count = if self.has_heard {
+                0
+            } else {
+                [0, 1].get(misses as usize).map_or(usize::MAX, |it| *it)
+            };
+            witnesses(at).chunks(1).take(count).for_each(|one| _ = asker.ask(one));
+            if let Some((_, Candidate { ip: Some(own), .. })) = absent_holders(at).next() {
+                asker.echo(at.ip);
+                asker.echo(own);
+            }
+        }
+        (false, true)
+    }
+
+    fn is_due(&self, at: &Situation<'_>, interval: Duration) -> bool {
+        // Steps come a little earlier or later than asked for.
+        self.asked.is_none_or(|last| at.now - last >= interval * 9 / 10)
+    }
+}
+
+/// Returns true if a switch answers for a holder that is gone (ARP suppression). Either the holder's kernel replies to an echo
+/// at its own address and not at the floating one, or nothing of the machine answers.
+fn is_from_switch(at: &Situation<'_>, heard: &Heard) -> bool {
+    let mut holders = absent_holders(at).filter(|(_, holder)| holder.mac == Some(heard.mac));
+    !heard.is_announcement
+        && holders.any(|(node, holder)| {
+            holder.ip.is_some_and(|own| at.echoes.contains(&own))
+                || (at.snapshot.silent.contains(&node) && at.has_majority())
+        })
+}
+
+fn absent_holders(at: &Situation<'_>) -> impl Iterator<Item = (NodeId, Candidate)> {
+    let absent = at.others().into_iter().filter(|(node, ..)| !at.alive.contains(node));
+    absent.filter_map(|(node, part, _)| Some((node, part.candidate?)))
+}
+
+/// Returns addresses on the link that should answer, the most certain one first.
+fn witnesses(at: &Situation<'_>) -> Vec<IpAddr> {
+    let others = at.view.parts.iter().filter(|(node, _)| **node != at.snapshot.me);
+    let others = others.filter_map(|(node, part)| {
+        Some((part.claim.is_some() || !at.alive.contains(node), part.candidate?.ip?))
+    });
+    let mut all: BTreeSet<_> =
+        others.collect::<BTreeSet<_>>().into_iter().take(WITNESSES).collect();
+    all.extend(at.gateway.map(|gateway| (false, gateway)));
+    all.into_iter().map(|(_, ip)| ip).collect()
+}
