@@ -6,7 +6,9 @@ use std::{
     path::PathBuf,
 };
 
-use portolan_model::{Card, GateLinks, MacAddress, NetworkLink, NetworkName, NodeId, TaskLink};
+use portolan_model::{
+    Card, GateLinks, MacAddress, NetworkLink, NetworkName, NodeId, Protocol, TaskLink,
+};
 
 /// The node's links, addresses and networks, and the cluster's other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,6 +40,8 @@ pub struct NodeConfig {
     pub own: BTreeSet<IpAddr>,
     /// The cluster's floating addresses.
     pub floating: BTreeMap<IpAddr, FloatingAddress>,
+    /// The ports whose packets go on to the holder of a floating address although this plane may not serve them.
+    pub onward_ports: BTreeSet<(Protocol, u16)>,
     /// The own address on which the DNS server answers, besides the gateways.
     pub resolver: Option<Ipv4Addr>,
     /// The root cgroup, for the programs on sockets ([`crate::cgroup2_root`]). Without it, processes of the node are

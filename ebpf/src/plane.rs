@@ -28,7 +28,7 @@ use std::{
 
 use aya::Ebpf;
 use ipnetwork::Ipv4Network;
-use portolan_model::{Card, TaskId};
+use portolan_model::{Card, Protocol, TaskId};
 use portolan_plane::{
     DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
     PlaneKind, PlaneStats, Unavailable,
@@ -84,6 +84,8 @@ pub struct EbpfPlane {
     table: FlowTable,
     sweep: Sweep,
     bans: Bans,
+    /// The part of [`NodeConfig::onward_ports`] that is in the maps.
+    onward_ports: BTreeSet<(Protocol, u16)>,
     /// Choices that no frontend refers to any more, by frontend, with their generations. A program may still be using
     /// one, so the next sweep removes them.
     outdated: BTreeMap<u32, Vec<(u32, Choice)>>,

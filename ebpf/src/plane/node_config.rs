@@ -25,6 +25,21 @@ use crate::{
 };
 
 impl EbpfPlane {
+    /// Makes the programs look at the packets to these ports too. Each port counts like one more frontend.
+    fn write_onward_ports(&mut self, wanted: &BTreeSet<(Protocol, u16)>) -> Result<(), OpError> {
+        for (protocol, port) in wanted ^ &self.onward_ports {
+            let (bit, is_new) = (port_bit(protocol, port), wanted.contains(&(protocol, port)));
+            let before = self.ports.get(&bit).copied().unwrap_or(0);
+            let users = if is_new { before + 1 } else { before.saturating_sub(1) };
+            self.set_port_bit(bit, users > 0)?;
+            self.ports.insert(bit, users);
+            if !self.onward_ports.remove(&(protocol, port)) {
+                self.onward_ports.insert((protocol, port));
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the configuration. Returns true if backends may have moved.
     pub(super) fn write_node_config(&mut self) -> Result<bool, EbpfError> {
         let node_config = self.node_config.clone();
@@ -77,6 +92,7 @@ impl EbpfPlane {
             (address(*ip), Floating { holder: it.holder.map_or(0, host_order), flags, link, macs })
         });
         fill(&mut self.maps.floating, &floating.collect(), "floating addresses")?;
+        self.write_onward_ports(&node_config.onward_ports)?;
         let cards = node_config.cards.iter();
         let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;

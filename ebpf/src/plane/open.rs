@@ -139,6 +139,7 @@ impl EbpfPlane {
             table,
             sweep: Sweep::default(),
             bans: Bans::default(),
+            onward_ports: BTreeSet::new(),
             outdated: BTreeMap::new(),
             ports: BTreeMap::new(),
             shared_ports: None,

@@ -242,8 +242,10 @@ impl EbpfPlane {
                 let place = (flow.backend, flow.generation);
                 *self.sweep.counting.entry(place).or_default() += 1;
             }
-            // The connection may go on through the address's new node.
-            (Life::Idle, TCP) if self.has_moved(tuple, flow) => self.forget(tuple, flow),
+            // The connection may go on through the address's new node, which may also know its task better.
+            (Life::Idle | Life::Gone, TCP) if self.has_moved(tuple, flow) => {
+                self.forget(tuple, flow)
+            }
             (life @ (Life::Idle | Life::Gone), TCP) => {
                 swept.untold += self.reset(tuple, flow);
                 self.mark_closed(tuple, flow);

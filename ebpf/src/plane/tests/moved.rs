@@ -206,6 +206,19 @@ fn the_flows_of_a_floating_address_are_forgotten_once_they_pass_another_node() {
     });
 }
 
+/// A node that is back from a drain has old entries, and may not know their tasks yet.
+#[test]
+fn a_connection_whose_address_has_left_is_not_reset_for_a_task_that_this_node_misses() {
+    on_rig(|rig| {
+        rig.serve(Protocol::Tcp, &[REMOTE]);
+        rig.connect(CLIENT.1);
+        rig.configure(|config| config.own.clear());
+        rig.serve(Protocol::Tcp, &[]);
+        rig.sweep_at(sweep::now());
+        assert!(rig.flow(CLIENT, FRONTEND, 6).is_none());
+    });
+}
+
 #[test]
 fn a_containers_packets_follow_an_address_that_has_left_the_node() {
     on_rig(|rig| {

@@ -41,6 +41,8 @@ pub(crate) struct DesiredNetwork {
     pub(crate) processes: BTreeSet<Ipv4Addr>,
     /// The gateways of other nodes, and the MAC addresses of these nodes' VXLAN links.
     pub(crate) neighbours: BTreeMap<Ipv4Addr, MacAddress>,
+    /// This node's tasks on a network whose gateway is outside the subnet, with their MAC addresses.
+    pub(crate) apart: BTreeMap<Ipv4Addr, MacAddress>,
     /// The location of each used part of the subnet. Other hosts may have the remaining addresses, so the node's own
     /// packets to them take the node's own routes.
     pub(crate) places: BTreeMap<Ipv4Network, SliceLocation>,
@@ -106,6 +108,7 @@ impl Desired {
                 sources: BTreeSet::new(),
                 processes: BTreeSet::new(),
                 neighbours: BTreeMap::new(),
+                apart: BTreeMap::new(),
                 places: BTreeMap::new(),
             };
             (endpoint.vni, network)
@@ -151,6 +154,7 @@ impl DesiredNetwork {
             sources: BTreeSet::new(),
             processes: BTreeSet::new(),
             neighbours: BTreeMap::new(),
+            apart: BTreeMap::new(),
             places: BTreeMap::new(),
         };
         if name.as_str() == INGRESS_NETWORK {
@@ -161,6 +165,14 @@ impl DesiredNetwork {
         network.processes = processes(snapshot, name)
             .filter(|ip| network.addresses().any(|own| own == *ip))
             .collect();
+        if network.own_range.is_some() {
+            let own = snapshot.tasks.values().filter(|task| task.node == snapshot.me);
+            let endpoints = own.filter_map(|task| task.endpoint(name.as_str()));
+            network.apart.extend(endpoints.filter_map(|endpoint| match endpoint.ip {
+                IpAddr::V4(ip) => Some((ip, endpoint.mac?)),
+                IpAddr::V6(_) => None,
+            }));
+        }
         for (node, slices) in &view.slices {
             let Some(place) = place(snapshot, tunnel, view, node) else {
                 continue;

@@ -59,6 +59,13 @@ impl Objects {
         if has_strict_arp {
             // The kernel answers only if some prefix of the link has both the task and the gateway. This one gets no route.
             self.put(vni, Object::Address(Address { link: links.bridge, ip: source, prefix: 0 }));
+            // Containers inherit the setting, and would not answer a gateway outside their subnet.
+            for (&ip, &mac) in &network.apart {
+                self.put(
+                    vni,
+                    Object::Neighbour(Neighbour { link: links.bridge, ip: ip.into(), mac }),
+                );
+            }
         }
         for (&ip, &mac) in &network.neighbours {
             let ip = ip.into();
@@ -126,10 +133,12 @@ impl Objects {
             }
         }
         for neighbour in netlink.neighbours().doing("list", || "neighbours".into())? {
-            if roles.get(&neighbour.link) == Some(&Role::Vxlan) {
-                let vni = gateways.get(&neighbour.ip).copied().unwrap_or_default();
-                found.put(vni, Object::Neighbour(neighbour));
-            }
+            let vni = match roles.get(&neighbour.link) {
+                Some(Role::Vxlan) => gateways.get(&neighbour.ip).copied().unwrap_or_default(),
+                Some(Role::Bridge(vni)) => *vni,
+                _ => continue,
+            };
+            found.put(vni, Object::Neighbour(neighbour));
         }
         Ok(found)
     }

@@ -113,7 +113,17 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
         };
         let from = traffic.now();
         let done = swarm.carry_out(chore, node);
-        let (begun, done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
+        let (begun, mut done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
+        if done.is_err() && chore == Chore::Promotion && swarm.has_failed() {
+            done = swarm.carry_out(Chore::Restart, node).and_then(|()| swarm.is_whole());
+            events.push(Event {
+                fault: Fault::Chore(Chore::Restart),
+                node,
+                from,
+                begun,
+                until: traffic.now(),
+            });
+        }
         // The earlier manager joins anew as a worker. If that takes three heartbeats, Swarm replaces its tasks.
         let node = swarm.demoted.unwrap_or(node);
         let event = Event { fault: Fault::Chore(chore), node, from, begun, until: traffic.now() };
@@ -160,6 +170,14 @@ impl Swarm {
 
     fn engine(&self, node: usize) -> Result<&Engine> {
         self.cluster.engine(node)
+    }
+
+    /// Returns true if the manager's engine has given up its Swarm, as it can when the only other manager leaves.
+    fn has_failed(&self) -> bool {
+        let info =
+            self.cluster.docker(self.manager, "info -f {{.Swarm.LocalNodeState}}:{{.Swarm.Error}}");
+        info.inspect(|info| println!("the manager's Swarm: {info}"))
+            .is_ok_and(|it| it.starts_with("error"))
     }
 
     fn holder(&self) -> Result<usize> {
@@ -351,14 +369,16 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     })
 }
 
-/// Returns true if Docker itself fails a client. `docker swarm leave` kills the tasks of an active node without a warning. After
-/// the start of an engine, its own gossip can take a minute to lead its overlay both ways again.
+/// Returns true if Docker itself fails a client. `docker swarm leave` kills the tasks of an active node without a warning. An
+/// engine that stops leaves its overlay before it signals its tasks, the agent among them. After its start, its own gossip can
+/// take a minute to lead its overlay both ways again.
 fn is_dockers(event: &Event, attempt: &Attempt) -> bool {
     match event.fault {
         Fault::Chore(Chore::Rejoin) if attempt.began < event.from + 2 * NOTICE => true,
         Fault::Chore(Chore::Promotion) => attempt.way.service == PROXY,
         Fault::Chore(Chore::Restart | Chore::Reboot | Chore::Rename) => {
-            attempt.way.service == PROXY && attempt.began > event.begun
+            let is_early = attempt.began < event.from + Duration::from_secs(1);
+            attempt.way.service == PROXY && (is_early || attempt.began > event.begun)
         }
         _ => false,
     }

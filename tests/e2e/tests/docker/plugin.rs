@@ -59,6 +59,7 @@ fn start(name: &str, machines: Machines, nodes: usize, plane: Plane) -> Result<C
     let options = Options::nodes(nodes).on(machines).plane(plane);
     let mut cluster = Cluster::prepare(&format!("pl-{name}"), options)?;
     for node in 0..nodes {
+        cluster.node(node).set_sysctl("net.ipv4.conf.all.arp_ignore", "2")?;
         start_agent(&mut cluster, node, machines)?;
     }
     cluster.wait_ready()?;
@@ -81,7 +82,9 @@ fn start_agent(cluster: &mut Cluster, node: usize, machines: Machines) -> Result
 /// Starts a container that only sleeps, so that the test can run commands in it.
 fn client(cluster: &Cluster, node: usize, network: &str) -> Result<()> {
     let image = Engine::IMAGE;
-    let line = format!("run -d --name from{node} --network {network} {image} sleep 1000");
+    let hardened = "--sysctl net.ipv4.conf.all.arp_ignore=2";
+    let line =
+        format!("run -d --name from{node} --network {network} {hardened} {image} sleep 1000");
     cluster.docker(node, &line).map(drop)
 }
 

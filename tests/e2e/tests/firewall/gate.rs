@@ -18,10 +18,10 @@ services:
 ";
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 /// Only the kernel can apply this rule. It drops nothing.
-const UNKNOWN_RULE: &str = "-A DOCKER-USER -m mark --mark 0x7 -j DROP";
+pub(crate) const UNKNOWN_RULE: &str = "-A DOCKER-USER -m mark --mark 0x7 -j DROP";
 
 /// Starts two nodes. Clients connect to the first one, which is like a node of Docker. The tasks are on `node`.
-fn started(node: usize) -> Result<(Cluster, [Task; 2])> {
+pub(crate) fn started(node: usize) -> Result<(Cluster, [Task; 2])> {
     let mut cluster = Cluster::start("gate", Options::nodes(2).plane(Plane::Ebpf))?;
     imitate_docker(cluster.node(0))?;
     cluster.apply(0, STACK)?;
@@ -32,12 +32,12 @@ fn started(node: usize) -> Result<(Cluster, [Task; 2])> {
     Ok((cluster, tasks))
 }
 
-fn both_versions(cluster: &Cluster, port: u16) -> [SocketAddr; 2] {
+pub(crate) fn both_versions(cluster: &Cluster, port: u16) -> [SocketAddr; 2] {
     [cluster.node(0).at(port), cluster.node(0).at_v6(port)]
 }
 
 /// Changes the rules of the first node, for IPv4 and IPv6.
-fn iptables(cluster: &Cluster, rule: &str) -> Result<()> {
+pub(crate) fn iptables(cluster: &Cluster, rule: &str) -> Result<()> {
     run(cluster.node(0), &[&format!("iptables-nft {rule}"), &format!("ip6tables-nft {rule}")])
 }
 
@@ -45,7 +45,7 @@ fn is_closed(cluster: &Cluster, to: SocketAddr) -> Result<bool> {
     Ok(!cluster.client.output(["curl", "-sm1", &format!("http://{to}/")])?.status.success())
 }
 
-fn all_take_gate(cluster: &Cluster) -> Result<()> {
+pub(crate) fn all_take_gate(cluster: &Cluster) -> Result<()> {
     for to in both_versions(cluster, 8080) {
         PROTOCOLS.iter().try_for_each(|protocol| cluster.takes_gate(to, *protocol))?;
     }
@@ -191,7 +191,7 @@ fn a_client_on_a_vpn_link_keeps_its_address_although_the_vpn_masquerades() -> Re
 }
 
 #[test]
-fn a_flow_stays_on_its_way_whatever_becomes_of_the_rules_and_the_agent() -> Result<()> {
+fn a_flow_goes_on_whatever_becomes_of_the_rules_and_the_agent() -> Result<()> {
     let (mut cluster, tasks) = started(1)?;
     let to = cluster.node(0).at(7007);
     let direct = tcp_from(&cluster.client, 0, to)?;

@@ -6,4 +6,5 @@ mod configured_node;
 mod docker_chains;
 mod fast_path;
 mod gate;
+mod open_flows;
 mod rules;

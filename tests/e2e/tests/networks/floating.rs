@@ -2,7 +2,9 @@
 
 mod cloud;
 mod connections;
+mod fitness;
 mod input;
+mod links;
 mod moves;
 mod routed;
 mod zones;

@@ -5,6 +5,7 @@
 mod cards;
 mod east_west;
 mod floating;
+mod hardening;
 mod isolation;
 mod nat;
 mod node_dns;

@@ -105,7 +105,9 @@ async fn start_and_repair<'a>(
     let spec = Spec(service.spec.clone());
     for _ in 0..REPAIRS {
         let mut reports = rollout::follow(manager, service, &nodes, timeout).await?;
-        let plan = repair::plan(&nodes, &reports);
+        let answered = nodes.iter().filter_map(|node| Some((*node, reports.get(&node.id)?)));
+        let plan =
+            repair::plan(answered.map(|(node, it)| (node, it.gossip_port, it.survey.clone())));
         for node in nodes.extract_if(.., |node| plan.barred.contains(&node.id)) {
             reports.remove(&node.id);
             node.say(&format!(

@@ -1,11 +1,11 @@
 //! Carries out the [repair](portolan_identity::repair) of the agents' identities through jobs.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Result, anyhow};
 use portolan_api::{Leave, Signed};
 use portolan_docker::Control;
-use portolan_identity::repair::{self, Plan, Repair, Surveyed};
+use portolan_identity::repair::{self, Plan, Repair, Survey, Surveyed};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -15,7 +15,6 @@ use super::{
     lines::say,
     manager::{Manager, Node, names},
     spec::Spec,
-    step::Report,
 };
 use crate::client::Client;
 
@@ -23,15 +22,15 @@ use crate::client::Client;
 const PART: Duration = Duration::from_secs(45);
 
 /// Returns the next step of the repair. There is none unless every agent that has answered has given its survey.
-pub(super) fn plan(nodes: &[&Node], reports: &BTreeMap<String, Report>) -> Plan {
-    let answered = nodes.iter().filter_map(|node| Some((node, reports.get(&node.id)?)));
-    let surveyed = answered.map(|(node, report)| {
+/// `answered` has these agents' nodes, each with its port of gossip and its survey.
+pub(super) fn plan<'a>(answered: impl Iterator<Item = (&'a Node, u16, Option<Survey>)>) -> Plan {
+    let surveyed = answered.map(|(node, port, survey)| {
         Some(Surveyed {
             node: node.id.clone(),
             host: node.name.clone(),
-            address: SocketAddr::new(node.address?, report.gossip_port),
+            address: SocketAddr::new(node.address?, port),
             is_manager: node.is_manager,
-            survey: report.survey.clone()?,
+            survey: survey?,
         })
     });
     surveyed.collect::<Option<Vec<_>>>().map(|all| repair::plan(&all)).unwrap_or_default()

@@ -17,15 +17,15 @@ use super::{
     sh,
 };
 
-const PLANNED: Duration = Duration::from_millis(500);
-const UNPLANNED: Duration = Duration::from_secs(4);
+pub(super) const PLANNED: Duration = Duration::from_millis(500);
+pub(super) const UNPLANNED: Duration = Duration::from_secs(4);
 /// The node with the tasks. It is no candidate, and never fails.
 const WORKER: usize = 3;
 
-struct Scene {
+pub(super) struct Scene {
     connections: Connections,
     servers: Servers,
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     ip: IpAddr,
     holder: usize,
     /// The time of the holder's claim.
@@ -33,10 +33,22 @@ struct Scene {
 }
 
 impl Scene {
-    fn start(ip: IpAddr) -> Result<Self> {
-        let mut cluster = Cluster::start("float", Options::nodes(4).plane(Plane::Ebpf))?;
+    pub(super) fn start(ip: IpAddr) -> Result<Self> {
+        Self::start_on(ip, &[], |_| Ok(()))
+    }
+
+    /// Starts on a network that `prepare` has changed, with more options for the address.
+    pub(super) fn start_on(
+        ip: IpAddr,
+        options: &[&str],
+        prepare: impl FnOnce(&Cluster) -> Result<()>,
+    ) -> Result<Self> {
+        let mut cluster = Cluster::prepare("float", Options::nodes(4).plane(Plane::Ebpf))?;
+        prepare(&cluster)?;
+        (0..4).try_for_each(|node| cluster.start_agent(node))?;
+        cluster.wait_ready()?;
         let servers = Servers::start(&mut cluster, WORKER)?;
-        let holder = add(&cluster, ip, &["--nodes", "n1,n2,n3"])?;
+        let holder = add(&cluster, ip, &[&["--nodes", "n1,n2,n3"], options].concat())?;
         let since = cluster.wait_address(WORKER, ip, |row| row["moved"]["reason"] == "new")?["moved"]["at_ms"].clone();
         Ok(Self {
             connections: servers.connect(&cluster, ip, 6)?,
@@ -49,7 +61,7 @@ impl Scene {
     }
 
     /// Lets a fault hit the holder, and checks the move. Returns the old holder.
-    fn moves(
+    pub(super) fn moves(
         &mut self,
         (reasons, within): (&[&str], Duration),
         fault: impl FnOnce(&mut Cluster, usize) -> Result<()>,
@@ -80,7 +92,7 @@ impl Scene {
     }
 
     /// Waits until all three nodes are candidates. Checks that the address has stayed where it was.
-    fn stays(&self) -> Result<()> {
+    pub(super) fn stays(&self) -> Result<()> {
         let (cluster, ip) = (&self.cluster, self.ip);
         cluster.wait_ready()?;
         cluster.wait_served("echo", 3)?;

@@ -2,14 +2,14 @@
 //! of the others.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
 };
 
 use portolan_ebpf::{FloatingAddress, NodeConfig, Ways};
 use portolan_firewall::Firewall;
-use portolan_model::{NodeId, Protocol, Snapshot, Stage};
+use portolan_model::{AddressMode, NodeId, Protocol, Snapshot, Stage};
 use portolan_overlay::NodeNetwork;
 
 /// Returns the fast path's configuration on this node.
@@ -51,6 +51,7 @@ pub(super) fn node_config(
         gate: node_network.gate.clone(),
         own: node_network.own.clone(),
         floating: floating(snapshot, underlay, &peers),
+        onward_ports: onward_ports(snapshot),
         resolver: node_network.resolver,
         cgroup,
         peers,
@@ -85,6 +86,18 @@ fn floating(
         (ip, floating)
     });
     all.collect()
+}
+
+/// Returns all published ports if an address has moved away from this node. A router may go on sending its packets here, also
+/// those for the relay and for ports in host mode.
+fn onward_ports(snapshot: &Snapshot) -> BTreeSet<(Protocol, u16)> {
+    let me = Some(snapshot.node_name(&snapshot.me));
+    let on_link = snapshot.floating().filter(|(_, options, _)| options.mode == AddressMode::Arp);
+    let has_held =
+        on_link.flat_map(|(.., view)| snapshot.holders(view)).any(|(_, claim)| claim.from == me);
+    let services = snapshot.services.values().take_while(|_| has_held);
+    let ports = services.flat_map(|view| view.ports.iter().chain(&view.service.docker_ports));
+    ports.flat_map(|port| port.pairs().map(|(number, _)| (port.protocol, number))).collect()
 }
 
 /// Returns the node's own address in the programs. They need an IPv4 address, which the tunnel of encryption provides.
@@ -122,8 +135,6 @@ fn ways(node_network: &NodeNetwork, own: Ipv4Addr, others: &[(NodeId, Ipv4Addr, 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use portolan_firewall::{Clients, Family, Link, Node as Host, Rules};
     use portolan_model::{Catalog, Node, NodeState, Record};
 

@@ -14,7 +14,8 @@ use axum::{
 use futures_util::{StreamExt, future::join_all, stream};
 use portolan_api::{AddAddress, AddressRow};
 use portolan_model::{
-    AddressOptions, MAX_ADDRESSES, Service, ServiceId, Snapshot, parse_floating, parse_link,
+    AddressOptions, MAX_ADDRESSES, MacAddress, Service, ServiceId, Snapshot, parse_floating,
+    parse_link,
 };
 use tokio::time::timeout;
 
@@ -166,6 +167,9 @@ async fn obstacle(
         match answer {
             Survey::Taken(reason) => return Some(format!("node {node}: {reason}")),
             Survey::Failed(reason) => fault = Some(format!("node {node}: {reason}")),
+            Survey::Answered(mac) if is_of_member(&shared.snapshot(), ip, mac) => {
+                has_candidate = true
+            }
             Survey::Answered(mac) => stranger = Some(answered_by(mac)),
             Survey::Candidate => has_candidate = true,
             Survey::Unfit => {}
@@ -177,6 +181,12 @@ async fn obstacle(
         String::new()
     };
     stranger.or((!has_candidate).then(|| fault.unwrap_or_else(|| no_candidate(options)) + &unheard))
+}
+
+/// Returns true for the Ethernet address of a candidate, which may have taken the address a moment ago.
+fn is_of_member(snapshot: &Snapshot, ip: IpAddr, mac: MacAddress) -> bool {
+    let mut parts = snapshot.addresses.get(&ip).into_iter().flat_map(|view| view.parts.values());
+    parts.any(|part| part.candidate.is_some_and(|it| it.mac == Some(mac)))
 }
 
 async fn declare(
