@@ -81,6 +81,8 @@ struct Swarm {
     /// so Docker's overlay stays split after a restart of the new manager unless some engine has started under it.
     demoted: Option<usize>,
     renames: usize,
+    /// The holder of the address before the present chore.
+    held: usize,
 }
 
 pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
@@ -151,7 +153,7 @@ impl Swarm {
             &format!("stack deploy --resolve-image never -c {} shop", stack.display()),
         )?;
         sh(cluster.engine(0)?, &format!("$PORTOLAN address add {ADDRESS}"))?;
-        let swarm = Self { cluster, manager: 0, demoted: None, renames: 0 };
+        let swarm = Self { cluster, manager: 0, demoted: None, renames: 0, held: 0 };
         swarm.is_whole().with_context(|| swarm.state())?;
         Ok(swarm)
     }
@@ -208,7 +210,7 @@ impl Swarm {
                 ensure!(rows(&tasks).count() == 2 * (NODES - 1), "n{}: {tasks:#}", other + 1);
             }
             let addresses = ask(self.engine((node + 1) % NODES)?, "addresses")?;
-            let is_planned = addresses[0]["moved"]["reason"] != "silent";
+            let is_planned = node != self.held || addresses[0]["moved"]["reason"] != "silent";
             ensure!(self.holder()? != node && is_planned, "{addresses:#}");
             Ok(Some(()))
         })
@@ -216,6 +218,7 @@ impl Swarm {
 
     fn carry_out(&mut self, chore: Chore, node: usize) -> Result<()> {
         let id = self.cluster.docker(node, "info -f {{.Swarm.NodeID}}")?;
+        self.held = self.holder()?;
         match chore {
             Chore::Drain => {
                 self.drain(node, &id)?;

@@ -263,6 +263,7 @@ impl Keeper {
                 (snapshot.nodes.keys().copied().collect(), alive(snapshot, members));
             let successors = snapshot.successors(|node| alive.contains(node));
             let (services, groups) = (HostServices::of(snapshot), groups(snapshot, &successors));
+            let renews = self.holdings.values().any(|it| it.renewal().is_some_and(|at| at <= now));
             self.wires.read();
             is_urgent = self.read.1 || self.is_leaving || self.readiness.0 == Readiness::Starting;
             for (ip, options, view) in snapshot.floating() {
@@ -273,6 +274,7 @@ impl Keeper {
                     alive: if options.mode == AddressMode::Command { &present } else { &alive },
                     fitness,
                     is_excluded: self.readiness.0 == Readiness::Excluded,
+                    renews,
                     services: &services,
                     successors: successors.get(&ip).map_or(&[][..], Vec::as_slice),
                     group: groups

@@ -311,15 +311,15 @@ impl Election {
         let mut is_due = self.has_waited(at, wait);
         let has_holder = holder.is_some();
         if has_holder && rank > 0 && !self.watch.is_doubtful() {
-            self.watch.restart();
+            self.watch.rest(at.now);
         } else if let Some(asker) = asker.filter(|_| !is_due) {
             let time = match (has_holder, self.previous) {
                 (true, _) => IF_ALIVE,
                 (false, Some(_)) => IF_GONE,
                 (false, None) => IF_NEW,
             };
-            let is_next = rank == 0 && self.previous.is_some();
-            let patience = Patience { time: time + delay, has_holder, is_next };
+            let patience =
+                Patience { time: time + delay, has_holder, is_new: self.previous.is_none(), rank };
             let (is_unanswered, is_urgent) = self.watch.probe(at, patience, asker);
             (is_due, decision.is_urgent) = (is_unanswered, decision.is_urgent || is_urgent);
         }

@@ -42,6 +42,8 @@ pub(super) struct Round<'a> {
     pub fitness: (Fitness, Fitness),
     /// True if the node may hold no address at all.
     pub is_excluded: bool,
+    /// True if some lease is due. All are renewed together, because the kernel removes addresses at most once in a second.
+    pub renews: bool,
     pub services: &'a HostServices<'a>,
     /// See [`Situation`].
     pub successors: &'a [NodeId],
@@ -127,7 +129,7 @@ impl Holding {
             if is_new {
                 tracing::info!(address = %ip, reason, from, "this node takes the floating address");
             }
-            if let Err(error) = self.renew(leases, ip, place.link, round.now) {
+            if let Err(error) = self.renew(leases, (ip, place.link), round.now, round.renews) {
                 let error = with_causes(&error);
                 tracing::warn!(address = %ip, error, "cannot hold the floating address");
                 self.refusal = Some((error, round.now));
@@ -191,7 +193,7 @@ impl Holding {
     pub(super) fn keep(&mut self, leases: &mut Leases, ip: IpAddr, now: Instant) {
         if let Some((link, _)) = self.lease {
             // The first step meets the same error, and reports it.
-            drop(self.renew(leases, ip, link, now));
+            drop(self.renew(leases, (ip, link), now, false));
         }
     }
 
@@ -242,11 +244,11 @@ impl Holding {
     fn renew(
         &mut self,
         leases: &mut Leases,
-        ip: IpAddr,
-        link: u32,
+        (ip, link): (IpAddr, u32),
         now: Instant,
+        is_early: bool,
     ) -> Result<(), OverlayError> {
-        if self.lease.is_none_or(|(_, at)| now - at >= RENEWAL) {
+        if is_early || self.lease.is_none_or(|(_, at)| now - at >= RENEWAL) {
             leases.hold(ip, link, LEASE)?;
             self.lease = Some((link, now));
         }

@@ -22,8 +22,8 @@ const ECHOING: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Urgency {
     Later = 6,
-    Probe = 11,
-    Move = 13,
+    Probe = 10,
+    Move = 12,
 }
 
 /// The times of the node's latest frames.

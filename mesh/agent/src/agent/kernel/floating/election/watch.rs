@@ -34,8 +34,10 @@ pub(super) struct Patience {
     pub time: Duration,
     /// True if a living agent claims the address.
     pub has_holder: bool,
-    /// True if clients wait for this node.
-    pub is_next: bool,
+    /// True if no node has held it, so that no client waits.
+    pub is_new: bool,
+    /// The number of successors before this node.
+    pub rank: u32,
 }
 
 /// The probes for one address.
@@ -68,13 +70,19 @@ impl Watch {
         (self.misses, self.answerer) = (None, None);
     }
 
+    /// Leaves the probes to an earlier successor for now.
+    pub(super) const fn rest(&mut self, now: Instant) {
+        self.restart();
+        self.asked = Some(now);
+    }
+
     pub(super) fn listen(&mut self, at: &Situation<'_>, holds: bool) {
         let mut answers = at.heard.iter().filter(|it| at.group.contains(&it.ip));
         let answer = answers.find(|it| !is_from_switch(at, it));
         if let Some(Heard { mac, .. }) = answer {
             self.answerer = Some((*mac, self.answerer.is_some_and(|(last, _)| last == *mac)));
         }
-        if !holds && (answer.is_some() || at.echoes.contains(&at.ip)) {
+        if !holds && (answer.is_some() || at.echoes.iter().any(|ip| at.group.contains(ip))) {
             // All addresses of a group get the same time, and so share their next probe.
             (self.misses, self.asked) = (None, at.now.checked_sub(QUICK));
         }
@@ -110,6 +118,7 @@ impl Watch {
         asker: &mut dyn Asker,
     ) -> (bool, bool) {
         let (misses, since) = self.misses.unwrap_or((0, at.now));
+        let is_next = patience.rank == 0 && !patience.is_new;
         let is_over = misses >= MISSES && at.now - since >= patience.time;
         if misses >= MISSES && self.is_due(at, QUICK) {
             self.answerer = None;
@@ -120,11 +129,13 @@ impl Watch {
         }
         let interval = match misses {
             // The kernel of a dead agent answers until the lease ends, and the first successor has to notice that at once.
-            0 if patience.is_next && !patience.has_holder && !at.view.claims().is_empty() => {
-                2 * QUICK
+            0 if is_next && !patience.has_holder && !at.view.claims().is_empty() => {
+                QUICK * (watchers(at) + 1).max(2)
             }
-            1..MISSES if patience.is_next => QUICK,
-            _ if misses == 0 || (is_over && self.is_doubtful()) => CALM,
+            // All other candidates ask too, and the holder's kernel has to answer them all.
+            0 => CALM * patience.rank.max(1),
+            1..MISSES if is_next => QUICK,
+            _ if is_over && self.is_doubtful() => CALM,
             _ => STEADY,
         };
         if !self.is_due(at, interval) {
@@ -139,9 +150,11 @@ impl Watch {
                 [0, 1].get(misses as usize).map_or(usize::MAX, |it| *it)
             };
             witnesses(at).chunks(1).take(count).for_each(|one| _ = asker.ask(one));
-            if let Some((_, Candidate { ip: Some(own), .. })) = absent_holders(at).next() {
-                asker.echo(at.ip);
-                asker.echo(own);
+            if let Some((_, Candidate { ip: Some(own), .. })) =
+                absent_holders(at).next().filter(|_| is_next)
+            {
+                // The kernel sends ARP of its own for each address, so one stands for the group.
+                at.group.iter().take(1).chain([&own]).for_each(|ip| asker.echo(*ip));
             }
         }
         (false, true)
@@ -157,11 +170,20 @@ impl Watch {
 /// at its own address and not at the floating one, or nothing of the machine answers.
 fn is_from_switch(at: &Situation<'_>, heard: &Heard) -> bool {
     let mut holders = absent_holders(at).filter(|(_, holder)| holder.mac == Some(heard.mac));
+    let has_lease = at.echoes.iter().any(|ip| at.snapshot.addresses.contains_key(ip));
     !heard.is_announcement
+        && !has_lease
         && holders.any(|(node, holder)| {
             holder.ip.is_some_and(|own| at.echoes.contains(&own))
                 || (at.snapshot.silent.contains(&node) && at.has_majority())
         })
+}
+
+/// Returns the most nodes that can be first successors for the addresses of this one's absent holder.
+fn watchers(at: &Situation<'_>) -> u32 {
+    let holder = absent_holders(at).next().map(|(node, _)| node);
+    let parts = at.snapshot.floating().filter_map(|(.., view)| view.parts.get(&holder?));
+    parts.filter(|part| part.claim.is_some()).count().min(at.successors.len()) as u32
 }
 
 fn absent_holders(at: &Situation<'_>) -> impl Iterator<Item = (NodeId, Candidate)> {
