@@ -244,7 +244,7 @@ impl EbpfPlane {
             }
             // The connection may go on through the address's new node, which may also know its task better.
             (Life::Idle | Life::Gone, TCP) if self.has_moved(tuple, flow) => {
-                self.forget(tuple, flow)
+                self.forget(tuple, flow);
             }
             (life @ (Life::Idle | Life::Gone), TCP) => {
                 swept.untold += self.reset(tuple, flow);

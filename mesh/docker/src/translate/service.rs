@@ -47,7 +47,7 @@ pub(super) fn of_swarm(
     let mut service = Service {
         name: name.as_str().to_owned(),
         ports,
-        docker_ports: left_to_docker.iter().take(LISTED_HOST_PORTS).cloned().collect(),
+        docker_ports: left_to_docker.iter().take(LISTED_HOST_PORTS).copied().collect(),
         networks: places(swarm, networks, &mut complain),
         endpoint_mode: if swarm.dnsrr { EndpointMode::Dnsrr } else { EndpointMode::Vip },
         stack: stack.filter(|stack| stack.parse::<ServiceId>().is_ok()).cloned(),

@@ -111,7 +111,9 @@ fn describe(obstacle: Obstacle, node: &Node, image: &Image) -> String {
 /// Fails if two nodes have one host name. Swarm allows that, but an agent is known by its name.
 fn refuse_twins(nodes: &[&Node]) -> Result<()> {
     for twins in nodes.chunk_by(|a, b| a.name == b.name).filter(|twins| twins.len() > 1) {
-        twins.iter().for_each(|node| node.say("has the host name of another node"));
+        for node in twins {
+            node.say("has the host name of another node");
+        }
     }
     ensure!(
         nodes.is_sorted_by(|a, b| a.name < b.name),

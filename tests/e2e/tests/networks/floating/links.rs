@@ -1,7 +1,5 @@
 //! The switches, routers and kernels of the table in docs/addresses.md.
 
-#![expect(clippy::print_stdout, reason = "the output has the rates of ARP")]
-
 use std::{
     collections::BTreeMap,
     fs,

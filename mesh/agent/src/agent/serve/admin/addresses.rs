@@ -168,7 +168,7 @@ async fn obstacle(
             Survey::Taken(reason) => return Some(format!("node {node}: {reason}")),
             Survey::Failed(reason) => fault = Some(format!("node {node}: {reason}")),
             Survey::Answered(mac) if is_of_member(&shared.snapshot(), ip, mac) => {
-                has_candidate = true
+                has_candidate = true;
             }
             Survey::Answered(mac) => stranger = Some(answered_by(mac)),
             Survey::Candidate => has_candidate = true,
