@@ -50,14 +50,19 @@ static __always_inline int may_search(const struct frontend *frontend)
 }
 
 /* Returns true if a client may begin flows. */
-static __always_inline int allows(const struct frontend *frontend, const struct packet *p)
+static __always_inline int allows_address(const struct frontend *frontend, const struct address *client, int is_v6)
 {
 	if (!(frontend->flags & FRONTEND_LISTED))
 		return 1;
 	__u32 list = frontend->list ? frontend->list : frontend->id;
-	struct allow_key key = {.length = 160, .client = {.frontend = list, .ip = p->tuple.saddr}};
+	struct allow_key key = {.length = 160, .client = {.frontend = list, .ip = *client}};
 	__u32 *version = bpf_map_lookup_elem(&allowed, &key);
-	return version && *version == (p->v6 ? 6 : 4);
+	return version && *version == (is_v6 ? 6 : 4);
+}
+
+static __always_inline int allows(const struct frontend *frontend, const struct packet *p)
+{
+	return allows_address(frontend, &p->tuple.saddr, p->v6);
 }
 
 static __always_inline __u32 *slot(__u32 frontend, __u32 generation, __u32 slot)

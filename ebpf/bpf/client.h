@@ -393,6 +393,28 @@ __noinline int unknown_backend(struct __sk_buff *skb, __be32 address, __u32 node
 	return find_backend(address, node);
 }
 
+/* Sends the flow in `scratch`, which this node has just learned from a reply, through the gate if the firewall may keep its
+ * client out. */
+__noinline int gate_if_doubted(void)
+{
+	__u32 key = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &key);
+	struct scratch *scratch = get_scratch();
+	if (!node || !scratch || !node->gate_link || scratch->packet.tcp & (TCP_SYN | TCP_RST))
+		return 0;
+	struct flow *f = &scratch->flow;
+	int is_v6 = scratch->packet.v6;
+	__u32 link = f->ifindex;
+	const __u32 *card = bpf_map_lookup_elem(&cards, &link);
+	if (!card || !(*card & (is_v6 ? CARD_FORWARDS_V6 : CARD_FORWARDS)) || !bpf_map_lookup_elem(&gate_of, &scratch->tuple.daddr))
+		return 0;
+	if (!allows_address(&scratch->frontend, &scratch->tuple.saddr, is_v6)) {
+		f->state |= GATED | PICKED_UP;
+		f->ifindex = node->gate_link;
+	}
+	return 0;
+}
+
 /* Returns true if a task refuses a flow. A refused connection to a virtual address does not count: the client chose the
  * port, so the refusal says nothing about the backend. A RST without ACK does not answer a SYN (RFC 9293, section
  * 3.10.7.1). It answers a client whose connection the task does not know. */
@@ -440,6 +462,7 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 		__u32 key = 0;
 		struct host *this_node = bpf_map_lookup_elem(&host, &key);
 		add_client(skb, scratch, this_node ? this_node->main_link : 0);
+		gate_if_doubted();
 		/* `move` stores this entry if the packet proves that the flow exists. */
 		f = &scratch->flow;
 	}

@@ -64,6 +64,8 @@ enum flow_kind {
 #define UNHEARD 8192
 /* FLOW_ENTRY: the flow is another agent's test of the port. It is in no counter, and ejects no backend. */
 #define TESTING 16384
+/* FLOW_ENTRY: the flow entered the gate in the middle, and the agent has not told connection tracking yet. */
+#define PICKED_UP 32768
 
 struct flow {
 	__u64 created;
@@ -281,6 +283,9 @@ struct way {
 #define CARD_CHECKS_SOURCE 2
 /* That route also has to lead through this link. */
 #define CARD_STRICT 4
+/* The kernel forwards the link's packets of IPv4, and of IPv6. */
+#define CARD_FORWARDS 8
+#define CARD_FORWARDS_V6 16
 
 /* A TCP port of a task. */
 struct listener {

@@ -7,7 +7,7 @@ use portolan_model::Protocol;
 use portolan_plane::Verdict;
 
 use super::{EbpfPlane, life::TCP};
-use crate::layout::{CLOSED, ESTABLISHED, Flow, GATED, Tuple, read_end};
+use crate::layout::{CLOSED, ESTABLISHED, Flow, GATED, PICKED_UP, Tuple, read_end};
 
 /// The flag of an update that does not create an entry.
 const BPF_EXIST: u64 = 2;
@@ -77,7 +77,7 @@ impl EbpfPlane {
                     for map in [&mut self.maps.flows, &mut self.maps.opening] {
                         let flow = map.get(&tuple, 0).ok().filter(|flow| flow.created == created);
                         let flow = flow.map(|flow| Flow {
-                            state: flow.state | GATED,
+                            state: flow.state & !PICKED_UP | GATED,
                             ifindex: gate,
                             ..flow
                         });
@@ -109,11 +109,10 @@ impl EbpfPlane {
             return true;
         }
         let mut cards = self.node_config.cards.values().filter(|card| card.index == flow.ifindex);
-        if flow.state & (GATED | CLOSED) == 0
-            && verdict.judged.contains(client)
-            && cards
-                .any(|card| if client.is_ipv4() { card.forwards_ipv4 } else { card.forwards_ipv6 })
-        {
+        let is_forwarded = cards
+            .any(|card| if client.is_ipv4() { card.forwards_ipv4 } else { card.forwards_ipv6 });
+        let is_doubted = flow.state & GATED == 0 && is_forwarded && verdict.judged.contains(client);
+        if flow.state & CLOSED == 0 && (is_doubted || flow.state & PICKED_UP != 0) {
             self.bans.found.push((*tuple, flow.created));
         }
         false

@@ -15,10 +15,10 @@ use crate::{
     EbpfError, NodeConfig, Ways,
     error::Doing,
     layout::{
-        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_STRICT, FLOATING_ANSWERS,
-        FLOATING_EXCLUSIVE, FLOW_TASK, Floating, Host, MAX_NETWORKS, Network, OWN, OWN_RESOLVER,
-        PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER, WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way,
-        address, array, host_order,
+        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_FORWARDS, CARD_FORWARDS_V6, CARD_STRICT,
+        FLOATING_ANSWERS, FLOATING_EXCLUSIVE, FLOW_TASK, Floating, Host, MAX_NETWORKS, Network,
+        OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER, WAYS_SEND_ENCRYPTED,
+        WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
     },
     maps::fill,
     netdev,
@@ -313,7 +313,11 @@ const fn bit(is_set: bool, bit: u32) -> u32 {
 /// Returns the value of a link in the map `cards`.
 const fn bits(card: Card) -> u32 {
     let containers = if card.has_containers { CARD_CONTAINERS } else { 0 };
+    let ipv4 = if card.forwards_ipv4 { CARD_FORWARDS } else { 0 };
+    let ipv6 = if card.forwards_ipv6 { CARD_FORWARDS_V6 } else { 0 };
     containers
+        | ipv4
+        | ipv6
         | match card.source_check {
             SourceCheck::None => 0,
             SourceCheck::Loose => CARD_CHECKS_SOURCE,

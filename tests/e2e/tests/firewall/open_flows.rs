@@ -129,10 +129,14 @@ fn a_ban_reaches_connections_that_have_moved_with_an_address() -> Result<()> {
     let stream = tcp_from(&cluster.client, 4000, SocketAddr::new(ip, 7007))?;
     echoes(&stream, 5)?;
     cluster.cli(0, &["address", "add", "10.77.0.200", "--nodes", "n2"])?;
+    wait_until(PATIENCE, "n2 learns the connection", || {
+        echoes(&stream, 5)?;
+        Ok((cluster.counter(1, "moved_flow")? > 0).then_some(()))
+    })?;
     echoes(&stream, 5)?;
+    ensure!(cluster.counter(1, "to_gate")? > 0, "the flow does not take the gate at once");
     wait_tracked(&cluster, 1, &[4000])?;
     echoes(&stream, 300_000)?;
-    ensure!(cluster.counter(1, "moved_flow")? > 0);
     run(n2, &[&format!("ipset add banned {}", cluster.client.ipv4())])?;
     wait_stopped(&stream)
 }
