@@ -115,17 +115,7 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
         };
         let from = traffic.now();
         let done = swarm.carry_out(chore, node);
-        let (begun, mut done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
-        if done.is_err() && chore == Chore::Promotion && swarm.has_failed() {
-            done = swarm.carry_out(Chore::Restart, node).and_then(|()| swarm.is_whole());
-            events.push(Event {
-                fault: Fault::Chore(Chore::Restart),
-                node,
-                from,
-                begun,
-                until: traffic.now(),
-            });
-        }
+        let (begun, done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
         // The earlier manager joins anew as a worker. If that takes three heartbeats, Swarm replaces its tasks.
         let node = swarm.demoted.unwrap_or(node);
         let event = Event { fault: Fault::Chore(chore), node, from, begun, until: traffic.now() };
@@ -172,14 +162,6 @@ impl Swarm {
 
     fn engine(&self, node: usize) -> Result<&Engine> {
         self.cluster.engine(node)
-    }
-
-    /// Returns true if the manager's engine has given up its Swarm, as it can when the only other manager leaves.
-    fn has_failed(&self) -> bool {
-        let info =
-            self.cluster.docker(self.manager, "info -f {{.Swarm.LocalNodeState}}:{{.Swarm.Error}}");
-        info.inspect(|info| println!("the manager's Swarm: {info}"))
-            .is_ok_and(|it| it.starts_with("error"))
     }
 
     fn holder(&self) -> Result<usize> {

@@ -161,8 +161,10 @@ fn a_broken_gate_and_a_task_that_answers_only_its_node_are_found() -> Result<()>
 #[test]
 fn an_address_on_a_node_without_the_task_of_a_port_in_host_mode_is_a_problem() -> Result<()> {
     let port = "{target: 80, published: 8080, mode: host}";
-    let stack =
-        format!("services: {{web: {{ports: [{port}], x-portolan: {{address: {}}}}}}}", FLOATING[0]);
+    let stack = format!(
+        "services: {{web: {{ports: [{port}], x-portolan: {{address: {}, address_nodes: n1}}}}}}",
+        FLOATING[0]
+    );
     let mut cluster = Cluster::with_stack("host-address", Options::nodes(2), &stack)?;
     let holder = cluster.wait_holder(FLOATING[0].parse()?)?;
     let _task = listening(&mut cluster, 1 - holder, 80..81)?;

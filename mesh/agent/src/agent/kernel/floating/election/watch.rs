@@ -151,7 +151,7 @@ impl Watch {
             };
             witnesses(at).chunks(1).take(count).for_each(|one| _ = asker.ask(one));
             if let Some((_, Candidate { ip: Some(own), .. })) =
-                absent_holders(at).next().filter(|_| is_next)
+                absent_holders(at).next().filter(|_| is_next && !patience.has_holder)
             {
                 // The kernel sends ARP of its own for each address, so one stands for the group.
                 at.group.iter().take(1).chain([&own]).for_each(|ip| asker.echo(*ip));
