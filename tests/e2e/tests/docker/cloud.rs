@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use portolan_e2e::{
     PATIENCE,
-    installation::{self, refused, sh},
+    installation::{self, sh, try_sh},
 };
 use portolan_testbed::wait_until;
 
@@ -17,7 +17,7 @@ fn an_installed_swarm_runs_an_address_command_where_the_proxy_is() -> Result<()>
     let (command, log) = (cluster.file(0, "assign"), cluster.file(0, "assigned"));
     fs::write(&command, format!("#!/bin/sh\necho \"$@\" | cat >{}\n", log.display()))?;
     let install = "$PORTOLAN swarm install --address-command";
-    ensure!(refused(manager, &format!("{install} assign"))?.contains("not an absolute path"));
+    ensure!(try_sh(manager, &format!("{install} assign"))?.stderr.contains("not an absolute path"));
     sh(manager, &format!("chmod +x {0}; {install} {0}", command.display()))?;
     let published = "--publish mode=host,published=8080,target=80 --constraint node.hostname==n2";
     cluster.docker(
