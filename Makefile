@@ -123,6 +123,12 @@ test-nft: root programs ## Test the image beside the nft of each release of Debi
 	@.ci/deps demo test && $(FETCH_NFT)
 	@$(MAKE) --no-print-directory nextest ONLY='--run-ignored only nft_versions::'
 
+.PHONY: test-engines
+test-engines: root programs ## Test the pages for Compose, Podman 5 and Nomad; missing programs come from conda-forge
+	@.ci/deps demo test engines
+	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; \
+	    $(MAKE) --no-print-directory nextest TESTS="$(TESTS) -E 'binary(engines)' --run-ignored only"
+
 .PHONY: test-kernels
 test-kernels: root programs ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
 	@.ci/deps demo test kernels
@@ -199,7 +205,8 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run
-	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-nft
+	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-engines \
+	    tests/fetch-nft
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet

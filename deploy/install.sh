@@ -145,6 +145,8 @@ fi
 if [ -e $config ]; then
     echo "$config exists and stays as it is${token:+, except for the token}." >&2
 else
+    settings="${settings}docker_vips = \"always\"
+"
     [ -z "$join" ] || settings="${settings}join = [\"$join\"]
 "
     if [ -n "$token" ]; then

@@ -37,22 +37,32 @@ impl Pairs {
         path: Target<'_>,
         reference: Target<'_>,
     ) -> Result<Vec<Ratio>> {
-        let ratio = |measure: &Measure| {
-            let rounds = (0..ROUNDS).map(|_| self.round(*measure, path, reference));
-            Ok(Ratio::of(rounds.collect::<Result<_>>().context(measure.name())?))
-        };
-        measures.iter().map(ratio).collect()
+        measures.iter().map(|it| self.compare_unlike((*it, path), (*it, reference))).collect()
     }
 
-    fn round(self, measure: Measure, path: Target<'_>, reference: Target<'_>) -> Result<f64> {
-        let open = |target: Target<'_>| {
+    /// Returns the ratio of two paths that have their own measures.
+    pub(crate) fn compare_unlike(
+        self,
+        path: (Measure, Target<'_>),
+        reference: (Measure, Target<'_>),
+    ) -> Result<Ratio> {
+        let rounds = (0..ROUNDS).map(|_| self.round(path, reference));
+        Ok(Ratio::of(rounds.collect::<Result<_>>().context(path.0.name())?))
+    }
+
+    fn round(
+        self,
+        (measure, path): (Measure, Target<'_>),
+        (of_reference, reference): (Measure, Target<'_>),
+    ) -> Result<f64> {
+        let open = |measure, target: Target<'_>| {
             target.client.enter(|| {
                 let mut load = Load::open(measure, target.address)?;
                 (0..WARM_UP).try_for_each(|_| load.step())?;
                 Ok(load)
             })
         };
-        let (mut own, mut other) = (open(path)?, open(reference)?);
+        let (mut own, mut other) = (open(measure, path)?, open(of_reference, reference)?);
         // The rate of connections scatters most.
         let turns =
             if matches!(measure, Measure::Connections) { 3 * self.turns } else { self.turns };
@@ -77,7 +87,7 @@ fn rate(load: &mut Load) -> Result<f64> {
 }
 
 impl Ratio {
-    fn of(mut rounds: Vec<f64>) -> Self {
+    pub(crate) fn of(mut rounds: Vec<f64>) -> Self {
         let value = median(&mut rounds);
         let spread = rounds.iter().map(|round| (round / value - 1.0).abs()).fold(0.0, f64::max);
         Self { value, spread }
@@ -89,7 +99,7 @@ impl Ratio {
     }
 }
 
-fn median(numbers: &mut [f64]) -> f64 {
+pub(crate) fn median(numbers: &mut [f64]) -> f64 {
     numbers.sort_unstable_by(f64::total_cmp);
     let at = |index: usize| numbers.get(index).copied().unwrap_or(f64::NAN);
     at(numbers.len().saturating_sub(1) / 2).midpoint(at(numbers.len() / 2))

@@ -57,6 +57,18 @@ pub(crate) fn target(ports: &[PublishedPort], protocol: Protocol, asked: u16) ->
         .map(|(_, target)| target)
 }
 
+/// Returns the port that replaces a service's target port in a task. `own` is the task's version of `ports`.
+pub(crate) fn in_task(
+    ports: &[PublishedPort],
+    own: &[PublishedPort],
+    protocol: Protocol,
+    target: u16,
+) -> Option<u16> {
+    let both = ports.iter().zip(own).filter(|(port, _)| port.protocol == protocol);
+    let mut pairs = both.flat_map(|(port, own)| port.pairs().zip(own.pairs()));
+    pairs.find_map(|((_, of_service), (_, own))| (of_service == target).then_some(own))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

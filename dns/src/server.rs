@@ -21,9 +21,10 @@ use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    DnsConfig, DnsError, DnsStats, NodeClients,
+    DnsConfig, DnsError, DnsStats, Newcomers, NodeClients,
     answer::{self, Action},
     forward::Forwarder,
+    newcomers::Held,
     reply::Reply,
     stats::{Counters, Problems},
     zone::{Door, Rotation, Ttls, Zones},
@@ -43,6 +44,9 @@ pub struct DnsServer {
     ttls: Ttls,
     zones: ArcSwap<Zones>,
     clients: ArcSwap<NodeClients>,
+    /// The snapshot of the zones.
+    known: watch::Sender<Option<Arc<Snapshot>>>,
+    held: Held,
     rotation: Rotation,
     forwarder: Forwarder,
     /// The open TCP connections, by client.
@@ -79,6 +83,8 @@ impl DnsServer {
             ttls,
             zones: ArcSwap::from_pointee(Zones::new(&nothing, ttls)),
             clients: ArcSwap::from_pointee(nobody),
+            known: watch::Sender::default(),
+            held: Held::new(),
             rotation: Rotation::default(),
             forwarder: Forwarder::new(&config),
             connections: Shares::new(config.max_connections, 1),
@@ -153,6 +159,24 @@ impl DnsServer {
         Ok(sockets)
     }
 
+    /// Makes queries wait if their clients may be containers that have just started.
+    pub fn newcomers(&self) -> Newcomers {
+        self.held.newcomers()
+    }
+
+    /// Waits until the answers follow the present snapshot, or a later one.
+    pub async fn catch_up(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) {
+        let mut known = self.known.subscribe();
+        // An update that is in progress may have begun with an earlier snapshot.
+        for _ in 0..2 {
+            let last = known.borrow_and_update().clone();
+            if last.is_some_and(|last| Arc::ptr_eq(&last, &snapshots.borrow())) {
+                return;
+            }
+            drop(known.changed().await);
+        }
+    }
+
     /// Returns the counters since the start.
     pub fn stats(&self) -> DnsStats {
         self.counters.read()
@@ -167,7 +191,11 @@ impl DnsServer {
     /// thousand tasks it takes a tenth of a second.
     async fn update_aside(self: &Arc<Self>, snapshot: Arc<Snapshot>) -> Result<(), DnsError> {
         let server = Arc::clone(self);
-        let updated = tokio::task::spawn_blocking(move || server.update(&snapshot)).await;
+        let updated = tokio::task::spawn_blocking(move || {
+            server.update(&snapshot);
+            server.known.send_replace(Some(snapshot));
+        })
+        .await;
         updated.map_err(|e| DnsError::Task(e.into()))
     }
 
@@ -180,9 +208,25 @@ impl DnsServer {
         }
     }
 
+    /// Returns true if the answer to a query at the node's address may change once all new containers are known.
+    fn may_come_from_newcomer(&self, request: &Request) -> bool {
+        let (zones, clients, client) = (self.zones.load(), self.clients.load(), request.src().ip());
+        if clients.tasks.contains_key(&client) {
+            return false;
+        }
+        let Some(query) = answer::question(request) else { return false };
+        // The client may be on a bridge that is just as new.
+        zones
+            .at_node(&clients, client, &self.config.allow)
+            .is_none_or(|scope| zones.may_have(query.name()) && !scope.knows(query.name()))
+    }
+
     /// Returns the reply to a query that arrived at this door. Returns `None` for a client from
-    /// outside. Only forwarded queries have to wait.
+    /// outside.
     async fn reply(&self, door: &Door, request: &Request) -> Option<Reply> {
+        if *door == Door::Node && self.may_come_from_newcomer(request) {
+            Box::pin(self.held.wait(request.src().ip())).await;
+        }
         let (zones, clients) = (self.zones.load_full(), self.clients.load_full());
         let (client, allow) = (request.src().ip(), &self.config.allow);
         let scope = match door {

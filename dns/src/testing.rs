@@ -132,6 +132,7 @@ impl World {
             weight,
             docker: Vec::new(),
             closed: Vec::new(),
+            labels: None,
         }));
         self
     }

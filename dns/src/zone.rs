@@ -17,7 +17,7 @@ use std::{
 
 use hickory_server::proto::rr::{Name, Record};
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkName, Service};
+use portolan_model::{NetworkName, PublishedPort, Service};
 
 pub(crate) use scope::{Door, Others, Scope};
 
@@ -81,6 +81,8 @@ struct Target {
     name: Name,
     ip: IpAddr,
     weight: u16,
+    /// The task's own version of the service's ports, if it differs.
+    ports: Option<Vec<PublishedPort>>,
 }
 
 /// The result of a lookup.

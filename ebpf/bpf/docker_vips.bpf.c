@@ -1,8 +1,11 @@
 // SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause
-/* Docker's own virtual addresses, for kernels without the IPVS that Docker needs for them. When a container dials the
+/* Docker's own virtual addresses, which Docker serves by IPVS if the kernel has it. When a container dials the
  * VIP of a service on a Docker overlay network, the programs replace the address in the system call with that of one of
  * the service's tasks. The packets then take the path that Docker set up. If the process asks for its peer, it gets the
  * VIP.
+ *
+ * Beside IPVS they take only TCP, and only while the agent renews their lease. IPVS gets all that they leave. Services
+ * with a list of callers are the exception.
  *
  * All helpers exist since Linux 5.10, and no atomic operation returns a value (Linux 5.12). The fast path needs newer
  * kernels, but these programs run without it. */
@@ -18,6 +21,9 @@ static __always_inline struct vip *dialled_vip(struct bpf_sock_addr *ctx, __be32
 	struct container *container = bpf_map_lookup_elem(&containers, &netns);
 	if (!container)
 		return 0;
+	__u32 key = 0;
+	__u64 *lease = bpf_map_lookup_elem(&vip_lease, &key);
+	int is_for_ipvs = lease && *lease && (ctx->protocol != IPPROTO_TCP || bpf_ktime_get_ns() > *lease);
 	at->ip = ip;
 	for (__u32 i = 0; i < MAX_OVERLAYS; i++) {
 		if (i >= container->count)
@@ -25,7 +31,7 @@ static __always_inline struct vip *dialled_vip(struct bpf_sock_addr *ctx, __be32
 		at->overlay = container->overlays[i];
 		struct vip *vip = bpf_map_lookup_elem(&vips, at);
 		if (vip)
-			return vip;
+			return is_for_ipvs && !bpf_map_lookup_elem(&unleased, at) ? 0 : vip;
 	}
 	return 0;
 }

@@ -47,6 +47,10 @@ struct partner {
 /* The key is the cookie of the container's network namespace. */
 SPARSE(BPF_MAP_TYPE_HASH, containers, __u64, struct container, 16384);
 SPARSE(BPF_MAP_TYPE_HASH, vips, struct overlay_ip, struct vip, 16384);
+/* Beside IPVS, the time until which the programs work, on the monotonic clock. Without IPVS it is 0. */
+MAP(BPF_MAP_TYPE_ARRAY, vip_lease, __u32, __u64, 1);
+/* The VIPs of services with a list of callers. IPVS would hide these, so it gets no TCP or UDP for them. */
+SPARSE(BPF_MAP_TYPE_HASH, unleased, struct overlay_ip, __u32, 16384);
 /* All tasks that take new flows. */
 SPARSE(BPF_MAP_TYPE_HASH, ready, struct overlay_ip, __u32, 65536);
 /* The VIP that a socket dialled to reach a task. Datagrams have a map of their own, so that many connections cannot

@@ -21,4 +21,36 @@ int check_stamp(struct __sk_buff *skb)
 	return bpf_skb_get_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, 0) && bpf_skb_get_tunnel_key(skb, &key, SHORT_TUNNEL_KEY, BPF_F_TUNINFO_IPV6) ? TCX_NEXT : TCX_DROP;
 }
 
+/* The members whose Docker has to send through the tunnel. The key is the address, followed by Docker's UDP port. */
+SPARSE(BPF_MAP_TYPE_HASH, sealed, __u64, __u8, 16384);
+
+/* Returns that key, 0 for a packet without a UDP header, or -1 if the headers cannot be read. */
+static __always_inline __s64 sender(struct __sk_buff *skb)
+{
+	struct iphdr ip;
+	__be16 port;
+	if (bpf_skb_load_bytes_relative(skb, 0, &ip, sizeof(ip), BPF_HDR_START_NET))
+		return -1;
+	if (ip.protocol != IPPROTO_UDP || ip.frag_off & htons(0x1fff))
+		return 0;
+	if (bpf_skb_load_bytes_relative(skb, ip.ihl * 4 + offsetof(struct udphdr, dport), &port, sizeof(port), BPF_HDR_START_NET))
+		return -1;
+	return (__s64)ntohl(ip.saddr) << 16 | ntohs(port);
+}
+
+/* On the cards. Docker's VXLAN links are in other namespaces, and do not show where a packet came from. */
+SEC("classifier")
+int refuse_plain(struct __sk_buff *skb)
+{
+	if (skb->protocol != htons(ETH_P_IP))
+		return TCX_NEXT;
+	__s64 key = sender(skb);
+	if (key < 0) {
+		/* Some drivers leave the headers in pages. 96 bytes hold the longest ones. */
+		bpf_skb_pull_data(skb, skb->len < 96 ? skb->len : 96);
+		key = sender(skb);
+	}
+	return key > 0 && bpf_map_lookup_elem(&sealed, &key) ? TCX_DROP : TCX_NEXT;
+}
+
 char licence[] SEC("license") = "Dual BSD/GPL";

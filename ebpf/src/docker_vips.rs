@@ -1,4 +1,4 @@
-//! Docker's own virtual addresses, served on kernels without IPVS (see `bpf/docker_vips.bpf.c`).
+//! Docker's own virtual addresses, served without IPVS or beside it (see `bpf/docker_vips.bpf.c`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,20 +7,28 @@ use std::{
     os::fd::AsFd,
     path::{Path, PathBuf},
     thread,
+    time::Duration,
 };
 
-use aya::Ebpf;
+use aya::{
+    Ebpf,
+    maps::{Array, MapData},
+};
 use rustix::{
     io::Errno,
     net::sockopt::socket_cookie,
     thread::{LinkNameSpaceType, move_into_link_name_space},
+    time::{ClockId, clock_gettime},
 };
 
 use crate::{
     DOCKER_VIPS, EbpfError,
+    error::Doing,
     layout::{Container, MAX_TASKS, OverlayIp, Vip, array},
     maps::{self, Hash, fill, read},
-    pins, sizes, sockets, syscall,
+    pins,
+    round::round,
+    sizes, sockets, syscall,
 };
 
 /// An overlay network of Docker, known by the first 8 characters of its id. Docker names the network's namespace by the
@@ -35,8 +43,8 @@ impl DockerOverlay {
     }
 }
 
-/// The tasks that take new flows, by network and VIP.
-pub type VipTasks = BTreeMap<(DockerOverlay, Ipv4Addr), BTreeSet<Ipv4Addr>>;
+/// The tasks that take new flows, with their weights, by network and VIP.
+pub type VipTasks = BTreeMap<(DockerOverlay, Ipv4Addr), BTreeMap<Ipv4Addr, u16>>;
 
 /// The programs that serve Docker's virtual addresses to the containers of this node. They are pinned and keep working
 /// without an agent.
@@ -45,7 +53,9 @@ pub struct DockerVips {
     containers: Hash<u64, Container>,
     vips: Hash<OverlayIp, Vip>,
     ready: Hash<OverlayIp, u32>,
+    unleased: Hash<OverlayIp, u32>,
     asked: Hash<u64, u64>,
+    lease: Array<MapData, u64>,
     pins: PathBuf,
 }
 
@@ -65,7 +75,9 @@ impl DockerVips {
             containers: maps::take(&mut object, "containers")?,
             vips: maps::take(&mut object, "vips")?,
             ready: maps::take(&mut object, "ready")?,
+            unleased: maps::take(&mut object, "unleased")?,
             asked: maps::take(&mut object, "asked")?,
+            lease: maps::take(&mut object, "vip_lease")?,
             object,
             pins,
         })
@@ -79,13 +91,36 @@ impl DockerVips {
         sockets::attach(&mut self.object, cgroup, &self.pins, true, &mut Vec::new())
     }
 
+    /// Leaves UDP to IPVS, and after this time TCP too. With `None`, the programs serve both for good.
+    ///
+    /// # Errors
+    /// The map cannot be written.
+    pub fn set_lease(&mut self, time: Option<Duration>) -> Result<(), EbpfError> {
+        let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
+        let until = time.map_or(0, |time| (now + time).as_nanos() as u64);
+        Ok(self.lease.set(0, until, 0).doing("write the lease of Docker's VIPs")?)
+    }
+
+    /// Makes the programs serve these VIPs for TCP and UDP whatever the lease says.
+    ///
+    /// # Errors
+    /// The map is full, or cannot be written.
+    pub fn set_unleased(
+        &mut self,
+        vips: &BTreeSet<(DockerOverlay, Ipv4Addr)>,
+    ) -> Result<(), EbpfError> {
+        let keys = vips.iter().map(|(overlay, vip)| (overlay_ip(*overlay, *vip), 1));
+        fill(&mut self.unleased, &keys.collect(), "the VIPs of services with rules")?;
+        Ok(())
+    }
+
     /// Serves these VIPs and no others.
     ///
     /// # Errors
     /// A map is full, or cannot be written.
     pub fn serve(&mut self, wanted: &VipTasks) -> Result<(), EbpfError> {
         let ready = wanted.iter().flat_map(|((overlay, _), tasks)| {
-            let tasks = tasks.iter().take(MAX_TASKS as usize);
+            let tasks = tasks.keys().take(MAX_TASKS as usize);
             tasks.map(|task| (overlay_ip(*overlay, *task), 1))
         });
         fill(&mut self.ready, &ready.collect(), "Docker's tasks")?;
@@ -96,7 +131,7 @@ impl DockerVips {
                 let key = overlay_ip(*overlay, *vip);
                 // Round robin goes on where it was.
                 let turn = present.get(&key).map_or(0, |vip| vip.turn);
-                let (tasks, count) = array(tasks.iter().map(Ipv4Addr::octets));
+                let (tasks, count) = array(turns(tasks).iter().map(Ipv4Addr::octets));
                 (key, Vip { turn, count, tasks })
             })
             .collect();
@@ -162,6 +197,13 @@ impl DockerVips {
     pub fn clean(pins: &Path) -> Result<(), EbpfError> {
         Ok(pins::remove_dir(&pins.join(Self::DIR))?)
     }
+}
+
+/// Returns one round of the tasks. If their weights do not fit, each gets one turn.
+fn turns(tasks: &BTreeMap<Ipv4Addr, u16>) -> Vec<Ipv4Addr> {
+    let weighted: Vec<_> = tasks.iter().map(|(task, weight)| (*weight, *task)).collect();
+    let turns = round(&weighted, MAX_TASKS / 2);
+    if turns.len() > MAX_TASKS as usize { tasks.keys().copied().collect() } else { turns }
 }
 
 fn overlay_ip(overlay: DockerOverlay, ip: Ipv4Addr) -> OverlayIp {

@@ -9,7 +9,7 @@
 //! task sees the node's gateway address on its network as their address.
 //!
 //! [`DockerVips`] connects containers to Docker's own virtual addresses in the same way. It does not need the fast
-//! path.
+//! path. Nor does [`Calls`], which counts their connections.
 //!
 //! The same programs and maps carry IPv4 and IPv6. The maps contain IPv4 addresses in their mapped form. No address is
 //! translated to the other family. IPv6 clients reach the tasks' IPv6 addresses, on ports where all tasks have one.
@@ -28,6 +28,7 @@
 //!
 //! An [`EbpfPlane`] belongs to the network namespace of the thread that opened it, and must be used on that thread.
 
+mod calls;
 mod counters;
 mod docker_vips;
 mod error;
@@ -42,6 +43,7 @@ mod node_config;
 pub mod pins;
 mod plane;
 mod reset;
+mod round;
 mod sizes;
 mod sockets;
 mod stamps;
@@ -50,6 +52,7 @@ mod syscall;
 mod testing;
 mod trace;
 
+pub use calls::{Call, CallCounts, Calls};
 pub use counters::{COUNTERS, Counter};
 pub use docker_vips::{DockerOverlay, DockerVips, VipTasks};
 pub use error::EbpfError;
@@ -59,6 +62,7 @@ pub use plane::{
 };
 pub use sockets::cgroup2_root;
 pub use stamps::Stamps;
+pub use syscall::netns_cookie;
 pub use trace::{Ends, Program, Target, TaskLocation, TraceEvent, TraceFilter, Tracer, Verdict};
 
 /// The object file with the programs; empty if it could not be compiled.
@@ -73,6 +77,9 @@ pub(crate) static DOCKER_VIPS: &[u8] =
 /// The object file with the programs that refuse plain VXLAN packets; empty if [`OBJECT`] is empty.
 pub(crate) static STAMPS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/stamp.bpf.o"));
+/// The object file with the program that counts connections; empty if [`OBJECT`] is empty.
+pub(crate) static CALLS: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/map.bpf.o"));
 /// The reason why the objects are empty.
 pub(crate) const ABSENT: &str = include_str!(concat!(env!("OUT_DIR"), "/absent.txt"));
 /// The version of the maps' layouts, a part of the path of every pin.

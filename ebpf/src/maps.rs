@@ -97,6 +97,7 @@ pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<E
         let result = match program {
             Program::SchedClassifier(program) => program.load(),
             Program::CgroupSockAddr(program) => program.load(),
+            Program::SockOps(program) => program.load(),
             _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
         };
         verified(name, result)?;

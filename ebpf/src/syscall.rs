@@ -189,7 +189,10 @@ pub(crate) fn attached(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<V
 }
 
 /// Returns the cookie of the thread's network namespace (`SO_NETNS_COOKIE`, since Linux 5.14). It is never reused.
-pub(crate) fn netns_cookie() -> io::Result<u64> {
+///
+/// # Errors
+/// The kernel is older.
+pub fn netns_cookie() -> io::Result<u64> {
     let socket = std::os::unix::net::UnixDatagram::unbound()?;
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;

@@ -13,7 +13,7 @@ use super::{connections::pause_on_error, handler::Handler};
 /// The longest query, in bytes (RFC 6891, section 6.2.5).
 const LONGEST: usize = 4096;
 
-/// Answers the queries on a socket. Forwarded ones do not hold up the others, and `max_forwards` limits their number.
+/// Answers the queries on a socket. Those that wait do not hold up the others, and their number has a limit.
 pub(super) async fn serve(socket: UdpSocket, handler: Handler) -> Infallible {
     let (mut buffer, mut forwarded) = (vec![0; LONGEST], FuturesUnordered::new());
     loop {

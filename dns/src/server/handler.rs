@@ -22,7 +22,7 @@ pub(super) struct Handler {
 }
 
 impl Handler {
-    /// Returns the reply, or `None` if the message gets none. Only forwarded queries have to wait.
+    /// Returns the reply, or `None` if the message gets none.
     pub(super) async fn reply(
         &self,
         query: Vec<u8>,

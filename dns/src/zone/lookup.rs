@@ -64,6 +64,14 @@ impl Scope<'_> {
         unknown || networks.any(|zone| zone.has_named(name))
     }
 
+    /// Returns true if one of the client's networks has a service or a task of this name.
+    pub(crate) fn knows(&self, name: &Name) -> bool {
+        self.networks.iter().any(|zone| {
+            zone.names.contains_key(name)
+                || zone.relative(name).is_some_and(|name| zone.names.contains_key(&name))
+        })
+    }
+
     /// Returns the name of the network that contains a name, or else the root.
     pub(crate) fn apex(&self, name: &Name) -> Name {
         let mut origins = self.networks.iter().map(|zone| &zone.origin);
@@ -93,6 +101,12 @@ impl Scope<'_> {
 }
 
 impl Zones {
+    /// Returns true if a name may belong to a service for a client on other networks, or once a new container is known.
+    pub(crate) fn may_have(&self, name: &Name) -> bool {
+        let has = |zone: &Zone| zone.names.contains_key(name) || zone.may_turn_out_ours(name);
+        name.iter().len() == 1 || self.networks.values().any(has)
+    }
+
     fn is_mesh_address(&self, ip: IpAddr) -> bool {
         match ip {
             IpAddr::V4(ip) => self.subnets.iter().any(|subnet| subnet.contains(ip)),
@@ -155,7 +169,7 @@ impl Zone {
             .filter_map(|offer| {
                 let port = ports::number(port)?;
                 let port = ports::target(&offer.service.ports, protocol, port)?;
-                Some((port, &offer.targets))
+                Some((port, offer))
             })
             .collect();
         if offered.is_empty() {
@@ -165,9 +179,14 @@ impl Zone {
             return Some(Found::nothing());
         }
         let targets = || {
-            offered
-                .iter()
-                .flat_map(|(port, targets)| targets.iter().map(move |target| (*port, target)))
+            offered.iter().flat_map(|(port, offer)| {
+                offer.targets.iter().map(move |target| {
+                    let own = target.ports.as_ref();
+                    let own = own
+                        .and_then(|own| ports::in_task(&offer.service.ports, own, protocol, *port));
+                    (own.unwrap_or(*port), target)
+                })
+            })
         };
         Some(Found::Records {
             answers: targets()

@@ -40,6 +40,7 @@ impl World {
             weight: 1,
             docker: Vec::new(),
             closed: Vec::new(),
+            labels: None,
         });
         let tasks: Vec<Task> = tasks.collect();
         let records = tasks.iter().cloned().map(Record::Task);

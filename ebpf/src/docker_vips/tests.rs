@@ -1,7 +1,6 @@
 //! Tests with real sockets, in a network namespace whose loopback has the tasks' addresses. They need root.
 
 use std::{
-    collections::BTreeSet,
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
 };
@@ -36,7 +35,7 @@ fn in_container(tasks: &[Ipv4Addr], test: impl FnOnce(&mut DockerVips) + Send) {
 }
 
 fn serve(vips: &mut DockerVips, tasks: &[Ipv4Addr]) {
-    let tasks = tasks.iter().copied().collect();
+    let tasks = tasks.iter().map(|task| (*task, 1)).collect();
     vips.serve(&[((overlay("back0000"), VIP), tasks)].into()).unwrap();
 }
 
@@ -64,6 +63,33 @@ fn connections_reach_the_tasks_in_turn() {
             assert_eq!(second.peer_addr().unwrap().ip(), mapped);
             assert_eq!([accepted(&tasks[0]), accepted(&tasks[1])], [1, 1]);
         }
+    });
+}
+
+#[test]
+fn weights_decide_the_shares() {
+    in_container(&TASKS, |vips| {
+        let tasks = TASKS.map(|task| listen(task, 80));
+        let weights = [(TASKS[0], 300), (TASKS[1], 100)].into();
+        vips.serve(&[((overlay("back0000"), VIP), weights)].into()).unwrap();
+        let _open: Vec<_> = (0..8).map(|_| dial(VIP).unwrap()).collect();
+        assert_eq!([accepted(&tasks[0]), accepted(&tasks[1])], [6, 2]);
+    });
+}
+
+#[test]
+fn beside_ipvs_only_connections_are_served_and_only_during_the_lease() {
+    in_container(&TASKS[..1], |vips| {
+        let _task = listen(TASKS[0], 80);
+        vips.set_lease(Some(Duration::from_hours(1))).unwrap();
+        let open = dial(VIP).unwrap();
+        udp("0.0.0.0", 0).send_to(b"x", "10.98.1.2:53").unwrap_err();
+        udp("0.0.0.0", 0).connect("10.98.1.2:53").unwrap_err();
+        vips.set_lease(Some(Duration::ZERO)).unwrap();
+        assert_eq!(dial(VIP).unwrap_err().kind(), ErrorKind::HostUnreachable);
+        assert_eq!(open.peer_addr().unwrap().ip(), VIP);
+        vips.set_lease(None).unwrap();
+        dial(VIP).unwrap();
     });
 }
 
@@ -99,7 +125,7 @@ fn containers_on_other_networks_get_nothing() {
         dial(VIP).unwrap_err();
         // Two networks have the same address. The container reaches the one on its own network.
         let other = (overlay("other000"), VIP);
-        vips.serve(&[(other, BTreeSet::from([TASKS[1]]))].into()).unwrap();
+        vips.serve(&[(other, [(TASKS[1], 1)].into())].into()).unwrap();
         dial(VIP).unwrap();
         join(vips, &["back0000"]);
         dial(VIP).unwrap_err();

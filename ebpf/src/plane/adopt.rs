@@ -138,6 +138,7 @@ impl EbpfPlane {
             service_name: read_text(&label.name),
             backends,
             policy: Policy {
+                callers: None,
                 balancing: balancing(value.flags),
                 local_first: label.local_first != 0,
                 tcp_idle_ms: (label.tcp_idle_ms > 0).then_some(label.tcp_idle_ms),

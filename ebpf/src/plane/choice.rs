@@ -7,8 +7,7 @@ use std::{
 
 use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{
-    Backend, BackendState, FrontendAddress, FrontendSpec, OpError,
-    balancing::{gcd, maglev},
+    Backend, BackendState, FrontendAddress, FrontendSpec, OpError, balancing::maglev,
 };
 
 use super::{BackendLocation, EbpfPlane};
@@ -176,22 +175,10 @@ fn needs_link(backend: &Backend, node_config: &NodeConfig) -> bool {
         && ranges.any(|range| range.contains(ip))
 }
 
-/// Returns one round. Every backend has as many turns as its weight says, and its turns are far apart.
+/// Returns one round of the backends.
 fn round(active: &[(&Backend, u32)]) -> Vec<u32> {
-    let divisor = active.iter().map(|(backend, _)| backend.weight).fold(0, gcd).max(1);
-    let total: u32 = active.iter().map(|(backend, _)| u32::from(backend.weight / divisor)).sum();
-    let shrink = total.div_ceil(MAX_SLOTS).max(1);
-    let mut turns: Vec<(u32, u32, u32)> = Vec::new();
-    for (backend, index) in active {
-        let weight = (u32::from(backend.weight / divisor) / shrink).max(1);
-        // Each turn is in the middle of its share of the round, in units that no weight divides.
-        turns.extend(
-            (0..weight)
-                .map(|turn| ((2 * turn + 1) * (u32::MAX / (2 * weight + 1)) / 2, *index, turn)),
-        );
-    }
-    turns.sort_unstable();
-    turns.into_iter().map(|(_, index, _)| index).collect()
+    let weighted: Vec<_> = active.iter().map(|(backend, index)| (backend.weight, *index)).collect();
+    crate::round::round(&weighted, MAX_SLOTS)
 }
 
 #[cfg(test)]

@@ -70,7 +70,7 @@ impl EbpfPlane {
         let new = Served {
             spec: Arc::new(FrontendSpec {
                 backends: Vec::new(),
-                policy: Policy { allow: Clients::all(), ..spec.policy.clone() },
+                policy: Policy { allow: Clients::all(), callers: None, ..spec.policy.clone() },
                 ..(**spec).clone()
             }),
             id,

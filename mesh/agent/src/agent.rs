@@ -43,11 +43,14 @@ pub(crate) use errands::{ERRAND_LABEL, NODE_USR, VERSION_LABEL};
 pub(crate) use floating::NODE_ROOT;
 pub(crate) use identity::has_last_signer;
 pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
-use kernel::{docker_vips, fast_path, firewall, floating, overlay, planes};
+use kernel::{
+    docker_overlays::{self, DockerOverlays},
+    docker_vips, fast_path, firewall, floating, guards, overlay, places, planes,
+};
 use monitor::{
-    dns_clients,
     history::{self, History},
     listening,
+    map::{self, MapHandle},
     outcomes::Clients,
     ports::PortTests,
     probes,
@@ -56,7 +59,7 @@ use monitor::{
 };
 use process::{now_ms, spawn};
 use runner::{Reasons, Runner, Wires, state_dir::StateDir};
-use serve::{admin, answers, http, port_test};
+use serve::{admin, answers, dns_clients, http, port_test};
 use shared::Shared;
 use sources::{docker, gossip::GossipThread, join, machine, task_ends, used_ranges};
 pub(crate) use start::check_start;
@@ -196,7 +199,20 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let (closed_sender, closed) = watch::channel(listening::Closed::new());
     let (clients_sender, clients) = watch::channel(Clients::default());
     let (ended_sender, ended) = watch::channel(Vec::new());
+    let (containers_sender, containers) = watch::channel(runner::Arrivals::default());
+    let unknown =
+        docker.as_ref().map_or_else(DockerOverlays::without_engine, |_| DockerOverlays::default());
+    let (overlays_sender, docker_overlays) = watch::channel(unknown);
+    let (places_sender, places) = watch::channel(places::Places::default());
+    let (other_tasks_sender, other_tasks) = watch::channel(places::OtherTasks::new());
+    let (guarded_sender, guarded) = watch::channel(guards::Guarded::new());
+    let (map_questions, map_inbox) = mpsc::channel(16);
+    let (unknown_sender, refusing_unknown) = watch::channel(std::collections::BTreeSet::new());
     let wires = Wires {
+        places: places.clone(),
+        other_tasks: other_tasks_sender,
+        docker_overlays: docker_overlays.clone(),
+        arrivals: containers_sender,
         commands: command_inbox,
         snapshots: snapshot_sender,
         docker: docker.clone(),
@@ -237,9 +253,12 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         docker: docker.clone(),
         reach: ReachHandle { arrivals, greetings },
         docker_vips,
+        docker_overlays,
         silence,
         disk: disk.clone(),
         refused_reload: watch::Sender::default(),
+        guarded: guarded.clone(),
+        map: MapHandle { questions: map_questions, refusing_unknown },
         history,
         clients,
         port_tests: PortTests::default(),
@@ -277,12 +296,21 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         if Deployment::here() == Deployment::Service {
             parts.add_endless("the errands", errands::run(socket.clone(), docker.clone()));
         }
+        let sources = docker_overlays::Sources {
+            snapshots: snapshots.clone(),
+            docker: docker.clone(),
+            overlay: overlay.status(),
+        };
+        parts.add(
+            "Docker's overlay networks",
+            docker_overlays::follow(sources, overlays_sender, ends.clone()),
+        );
         let sources = task_ends::Sources { socket, docker, members, snapshots: watched };
         parts.add_endless("the ends of tasks", task_ends::follow(sources, ended_sender));
         parts.add(
             docker_vips::PART,
             docker_vips::follow(
-                config.bpf_dir.clone(),
+                (config.bpf_dir.clone(), config.docker_vips),
                 snapshots.clone(),
                 shared.docker.clone(),
                 docker_vips_sender,
@@ -295,6 +323,22 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         identities.follow(gossip.clone(), calls, shared.docker.clone(), ends.clone()),
     );
     parts.add("the runner", runner.run());
+    parts.add_endless(
+        "the namespaces of containers",
+        places::follow(shared.docker.clone(), other_tasks, places_sender),
+    );
+    parts.add_endless(
+        guards::PART,
+        guards::follow(config.state_dir.clone(), snapshots.clone(), places.clone(), guarded_sender),
+    );
+    parts.add_endless(kernel::calls::PART, {
+        let (snapshots, pins) = (snapshots.clone(), config.bpf_dir.clone());
+        map::follow(
+            map::Sources { snapshots, places, guarded, pins, is_on: config.map },
+            map_inbox,
+            unknown_sender,
+        )
+    });
     parts.add("the floating addresses", {
         let shared = shared.clone();
         let readiness = Box::new(move || serve::readiness::readiness(&shared));
@@ -309,10 +353,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         let run = dns.run(snapshots.clone(), inheritance.dns, ends.clone());
         async move { Ok(run.await.map(|sockets| drop(dns_ended.send(sockets)))?) }
     });
-    parts.add(
-        "the list of DNS clients",
-        dns_clients::follow(Arc::clone(&shared.dns), overlay.status(), ends.clone()),
-    );
+    parts.add_endless("the list of DNS clients", dns_clients::follow(shared.clone(), containers));
     parts.add("the reachability test of the overlay", {
         let sources = reach::Sources {
             snapshots: snapshots.clone(),
@@ -387,7 +428,10 @@ pub fn clean(config: &Config) -> Result<(), Vec<String>> {
         }
         Err(error) => errors.push(with_causes(&error)),
     }
+    errors.extend(guards::clean(&config.state_dir).err());
+    errors.extend(kernel::calls::clean(&config.bpf_dir).err());
     errors.extend(docker_vips::clean(&config.bpf_dir).err());
+    errors.extend(docker_overlays::clean().err());
     errors.extend(kernel::gate::clean().err());
     errors.extend(fast_path::clean(&config.bpf_dir).err());
     errors.extend(firewall::clean().err());

@@ -15,6 +15,7 @@ mod join;
 mod keys;
 mod lists;
 mod machine;
+mod map;
 mod node;
 mod options;
 mod output;

@@ -16,6 +16,9 @@ pub struct SwitchEncryption {
     /// True to turn it off although nodes are away.
     #[serde(default)]
     pub force: bool,
+    /// True if Docker's overlay networks are meant. Turning them on also turns the overlay on. Agents of 0.2 refuse the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub docker: bool,
 }
 
 /// The encryption of the overlay, as one node sees it.
@@ -26,6 +29,9 @@ pub struct EncryptionReport {
     /// True if the last command was `portolan encryption off`.
     #[serde(default)]
     pub turned_off: bool,
+    /// True if Docker's overlay networks go through the tunnel too. Problems name the pairs of nodes where they do not.
+    #[serde(default)]
+    pub docker: bool,
     /// The other nodes. Empty while there is no tunnel.
     pub nodes: Vec<TunnelRow>,
     /// The traffic between nodes that Docker carries in clear text, each with its remedy.

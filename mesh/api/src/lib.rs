@@ -20,6 +20,8 @@
 //! | GET, POST `/v1/encryption` | [`SwitchEncryption`] | [`EncryptionReport`], when all nodes have switched |
 //! | GET `/v1/addresses` | | a list of [`AddressRow`] |
 //! | POST `/v1/addresses`, DELETE `/v1/addresses/{address}` | [`AddAddress`] | [`AddressRow`] |
+//! | GET `/v1/explain/call?from=A&to=B:PORT` | | a list of [`CallVerdict`] |
+//! | GET `/v1/map` | | [`ClusterMap`] |
 //! | GET `/v1/problems` | | [`ClusterProblems`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/verify/ports` | | a list of [`NodePorts`] |
@@ -40,6 +42,7 @@ mod addresses;
 mod diagnosis;
 mod encryption;
 mod identity;
+mod map;
 mod ports;
 mod problem;
 mod trace;
@@ -62,6 +65,7 @@ pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
     RemoveNode, Revoked, Signed, SwitchToIdentities,
 };
+pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
 pub use ports::{FailedStep, NodePorts, TestedPort};
 pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};
 pub use trace::{
@@ -111,6 +115,9 @@ pub struct Status {
     /// The encryption of the overlay, as in [`EncryptionReport::state`].
     #[serde(default)]
     pub overlay_encryption: String,
+    /// The same as [`EncryptionReport::docker`].
+    #[serde(default)]
+    pub docker_encryption: bool,
     /// The same as [`EncryptionReport::unencrypted`].
     #[serde(default)]
     pub unencrypted: Vec<String>,

@@ -113,6 +113,8 @@ keys! {
         "Stack file to apply at the start; can be repeated";
     Docker: "docker", TextOrSwitch, "PATH",
         "Follow the Docker engine at this socket [default: /var/run/docker.sock, if it exists]";
+    DockerVips: "docker_vips", Text, "WHEN",
+        "When to serve the virtual addresses of Docker's overlay networks: auto (without IPVS) or always [default: auto]";
     Labels: "labels", Text, "SOURCE",
         "Sources of portolan.* labels: containers, images (includes containers) or off [default: containers]";
     IgnoredLabels: "ignored_labels", List, "LABEL,...",
@@ -127,6 +129,8 @@ keys! {
         "Let tasks' replies leave directly to the client, not through the node that it reached [default: false]";
     PortTests: "port_tests", Switch, "BOOL",
         "Test the published TCP ports and their tasks in the background, with SYNs that open no connection [default: true]";
+    Map: "map", Switch, "BOOL",
+        "Count the connections of containers for `portolan map` [default: true]";
     DnsUpstream: "dns_upstream", List, "IP[:PORT],...",
         "DNS servers for names outside Portolan [default: those in /etc/resolv.conf]";
     DnsPort: "dns_port", Number, "PORT",

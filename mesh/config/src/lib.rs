@@ -86,6 +86,8 @@ pub struct Config {
     pub stacks: Vec<PathBuf>,
     /// The Docker engine to follow, if any.
     pub docker: DockerChoice,
+    /// When the agent serves the virtual addresses of Docker's overlay networks.
+    pub docker_vips: VipChoice,
     /// The containers' labels that Portolan obeys.
     pub labels: LabelPolicy,
     /// The plane to use. The relay always runs. With `Ebpf`, the status reports a problem if the
@@ -102,6 +104,8 @@ pub struct Config {
     pub direct_server_return: bool,
     /// True if the agent tests its published ports and its tasks without being asked.
     pub port_tests: bool,
+    /// True if the agent counts the connections of containers.
+    pub map: bool,
     /// DNS servers for names outside Portolan. Empty: those in `/etc/resolv.conf`, which is read
     /// again when it changes.
     pub dns_upstream: Vec<SocketAddr>,
@@ -118,6 +122,15 @@ pub struct Config {
     /// The highest number of connections and UDP flows that the relay carries at once. It refuses
     /// and counts further ones.
     pub max_connections: usize,
+}
+
+/// When the agent serves the virtual addresses of Docker's overlay networks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VipChoice {
+    /// Only on a kernel without IPVS, where Docker cannot.
+    Auto,
+    /// For TCP also where IPVS exists.
+    Always,
 }
 
 impl Config {

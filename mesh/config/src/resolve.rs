@@ -10,7 +10,7 @@ use portolan_docker::{LabelPolicy, LabelSource};
 use portolan_model::PlaneChoice;
 
 use super::{
-    Config, ConfigProblem, DockerChoice, LogFormat,
+    Config, ConfigProblem, DockerChoice, LogFormat, VipChoice,
     identity::{ClusterSettings, IDENTITY_FILE},
     key::{
         ConfigKey, DEFAULT_BPF_DIR, DEFAULT_DNS_ADDRESS, DEFAULT_DOCKER, DEFAULT_FLOWS,
@@ -128,6 +128,7 @@ impl Reader {
                 .one(ConfigKey::AddressCommand, None, |text| value::absolute(text).map(Some)),
             stacks: self.stacks(machine),
             docker,
+            docker_vips: self.one(ConfigKey::DockerVips, VipChoice::Auto, value::docker_vips),
             labels: LabelPolicy {
                 source: self.one(ConfigKey::Labels, LabelSource::default(), value::labels),
                 ignored: self.many(ConfigKey::IgnoredLabels, value::label),
@@ -136,6 +137,7 @@ impl Reader {
             bpf_dir: self.one(ConfigKey::BpfDir, DEFAULT_BPF_DIR.into(), value::absolute),
             fast_path_flows: self.one(ConfigKey::FastPathFlows, DEFAULT_FLOWS, value::flows),
             direct_server_return: self.one(ConfigKey::DirectServerReturn, false, value::switch),
+            map: self.one(ConfigKey::Map, true, value::switch),
             port_tests: self.one(ConfigKey::PortTests, true, value::switch),
             dns_upstream: self.many(ConfigKey::DnsUpstream, value::resolver),
             dns_port: self.one(ConfigKey::DnsPort, 53, value::port),

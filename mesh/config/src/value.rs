@@ -14,7 +14,7 @@ use portolan_model::{PlaneChoice, TaskId};
 use portolan_provider::LABEL_PREFIX;
 
 use super::{
-    DockerChoice, LogFormat,
+    DockerChoice, LogFormat, VipChoice,
     key::DEFAULT_DOCKER,
     layer::{Fault, nearest, quoted},
 };
@@ -271,6 +271,15 @@ pub(crate) fn plane(text: &str) -> Parsed<PlaneChoice> {
         "relay" => Ok(PlaneChoice::Relay),
         "ebpf" => Ok(PlaneChoice::Ebpf),
         _ => Err(choice(text, "plane", &["auto", "ebpf", "relay"])),
+    }
+}
+
+/// Parses when Docker's virtual addresses are served.
+pub(crate) fn docker_vips(text: &str) -> Parsed<VipChoice> {
+    match text {
+        "auto" => Ok(VipChoice::Auto),
+        "always" => Ok(VipChoice::Always),
+        _ => Err(choice(text, "value", &["auto", "always"])),
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) struct Task {
     pub planned: PlannedTask,
     /// The network and address of each endpoint.
     pub endpoints: Vec<(String, IpAddr)>,
-    namespace: Namespace,
+    pub namespace: Namespace,
 }
 
 impl Cluster {
@@ -279,7 +279,7 @@ impl Cluster {
     }
 
     /// Runs a command of this program against an agent, and parses its output.
-    fn call<T: DeserializeOwned>(&self, agent: &Agent, args: &[&str]) -> Result<T> {
+    pub(super) fn call<T: DeserializeOwned>(&self, agent: &Agent, args: &[&str]) -> Result<T> {
         let mut command = Command::new(&self.program);
         clean(&mut command)
             .arg("--socket")

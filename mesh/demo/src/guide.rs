@@ -122,7 +122,7 @@ impl fmt::Display for Guide {
         writeln!(f, "\nThe agent of the first node, as root:\n")?;
         writeln!(
             f,
-            "  {program} --socket {socket} status   (or nodes, networks, services, tasks)"
+            "  {program} --socket {socket} status   (or map, nodes, networks, services, tasks)"
         )?;
         writeln!(
             f,

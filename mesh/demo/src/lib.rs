@@ -5,6 +5,7 @@
 //! demo also checks the installation: with `--once`, its exit code says if every node answered and
 //! if the tasks took exact turns.
 
+mod calls;
 mod cluster;
 mod guide;
 mod leftovers;
@@ -136,9 +137,9 @@ fn start(
     let startup = progress.elapsed();
     let requests =
         format!("Sending {} requests to each node over TCP and over UDP", traffic::REQUESTS);
-    progress.step(&requests, |notes| {
-        let answers = traffic::ask_all(cluster, plan, stop, notes)?;
-        Summary::new(cluster, plan, answers, startup)
+    let answers = progress.step(&requests, |notes| traffic::ask_all(cluster, plan, stop, notes))?;
+    progress.step("Letting tasks call each other, once against a rule", |_| {
+        Summary::new(cluster, plan, (answers, calls::make(cluster, stop)?), startup)
     })
 }
 

@@ -23,6 +23,7 @@ services:
     ports:
       - { published: 8081, target: 80, protocol: tcp, mode: host }
     x-portolan:
+      from: none
       drain: 1s
       health: { http: /, interval: 500ms, rise: 1 }
 ";

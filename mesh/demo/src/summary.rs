@@ -10,9 +10,11 @@ use std::{
 
 use anyhow::Result;
 use comfy_table::{Table, presets};
+use portolan_api::MapRow;
 use serde::Serialize;
 
 use super::{
+    calls,
     cluster::Cluster,
     plan::{HOST_PORT, Plan, WEB_PORT},
     traffic::{Answers, Host, Ingress, Outcome, REQUESTS},
@@ -35,6 +37,7 @@ pub(super) struct Summary {
     client: IpAddr,
     ingress: Vec<Ingress>,
     host: Vec<Host>,
+    map: Vec<MapRow>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -60,7 +63,7 @@ impl Summary {
     pub(super) fn new(
         cluster: &Cluster,
         plan: &Plan,
-        answers: Answers,
+        (answers, map): (Answers, Vec<MapRow>),
         startup: Duration,
     ) -> Result<Self> {
         let nodes = cluster.agents().iter().map(|agent| {
@@ -90,6 +93,7 @@ impl Summary {
             client: cluster.client().ipv4().into(),
             ingress: answers.ingress,
             host: answers.host,
+            map,
         };
         summary.add_problems(summary.ingress.iter().flat_map(|i| uneven(i, plan)).collect());
         summary.add_problems(summary.host.iter().filter_map(|h| misplaced(h, plan)).collect());
@@ -229,6 +233,11 @@ impl fmt::Display for Summary {
         for (seen, nodes) in seen {
             writeln!(f, "Requests to {}: {seen}.", nodes.join(", "))?;
         }
+        writeln!(
+            f,
+            "\nWho has called whom. The rule `from: none` lets no task call host-web:\n\n{}\n",
+            calls::table(&self.map)
+        )?;
         if self.ok {
             write!(f, "Every node answered, and all tasks got equal shares.")?;
         }

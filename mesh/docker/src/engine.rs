@@ -5,6 +5,7 @@ mod control;
 mod event;
 mod http;
 mod nodes;
+mod running;
 mod task_ends;
 mod task_errors;
 
@@ -20,6 +21,7 @@ use crate::observed::{Engine, Swarm, read};
 pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
+pub use running::running_containers;
 pub use task_ends::ended_tasks;
 pub use task_errors::task_errors;
 
@@ -147,6 +149,7 @@ pub(crate) struct Client {
     socket: PathBuf,
     /// The prefix of all paths, such as `/v1.41`.
     prefix: String,
+    is_podman: bool,
     images: container::ImageLabels,
 }
 
@@ -156,6 +159,7 @@ impl Client {
         let mut client = Self {
             socket: socket.to_owned(),
             prefix: String::new(),
+            is_podman: false,
             images: container::ImageLabels::default(),
         };
         let answer = client.get("/version").await?;
@@ -166,9 +170,10 @@ impl Client {
         let Some(latest) = version("ApiVersion") else {
             return Err(EngineError::NoEngine(client.socket));
         };
+        client.is_podman = is_podman(&answer);
         if latest < API {
             let (product, release) =
-                if is_podman(&answer) { ("Podman", "4.2") } else { ("Docker", "20.10") };
+                if client.is_podman { ("Podman", "4.2") } else { ("Docker", "20.10") };
             return Err(EngineError::TooOld {
                 socket: client.socket,
                 api: format!("{}.{}", latest.0, latest.1),

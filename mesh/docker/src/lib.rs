@@ -16,17 +16,20 @@
 mod engine;
 mod images;
 pub mod observed;
+mod signal;
 mod translate;
 mod watch;
 
 pub use engine::{
-    Control, EngineError, ListedNode, NodeLookup, ended_tasks, own_swarm, task_errors,
+    Control, EngineError, ListedNode, NodeLookup, ended_tasks, own_swarm, running_containers,
+    task_errors,
 };
 pub use images::KnownImages;
 pub use observed::Observed;
 pub use translate::{
     DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, Finding, LabelPolicy,
-    LabelSource, Origin, Sandbox, is_of_swarm, is_same_state, next_state, translate,
+    LabelSource, NamedContainer, Origin, Sandbox, is_of_swarm, is_same_state, next_state,
+    translate,
 };
 pub use watch::{EngineLink, EngineState, EngineView, Watcher, watch};
 

@@ -13,8 +13,8 @@ use std::{
     path::PathBuf,
 };
 
-use ipnetwork::Ipv4Network;
-use portolan_model::MacAddress;
+use ipnetwork::{IpNetwork, Ipv4Network};
+use portolan_model::{MacAddress, Protocol};
 
 pub(crate) use read::Listed;
 pub use read::{Readable, read, read_list};
@@ -32,8 +32,10 @@ pub struct Observed {
     pub nodes: Vec<SwarmNode>,
     /// The networks that the engine knows.
     pub networks: Vec<DockerNetwork>,
-    /// The engine's own running or paused containers that may be relevant to Portolan.
+    /// The engine's own running or paused containers.
     pub containers: Vec<Container>,
+    /// True while the first answers about some containers are awaited. None of these is a task.
+    pub awaits_containers: bool,
     /// The objects that could not be parsed.
     pub unreadable: Vec<Unreadable>,
 }
@@ -241,6 +243,10 @@ pub struct Container {
     /// The name of a service of this task in Nomad, `JOB-GROUP-TASK`, according to the container's environment. An image
     /// can contain these variables too.
     pub nomad_service: Option<String>,
+    /// The namespace of the task's job in Nomad, from the same source.
+    pub nomad_namespace: Option<String>,
+    /// The container's place in a pod of Podman.
+    pub pod: Option<Pod>,
     /// The container's labels. They include those of the image, which the engine adds when it
     /// creates the container.
     pub labels: BTreeMap<String, String>,
@@ -269,11 +275,24 @@ pub struct Container {
     pub stop_signal: String,
     /// The configured time from the stop signal to SIGKILL, in seconds. `None` also if it is unlimited.
     pub stop_timeout_s: Option<u32>,
+    /// The name of its runtime, such as `runc`.
+    pub runtime: String,
+    /// The container's ports to which the engine itself leads ports of the node.
+    pub published: Vec<(Protocol, u16)>,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,
     /// True if the container has received its stop signal and has not ended yet. The engine does
     /// not report this, but its events show it.
     pub stopping: bool,
+}
+
+/// A labelled container's place in its pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pod {
+    /// The pod's id.
+    pub id: String,
+    /// The name of the pod's first container with the same labels for Portolan. For labels of the pod itself, it is the pod's name.
+    pub service: String,
 }
 
 /// The state of a container.
@@ -309,6 +328,8 @@ pub struct ContainerNetwork {
     pub id: String,
     /// The container's address on the network.
     pub address: Option<Ipv4Addr>,
+    /// The container's addresses of both families with their prefix lengths, each with the gateway.
+    pub subnets: Vec<(IpNetwork, Option<IpAddr>)>,
     /// The container's MAC address on the network.
     pub mac: Option<MacAddress>,
 }

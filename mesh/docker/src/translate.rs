@@ -1,5 +1,6 @@
 //! Converts the engine's state to the services, networks and tasks that Portolan must serve.
 
+mod containers;
 mod labels;
 mod network;
 mod plain;
@@ -15,11 +16,13 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    DockerAddress, Endpoint, NetworkName, PublishedPort, Service, ServiceId, TaskId, TaskState,
+    DockerAddress, Endpoint, HealthCheck, Labelled, NetworkName, PublishedPort, Service, ServiceId,
+    TaskId, TaskState,
 };
 use portolan_provider::Diagnostic;
 
 use crate::observed::{Container, Kind, Observed};
+pub use containers::NamedContainer;
 pub use labels::{LabelPolicy, LabelSource};
 use network::Networks;
 pub(crate) use network::is_ours as is_our_driver;
@@ -36,8 +39,13 @@ pub struct DesiredState {
     pub networks: Vec<DesiredDriverNetwork>,
     /// The networks that services join by a label only. The agent declares them if they do not exist.
     pub labelled_networks: BTreeSet<NetworkName>,
+    /// The names of Nomad's services without their namespaces, by the ids that they have here. The node uses such a name
+    /// unless another namespace has it.
+    pub short_names: BTreeMap<ServiceId, ServiceId>,
     /// The tasks of this node.
     pub tasks: Vec<DesiredTask>,
+    /// All containers of this node that run, whether they are tasks or not.
+    pub containers: Vec<NamedContainer>,
     /// The tasks that containers would be if all their labels counted. This cannot be proven, because their images were
     /// never read. They must not become tasks. One that already is a task should stay, with its service, slot and weight.
     pub unproven: Vec<DesiredTask>,
@@ -115,12 +123,20 @@ pub struct DesiredTask {
     pub container: String,
     /// The source of the task: the Swarm, or this engine alone.
     pub origin: Origin,
-    /// The task's service. `None` for a container that is only attached to a network of Portolan's
-    /// driver. On a worker, the definition of the service comes from the managers. If there is
+    /// The task's service. `None` for a container that is only attached to networks, such as a one-off
+    /// container of Compose. On a worker, the definition of the service comes from the managers. If there is
     /// none, the service is not for Portolan.
     pub service: Option<ServiceId>,
     /// The task's number within the service, from 1. With `None` the agent chooses one.
     pub slot: Option<u32>,
+    /// The container's number in Compose. It becomes the slot if no other task has that.
+    pub number: Option<u32>,
+    /// The labels that other nodes need. `None` for a Swarm's task, and without a service.
+    pub labels: Option<Labelled>,
+    /// The health check in the container's own labels.
+    pub health: Option<HealthCheck>,
+    /// The networks that a container without a service joins by a label.
+    pub joins: Vec<NetworkName>,
     /// The task's share of new flows. `None` means the default share.
     pub weight: Option<u16>,
     /// The location to attach. It changes with every start of the container.
@@ -195,10 +211,20 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
         let read = service::of_swarm(service, &networks, &mut wanted.diagnostics);
         services.extend(read.map(|read| (read.service.id.clone(), read)));
     }
-    let containers = observed.containers.iter();
-    let containers: Vec<Container> = containers
-        .map(|container| labels::judge(container, policy, &mut wanted.diagnostics))
-        .collect();
+    let mut containers: Vec<Container> = Vec::new();
+    for container in &observed.containers {
+        let mut judged = labels::judge(container, policy, &mut wanted.diagnostics);
+        let rules = containers::take_rules(&mut judged, &container.labels, &mut wanted.diagnostics);
+        wanted.containers.extend(containers::named(
+            &judged,
+            rules,
+            (&observed.networks, &networks),
+        ));
+        containers.push(judged);
+    }
+    wanted.containers.sort_by(|one, other| one.record.id.cmp(&other.record.id));
+    plain::merge_pods(&mut containers);
+    wanted.short_names = plain::short_names(&containers);
     let plain = plain::services(&containers, &networks, &mut wanted.diagnostics);
     services.extend(plain.into_iter().map(|s| (s.service.id.clone(), s)));
     wanted.tasks = task::tasks(&containers, &observed.tasks, &networks, &mut wanted.diagnostics);
@@ -215,7 +241,9 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     }
     wanted.services = services.into_values().collect();
     let joined = wanted.services.iter().flat_map(|wanted| &wanted.service.networks);
-    let labelled = joined.map(|place| &place.name).filter(|name| !networks.contains(name));
+    let joined =
+        joined.map(|place| &place.name).chain(wanted.tasks.iter().flat_map(|task| &task.joins));
+    let labelled = joined.filter(|name| !networks.contains(name));
     wanted.labelled_networks = labelled.cloned().collect();
     wanted
         .diagnostics

@@ -3,12 +3,11 @@
 mod memory;
 mod question;
 mod reading;
-mod signal;
 
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use portolan_model::with_causes;
@@ -31,6 +30,8 @@ const RESYNC: Duration = Duration::from_secs(30);
 /// The interval of checks for changes that no event reports and that users expect to see within a
 /// second.
 const PULSE: Duration = Duration::from_secs(1);
+/// The age of the oldest events that a new watcher reads. Nothing else shows that a container has had its stop signal.
+const LOOK_BACK: Duration = Duration::from_secs(30);
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(5);
 
@@ -146,7 +147,7 @@ impl Watcher {
             Err(error) => return error,
         };
         // Subscribe before reading anything, so that no change is missed.
-        let mut events = match client.events(memory.last_event_ns()).await {
+        let mut events = match client.events(memory.last_event_ns().or_else(recently)).await {
             Ok(events) => events,
             Err(error) => return error,
         };
@@ -177,12 +178,12 @@ impl Watcher {
                     }
                 }
                 _ = pulse.tick() => {
+                    memory.forget_survivors(Instant::now());
                     for question in memory.pulse().into_iter().chain(memory.recount()) {
                         reading.ask(question);
                     }
                 }
                 _ = resync.tick() => {
-                    memory.forget_survivors(Instant::now());
                     for question in memory.everything() {
                         reading.ask(question);
                     }
@@ -215,6 +216,12 @@ impl Watcher {
             changed
         });
     }
+}
+
+/// Returns the time from which a new watcher reads events, in Unix nanoseconds.
+fn recently() -> Option<u64> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+    now.checked_sub(LOOK_BACK)?.as_nanos().try_into().ok()
 }
 
 /// Returns an error with its causes.

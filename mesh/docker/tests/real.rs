@@ -263,3 +263,31 @@ async fn containers_are_followed_over_the_engines_restart() -> Result<()> {
         .await;
     Ok(())
 }
+
+/// A Swarm may replace an agent and the other tasks of its node at the same time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_watcher_knows_which_containers_are_stopping() -> Result<()> {
+    let lab = Lab::unique("dks")?;
+    let engine = Engine::start(lab.node("n1")?)?;
+    for name in ["stopping", "restarted"] {
+        let label = "--label=portolan.publish=8080:80";
+        engine.docker(&[
+            "run",
+            "-d",
+            "--name",
+            name,
+            "--stop-signal=USR1",
+            label,
+            Engine::IMAGE,
+            "sleep",
+            "600",
+        ])?;
+    }
+    engine.docker(&["kill", "--signal=USR1", "stopping", "restarted"])?;
+    engine.docker(&["restart", "-t", "0", "restarted"])?;
+    let mut followed = Followed::new(&engine);
+    let seen = followed.until(SOON, "the engine is known", |seen| seen.known.is_some()).await;
+    ensure!(count(&seen, "stopping", TaskState::Draining) == 1, "{seen:#?}");
+    ensure!(count(&seen, "restarted", TaskState::Healthy) == 1, "{seen:#?}");
+    Ok(())
+}

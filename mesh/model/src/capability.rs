@@ -16,12 +16,22 @@ pub enum Capability {
     HeaderInEveryDatagram = 2,
     /// The agent tests its published ports on request, and sends the SYNs for the tests of other nodes.
     PortTests = 3,
+    /// The agent publishes [`crate::Task::labels`], and serves each task at the ports there.
+    OwnLabels = 4,
+    /// The agent names its containers, enforces [`crate::Rules`] in them and in its relay, and has a part of the map.
+    Rules = 5,
 }
 
 impl Capability {
     /// The capabilities of this version.
-    const OWN: &[Self] =
-        &[Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram, Self::PortTests];
+    const OWN: &[Self] = &[
+        Self::RepliesThroughGate,
+        Self::Probes,
+        Self::HeaderInEveryDatagram,
+        Self::PortTests,
+        Self::OwnLabels,
+        Self::Rules,
+    ];
     /// The capabilities of 0.2, which lists none.
     const OF_0_2: [Self; 3] = [Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram];
 

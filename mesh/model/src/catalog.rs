@@ -9,8 +9,8 @@ use std::{
 };
 
 use crate::{
-    Floating, Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Placement, Reach, Record,
-    RecordKey, Service, Snapshot, Task, TaskId, TaskView,
+    Container, Floating, Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Placement,
+    Reach, Record, RecordKey, Service, Snapshot, Task, TaskId, TaskView,
 };
 
 /// The number of changed tasks above which a full merge is faster than looking up each task at
@@ -51,6 +51,7 @@ enum Held {
     NodeSlices(NodeSlices),
     Service(Arc<Service>),
     Task(Arc<Task>),
+    Container(Arc<Container>),
     Floating(Box<Floating>),
     Placement(Arc<Placement>),
     /// A record whose key says everything.
@@ -65,6 +66,7 @@ impl From<Record> for Held {
             Record::NodeSlices(attach) => Self::NodeSlices(attach),
             Record::Service(service) => Self::Service(Arc::new(service)),
             Record::Task(task) => Self::Task(Arc::new(task)),
+            Record::Container(container) => Self::Container(Arc::new(container)),
             Record::Floating(floating) => Self::Floating(Box::new(floating)),
             Record::Placement(placement) => Self::Placement(Arc::new(placement)),
             Record::Ended(_) | Record::Repeat(_) => Self::Key,
@@ -77,7 +79,7 @@ impl From<Record> for Held {
 pub struct Catalog {
     owners: BTreeMap<NodeId, Owner>,
     revision: u64,
-    /// The result of the last merge. Changes that affect only tasks are applied to it directly.
+    /// The result of the last merge. Changes that affect only tasks and containers are applied to it directly.
     merged: Snapshot,
     /// True if `merged` is outdated and a full merge is due.
     stale: bool,
@@ -130,7 +132,7 @@ impl Catalog {
                 continue;
             }
             match &key {
-                RecordKey::Task(id) => drop(tasks.insert(id.clone())),
+                RecordKey::Task(id) | RecordKey::Container(id) => drop(tasks.insert(id.clone())),
                 _ => all = true,
             }
             match new {
@@ -148,6 +150,7 @@ impl Catalog {
                 break;
             }
             self.follow_task(&id);
+            self.follow_container(id, owner);
         }
         true
     }
@@ -220,6 +223,20 @@ impl Catalog {
             self.merged = merge::merge(&self.owners, &self.merged);
         }
         Snapshot { synced, ..self.merged.clone() }
+    }
+
+    /// Updates one container in the merged snapshot from the current records.
+    fn follow_container(&mut self, id: TaskId, node: NodeId) {
+        let owner = self.owners.get(&node).filter(|owner| !owner.has_left());
+        let ended = RecordKey::Ended(id.clone());
+        match owner.and_then(|owner| owner.records.get(&RecordKey::Container(id.clone()))) {
+            Some(Held::Container(container))
+                if self.owners.values().all(|owner| !owner.records.contains_key(&ended)) =>
+            {
+                self.merged.containers.insert((id, node), Arc::clone(container))
+            }
+            _ => self.merged.containers.remove(&(id, node)),
+        };
     }
 
     /// Updates one task in the merged snapshot from the current records.

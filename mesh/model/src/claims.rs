@@ -302,7 +302,8 @@ fn probe(start: u64, count: u32) -> impl Iterator<Item = u32> {
     (0..count).map(move |i| (first + i) % count)
 }
 
-fn hash(parts: &[&str]) -> u64 {
+/// Returns a hash that is the same on every node and in every version.
+pub fn hash(parts: &[&str]) -> u64 {
     let mut digest = Sha256::new();
     for part in parts {
         digest.update(part.as_bytes());

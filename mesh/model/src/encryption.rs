@@ -13,7 +13,7 @@ use ipnetwork::Ipv4Network;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Node, NodeId, Snapshot};
+use crate::{DockerPart, DockerPhase, Node, NodeId, Snapshot};
 
 /// The range of the nodes' addresses in the tunnel. It is a part of the reserved 240.0.0.0/4 (RFC 1112), so it competes
 /// with no private network.
@@ -185,6 +185,10 @@ pub struct Encryption {
     /// The UDP port of that link.
     #[n(4)]
     pub port: u16,
+    /// The node's part in the encryption of Docker's networks.
+    #[n(5)]
+    #[serde(default)]
+    pub docker: Option<DockerPart>,
 }
 
 /// A node's end of the tunnel.
@@ -198,6 +202,17 @@ pub struct TunnelEnd {
     pub endpoint: SocketAddr,
     /// The endpoint on the node's own network, if it is behind 1:1 NAT.
     pub local: Option<SocketAddr>,
+    /// The address from which another node's Docker may send through the tunnel.
+    pub docker: Option<Ipv4Addr>,
+}
+
+impl TunnelEnd {
+    /// Returns the addresses from which the node may send, in ascending order.
+    pub fn sources(&self) -> Vec<Ipv4Addr> {
+        let mut sources: Vec<Ipv4Addr> = self.docker.into_iter().chain([self.address]).collect();
+        sources.sort_unstable();
+        sources
+    }
 }
 
 impl Node {
@@ -239,6 +254,8 @@ impl Snapshot {
 
     /// Returns the ends of the tunnel. A contested address is listed only for the node that keeps it.
     pub fn tunnel_ends(&self) -> BTreeMap<NodeId, TunnelEnd> {
+        let mut of_docker = self.docker_peers();
+        of_docker.retain(|_, (_, phase)| *phase > DockerPhase::Plain);
         let claims = self.all_nodes().filter_map(|(id, node)| {
             let own = node.encryption?;
             let claim = own.address.filter(|claim| TUNNEL_RANGE.contains(claim.ip))?;
@@ -247,6 +264,7 @@ impl Snapshot {
                 key: own.key,
                 endpoint: SocketAddr::new(node.underlay, own.port),
                 local: node.local.map(|ip| SocketAddr::new(ip, own.port)),
+                docker: of_docker.get(id).map(|(address, _)| *address),
             };
             Some((claim.claimed_ms, *id, end))
         });

@@ -11,15 +11,19 @@ mod causes;
 mod cbor;
 pub mod claims;
 mod closed_ports;
+mod container;
+mod docker_encryption;
 mod encryption;
 mod floating;
 mod id;
 mod ipv6;
+mod labelled;
 mod link;
 mod placement;
 mod port;
 mod ranges;
 mod record;
+mod rules;
 mod service;
 pub mod shares;
 mod snapshot;
@@ -29,6 +33,10 @@ pub use capability::Capability;
 pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use closed_ports::ClosedPorts;
+pub use container::{Container, Scope};
+pub use docker_encryption::{
+    DockerEnd, DockerGoal, DockerPart, DockerPhase, DockerSetting, DockerUnfit, DockerWays,
+};
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use floating::{
     AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,
@@ -37,6 +45,7 @@ pub use floating::{
 };
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ipv6::{ipv6_of, ipv6_prefix};
+pub use labelled::{Exposure, Labelled};
 pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};
 pub use placement::Placement;
 pub use port::{PortHolders, Protocol, PublishMode, PublishedPort};
@@ -44,6 +53,10 @@ pub use ranges::private_ranges;
 pub use record::{
     DecodeError, DockerAddress, EncodeError, Endpoint, MAX_RECORD_BYTES, MacAddress, Network, Node,
     NodeSlices, NodeState, Record, RecordKey, Slice, Task, TaskState,
+};
+pub use rules::{
+    Beyond, Directory, Grant, Guard, NOT_INTERNET, Party, Peer, Ports, Rule, RuleError, Rules,
+    Side, Subnet, Surroundings, is_internet,
 };
 pub use service::{
     Balancing, EndpointMode, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service,

@@ -12,8 +12,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClosedPorts, Encryption, Floating, NetworkName, Placement, Protocol, Service, ServiceId,
-    TaskId, cbor,
+    ClosedPorts, Container, Encryption, Floating, Labelled, NetworkName, Placement, Protocol,
+    Service, ServiceId, TaskId, cbor,
 };
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
@@ -348,6 +348,10 @@ pub struct Task {
     #[cbor(default)]
     #[serde(default)]
     pub closed: Vec<ClosedPorts>,
+    /// The labels of the task's container, outside a Swarm. Agents of 0.2 neither publish nor heed them.
+    #[n(8)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labelled>,
 }
 
 impl Task {
@@ -370,6 +374,8 @@ pub enum RecordKey {
     Service(ServiceId),
     /// A task.
     Task(TaskId),
+    /// A container.
+    Container(TaskId),
     /// A floating address.
     Floating(IpAddr),
     /// The settings of the Swarm's node with this name.
@@ -396,6 +402,7 @@ impl RecordKey {
             Self::NodeSlices(name) => (b'a', name.as_str()),
             Self::Service(id) => (b's', id.as_str()),
             Self::Task(id) => (b't', id.as_str()),
+            Self::Container(id) => (b'c', id.as_str()),
             Self::Ended(id) => (b'e', id.as_str()),
         };
         let mut key = Vec::with_capacity(1 + name.len());
@@ -419,6 +426,7 @@ impl RecordKey {
             b'a' => Self::NodeSlices(parse(name)?),
             b's' => Self::Service(parse(name)?),
             b't' => Self::Task(parse(name)?),
+            b'c' => Self::Container(parse(name)?),
             b'e' => Self::Ended(parse(name)?),
             b'f' => Self::Floating(parse(name)?),
             b'p' => Self::Placement(name.to_owned()),
@@ -449,6 +457,8 @@ pub enum Record {
     Service(Service),
     /// A task.
     Task(Task),
+    /// A container. Agents of 0.2 ignore it.
+    Container(Container),
     /// A floating address.
     Floating(Floating),
     /// The settings of a node in its Swarm.
@@ -472,6 +482,7 @@ impl Record {
             Self::NodeSlices(attach) => RecordKey::NodeSlices(attach.network.clone()),
             Self::Service(service) => RecordKey::Service(service.id.clone()),
             Self::Task(task) => RecordKey::Task(task.id.clone()),
+            Self::Container(container) => RecordKey::Container(container.id.clone()),
             Self::Floating(floating) => RecordKey::Floating(floating.ip),
             Self::Placement(placement) => RecordKey::Placement(placement.node.clone()),
             Self::Ended(id) => RecordKey::Ended(id.clone()),
@@ -494,6 +505,7 @@ impl Record {
             Self::NodeSlices(attach) => minicbor::to_vec(attach),
             Self::Service(service) => minicbor::to_vec(service),
             Self::Task(task) => minicbor::to_vec(task),
+            Self::Container(container) => minicbor::to_vec(container),
             Self::Floating(floating) => minicbor::to_vec(floating),
             Self::Placement(placement) => minicbor::to_vec(placement),
             Self::Ended(_) | Self::Repeat(_) => minicbor::to_vec(()),
@@ -516,6 +528,7 @@ impl Record {
             RecordKey::NodeSlices(_) => Self::NodeSlices(minicbor::decode(value)?),
             RecordKey::Service(_) => Self::Service(minicbor::decode(value)?),
             RecordKey::Task(_) => Self::Task(minicbor::decode(value)?),
+            RecordKey::Container(_) => Self::Container(minicbor::decode(value)?),
             RecordKey::Floating(_) => Self::Floating(minicbor::decode(value)?),
             RecordKey::Placement(_) => Self::Placement(minicbor::decode(value)?),
             RecordKey::Ended(id) => Self::Ended(id.clone()),

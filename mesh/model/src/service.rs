@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{DockerAddress, NetworkName, PublishedPort, ServiceAddresses, ServiceId};
+use crate::{DockerAddress, NetworkName, PublishedPort, Rules, ServiceAddresses, ServiceId};
 
 /// The addresses to which the name of a service resolves.
 #[derive(
@@ -252,6 +252,10 @@ pub struct Service {
     #[cbor(default, skip_if = "Vec::is_empty")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub docker_ports: Vec<PublishedPort>,
+    /// The allowed callers and destinations of the tasks.
+    #[n(26)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rules: Option<Rules>,
 }
 
 impl Service {
@@ -295,6 +299,7 @@ impl Service {
             floating: None,
             zone_first: false,
             docker_ports: Vec::new(),
+            rules: None,
         }
     }
 
@@ -308,6 +313,16 @@ impl Service {
     /// Returns true if an operator has declared or removed the service.
     pub fn is_operators(&self) -> bool {
         self.turn % 2 == 1
+    }
+
+    /// Returns true if the labels of containers declare the service, and neither a Swarm nor an operator.
+    pub fn is_of_labels(&self) -> bool {
+        self.spec_version < Self::FIRST_OF_SWARM && !self.is_operators()
+    }
+
+    /// Returns true if the service has a list of callers, so that its tasks must see their addresses.
+    pub fn lists_callers(&self) -> bool {
+        self.rules.as_ref().is_some_and(|rules| rules.from.is_some())
     }
 
     /// Returns true if the tasks need an endpoint on the ingress network.

@@ -12,8 +12,8 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use crate::{
-    AddressView, Endpoint, Network, NetworkName, Node, NodeId, Placement, PublishedPort, Service,
-    ServiceId, Slice, Standing, Task, TaskId, TaskState,
+    AddressView, Container, Endpoint, Network, NetworkName, Node, NodeId, Placement, PublishedPort,
+    Service, ServiceId, Slice, Standing, Task, TaskId, TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -126,6 +126,8 @@ pub struct Snapshot {
     pub services: OrdMap<ServiceId, ServiceView>,
     /// Tasks by id.
     pub tasks: OrdMap<TaskId, TaskView>,
+    /// The containers of all nodes, by id and node.
+    pub containers: OrdMap<(TaskId, NodeId), Arc<Container>>,
     /// Removed services whose declarations nodes still publish.
     pub removed_services: OrdMap<ServiceId, Arc<Service>>,
     /// Removed networks whose declarations nodes still publish.
@@ -150,6 +152,7 @@ impl Snapshot {
             networks: BTreeMap::new(),
             services: OrdMap::new(),
             tasks: OrdMap::new(),
+            containers: OrdMap::new(),
             removed_services: OrdMap::new(),
             removed_networks: BTreeMap::new(),
             claimed: BTreeMap::new(),

@@ -15,6 +15,7 @@ const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
 const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
 const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
 const GET_SET: u16 = SUBSYSTEM << 8 | 0xa;
+const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 0xd;
 const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
 
 /// The attribute of tables, rules and sets that has the table's name.
@@ -22,6 +23,11 @@ const TABLE_NAME: u16 = 1;
 const TABLE_HANDLE: u16 = 4;
 const SET_USER_DATA: u16 = 13;
 const GENERATION: u16 = 1;
+const ELEMENTS_SET: u16 = 2;
+const ELEMENTS: u16 = 3;
+/// The nested attributes that lead from an element of a set to its key, and to the packets in its counter.
+const ELEMENT_KEY: [u16; 2] = [1, 1];
+const ELEMENT_PACKETS: [u16; 3] = [7, 2, 2];
 
 /// The families of tables, by their names in `nft`.
 const FAMILIES: [(&str, u8); 6] =
@@ -61,6 +67,34 @@ pub(crate) fn instance(table: &str) -> io::Result<Option<Instance>> {
     let handle = u64::from_be_bytes(handle.ok_or(io::ErrorKind::InvalidData)?);
     let rules = exchange(&socket, &message(GET_RULE, NLM_F_DUMP, Some(table))?, 1)?;
     Ok(Some(Instance { handle, has_rules: !rules.is_empty() }))
+}
+
+/// Returns true if a table such as `ip filter` exists and has rules.
+///
+/// # Errors
+/// The kernel has no nftables.
+pub fn has_rules(table: &str) -> io::Result<bool> {
+    Ok(instance(table)?.is_some_and(|it| it.has_rules))
+}
+
+/// Returns the keys of a set whose elements have counters, each with its packets. A missing set is empty.
+///
+/// # Errors
+/// The kernel has no nftables.
+pub fn counters(table: &str, set: &str) -> io::Result<Vec<(Vec<u8>, u64)>> {
+    let request = message_with(GET_ELEMENT, NLM_F_DUMP, Some(table), &text(ELEMENTS_SET, set))?;
+    let answers = match exchange(&open()?, &request, usize::MAX) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        answers => answers?,
+    };
+    let mut all = Vec::new();
+    for list in answers.iter().filter_map(|answer| attribute(answer, ELEMENTS)) {
+        all.extend(NlasIterator::new(&list[..]).map_while(Result::ok).filter_map(|element| {
+            let packets = nested(element.value(), &ELEMENT_PACKETS)?.try_into().ok()?;
+            Some((nested(element.value(), &ELEMENT_KEY)?, u64::from_be_bytes(packets)))
+        }));
+    }
+    Ok(all)
 }
 
 /// Deletes a table such as `ip filter`, if it exists.
@@ -121,16 +155,27 @@ fn open() -> io::Result<Socket> {
 
 /// Encodes a request, perhaps about a table such as `ip filter`.
 fn message(kind: u16, flags: u16, table: Option<&str>) -> io::Result<Vec<u8>> {
+    message_with(kind, flags, table, &[])
+}
+
+/// Encodes an attribute with a text.
+fn text(kind: u16, text: &str) -> Vec<u8> {
+    let length = 4 + text.len() + 1;
+    let mut attribute = [length as u16, kind].map(u16::to_ne_bytes).concat();
+    attribute.extend(text.as_bytes());
+    attribute.resize(length.next_multiple_of(4), 0);
+    attribute
+}
+
+fn message_with(kind: u16, flags: u16, table: Option<&str>, more: &[u8]) -> io::Result<Vec<u8>> {
     let (mut family, mut attributes) = (0, Vec::new());
     if let Some(table) = table {
         let (word, name) = table.split_once(' ').ok_or(io::ErrorKind::InvalidInput)?;
         let known = FAMILIES.iter().find(|(known, _)| *known == word);
         family = known.ok_or(io::ErrorKind::InvalidInput)?.1;
-        let length = 4 + name.len() + 1;
-        attributes.extend([length as u16, TABLE_NAME].map(u16::to_ne_bytes).as_flattened());
-        attributes.extend(name.as_bytes());
-        attributes.resize(length.next_multiple_of(4), 0);
+        attributes = text(TABLE_NAME, name);
     }
+    attributes.extend(more);
     let mut message = Vec::from((20 + attributes.len() as u32).to_ne_bytes());
     message.extend([kind, NLM_F_REQUEST | flags].map(u16::to_ne_bytes).as_flattened());
     message.extend([0; 8]);
@@ -165,6 +210,12 @@ fn exchange(socket: &Socket, request: &[u8], limit: usize) -> io::Result<Vec<Vec
 
 /// Returns the value of an attribute. They follow the four bytes of `nfgenmsg`.
 fn attribute(payload: &[u8], kind: u16) -> Option<Vec<u8>> {
-    let mut all = NlasIterator::new(payload.get(4..)?).map_while(Result::ok);
-    all.find(|attribute| attribute.kind() == kind).map(|attribute| attribute.value().to_vec())
+    nested(payload.get(4..)?, &[kind])
+}
+
+/// Returns the value at the end of a path of attributes.
+fn nested(attributes: &[u8], path: &[u16]) -> Option<Vec<u8>> {
+    let Some((kind, rest)) = path.split_first() else { return Some(attributes.to_vec()) };
+    let mut all = NlasIterator::new(attributes).map_while(Result::ok);
+    nested(all.find(|attribute| attribute.kind() == *kind)?.value(), rest)
 }

@@ -12,7 +12,7 @@ use portolan_model::{
     Endpoint, EndpointMode, MacAddress, NetworkName, Service, ServiceId, Snapshot, TaskId, claims,
 };
 
-use super::{Node, state::LocalTask};
+use super::{Node, state::LocalTask, tasks::is_given};
 
 impl Node {
     /// Claims what is missing. Does nothing until the cluster is known. Until then the remembered
@@ -95,6 +95,17 @@ impl Node {
             }
             self.ensure_slice(network, now_ms);
             endpoints.extend(self.endpoint(&task, network, now_ms));
+        }
+        // Other nodes must not send clients to an address that the task does not have yet.
+        let has_moved = |old: &Endpoint| {
+            endpoints.iter().any(|new| new.network == old.network && new.ip != old.ip)
+        };
+        if task
+            .endpoints
+            .iter()
+            .any(|old| old.mac.is_some() && !is_given(&task, old) && has_moved(old))
+        {
+            self.attach.remove(id);
         }
         if let Some(task) = self.state.tasks.get_mut(id) {
             task.networks = networks;

@@ -20,7 +20,9 @@ impl LocalState {
         let copied = here.is_another(&self.origin);
         if copied {
             self.slices.clear();
+            self.containers.clear();
             self.tunnel_address = None;
+            self.docker_encryption.end = None;
             self.driver.endpoints.clear();
             let tasks = std::mem::take(&mut self.tasks).into_values();
             self.tasks = tasks
@@ -53,6 +55,7 @@ impl LocalState {
         };
         if is_foreign {
             (self.encryption, self.tunnel_address) = (Setting::default(), None);
+            self.docker_encryption = portolan_model::DockerPart::default();
         }
         self.cluster = cluster;
     }

@@ -26,7 +26,11 @@ impl Node {
         let kept: Vec<DesiredTask> =
             wanted.unproven.iter().filter_map(|task| self.as_before(task)).collect();
         let proven = wanted.tasks.iter().filter(|task| kept.iter().all(|kept| kept.id != task.id));
-        for task in proven.chain(&kept) {
+        let all: Vec<&DesiredTask> = proven.chain(&kept).collect();
+        // A container that replaces another one may take its slot.
+        let ids: BTreeSet<&TaskId> = all.iter().map(|task| &task.id).collect();
+        self.state.tasks.retain(|id, task| task.docker.is_none() || ids.contains(id));
+        for task in all {
             let service = task.service.as_ref();
             let networks: Vec<NetworkName> = match service.map(|id| snapshot.services.get(id)) {
                 // The service is not one of ours, or not known yet.
@@ -36,7 +40,10 @@ impl Node {
                     continue;
                 }
                 Some(Some(view)) => view.service.task_networks().collect(),
-                None => task.endpoints.iter().map(|e| e.network.clone()).collect(),
+                None => {
+                    let given = task.endpoints.iter().map(|e| &e.network);
+                    given.chain(&task.joins).cloned().collect::<BTreeSet<_>>().into_iter().collect()
+                }
             };
             let place = match (&task.place, gateway) {
                 (Sandbox::Netns(path), _) => TaskLocator::Netns(path.clone()),
@@ -58,6 +65,8 @@ impl Node {
             service: Some(before.service.clone()?),
             slot: Some(before.slot),
             weight: Some(before.weight),
+            labels: before.docker.as_ref().and_then(|docker| docker.labels.clone()),
+            health: before.docker.as_ref().and_then(|docker| docker.health.clone()),
             ..task.clone()
         })
     }
@@ -76,6 +85,8 @@ impl Node {
             state: task.state,
             checked: task.checked,
             reason: task.reason.clone(),
+            labels: task.labels.clone(),
+            health: task.health.clone(),
         };
         let slot = self.slot_of(task);
         if let Some(present) = self.state.tasks.get_mut(&task.id) {
@@ -110,21 +121,24 @@ impl Node {
         self.state.tasks.insert(task.id.clone(), new);
     }
 
-    /// Returns the slot of a task. Docker assigns no slots to tasks of global services, so the node
-    /// chooses one. If two nodes choose the same at once, the task with the greater ID gets another
-    /// one.
+    /// Returns the slot of a task. Docker assigns no slots to tasks of global services, and Compose counts from 1 on each
+    /// machine, so the node chooses one. If two nodes choose the same at once, the task with the greater ID gets another one.
     fn slot_of(&self, task: &DesiredTask) -> u32 {
         let (Some(service), None) = (&task.service, task.slot) else {
             return task.slot.unwrap_or_default();
         };
-        let present = self.state.tasks.get(&task.id).map(|present| present.slot);
+        let present = self.state.tasks.get(&task.id).filter(|it| it.service == task.service);
+        let present = present.map(|present| present.slot);
         let taken = |slot: u32| {
             let mut others = self.snapshot.tasks_of(service).map(|view| &view.task);
             others.any(|other| other.slot == slot && other.id < task.id)
         };
         match present {
             Some(slot) if !taken(slot) => slot,
-            _ => self.free_slot(service),
+            _ => {
+                let is_free = |slot: &u32| !self.taken_slots(service).contains(slot);
+                task.number.filter(is_free).unwrap_or_else(|| self.free_slot(service))
+            }
         }
     }
 
@@ -141,8 +155,7 @@ impl Node {
         if view.service.health.is_some() {
             return Vec::new();
         }
-        let ports = view.service.ports.iter();
-        let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
+        let tcp = self.ports_of(task).filter(|port| port.protocol == Protocol::Tcp);
         let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
         targets.take(TRIED).collect()
     }

@@ -38,13 +38,21 @@ impl Node {
         self.docker = Some(known);
     }
 
+    /// Returns the last state of this node's engine.
+    pub const fn docker(&self) -> Option<&Arc<portolan_docker::EngineState>> {
+        self.docker.as_ref()
+    }
+
     /// Returns the problems of Docker's declarations: those that were found while reading them, and
     /// those that keep this node from applying them.
     pub fn docker_findings(&self) -> impl Iterator<Item = Finding> + '_ {
         let known = self.docker.iter();
         let said = known.flat_map(|known| &known.wanted.diagnostics);
         let said = said.map(|finding| Finding {
-            service: finding.service.clone(),
+            service: finding
+                .service
+                .as_ref()
+                .map(|id| self.short_names.get(id).unwrap_or(id).clone()),
             text: finding.diagnostic.to_string(),
         });
         said.chain(self.docker_refusals.iter().cloned())
@@ -56,7 +64,7 @@ impl Node {
         let Some(known) = self.docker.clone().filter(|_| self.settled) else {
             return;
         };
-        let wanted = &known.wanted;
+        let wanted = &*self.with_short_names(&known.wanted);
         let swarm = known.observed.engine.swarm.as_ref();
         let swarm = swarm.map(|swarm| swarm.node_id.as_str());
         self.docker_refusals.clear();
@@ -87,6 +95,7 @@ impl Node {
         self.withdraw_networks(wanted, swarm, now_ms);
         self.rebuild(now_ms);
         self.follow_containers(wanted);
+        self.compare_labels(wanted);
     }
 
     fn note(&mut self, declared: Result<(), DeclareError>, service: Option<&ServiceId>) {
@@ -105,7 +114,7 @@ impl Node {
         let Some(view) = self.snapshot.services.get(id) else {
             return false;
         };
-        if wanted.origin == Origin::Swarm || !goes_before_labels(&view.service) {
+        if wanted.origin == Origin::Swarm || view.service.is_of_labels() {
             return false;
         }
         // [`Self::follow_containers`] reports containers that claim to be the Swarm's.
@@ -144,6 +153,9 @@ impl Node {
             removed.map(|service| service.spec_version),
             wanted.origin,
         );
+        // The container of a later declaration may have ended.
+        let is_deciding = || wanted.origin == Origin::Engine && self.has_deciding_labels(id);
+        let version = version.or_else(|| Some(present.filter(|_| is_deciding())?.spec_version));
         let Some(version) = version.or(of_new_swarm.then_some(asked)) else {
             return Ok(());
         };
@@ -175,8 +187,10 @@ impl Node {
         {
             if self.another_decides(wanted.origin, view.map(|view| &view.declared_by)) {
                 service = (**present).clone();
-            } else {
+            } else if is_same_state(version, asked) {
                 service.spec_version += 1;
+            } else {
+                service.spec_version = next_state(version);
             }
         }
         Record::Service(service.clone()).encode()?;
@@ -328,7 +342,7 @@ impl Node {
             }
             let view = snapshot.services.get(&id);
             // An operator may have taken over a service that labels declared.
-            let view = view.filter(|view| by.is_some() || !goes_before_labels(&view.service));
+            let view = view.filter(|view| by.is_some() || view.service.is_of_labels());
             let Some(view) = view else {
                 self.state.docker.services.remove(&id);
                 continue;
@@ -396,12 +410,6 @@ impl Node {
         services.any(|view| view.service.networks.iter().any(|n| n.name == *name))
             || tasks.any(|view| view.endpoint(name.as_str()).is_some())
     }
-}
-
-/// Returns true if labels of containers cannot change a service, because a Swarm or an operator
-/// declares it.
-fn goes_before_labels(service: &Service) -> bool {
-    is_of_swarm(service.spec_version) || service.is_operators()
 }
 
 /// Returns the [`Service::turn`] of a declaration by Docker. Labels take over a service that an

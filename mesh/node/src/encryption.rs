@@ -78,6 +78,13 @@ impl Node {
     pub(crate) const fn encryption_record(&self) -> Encryption {
         let OwnEnd { port, key, applied, .. } = self.own_end;
         let (setting, address) = (self.state.encryption, self.state.tunnel_address);
-        Encryption { setting, applied, address, key, port }
+        Encryption {
+            setting,
+            applied,
+            address,
+            key,
+            port,
+            docker: Some(self.state.docker_encryption),
+        }
     }
 }

@@ -10,10 +10,12 @@ mod clone;
 mod containers;
 mod declare;
 mod docker;
+mod docker_encryption;
 mod encryption;
 mod ends;
 mod floating;
 mod follow;
+mod labels;
 pub mod origin;
 mod placement;
 mod plugin_networks;
@@ -33,12 +35,14 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{
-    Capability, Catalog, ClosedPorts, HealthCheck, NetworkName, NodeId, NodeSlices, NodeState,
-    Protocol, Record, Snapshot, Task, TaskId, TaskState,
+    Capability, Catalog, ClosedPorts, Container, HealthCheck, Labelled, NetworkName, NodeId,
+    NodeSlices, NodeState, Protocol, PublishedPort, Record, ServiceId, Snapshot, Task, TaskId,
+    TaskState,
 };
 
 pub use declare::{DeclareError, PortLimit};
 pub use docker::Finding;
+pub use docker_encryption::DockerSight;
 pub use plugin_networks::{DockerDriverError, DriverChange, Joined, check as check_driver_network};
 pub use tasks::{AttachState, TaskError};
 
@@ -89,6 +93,7 @@ pub struct Node {
     /// The published ports at which tasks do not listen.
     closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     own_end: encryption::OwnEnd,
+    climb: docker_encryption::Climb,
     zone: Option<String>,
     boot: Option<u32>,
     /// The tasks of other nodes that this node's Swarm reports as ended.
@@ -105,6 +110,8 @@ pub struct Node {
     /// The last state of the Docker engine, and the parts of it that this node cannot provide.
     docker: Option<Arc<portolan_docker::EngineState>>,
     docker_refusals: Vec<Finding>,
+    /// The names of Nomad's services that this node uses without their namespaces, by their full names.
+    short_names: BTreeMap<ServiceId, ServiceId>,
     snapshot: Arc<Snapshot>,
     /// The revision of the catalog from which the snapshot was made.
     revision: Option<u64>,
@@ -136,6 +143,7 @@ impl Node {
             unserved: Vec::new(),
             closed: BTreeMap::new(),
             own_end: encryption::OwnEnd::default(),
+            climb: docker_encryption::Climb::default(),
             zone: None,
             boot: None,
             ended: BTreeSet::new(),
@@ -145,6 +153,7 @@ impl Node {
             given: BTreeMap::new(),
             docker: None,
             docker_refusals: Vec::new(),
+            short_names: BTreeMap::new(),
             snapshot: Arc::new(Snapshot::empty(id)),
             revision: None,
             refreshed_ms: 0,
@@ -241,6 +250,11 @@ impl Node {
         self.closed = closed;
     }
 
+    /// Publishes the names and addresses of this node's containers.
+    pub fn set_containers<'a>(&mut self, containers: impl Iterator<Item = &'a Container>) {
+        self.state.containers = containers.map(Container::shortened).collect();
+    }
+
     /// Updates everything according to the latest input.
     pub fn refresh(&mut self, now_ms: u64) {
         self.refreshed_ms = now_ms;
@@ -253,6 +267,7 @@ impl Node {
             self.settle(now_ms);
             let before = self.state.clone();
             self.follow_encryption(now_ms);
+            self.follow_docker_encryption(now_ms);
             self.follow_addresses(now_ms);
             self.follow_placements();
             self.forget_ended();
@@ -276,6 +291,7 @@ impl Node {
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.deadlines()
             .chain(self.encryption_deadline_ms())
+            .chain([self.docker_phase_deadline_ms()])
             .filter(|at| *at > self.refreshed_ms)
             .min()
     }
@@ -321,6 +337,7 @@ impl Node {
             .chain(self.repeats())
             .chain(self.address_records())
             .chain(self.state.placements.iter().cloned().map(Record::Placement))
+            .chain(self.state.containers.iter().cloned().map(Record::Container))
             .chain(self.ended.iter().cloned().map(Record::Ended))
             .chain(tasks)
             .collect()
@@ -397,10 +414,18 @@ impl Node {
             weight: task.weight,
             docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
             closed: self.closed.get(&task.id).cloned().unwrap_or_default(),
+            labels: task.docker.as_ref().and_then(|docker| docker.labels.clone()),
         };
         // A task with many networks may have no room for them, and must still be published.
-        if !record.closed.is_empty() && Record::Task(record.clone()).encode().is_err() {
+        let is_too_long = |record: &Task| Record::Task(record.clone()).encode().is_err();
+        if !record.closed.is_empty() && is_too_long(&record) {
             record.closed.clear();
+        }
+        if record.labels.is_some() && is_too_long(&record) {
+            record.labels = record.labels.map(|labels| Labelled { ports: Vec::new(), ..labels });
+            if is_too_long(&record) {
+                record.labels = None;
+            }
         }
         record
     }
@@ -426,10 +451,28 @@ impl Node {
         }
     }
 
-    /// Returns the health check of a task's service.
-    pub fn health_check(&self, task: &LocalTask) -> Option<&HealthCheck> {
-        let service = self.snapshot.services.get(task.service.as_ref()?)?;
-        service.service.health.as_ref()
+    /// Returns the health check of a task's service, or the version of it in the task's own labels. A container on
+    /// none of Portolan's networks has none, because the agent cannot reach it.
+    pub fn health_check<'a>(&'a self, task: &'a LocalTask) -> Option<&'a HealthCheck> {
+        if task.docker.is_some() && task.networks.is_empty() && task.endpoints.is_empty() {
+            return None;
+        }
+        let service = &self.snapshot.services.get(task.service.as_ref()?)?.service;
+        let own = task.docker.as_ref().and_then(|docker| docker.health.as_ref());
+        let own = own.filter(|_| service.is_of_labels() && self.snapshot.serves_own_ports());
+        service.health.as_ref().map(|of_service| own.unwrap_or(of_service))
+    }
+
+    /// Returns the ports of a task's service, with the targets that they have in this task.
+    pub fn ports_of<'a>(
+        &'a self,
+        task: &LocalTask,
+    ) -> impl Iterator<Item = PublishedPort> + use<'a> {
+        let view = task.service.as_ref().and_then(|id| self.snapshot.services.get(id));
+        let labels = self.snapshot.tasks.get(&task.id).and_then(|it| it.task.labels.as_ref());
+        view.map(|view| &view.service).into_iter().flat_map(move |service| {
+            service.ports.iter().map(move |port| self.snapshot.port_in(service, labels, port))
+        })
     }
 }
 

@@ -201,6 +201,7 @@ impl Node {
                 weight: 0,
                 docker: Vec::new(),
                 closed: Vec::new(),
+                labels: None,
             })
         });
         joined.collect()

@@ -20,7 +20,7 @@ impl Node {
         let state = &self.state;
         let services = state.services.values().filter(|service| !service.removed).count();
         let networks = state.networks.values().filter(|network| !network.removed).count();
-        let tasks = state.tasks.len() + state.driver.endpoints.len();
+        let tasks = state.tasks.len() + state.driver.endpoints.len() + state.containers.len();
         let others = 1 + self.address_records().count() + state.placements.len();
         others + state.slices.len() + services + networks + state.repeated.len() + tasks
     }

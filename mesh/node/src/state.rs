@@ -11,8 +11,9 @@ use ipnetwork::Ipv4Network;
 use portolan_api::TaskLocator;
 use portolan_docker::KnownImages;
 use portolan_model::{
-    AddressDeclaration, AddressPart, DockerAddress, Endpoint, MacAddress, Network, NetworkName,
-    Placement, Service, ServiceId, Setting, Slice, TaskId, TaskState, TunnelAddress,
+    AddressDeclaration, AddressPart, Container, DockerAddress, DockerPart, Endpoint, HealthCheck,
+    Labelled, MacAddress, Network, NetworkName, Placement, Service, ServiceId, Setting, Slice,
+    TaskId, TaskState, TunnelAddress,
 };
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +100,12 @@ pub struct DockerTask {
     pub checked: bool,
     /// The reason why the task is not in rotation.
     pub reason: Option<String>,
+    /// The container's labels, as other nodes need them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<Labelled>,
+    /// The health check in the container's own labels.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthCheck>,
 }
 
 /// The declarations of this node's Docker engine, by name. Each value is the identity of the engine
@@ -249,6 +256,9 @@ pub struct LocalState {
     /// The node's address in the tunnel of encryption.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnel_address: Option<TunnelAddress>,
+    /// The node's part in the encryption of Docker's networks. After a boot it holds before any member has answered.
+    #[serde(default, skip_serializing_if = "is_initial")]
+    pub docker_encryption: DockerPart,
     /// The latest command about each floating address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub floating: BTreeMap<IpAddr, AddressDeclaration>,
@@ -258,6 +268,9 @@ pub struct LocalState {
     /// On a manager, the nodes that have a zone in the Swarm or are drained there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placements: Vec<Placement>,
+    /// The containers of this node. A new agent publishes them until the engine has listed its own, or rules would refuse them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<Container>,
     /// The requests of Docker to its network driver.
     #[serde(default)]
     pub driver: DockerDriverState,
@@ -289,9 +302,11 @@ impl Default for LocalState {
             images: KnownImages::default(),
             encryption: Setting::default(),
             tunnel_address: None,
+            docker_encryption: DockerPart::default(),
             floating: BTreeMap::new(),
             address_parts: BTreeMap::new(),
             placements: Vec::new(),
+            containers: Vec::new(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }

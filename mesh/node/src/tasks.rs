@@ -301,7 +301,7 @@ impl Node {
         let Some(view) = service.and_then(|id| self.snapshot.services.get(id)) else {
             return Default::default();
         };
-        let ports = view.service.ports.iter().map(|port| PortRange {
+        let ports = self.ports_of(task).map(|port| PortRange {
             protocol: port.protocol,
             first: port.target,
             last: port.target.saturating_add(port.count.saturating_sub(1)),
@@ -465,17 +465,22 @@ impl Node {
     }
 
     pub(crate) fn free_slot(&self, service: &ServiceId) -> u32 {
-        let elsewhere =
-            self.snapshot.tasks_of(service).filter(|view| view.standing != Standing::Lost);
+        let taken = self.taken_slots(service);
+        (1..u32::MAX).find(|slot| !taken.contains(slot)).unwrap_or(u32::MAX)
+    }
+
+    pub(crate) fn taken_slots(&self, service: &ServiceId) -> BTreeSet<u32> {
+        let elsewhere = self.snapshot.tasks_of(service);
+        let elsewhere = elsewhere
+            .filter(|view| view.node != self.identity.id && view.standing != Standing::Lost);
         let elsewhere = elsewhere.map(|view| view.task.slot);
         let here = self.state.tasks.values().filter(|t| t.service.as_ref() == Some(service));
-        let taken: BTreeSet<u32> = elsewhere.chain(here.map(|t| t.slot)).collect();
-        (1..u32::MAX).find(|slot| !taken.contains(slot)).unwrap_or(u32::MAX)
+        elsewhere.chain(here.map(|t| t.slot)).collect()
     }
 }
 
 /// Returns true if Docker provides the address and the interface of an endpoint.
-fn is_given(task: &LocalTask, endpoint: &Endpoint) -> bool {
+pub(crate) fn is_given(task: &LocalTask, endpoint: &Endpoint) -> bool {
     let given = task.docker.iter().flat_map(|docker| &docker.given);
     given.into_iter().any(|given| given.network == endpoint.network)
 }

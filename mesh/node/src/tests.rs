@@ -8,8 +8,10 @@ use super::{tasks::TaskError, *};
 
 mod change;
 mod docker;
+mod docker_encryption;
 mod encryption;
 mod labels;
+mod living;
 mod plugin_networks;
 mod repeat;
 mod room;

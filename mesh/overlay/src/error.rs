@@ -166,6 +166,9 @@ pub enum Subject {
 }
 
 impl Subject {
+    /// The way of Docker's own packets through the tunnel.
+    pub const DOCKER: Self = Self::Part("encryption of Docker's networks");
+
     pub(crate) const fn failed(self, error: OverlayError) -> Failure {
         Failure { subject: self, error }
     }

@@ -1,6 +1,8 @@
 //! The node's network around the overlay: its cards, addresses, routes and settings, and what other programs have put there.
 
 pub(crate) mod changes;
+pub(crate) mod docker_balancers;
+pub(crate) mod docker_overlays;
 pub(crate) mod docker_sandboxes;
 pub(crate) mod ipsec;
 pub(crate) mod node_address;

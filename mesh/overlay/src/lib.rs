@@ -41,6 +41,8 @@ pub use crate::{
     floating::{Echo, Heard, Leases, Misfit, Neighbours, Place, Station},
     host::{
         changes::{Changes, Looks},
+        docker_balancers::{IpvsTable, ipvs_tables, is_docker_balancer},
+        docker_overlays::DockerLinks,
         docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
         node_address::outside_addresses,
         node_network::NodeNetwork,
@@ -49,13 +51,15 @@ pub use crate::{
     netlink::{
         NetlinkError,
         conntrack::{Tracker, forget_udp_flows},
-        sock_diag::abort_connections,
+        sock_diag::{TcpSocket, abort_connections},
     },
     overlay::{Overlay, leftovers::LeftLink},
     packet_filter::Counters,
     probe::{PROBE_PORT, probe_socket, vxlan_datagram},
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},
+        guard::Refused,
+        inside::Inside,
         netns::{NetnsRef, processes},
         plug::Plug,
     },

@@ -15,6 +15,7 @@
 //! | routing table of a network, used by earlier builds | [`TABLE_BASE`] + vni |
 //! | routing table of a task on `ingress`, in its namespace | [`TASK_TABLE_BASE`] + the lower 24 bits of its address |
 //! | packet filter in tasks that have a UDP port and other links | `ip portolan_task_…`, `ip6 portolan_task_…`, with the last three numbers of its address |
+//! | routing table of Docker's packets, while they are encrypted | [`DOCKER_TABLE`] |
 //! | routes and rules | protocol [`crate::netlink::PROTOCOL`] |
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -33,6 +34,10 @@ const TASK_TABLE_BASE: u32 = 0x7100_0000;
 /// The priority of the overlay's rules (ip-rule(8)). They come after the rule for local addresses, 0. They come before
 /// the rules of VPNs and of source routing, which would redirect packets to tasks.
 pub(crate) const RULE_PRIORITY: u32 = 1120;
+/// The priority of the rule that leads Docker's VXLAN packets to [`DOCKER_TABLE`].
+pub(crate) const DOCKER_RULE_PRIORITY: u32 = RULE_PRIORITY - 1;
+/// The routing table that leads those packets into the tunnel.
+pub(crate) const DOCKER_TABLE: u32 = 0x7200_0000;
 /// The priority of the rules in a task's namespace. They come before those of VPN software, which start near 100 and
 /// would redirect the task's answers.
 pub(crate) const TASK_RULE_PRIORITY: u32 = 11;

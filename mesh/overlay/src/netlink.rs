@@ -5,6 +5,7 @@
 
 mod address;
 pub(crate) mod conntrack;
+pub(crate) mod docker;
 mod lease;
 mod link;
 mod namespace;

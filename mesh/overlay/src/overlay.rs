@@ -26,7 +26,7 @@ use crate::{
     networks::{desired::DesiredNetwork, links::Settings, mtu::IPV6_MIN_MTU},
     packet_filter::PacketFilter,
     tasks::attach,
-    tunnel::TunnelLink,
+    tunnel::{TunnelLink, docker::DockerRoutes},
 };
 
 /// The overlay of this node.
@@ -44,6 +44,7 @@ pub struct Overlay {
     /// The tunnel, as it was last requested.
     tunnel: Tunnel,
     tunnel_link: TunnelLink,
+    docker_routes: DockerRoutes,
     problems: Vec<String>,
     /// Failures to follow a change of the underlay's MTU or of the node's addresses, worded for the user.
     follow_errors: Vec<String>,
@@ -86,6 +87,7 @@ impl Overlay {
             tunnel_mtu: FALLBACK_TUNNEL_MTU,
             tunnel: Tunnel::default(),
             tunnel_link: TunnelLink::default(),
+            docker_routes: DockerRoutes::default(),
             problems: Vec::new(),
             follow_errors: Vec::new(),
             known: BTreeMap::new(),

@@ -4,6 +4,7 @@
 //! The link's private key exists only in the kernel. A node that boots makes a new one, and so is a new peer for the
 //! others: they wait for no session to time out, and do not mind a clock that went back.
 
+pub(crate) mod docker;
 mod endpoints;
 
 use std::{
@@ -12,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use portolan_model::{NodeId, Setting, Snapshot, TUNNEL_RANGE, TunnelEnd};
+use portolan_model::{DockerWays, NodeId, Setting, Snapshot, TUNNEL_RANGE, TunnelEnd};
 use rustix::io::Errno;
 
 use crate::{
@@ -37,6 +38,8 @@ pub struct Tunnel {
     pub own: Option<TunnelEnd>,
     /// The other nodes' ends. There are none in stages without a tunnel.
     pub peers: BTreeMap<NodeId, TunnelEnd>,
+    /// The ways of Docker's own packets, if the tunnel carries them.
+    pub docker: Option<DockerWays>,
 }
 
 /// The state of the way to another node.
@@ -57,7 +60,7 @@ impl Tunnel {
         let setting = snapshot.encryption();
         let ends = setting.stage.has_tunnel().then(|| snapshot.tunnel_ends());
         let mut peers = ends.unwrap_or_default();
-        Self { setting, own: peers.remove(&snapshot.me), peers }
+        Self { setting, own: peers.remove(&snapshot.me), peers, docker: snapshot.docker_ways() }
     }
 
     /// Returns the source and the destination of VXLAN packets to a node, or `None` if they go in clear text. Packets
@@ -190,8 +193,8 @@ impl TunnelLink {
     ) -> Result<(), OverlayError> {
         let addresses = self.seen.as_ref().map_or(&[][..], |(_, addresses)| addresses);
         let changes = self.endpoints.changes(tunnel, device, addresses, Instant::now());
-        changes.into_iter().try_for_each(|(key, address, endpoint)| {
-            wireguard.set_peer(key, address, endpoint).doing("set", || format!("peer {endpoint}"))
+        changes.into_iter().try_for_each(|(key, sources, endpoint)| {
+            wireguard.set_peer(key, &sources, endpoint).doing("set", || format!("peer {endpoint}"))
         })
     }
 }
@@ -205,12 +208,11 @@ pub(crate) fn compare(present: &[Link], tunnel: &Tunnel) -> Result<Vec<String>, 
         Some(link) => link,
     };
     let mut peers = read(link.index)?.1.peers;
-    let ends = tunnel.peers.values().filter_map(|end| Some((end.key?, end.address)));
-    let wrong = ends.filter(|(key, address)| {
-        peers.remove(key).is_none_or(|peer| peer.addresses != [IpAddr::V4(*address)])
-    });
+    let ends = tunnel.peers.values().filter_map(|end| Some((end.key?, end)));
+    let wrong = ends
+        .filter(|(key, end)| peers.remove(key).is_none_or(|peer| peer.addresses != end.sources()));
     let mut differences: Vec<String> =
-        wrong.map(|(_, address)| format!("link {TUNNEL} lacks the peer {address}")).collect();
+        wrong.map(|(_, end)| format!("link {TUNNEL} lacks the peer {}", end.address)).collect();
     differences.extend(peers.values().map(|_| format!("link {TUNNEL} has an unknown peer")));
     Ok(differences)
 }

@@ -43,6 +43,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             proxy_protocol: None,
             proxy_every_datagram: false,
             allow: Clients::all(),
+            callers: None,
             plane: PlaneChoice::Auto,
             is_swarms: false,
         },

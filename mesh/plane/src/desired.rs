@@ -1,14 +1,15 @@
 //! The frontends that this node has to serve: a pure function of the snapshot.
 
 use std::{
+    cell::OnceCell,
     net::{IpAddr, Ipv6Addr},
     sync::Arc,
 };
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    Endpoint, EndpointMode, INGRESS_NETWORK, Protocol, PublishMode, Service, ServiceView, Snapshot,
-    Standing, TaskState, TaskView, claims, ipv6_of,
+    Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Party, Peer, Ports, Protocol, PublishMode,
+    Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, claims, ipv6_of,
 };
 
 use crate::{
@@ -21,20 +22,56 @@ use crate::{
 /// - a port in host mode, with the service's tasks on this node, if there are any;
 /// - a VIP on each network that the service shares with this node, for every TCP and UDP port.
 pub fn frontends(snapshot: &Snapshot) -> Frontends {
+    let directory = OnceCell::new();
     snapshot
         .services
         .values()
-        .flat_map(|view| of_service(snapshot, view))
+        .flat_map(|view| of_service(snapshot, view, &directory))
         .map(|spec| (spec.frontend.clone(), Arc::new(spec)))
         .collect()
 }
 
-/// Returns the frontends of one service. They depend only on the service, its tasks and the networks.
+/// Returns the frontends of one service. They depend only on the service, its tasks and the networks, unless it
+/// [`has_callers`]. The first such service fills `directory`.
 pub(crate) fn of_service<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
+    directory: &'a OnceCell<Directory>,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
-    published(snapshot, view).chain(vips(snapshot, view))
+    let vips = vips(snapshot, view).map(move |mut spec| {
+        if let (FrontendAddress::Vip(network, _), true) =
+            (&spec.frontend.address, has_callers(view))
+        {
+            let directory = directory.get_or_init(|| Directory::of(snapshot));
+            spec.policy.callers =
+                Some(callers(snapshot, directory, &view.service, network.as_str()));
+        }
+        spec
+    });
+    published(snapshot, view).chain(vips)
+}
+
+/// Returns true if only some tasks may connect to a service's virtual addresses.
+pub(crate) fn has_callers(view: &ServiceView) -> bool {
+    let enforces = view.service.rules.as_ref().is_some_and(|rules| !rules.audit);
+    enforces && view.service.lists_callers() && !view.service.networks.is_empty()
+}
+
+/// Returns the tasks that a service's rules allow, and this node's own processes.
+fn callers(
+    snapshot: &Snapshot,
+    directory: &Directory,
+    service: &Service,
+    network: &str,
+) -> Vec<(Ports, Clients)> {
+    let party = Party::of_service(service);
+    let rules = service.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
+    let allowed = rules.into_iter().map(|rule| match rule.peer {
+        Peer::Range(range) => (rule.ports, range.into()),
+        peer => (rule.ports, directory.meant(&party, &peer).into_iter().collect()),
+    });
+    let own = snapshot.addresses_of_node(network, &snapshot.me);
+    allowed.chain([(Ports::ALL, own.into_iter().collect())]).collect()
 }
 
 fn published<'a>(
@@ -45,11 +82,15 @@ fn published<'a>(
         let only_here = port.mode == PublishMode::Host;
         let address = port.address.map_or(FrontendAddress::Node, FrontendAddress::Ip);
         port.pairs()
-            .map(move |(published, target)| {
+            .map(move |(published, _)| {
                 let frontend =
                     Frontend { address: address.clone(), port: published, protocol: port.protocol };
                 let tasks =
                     tasks(snapshot, view).filter(|task| !only_here || task.node == snapshot.me);
+                let target = |task: &TaskView| {
+                    let own = snapshot.port_in(&view.service, task.task.labels.as_ref(), port);
+                    own.target.saturating_add(published - port.published)
+                };
                 let backends =
                     backends(snapshot, view, tasks, INGRESS_NETWORK, target, port.protocol);
                 spec(snapshot, view, INGRESS_NETWORK, frontend, backends)
@@ -83,7 +124,14 @@ fn vips<'a>(
                 view,
                 place.name.as_str(),
                 frontend,
-                backends(snapshot, view, tasks(snapshot, view), place.name.as_str(), 0, protocol),
+                backends(
+                    snapshot,
+                    view,
+                    tasks(snapshot, view),
+                    place.name.as_str(),
+                    |_| 0,
+                    protocol,
+                ),
             )
         })
     })
@@ -118,6 +166,7 @@ fn spec(
             } else {
                 service.allow.iter().copied().collect()
             },
+            callers: None,
             plane: service.plane,
             is_swarms,
         },
@@ -125,10 +174,10 @@ fn spec(
     }
 }
 
-/// Returns this node's source addresses for connections to tasks on a network.
+/// Returns this node's source addresses for connections to tasks on a network. The node has them only on the ingress network.
 fn sources(snapshot: &Snapshot, network: &str) -> Option<Sources> {
     let view = snapshot.networks.values().find(|v| v.network.name.as_str() == network)?;
-    let slice = view.slices.get(&snapshot.me)?.first()?;
+    let slice = view.slices.get(&snapshot.me)?.first().filter(|_| network == INGRESS_NETWORK)?;
     let addresses: Vec<_> = claims::source_addresses(slice).collect();
     (!addresses.is_empty()).then_some(Sources { within: view.network.subnet, addresses })
 }
@@ -148,13 +197,13 @@ fn backends<'a>(
     view: &ServiceView,
     tasks: impl Iterator<Item = &'a TaskView> + Clone,
     network: &str,
-    port: u16,
+    port: impl Fn(&TaskView) -> u16,
     protocol: Protocol,
 ) -> Vec<Backend> {
     let last_resort =
         Standing::of_last_resort(tasks.clone().filter(|task| task.endpoint(network).is_some()));
     let is_closed =
-        |task: &TaskView| protocol == Protocol::Tcp && task.task.closed_at(port).is_some();
+        |task: &TaskView| protocol == Protocol::Tcp && task.task.closed_at(port(task)).is_some();
     // The last tasks stay, so that the first client after their return is served.
     let has_listener = tasks.clone().any(|task| {
         let takes_flows = task.state == TaskState::Healthy && task.task.weight > 0;
@@ -177,7 +226,7 @@ fn backends<'a>(
                 far: view.service.zone_first && snapshot.is_in_other_zone(&task.node),
                 ip: endpoint.ip,
                 ipv6: ipv6(snapshot, view, task, endpoint),
-                port,
+                port: port(task),
                 state: backend_state(state, protocol)?,
                 weight: task.task.weight,
             })

@@ -2,13 +2,14 @@
 //! services are computed again, because a cluster may have thousands of services.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
 use imbl::ordmap::DiffItem;
 use portolan_firewall::{Firewall, Verdict};
-use portolan_model::{Protocol, ServiceId, Snapshot};
+use portolan_model::{Directory, Protocol, ServiceId, Snapshot};
 
 use crate::{Frontend, FrontendAddress, FrontendSpec, Frontends, desired};
 
@@ -18,6 +19,8 @@ pub(crate) struct DesiredCache {
     last: Option<Arc<Snapshot>>,
     services: BTreeMap<ServiceId, Vec<Arc<FrontendSpec>>>,
     all: Frontends,
+    /// The services for which [`desired::has_callers`] is true.
+    with_callers: BTreeSet<ServiceId>,
     firewall: Arc<Firewall>,
     /// The ports whose packets pass Docker's chain `DOCKER-USER` on their way to the relay.
     via_docker_user: BTreeSet<(Protocol, u16)>,
@@ -53,11 +56,12 @@ impl DesiredCache {
 
     /// Applies a new snapshot.
     pub(crate) fn update(&mut self, snapshot: &Arc<Snapshot>) {
-        let changed = match self.last.replace(Arc::clone(snapshot)) {
+        let mut changed = match self.last.replace(Arc::clone(snapshot)) {
             Some(before)
                 if before.me == snapshot.me
                     && before.networks == snapshot.networks
-                    && before.has_zones_of(snapshot) =>
+                    && before.has_zones_of(snapshot)
+                    && before.serves_own_ports() == snapshot.serves_own_ports() =>
             {
                 changed(&before, snapshot)
             }
@@ -66,10 +70,17 @@ impl DesiredCache {
                 known.chain(snapshot.services.keys()).cloned().collect()
             }
         };
-        let (mut replaced, mut others) = (Vec::new(), false);
+        let (mut replaced, mut others, directory) = (Vec::new(), false, OnceCell::new());
+        // Any task may be a new caller.
+        changed.extend(self.with_callers.iter().cloned());
         for service in changed {
+            if snapshot.services.get(&service).is_some_and(desired::has_callers) {
+                self.with_callers.insert(service.clone());
+            } else {
+                self.with_callers.remove(&service);
+            }
             let before = self.services.remove(&service).unwrap_or_default();
-            let after = self.build(snapshot, &service, &before);
+            let after = self.build((snapshot, &directory), &service, &before);
             let pairs = before.iter().zip(&after);
             others |=
                 before.len() != after.len() || pairs.clone().any(|(a, b)| a.frontend != b.frontend);
@@ -96,26 +107,27 @@ impl DesiredCache {
     /// Computes the frontends of a service. Unchanged ones keep their [`Arc`]s.
     fn build(
         &self,
-        snapshot: &Snapshot,
+        (snapshot, directory): (&Snapshot, &OnceCell<Directory>),
         service: &ServiceId,
         before: &[Arc<FrontendSpec>],
     ) -> Vec<Arc<FrontendSpec>> {
         let before: BTreeMap<&Frontend, &Arc<FrontendSpec>> =
             before.iter().map(|spec| (&spec.frontend, spec)).collect();
         let view = snapshot.services.get(service).into_iter();
-        let specs = view.flat_map(|view| desired::of_service(snapshot, view)).map(|mut spec| {
-            if let Some(verdict) = verdict(&self.firewall, &spec.frontend) {
-                let more = self.is_via_docker_user(&spec.frontend) && verdict.relay_can_ask;
-                let clients = if more {
-                    verdict.relayed.or(&verdict.by_docker_user)
-                } else {
-                    verdict.relayed.clone()
-                };
-                spec.policy.allow = spec.policy.allow.and(&clients);
-            }
-            let same = before.get(&spec.frontend).copied().filter(|known| ***known == spec);
-            same.map_or_else(|| Arc::new(spec), Arc::clone)
-        });
+        let specs =
+            view.flat_map(|view| desired::of_service(snapshot, view, directory)).map(|mut spec| {
+                if let Some(verdict) = verdict(&self.firewall, &spec.frontend) {
+                    let more = self.is_via_docker_user(&spec.frontend) && verdict.relay_can_ask;
+                    let clients = if more {
+                        verdict.relayed.or(&verdict.by_docker_user)
+                    } else {
+                        verdict.relayed.clone()
+                    };
+                    spec.policy.allow = spec.policy.allow.and(&clients);
+                }
+                let same = before.get(&spec.frontend).copied().filter(|known| ***known == spec);
+                same.map_or_else(|| Arc::new(spec), Arc::clone)
+            });
         specs.collect()
     }
 }

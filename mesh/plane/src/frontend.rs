@@ -11,7 +11,7 @@ use imbl::OrdMap;
 use ipnetwork::Ipv4Network;
 use portolan_firewall::Clients;
 use portolan_model::{
-    Balancing, NetworkName, NodeId, PlaneChoice, Protocol, ProxyProtocol, ServiceId, TaskId,
+    Balancing, NetworkName, NodeId, PlaneChoice, Ports, Protocol, ProxyProtocol, ServiceId, TaskId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -112,6 +112,10 @@ pub struct Policy {
     pub proxy_every_datagram: bool,
     /// Clients that may connect.
     pub allow: Clients,
+    /// For a virtual address with rules, the tasks that may connect to each port. A plane that hides their addresses from
+    /// the backend has to check them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub callers: Option<Vec<(Ports, Clients)>>,
     /// The plane that the service asks for.
     pub plane: PlaneChoice,
     /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.

@@ -11,7 +11,7 @@ use crate::{
     cursor::{At, Field, instead},
     diagnostic::{Diagnostic, Report},
     port::parse_port,
-    stack::{floating, options, service},
+    stack::{floating, options, rules, service},
     yaml::{Key, Node, Value},
 };
 
@@ -27,6 +27,7 @@ const KEYS: &[&str] = &[
     "publish",
     "service",
     "slot",
+    "stop_signal",
     "weight",
 ];
 /// Returns the names of all labels, without their prefix.
@@ -34,8 +35,15 @@ pub fn label_names() -> impl Iterator<Item = &'static str> {
     KEYS.iter().chain(options::KEYS).copied()
 }
 
+/// Returns true for the labels of rules, also with a typo.
+pub fn is_rule_label(name: &str) -> bool {
+    let key = name.strip_prefix(LABEL_PREFIX).and_then(|key| key.split('.').next());
+    key.is_some_and(|key| key == "policy" || rules::side_like(&key.replace('-', "_")).is_some())
+}
+
 /// The labels that only describe a single task.
-const OF_THE_TASK: &[&str] = &["enable", "image_labels", "service", "slot", "weight"];
+const OF_THE_TASK: &[&str] =
+    &["enable", "image_labels", "service", "slot", "stop_signal", "weight"];
 /// The labels that contain several values, separated by commas.
 const LISTS: &[&str] = &["address", "address_nodes", "allow", "networks", "publish"];
 
@@ -146,6 +154,10 @@ fn read_options(at: &At<'_>, service: &mut Service) {
         } else if !KEYS.contains(&field.name) {
             let known: Vec<_> = label_names().collect();
             field.error("unknown label", instead(field.name, &known, "use"));
+            // A typo in the name of a list must not open the service.
+            if let Some(side) = rules::side_like(field.name) {
+                rules::read(&field.value, side, service);
+            }
         }
     }
     floating::finish(at, service);

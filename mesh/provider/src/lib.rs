@@ -23,7 +23,7 @@ mod yaml;
 
 pub use diagnostic::Diagnostic;
 pub use duration::{DurationError, parse_duration};
-pub use labels::{LABEL_PREFIX, Labels, check_alias, label_names};
+pub use labels::{LABEL_PREFIX, Labels, check_alias, is_rule_label, label_names};
 pub use port::{PortError, parse_port};
 pub use stack::{Stack, StackNetwork, StaticTask, TaskLocator, parse};
 pub use subnet::{SubnetError, parse_subnet};

@@ -111,7 +111,7 @@ fn admit(
     client: Socket,
     peer: SocketAddr,
 ) {
-    if !served.allows(peer.ip()) {
+    if !served.allows(peer.ip(), || Some(client.local_addr().ok()?.as_socket()?.port())) {
         return refuse(served, &client, Refusal::NotAllowed);
     }
     let Some(admitted) = engine.connections.admit(served, peer.ip()) else {

@@ -203,7 +203,7 @@ fn begin(
 ) -> Result<(), Refusal> {
     let Datagram { key, received, .. } = first;
     let key = *key;
-    if !served.allows(key.client.ip()) {
+    if !served.allows(key.client.ip(), || Some(key.destination.port())) {
         return Err(Refusal::NotAllowed);
     }
     let admitted = engine.udp_flows.admit(served, key.client.ip());

@@ -17,11 +17,14 @@ pub mod installation;
 pub mod internet;
 mod kernel;
 pub mod links;
+pub mod matrix;
 mod plane;
+mod podman;
 mod shared;
 pub mod stream;
 
 pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task, rows};
 pub use kernel::{Bpf, kernel};
 pub use plane::Plane;
+pub use podman::Podman;
 pub use shared::Shared;

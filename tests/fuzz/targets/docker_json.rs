@@ -33,6 +33,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         nodes: list(&engine, "nodes", &mut bad),
         networks: list(&engine, "networks", &mut bad),
         containers: list(&engine, "inspect", &mut bad),
+        awaits_containers: false,
         unreadable: bad,
     };
     let policy = LabelPolicy { source: LabelSource::Images, ..LabelPolicy::default() };

@@ -3,6 +3,7 @@
 
 mod attachments;
 mod command;
+mod first_contact;
 mod gossip_records;
 mod health;
 mod members;
@@ -16,7 +17,7 @@ use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
-use portolan_node::{AttachState, Node, state::LocalTask};
+use portolan_node::{AttachState, DockerSight, Node, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use tokio::{
     sync::{mpsc, watch},
@@ -24,13 +25,21 @@ use tokio::{
 };
 
 use super::{
-    kernel::{floating::Parts, overlay::OverlayHandle, planes::PlaneHandle},
+    kernel::{
+        docker_overlays::DockerOverlays,
+        floating::Parts,
+        overlay::OverlayHandle,
+        places::{OtherTasks, Places},
+        planes::PlaneHandle,
+    },
     monitor::{listening::Closed, silence::Silence},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
+pub(super) use attachments::Arrivals;
 use attachments::Attachments;
 use command::Refusal;
 pub(super) use command::{Command, Reply};
+use first_contact::FirstContact;
 pub(super) use saver::Disk;
 use saver::Saver;
 use state_dir::StateDir;
@@ -59,13 +68,17 @@ pub(super) struct Wires {
     pub commands: mpsc::Receiver<Command>,
     /// The observations of the Docker engine, or `None` if the agent does not follow one.
     pub docker: Option<watch::Receiver<EngineView>>,
+    pub docker_overlays: watch::Receiver<DockerOverlays>,
     pub silence: watch::Receiver<Silence>,
     pub closed: watch::Receiver<Closed>,
     /// The tasks of other nodes that the Swarm has seen end.
     pub ended: watch::Receiver<Vec<TaskId>>,
+    pub places: watch::Receiver<Places>,
+    pub other_tasks: watch::Sender<OtherTasks>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
+    pub arrivals: watch::Sender<Arrivals>,
     pub beat: watch::Sender<()>,
 }
 
@@ -83,6 +96,7 @@ pub(super) struct Runner {
     published: Option<Vec<Record>>,
     health: HealthChecks,
     attachments: Attachments,
+    first_contact: FirstContact,
     /// The users that wait until a task is attached or fails.
     waiting: BTreeMap<TaskId, Reply<TaskId>>,
     /// The confirmations of changes. They are sent once the saver has the changes.
@@ -124,6 +138,7 @@ impl Runner {
             published: None,
             health: HealthChecks::new(),
             attachments: Attachments::default(),
+            first_contact: FirstContact::default(),
             answers: Vec::new(),
             waiting: BTreeMap::new(),
             notices: Vec::new(),
@@ -151,6 +166,9 @@ impl Runner {
         views.mark_changed();
         self.forget_ended_processes();
         self.find_orphans();
+        if self.node.state().addresses.is_empty() {
+            self.first_contact = FirstContact::awaited(overlay.borrow().adopted.clone());
+        }
         self.settle();
         let mut rest = SHORTEST_REST;
         let mut due = self.next_update(rest);
@@ -184,7 +202,14 @@ impl Runner {
                 Ok(()) = self.wires.ended.changed() => {
                     self.node.set_ended(self.wires.ended.borrow_and_update().clone());
                 }
+                Ok(()) = self.wires.places.changed() => {
+                    let places = self.wires.places.borrow_and_update();
+                    if places.is_complete {
+                        self.node.set_containers(places.all.iter().filter_map(|it| it.record.as_ref()));
+                    }
+                }
                 Ok(()) = self.wires.address_parts.changed() => {}
+                Ok(()) = self.wires.docker_overlays.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {
                     let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
                     self.done(id, done);
@@ -195,6 +220,7 @@ impl Runner {
                     }
                     tracing::info!(task = %id, healthy, "health changed");
                 }
+                () = self.first_contact.made() => {}
                 () = self.saver.changed() => {}
                 () = sleep_until(due) => has_news = false,
             }
@@ -253,6 +279,8 @@ impl Runner {
         self.publish();
         self.answers.drain(..).for_each(|answer| answer());
         self.attach_and_detach();
+        self.publish_arrivals();
+        self.publish_other_tasks();
         self.health.set(&self.node);
         self.publish_reasons();
         self.wires.beat.send_replace(());
@@ -323,6 +351,13 @@ impl Runner {
     fn report_encryption(&mut self) {
         let overlay = self.overlay.status().borrow().encryption.clone();
         self.node.set_tunnel_key(overlay.key);
+        let peers = self.overlay.tunnel_peers().into_iter();
+        self.node.set_docker_sight(DockerSight {
+            end: self.wires.docker_overlays.borrow_and_update().end,
+            applied: overlay.docker_applied,
+            refuses_all: overlay.docker_refuses_all,
+            contacts: peers.filter_map(|(id, peer)| peer.handshake_s.map(|_| id)).collect(),
+        });
         let planes = self.plane.status();
         let fast_path = planes.borrow().as_ref().map(|planes| planes.fast.encryption);
         if fast_path.is_some_and(|setting| setting.is_none_or(|setting| setting == overlay.applied))
@@ -351,7 +386,15 @@ impl Runner {
         if !self.node.is_synced() {
             return;
         }
-        let records = self.node.records(super::now_ms());
+        if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
+            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
+            self.first_contact.begin(async move {
+                overlay.looked().await;
+                plane.configured().await;
+            });
+        }
+        let mut records = self.node.records(super::now_ms());
+        self.first_contact.hold_back(&mut records);
         if self.published.as_ref() == Some(&records) {
             return;
         }

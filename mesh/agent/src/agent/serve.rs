@@ -2,8 +2,10 @@
 
 pub(super) mod admin;
 pub(super) mod answers;
+pub(super) mod dns_clients;
 mod encryption_trial;
 pub(super) mod http;
+mod map;
 mod metrics;
 mod path_test;
 mod plugin_protocol;

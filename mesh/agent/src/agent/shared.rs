@@ -17,13 +17,16 @@ use tokio::sync::{mpsc, watch};
 use super::{
     identity::Identities,
     kernel::{
+        docker_overlays::DockerOverlays,
         docker_vips,
         floating::FloatingHandle,
+        guards::Guarded,
         overlay::{OverlayHandle, OverlayStatus},
         planes::{PlaneHandle, PlanesStatus},
     },
     monitor::{
         history::History,
+        map::MapHandle,
         outcomes::Clients,
         ports::{BrokenPorts, PortTests},
         reach::ReachHandle,
@@ -64,6 +67,10 @@ pub(super) struct Shared {
     pub refused_reload: watch::Sender<Option<String>>,
     /// The status of Docker's own virtual addresses.
     pub docker_vips: watch::Receiver<docker_vips::VipsStatus>,
+    /// The status of Docker's own overlay networks, while they are encrypted.
+    pub docker_overlays: watch::Receiver<DockerOverlays>,
+    pub guarded: watch::Receiver<Guarded>,
+    pub map: MapHandle,
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
     /// The frontends whose clients fail, and those that serve some.

@@ -3,9 +3,10 @@
 
 mod outlast;
 
-use std::{collections::HashMap, future::Future, time::Duration};
+use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context;
+use portolan_model::{DockerPhase, Snapshot};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
@@ -16,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     address,
-    kernel::{docker_vips, fast_path, firewall, planes::FlowFilter},
+    kernel::{calls, docker_vips, fast_path, firewall, guards, planes::FlowFilter},
     runner::{Command, state_dir::StateDir},
     shared::{LeaveRequest, Shared},
     systemd,
@@ -117,7 +118,7 @@ impl Parts {
         // Tell systemd before the drain, so that it gives the agent time.
         systemd::send(&[sd_notify::NotifyState::Stopping]);
         tokio::select! {
-            _ = async { tokio::join!(drain(&shared), shared.floating.hand_over()) } => {}
+            _ = async { tokio::join!(drain(&shared), shared.floating.hand_over(), open_docker(&shared)) } => {}
             () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
             ended = self.next() => return Err(ended),
         }
@@ -130,9 +131,12 @@ impl Parts {
         self.stop(docker_vips::PART).await;
         let mut failed: Vec<String> =
             docker_vips::clean(&shared.config.bpf_dir).err().into_iter().collect();
+        self.stop(calls::PART).await;
+        failed.extend(calls::clean(&shared.config.bpf_dir).err());
         failed.extend(shared.plane.take_down().await.err());
         // The runner would create again what is removed here.
         self.stop("the runner").await;
+        self.stop(guards::PART).await;
         shared.overlay.part_from_others(&shared.snapshot()).await;
         if let Some(request) = request {
             if request.clean {
@@ -160,6 +164,10 @@ impl Parts {
         let is_service = end == Ending::Stayed && Deployment::here() == Deployment::Service;
         if is_service && outlast::is_last_agent(&shared).await {
             tokio::join!(shared.floating.hand_over(), outlast::tasks_end(&shared));
+            // A drained node has no agent after a boot, and may still run containers. An engine that stops brings one back.
+            if outlast::is_drained(&shared.snapshot()) {
+                open_docker(&shared).await;
+            }
         } else if end == Ending::Stayed && shared.floating.holds_any() {
             if !shared.has_fast_path() {
                 // Nothing serves the addresses until the next agent starts.
@@ -259,6 +267,18 @@ async fn drain(shared: &Shared) {
     }
 }
 
+/// Returns this node's part of Docker's networks to clear text, so that they do not depend on a tunnel that nobody looks after.
+async fn open_docker(shared: &Shared) {
+    let is_plain = |now: &Arc<Snapshot>| now.own_docker_part().phase == DockerPhase::Plain;
+    if is_plain(&shared.snapshot()) {
+        return;
+    }
+    tracing::warn!("no agent follows, so Docker's networks go back to clear text on this node");
+    drop(shared.commands.send(Command::GiveUpDockerEncryption).await);
+    drop(tokio::time::timeout(GRACE, shared.snapshots.clone().wait_for(is_plain)).await);
+    shared.overlay.looked().await;
+}
+
 async fn clean(shared: &Shared) -> Vec<String> {
     let mut failed = shared.overlay.clean().await.err().unwrap_or_default();
     let dir = shared.config.bpf_dir.clone();
@@ -267,6 +287,11 @@ async fn clean(shared: &Shared) -> Vec<String> {
         Err(error) => failed.push(super::with_causes(&error)),
     }
     match tokio::task::spawn_blocking(firewall::clean).await {
+        Ok(done) => failed.extend(done.err()),
+        Err(error) => failed.push(super::with_causes(&error)),
+    }
+    let dir = shared.config.state_dir.clone();
+    match tokio::task::spawn_blocking(move || guards::clean(&dir)).await {
         Ok(done) => failed.extend(done.err()),
         Err(error) => failed.push(super::with_causes(&error)),
     }

@@ -92,11 +92,16 @@ pub(crate) enum Command {
     /// List the newest flows through this node
     #[command(after_help = "Example: portolan flows --limit 20")]
     Flows(FlowsArgs),
-    /// Explain how each node serves a port, a service or a client, and why
+    /// Show who calls whom in the cluster, and what rules refuse
+    #[command(
+        after_help = "docs/rules.md explains the columns.\n\nExamples:\n  portolan map\n  portolan map --labels"
+    )]
+    Map(MapArgs),
+    /// Explain how each node serves a port, a service or a client, or if a call is allowed
     #[command(
         after_help = "Shows the service, its tasks, the plane on each node, and each problem with its remedy.\n\n\
                       Examples: portolan explain 8080/tcp\n          portolan explain shop_web\n          \
-                      portolan explain 10.0.0.5"
+                      portolan explain 10.0.0.5\n          portolan explain api db:5432"
     )]
     Explain(ExplainArgs),
     /// Compare the services, the kernel and the records of the other nodes; exit 1 if they differ
@@ -200,9 +205,21 @@ pub(crate) struct VerifyArgs {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct MapArgs {
+    /// Print the rules that allow the calls that were seen
+    #[arg(long)]
+    pub(crate) labels: bool,
+    #[command(flatten)]
+    pub(crate) listing: Listing,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
     /// A published port, the name of a service, or the address of a client
     pub(crate) what: String,
+    /// Judge a call of WHAT to this destination by the rules; exit 1 if they refuse it
+    #[arg(value_name = "DESTINATION:PORT")]
+    pub(crate) to: Option<String>,
     #[command(flatten)]
     pub(crate) listing: Listing,
 }

@@ -28,11 +28,20 @@ pub(crate) struct EncryptionArgs {
 #[derive(Debug, Subcommand)]
 enum EncryptionCommand {
     /// Encrypt the overlay of all nodes with WireGuard. If a node cannot, nothing changes
-    #[command(after_help = "Example: portolan encryption on")]
-    On(Listing),
+    #[command(after_help = "Example: portolan encryption on --docker")]
+    On {
+        /// Also encrypt Docker's own overlay networks. Traffic between services then has the speed of WireGuard
+        #[arg(long)]
+        docker: bool,
+        #[command(flatten)]
+        listing: Listing,
+    },
     /// Go back to clear text on all nodes. If their packets would not arrive, nothing changes
     #[command(after_help = "Example: portolan encryption off")]
     Off {
+        /// Turn it off only for Docker's own overlay networks
+        #[arg(long)]
+        docker: bool,
         /// Switch although nodes are away or would not reach each other
         #[arg(long)]
         force: bool,
@@ -44,11 +53,11 @@ enum EncryptionCommand {
 pub(crate) async fn run(client: &Client, args: EncryptionArgs) -> Result<(), Failure> {
     let (switch, listing) = match args.command {
         None => (None, args.listing),
-        Some(EncryptionCommand::On(listing)) => {
-            (Some(SwitchEncryption { on: true, force: false }), listing)
+        Some(EncryptionCommand::On { docker, listing }) => {
+            (Some(SwitchEncryption { on: true, force: false, docker }), listing)
         }
-        Some(EncryptionCommand::Off { force, listing }) => {
-            (Some(SwitchEncryption { on: false, force }), listing)
+        Some(EncryptionCommand::Off { docker, force, listing }) => {
+            (Some(SwitchEncryption { on: false, force, docker }), listing)
         }
     };
     let report: EncryptionReport = match switch {
@@ -59,7 +68,8 @@ pub(crate) async fn run(client: &Client, args: EncryptionArgs) -> Result<(), Fai
 }
 
 fn screen(report: &EncryptionReport) -> String {
-    let mut text = format!("Encryption of the overlay: {}\n", report.state);
+    let docker = if report.docker { ", with Docker's networks" } else { "" };
+    let mut text = format!("Encryption of the overlay: {}{docker}\n", report.state);
     let mut table = Table::new(["NODE", "STATE", "ENDPOINT", "HANDSHAKE"]);
     for row in &report.nodes {
         table.row([

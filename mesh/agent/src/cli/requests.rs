@@ -3,22 +3,22 @@
 use std::{fmt::Write as _, path::Path, time::Duration};
 
 use portolan_api::{
-    AddTask, Applied, Apply, Attach, Check, ClusterProblems, Explanation, GossipKey, Keys, Move,
-    NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow, Status, TaskLocator,
-    TaskRow,
+    AddTask, Applied, Apply, Attach, CallVerdict, Check, ClusterMap, ClusterProblems, Explanation,
+    GossipKey, Keys, Move, NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow,
+    Status, TaskLocator, TaskRow,
 };
 
 use super::{
     addresses,
     args::{
-        ApplyArgs, Command, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs, NetworkCommand,
-        NodeCommand, TaskCommand, VerifyArgs,
+        ApplyArgs, Command, ExplainArgs, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs,
+        NetworkCommand, NodeCommand, TaskCommand, VerifyArgs,
     },
     check::read_stack,
     connection::{client, runtime},
     diagnosis, encryption,
     failure::Failure,
-    identity, join, keys, lists,
+    identity, join, keys, lists, map,
     options::Listing,
     output::{complain, show},
     ports, problems, status, support,
@@ -77,6 +77,22 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let rows: Vec<serde_json::Value> =
                 client.get(&format!("/v1/flows?limit={}{service}", args.limit)).await?;
             show(args.listing.format, &rows, |rows| lists::flows(rows))
+        }
+        Command::Map(args) => {
+            let all: ClusterMap = client.get("/v1/map").await?;
+            complain(&map::missing(&all));
+            if args.labels {
+                show(args.listing.format, &all.labels(), map::labels)
+            } else {
+                show(args.listing.format, &all, map::table)
+            }
+        }
+        Command::Explain(ExplainArgs { what, to: Some(to), listing }) => {
+            let path = format!("/v1/explain/call?from={}&to={}", escaped(&what), escaped(&to));
+            let all: Vec<CallVerdict> = client.get(&path).await?;
+            show(listing.format, &all, |all| map::verdicts(all, Paint::for_stdout()))?;
+            // The screen has said all.
+            if all.iter().all(|it| it.allowed) { Ok(()) } else { Err(Failure::Failed(Vec::new())) }
         }
         Command::Explain(args) => {
             let path = format!("/v1/explain?what={}", escaped(&args.what));

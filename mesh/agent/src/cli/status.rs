@@ -48,9 +48,10 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     line("Members", members.join(", "));
     // An agent of an earlier version does not say that it cannot encrypt the overlay.
     let overlay = Some(status.overlay_encryption.as_str()).filter(|word| !word.is_empty());
+    let docker = if status.docker_encryption { ", with Docker's networks" } else { "" };
     line(
         "Encryption",
-        format!("overlay {}; gossip {}", overlay.unwrap_or("off"), status.encryption),
+        format!("overlay {}{docker}; gossip {}", overlay.unwrap_or("off"), status.encryption),
     );
     line("Table", status.table_hash.clone());
     let counts = status.counts;
@@ -245,6 +246,7 @@ mod tests {
             members: vec![("alive".into(), 2), ("suspect".into(), 1), ("down".into(), 0)],
             encryption: "key 0a1b2c3d".into(),
             overlay_encryption: "on".into(),
+            docker_encryption: false,
             unencrypted: vec![],
             public_address: None,
             table_hash: "ff00".into(),

@@ -88,7 +88,8 @@ codes! {
     DockerTroubled = "docker_troubled", Error, Text, "the log of the Docker engine tells more";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
     DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/labels.md)";
-    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/swarm.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/between-services.md)";
+    DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "remove the named cause, or set docker_vips to auto";
     SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
     SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "`portolan netcheck` on a manager tells more";
     SwarmManagersWithoutAgent = "swarm_managers_without_agent", Error, Subject, "start an agent on a manager";
@@ -135,7 +136,13 @@ codes! {
     EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log tells why the kernel refuses the eBPF program";
     NetworkNotEncrypted = "network_not_encrypted", Error, Subject, "`portolan encryption` shows the state";
     OverlayExposed = "overlay_exposed", Error, Subject, "`portolan encryption` shows the state";
+    DockerNetworksExposed = "docker_networks_exposed", Warning, Subject, "`portolan encryption` lists the networks";
+    DockerPairInClearText = "docker_pair_in_clear_text", Error, Text, "`portolan status` on that node tells more";
+    DockerPairCutOff = "docker_pair_cut_off", Error, Text, "`portolan encryption` lists the nodes";
+    DockerMtuNotLowered = "docker_mtu_not_lowered", Warning, Text, "restart the container";
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
+    RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
+    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/rules.md)";
     ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";
     ServiceTasksFail = "service_tasks_fail", Error, Subject, "`portolan explain SERVICE` tells more";
     ServiceTasksUnreported = "service_tasks_unreported", Error, Subject, "`portolan nodes` lists the nodes with an agent";

@@ -1,4 +1,4 @@
-//! Inspects containers, and adds two facts that their labels cannot prove.
+//! Inspects containers, and adds the facts that their labels cannot prove.
 //!
 //! Anyone who may run containers can set any label, and Docker adds the labels of the image to
 //! those of the container. So this module asks the engine who started the container, and which
@@ -36,10 +36,11 @@ impl ImageLabels {
 }
 
 impl Client {
-    /// Inspects a container, and adds two keys to the engine's answer:
+    /// Inspects a container, and adds keys to the engine's answer:
     /// - `OfSwarm`: true if the Swarm started the container;
     /// - `ImageLabels`: the relevant labels of its image, or null if the engine does not know them,
-    ///   for example because the image was removed.
+    ///   for example because the image was removed;
+    /// - `PodMembers`: the containers of its pod, if it is a labelled container of Podman.
     ///
     /// # Errors
     /// One of the requests failed. The container must not be judged without its answer.
@@ -56,7 +57,12 @@ impl Client {
         }
         let image = container.get("Image").and_then(Value::as_str);
         let image_labels = self.image_labels(image.unwrap_or_default()).await?;
+        let labels = container.pointer("/Config/Labels").and_then(Value::as_object);
+        let is_labelled = labels.is_some_and(|it| it.keys().any(|name| crate::concerns_us(name)));
+        let pod =
+            if self.is_podman && is_labelled { self.pod_members(id).await? } else { Value::Null };
         if let Some(keys) = container.as_object_mut() {
+            keys.insert("PodMembers".to_owned(), pod);
             keys.insert("OfSwarm".to_owned(), of_swarm.into());
             keys.insert("ImageLabels".to_owned(), image_labels);
         }
@@ -72,7 +78,26 @@ impl Client {
         Ok(found.as_array().is_some_and(|found| !found.is_empty()))
     }
 
+    /// Returns all containers of a container's pod, or null without one. Only Podman's own API knows pods.
+    async fn pod_members(&self, id: &str) -> Result<Value, EngineError> {
+        let path = |filters: Value| {
+            format!(
+                "/libpod/containers/json?all=true&filters={}",
+                http::escape(&filters.to_string())
+            )
+        };
+        let own = self.get(&path(json!({ "id": [id] }))).await?;
+        match own.pointer("/0/Pod").and_then(Value::as_str).filter(|pod| !pod.is_empty()) {
+            Some(pod) => self.get(&path(json!({ "pod": [pod] }))).await,
+            None => Ok(Value::Null),
+        }
+    }
+
     async fn image_labels(&self, image: &str) -> Result<Value, EngineError> {
+        // Podman 5 runs the container that holds a pod's network without an image.
+        if image == "sha256:" {
+            return Ok(Value::Object(Map::new()));
+        }
         if image.is_empty() {
             return Ok(Value::Null);
         }

@@ -130,7 +130,8 @@ impl LabelPolicy {
 
 /// Returns true if a label can only keep clients out.
 fn restricts(name: &str, text: &str) -> bool {
-    name == "portolan.allow" || (name == "portolan.enable" && text.trim() == "false")
+    matches!(name, "portolan.allow" | "portolan.from" | "portolan.to")
+        || (name == "portolan.enable" && text.trim() == "false")
 }
 
 /// Returns true if a label was set on the container itself. A label that has the same value in the

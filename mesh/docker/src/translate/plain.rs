@@ -1,16 +1,21 @@
 //! Containers that the Swarm did not start, and the services that their labels describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use portolan_model::{NameError, Service, ServiceId};
+use portolan_model::{NameError, Service, ServiceId, claims};
 use portolan_provider::{LABEL_PREFIX, Labels, check_alias};
 
 use super::{DesiredService, Finding, Origin, network::Networks, version};
-use crate::{NOMAD_LABEL, observed::Container};
+use crate::{
+    NOMAD_LABEL,
+    observed::{Container, ContainerState},
+    signal,
+};
 
 const PROJECT_LABEL: &str = "com.docker.compose.project";
 const SERVICE_LABEL: &str = "com.docker.compose.service";
 pub(super) const NUMBER_LABEL: &str = "com.docker.compose.container-number";
+const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 const NAME_LABEL: &str = "portolan.service";
 
 /// The parsed labels of a container, and the service that they describe.
@@ -19,6 +24,10 @@ pub(super) struct Plain {
     pub(super) labels: Labels,
     /// The container's number in Compose.
     pub(super) number: Option<u32>,
+    /// True for a container of `docker compose run`, which has the labels of a service but is none of its tasks.
+    pub(super) is_one_off: bool,
+    /// The namespace in Nomad if the service is named after its job, and the name without the namespace.
+    pub(super) nomad: Option<(String, ServiceId)>,
 }
 
 /// Returns true if the labels make a container a task of a service.
@@ -37,14 +46,17 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
     let of_nomad = label(NOMAD_LABEL).and(container.nomad_service.clone());
     let default = match project.zip(short) {
         Some((project, short)) => format!("{project}_{short}"),
-        None => of_nomad.unwrap_or_else(|| container.name.clone()),
+        None => of_nomad.clone().unwrap_or_else(|| {
+            container.pod.as_ref().map_or(&container.name, |pod| &pod.service).clone()
+        }),
     };
     let source = format!("container {}", container.name);
     let given = label(NAME_LABEL).and_then(|name| name.parse::<ServiceId>().ok());
-    let id = match given {
-        Some(id) => id,
-        None => default.parse()?,
-    };
+    let is_named_by_job = given.is_none() && of_nomad.as_ref() == Some(&default);
+    let id = given.map_or_else(|| default.parse(), Ok)?;
+    let namespace = container.nomad_namespace.clone().filter(|_| is_named_by_job);
+    let nomad = namespace.map(|namespace| (namespace, id.clone()));
+    let id = nomad.as_ref().map_or(Ok(id), |(namespace, id)| in_namespace(namespace, id))?;
     let mut service = Service {
         created_ms: container.created_ms,
         spec_version: version::of_time(container.started_ms),
@@ -61,7 +73,39 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
         let alias = short.and_then(|short| check_alias(short).ok());
         place.aliases.extend(alias);
     }
-    Ok(Plain { service, labels, number: label(NUMBER_LABEL).and_then(|text| text.parse().ok()) })
+    let number = label(NUMBER_LABEL).and_then(|text| text.parse().ok());
+    let is_one_off = label(ONE_OFF_LABEL).is_some_and(|text| text.eq_ignore_ascii_case("true"));
+    Ok(Plain { service, labels, number, is_one_off, nomad })
+}
+
+/// Returns a name that no other namespace of Nomad has.
+fn in_namespace(namespace: &str, name: &ServiceId) -> Result<ServiceId, NameError> {
+    if namespace == "default" {
+        return Ok(name.clone());
+    }
+    format!("{namespace}_{name}").parse().or_else(|_| {
+        let hash = claims::hash(&[namespace, name.as_str()]) >> 32;
+        format!("{hash:08x}_{:.54}", name.as_str()).parse()
+    })
+}
+
+/// Returns the value of [`super::DesiredState::short_names`].
+pub(super) fn short_names(containers: &[Container]) -> BTreeMap<ServiceId, ServiceId> {
+    let of_nomad = containers.iter().filter(|it| it.nomad_namespace.is_some() && is_labelled(it));
+    let names =
+        of_nomad.filter_map(|it| read(it).ok()).filter_map(|it| Some((it.service.id, it.nomad?.1)));
+    names.filter(|(long, short)| long != short).collect()
+}
+
+/// Keeps only the first of a pod's containers with the same labels. They share an address, and `podman kube play` gives the
+/// pod's labels to all of them.
+pub(super) fn merge_pods(containers: &mut Vec<Container>) {
+    containers.sort_by(|a, b| (a.created_ms, &a.name).cmp(&(b.created_ms, &b.name)));
+    let mut seen = BTreeSet::new();
+    containers.retain(|container| {
+        let pod = container.pod.as_ref().filter(|_| container.state != ContainerState::Ended);
+        pod.is_none_or(|pod| seen.insert((pod.id.clone(), pod.service.clone())))
+    });
 }
 
 /// Returns the services that the containers here describe. If containers of one service differ, the
@@ -73,11 +117,11 @@ pub(super) fn services(
     findings: &mut Vec<Finding>,
 ) -> Vec<DesiredService> {
     let mut containers: Vec<&Container> = containers.iter().collect();
-    containers.retain(|container| !container.of_swarm && is_labelled(container));
+    containers.retain(|it| !it.of_swarm && it.state != ContainerState::Ended && is_labelled(it));
     containers.sort_by_key(|container| (container.created_ms, &container.id));
     let mut services: BTreeMap<ServiceId, DesiredService> = BTreeMap::new();
     for container in containers {
-        let Plain { mut service, labels, .. } = match read(container) {
+        let Plain { mut service, labels, is_one_off, .. } = match read(container) {
             Ok(plain) => plain,
             Err(error) => {
                 let source = format!("container {}", container.name);
@@ -93,7 +137,12 @@ pub(super) fn services(
                 .into_iter()
                 .map(|diagnostic| Finding { service: Some(service.id.clone()), diagnostic }),
         );
-        if !(labels.enabled && labels.declares && labels.fits) {
+        if let Some(wrong) = container.labels.iter().find_map(signal::wrong_label) {
+            let source = format!("container {}", container.name);
+            let remedy = "write a name such as SIGUSR1, or a number";
+            findings.push(Finding::new(Some(&service.id), &source, "", &wrong, remedy));
+        }
+        if is_one_off || !(labels.enabled && labels.declares && labels.fits) {
             continue;
         }
         let on_ours = container.networks.iter();

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    EndpointMode, PublishMode, PublishedPort, Service, ServiceId, ServiceNetwork,
+    EndpointMode, PublishMode, PublishedPort, Rules, Service, ServiceId, ServiceNetwork,
 };
 use portolan_provider::{Labels, check_alias, parse_port};
 
 use super::{DesiredService, Finding, Origin, network::Networks, version};
 use crate::observed::{SwarmPort, SwarmService};
 
-const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of ranges of ports in host mode that a service's record lists. It has little room.
 const LISTED_HOST_PORTS: usize = 4;
 
@@ -61,7 +61,8 @@ pub(super) fn of_swarm(
         labels.insert(name, text);
     }
     let labels = Labels::apply(labels, &source, &mut service);
-    if !labels.enabled && labels.wrong.is_empty() {
+    let has_rules = service.rules.as_ref().is_some_and(Rules::restricts);
+    if !labels.enabled && labels.wrong.is_empty() && !has_rules {
         return None;
     }
     if let Some(name) = &labels.service {
@@ -87,11 +88,43 @@ pub(super) fn of_swarm(
             .into_iter()
             .map(|diagnostic| Finding { service: Some(id.clone()), diagnostic }),
     );
-    (ours && labels.fits && labels.enabled).then_some(DesiredService {
+    let is_served = ours && labels.fits && labels.enabled;
+    if has_rules && !is_served {
+        service = only_rules(service);
+    }
+    (is_served || has_rules).then_some(DesiredService {
         service,
         origin: Origin::Swarm,
         left_to_docker,
     })
+}
+
+/// Leaves a service to Docker, except for its rules and what they need.
+fn only_rules(service: Service) -> Service {
+    let Service {
+        id,
+        name,
+        endpoint_mode,
+        stack,
+        created_ms,
+        spec_version,
+        docker_vips,
+        rules,
+        ..
+    } = service;
+    let docker_ports =
+        service.ports.into_iter().chain(service.docker_ports).take(4 * LISTED_HOST_PORTS).collect();
+    Service {
+        name,
+        endpoint_mode,
+        spec_version,
+        created_ms,
+        stack,
+        docker_vips,
+        docker_ports,
+        rules,
+        ..Service::new(id)
+    }
 }
 
 /// Returns the ports that Portolan serves, and those that Docker serves.

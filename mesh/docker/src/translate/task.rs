@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use portolan_model::{Endpoint, Service, ServiceId, TaskId, TaskState};
+use portolan_model::{
+    Endpoint, Exposure, HealthCheck, Labelled, NetworkName, Service, ServiceId, TaskId, TaskState,
+};
 use portolan_provider::Labels;
 
 use super::{DesiredTask, Finding, Origin, Sandbox, network::Networks, plain};
@@ -12,8 +14,8 @@ use crate::{
 };
 
 const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
-const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
-const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
+pub(super) const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+pub(super) const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
 /// The length of a container's id as Docker displays it.
 const SHORT_ID: usize = 12;
@@ -21,10 +23,15 @@ const SHORT_ID: usize = 12;
 const MAX_OUTPUT: usize = 120;
 
 /// The relevant information from a task's labels.
+#[derive(Default)]
 struct Membership {
     service: Option<ServiceId>,
     slot: Option<u32>,
+    number: Option<u32>,
     weight: Option<u16>,
+    labels: Option<Labelled>,
+    health: Option<HealthCheck>,
+    joins: Vec<NetworkName>,
 }
 
 /// Returns the tasks of all containers, sorted by id.
@@ -59,10 +66,7 @@ pub(super) fn tasks(
             findings.push(orphan(container, member.service.as_ref()));
             continue;
         }
-        let short = container.id.get(..SHORT_ID).unwrap_or(&container.id);
-        let Ok(id) = task_id.unwrap_or(short).parse::<TaskId>() else {
-            continue;
-        };
+        let Some(id) = id(container) else { continue };
         let addresses = container.networks.iter();
         let addresses = addresses.filter_map(|endpoint| Some((&endpoint.id, endpoint.address?)));
         let task = DesiredTask {
@@ -72,6 +76,10 @@ pub(super) fn tasks(
             origin: if container.of_swarm { Origin::Swarm } else { Origin::Engine },
             service: member.service,
             slot: member.slot,
+            number: member.number,
+            labels: member.labels,
+            health: member.health,
+            joins: member.joins,
             weight: member.weight,
             place,
             started_ms: container.started_ms,
@@ -84,6 +92,13 @@ pub(super) fn tasks(
         tasks.entry(id).or_insert(task);
     }
     tasks.into_values().collect()
+}
+
+/// Returns the id that a container has as a task.
+pub(super) fn id(container: &Container) -> Option<TaskId> {
+    let of_swarm = container.labels.get(TASK_LABEL).filter(|_| container.of_swarm);
+    let short = container.id.get(..SHORT_ID).unwrap_or(&container.id);
+    of_swarm.map_or(short, String::as_str).parse().ok()
 }
 
 /// Returns the state of a task, and the reason if it gets no new flows. Returns `None` if the task
@@ -147,18 +162,20 @@ fn member_of_swarm(container: &Container) -> Option<Membership> {
     // The declaration of the service reports problems of the labels.
     let labels = container.labels.iter();
     let labels = labels.map(|(name, text)| (name.as_str(), text.as_str()));
-    let labels = Labels::apply(labels, "", &mut Service::new(service.clone()));
-    labels.enabled.then_some(Membership {
+    let mut declared = Service::new(service.clone());
+    let labels = Labels::apply(labels, "", &mut declared);
+    (labels.enabled || declared.lists_callers()).then_some(Membership {
         slot: slot(container),
         service: Some(service),
         weight: labels.weight,
+        ..Membership::default()
     })
 }
 
 /// Reads the labels of another container. `on_ours` is true if it is on a network of Portolan's
 /// driver. Then it is attached even if it is not a task.
 fn member_by_labels(container: &Container, on_ours: bool) -> Option<Membership> {
-    let attached = on_ours.then_some(Membership { service: None, slot: None, weight: None });
+    let attached = on_ours.then(Membership::default);
     if !plain::is_labelled(container) {
         return attached;
     }
@@ -168,10 +185,25 @@ fn member_by_labels(container: &Container, on_ours: bool) -> Option<Membership> 
     if !plain.labels.enabled {
         return attached;
     }
+    if plain.is_one_off {
+        let joins: Vec<_> = plain.service.networks.into_iter().map(|place| place.name).collect();
+        let joins_any = !joins.is_empty() && !container.on_host_network;
+        return joins_any.then(|| Membership { joins, ..Membership::default() }).or(attached);
+    }
+    let declares = plain.labels.declares && plain.labels.fits;
     Some(Membership {
-        service: Some(plain.service.id),
-        slot: plain.labels.slot.or(plain.number).filter(|slot| *slot > 0),
+        slot: plain.labels.slot,
+        number: plain.number.filter(|number| *number > 0),
         weight: plain.labels.weight,
+        labels: Some(Labelled {
+            started_ms: container.started_ms,
+            namespace: plain.nomad.map(|(namespace, _)| namespace),
+            exposure: declares.then(|| Exposure::of(&plain.service)),
+            ports: plain.service.ports,
+        }),
+        health: plain.service.health,
+        service: Some(plain.service.id),
+        joins: Vec::new(),
     })
 }
 
@@ -185,7 +217,7 @@ fn slot(container: &Container) -> Option<u32> {
     slot.parse().ok().filter(|slot| *slot > 0)
 }
 
-fn place(container: &Container) -> Option<Sandbox> {
+pub(super) fn place(container: &Container) -> Option<Sandbox> {
     if container.on_host_network {
         return Some(Sandbox::Node);
     }

@@ -3,18 +3,12 @@
 mod failures;
 mod networks;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::{
-    question::{Asked, Question},
-    signal,
-};
+use super::question::{Asked, Question};
 use crate::{
     KnownImages, Observed,
     engine::{Change, EngineError, Event},
@@ -22,13 +16,11 @@ use crate::{
         Container, DockerNetwork, Engine, Kind, Listed, Readable, SwarmNode, SwarmService,
         SwarmTask, Unreadable, read, read_list,
     },
+    signal,
 };
 
-/// The time for which a container counts as stopping after its stop signal, if it has no configured
-/// timeout. Workers do not show the timeout of Swarm services.
-const STOPPING: Duration = Duration::from_mins(10);
-/// The time by which Docker may exceed the configured timeout.
-const GRACE: Duration = Duration::from_secs(10);
+/// The maximum number of signals that are kept until the engine has been read once.
+const MAX_EARLY: usize = 1024;
 
 /// The known state of an engine. See the module.
 #[derive(Debug, Default)]
@@ -44,8 +36,12 @@ pub(super) struct Memory {
     /// yet.
     listed: bool,
     unseen: BTreeSet<String>,
+    /// The same for containers that can be no tasks. One of them that hangs must not hold up the tasks.
+    awaited: BTreeSet<String>,
     /// The containers that are stopping, and the time until which this is assumed.
     stopping: BTreeMap<String, Instant>,
+    /// The signals to containers whose first inspection is still to come. Only that tells which signal stops a container.
+    early: Vec<(String, i32, Instant)>,
     /// The number of times that each container has ended. It identifies answers from before the
     /// end, which are outdated.
     ages: BTreeMap<String, u64>,
@@ -160,6 +156,7 @@ impl Memory {
             }
             Change::Started { container } => {
                 self.stopping.remove(container);
+                self.early.retain(|(id, ..)| id != container);
                 self.touched = true;
                 vec![Question::Container(container.clone())]
             }
@@ -191,13 +188,15 @@ impl Memory {
     /// Marks a container as stopping if this signal ends it. Its flows must start to drain now,
     /// before the container is gone.
     fn signal(&mut self, id: &str, signal: i32, now: Instant) {
-        let container = self.containers.get(id);
-        let configured = container.and_then(|c| signal::number(&c.stop_signal));
-        if ![Some(signal::KILL), Some(signal::TERM), configured].contains(&Some(signal)) {
+        if self.published.is_none() && !self.containers.contains_key(id) {
+            if self.early.len() < MAX_EARLY {
+                self.early.push((id.to_owned(), signal, now));
+            }
             return;
         }
-        let timeout = container.and_then(|c| c.stop_timeout_s);
-        let until = timeout.map_or(STOPPING, |s| Duration::from_secs(s.into()) + GRACE);
+        let Some(until) = signal::stops_within(self.containers.get(id), signal) else {
+            return;
+        };
         self.stopping.entry(id.to_owned()).or_insert(now + until);
         self.touched = true;
     }
@@ -205,6 +204,7 @@ impl Memory {
     fn end(&mut self, id: &str) {
         self.containers.remove(id);
         self.unseen.remove(id);
+        self.awaited.remove(id);
         self.stopping.remove(id);
         self.failing.remove(&Question::Container(id.to_owned()));
         self.unreadable.remove(&(Kind::Container, id.to_owned()));
@@ -215,8 +215,7 @@ impl Memory {
     /// Stops treating containers as stopping if they survived their stop signal, and forgets old
     /// ages.
     pub(super) fn forget_survivors(&mut self, now: Instant) {
-        self.stopping.retain(|_, until| now < *until);
-        self.touched = true;
+        self.touched |= self.stopping.extract_if(.., |_, until| *until <= now).count() > 0;
         // Ages only matter while a request is in progress, which is not for long.
         if self.ages.len() > 10_000 {
             self.ages.clear();
@@ -242,6 +241,9 @@ impl Memory {
             let tasks = answer.ok().and_then(|json| read_list::<SwarmTask>(json).ok());
             self.failures.take(&asked.services, tasks.as_ref().map(|(tasks, _)| &tasks[..]));
             return Vec::new();
+        }
+        if let Question::Container(id) = question {
+            self.awaited.remove(id);
         }
         let json = match answer {
             Ok(json) => json,
@@ -364,14 +366,16 @@ impl Memory {
     /// Handles the list of running containers. All of them are inspected, and also known containers
     /// that are not in the list, because they may have started since.
     fn take_list(&mut self, json: Value) -> Vec<Question> {
-        let list = match read_list::<Listed>(json) {
+        let (list, others) = match read_list::<Listed>(json) {
             // Inspect containers that cannot be parsed here too. The inspection reports the
             // problem.
             Ok((list, bad)) => {
                 let bad = bad.into_iter().map(|unreadable| unreadable.id);
-                let ours = list.into_iter().filter(|listed| self.is_ours(listed));
-                let ids = ours.map(|listed| listed.id).chain(bad);
-                ids.filter(|id| !id.is_empty()).collect::<BTreeSet<String>>()
+                let (ours, others): (Vec<_>, Vec<_>) =
+                    list.into_iter().partition(|it| self.is_ours(it));
+                let ids = ours.into_iter().map(|listed| listed.id).chain(bad);
+                let others: BTreeSet<String> = others.into_iter().map(|listed| listed.id).collect();
+                (ids.filter(|id| !id.is_empty()).collect::<BTreeSet<String>>(), others)
             }
             Err(unreadable) => {
                 let key = (Kind::Container, String::new());
@@ -379,6 +383,9 @@ impl Memory {
                 return Vec::new();
             }
         };
+        if !self.listed {
+            self.awaited.clone_from(&others);
+        }
         if !self.listed || !self.unseen.is_empty() {
             self.listed = true;
             let unseen = list.iter().filter(|id| !self.containers.contains_key(*id));
@@ -389,7 +396,7 @@ impl Memory {
             *kind != Kind::Container || containers.contains_key(id) || list.contains(id)
         });
         let known = self.containers.keys().cloned();
-        let all: BTreeSet<String> = list.into_iter().chain(known).collect();
+        let all: BTreeSet<String> = list.into_iter().chain(others).chain(known).collect();
         all.into_iter().map(Question::Container).collect()
     }
 
@@ -420,11 +427,12 @@ impl Memory {
                     let known = known.or_else(|| self.images.labels(&container.image_id));
                     container.image_labels = known.cloned();
                 }
-                let labelled = container.labels.keys().any(|name| crate::concerns_us(name));
-                let ours =
-                    labelled || container.networks.iter().any(|n| self.is_our_network(&n.id));
-                if ours && container.id == *id {
+                if container.id == *id {
                     self.containers.insert(id.to_owned(), container);
+                    let early: Vec<_> = self.early.extract_if(.., |(of, ..)| of == id).collect();
+                    for (_, signal, at) in early {
+                        self.signal(id, signal, at);
+                    }
                 } else {
                     self.containers.remove(id);
                 }
@@ -462,6 +470,7 @@ impl Memory {
             nodes,
             networks,
             containers: containers.collect(),
+            awaits_containers: !self.awaited.is_empty(),
             unreadable: self.unreadable.values().cloned().collect(),
         })
     }

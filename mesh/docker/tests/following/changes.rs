@@ -20,13 +20,24 @@ async fn everything_is_read_before_anything_is_told() {
         let known = seen.known.unwrap();
         assert_eq!((known.wanted.services.len(), known.wanted.tasks.len()), (services, tasks));
         assert_eq!(seen.link, EngineLink::Up);
-        // Nobody inspects `attached` and other containers without labels.
-        assert_eq!(
-            fake.inspected(if tasks == 9 { "attached" } else { "idle" }),
-            usize::from(tasks == 4)
-        );
         assert_eq!(fake.asked("/services"), usize::from(services == 9));
     }
+}
+
+#[tokio::test]
+async fn a_container_without_labels_is_named_and_holds_up_no_task() {
+    let fake = Fake::worker();
+    let slow = format!("/containers/{}/json", fake.id_of("attached"));
+    fake.state().delays.push((slow, Duration::from_secs(2)));
+    let mut followed = Followed::new(&fake.socket());
+    let is_named = |seen: &portolan_docker::EngineView| {
+        let mut all = seen.known.iter().flat_map(|known| &known.wanted.containers);
+        all.any(|container| container.record.names == ["attached"])
+    };
+    let first = followed.until("something is known", |seen| seen.known.is_some()).await;
+    assert!(!is_named(&first) && first.known.unwrap().observed.awaits_containers);
+    let later = followed.until("it is named", is_named).await;
+    assert!(!later.known.unwrap().observed.awaits_containers);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ fn compose_gives_slots_aliases_and_names() {
     labels["com.docker.compose.container-number"] = json!("2");
     labels["portolan.networks"] = json!("front");
     let wanted = wanted(&engine);
-    assert_eq!(task(&wanted, "composed").slot, Some(2));
+    assert_eq!(task(&wanted, "composed").number, Some(2));
     assert!(services(&wanted).contains("blog_web 8071:80/tcp on front=web of blog Vip"));
     assert!(wanted.labelled_networks.iter().any(|name| name.as_str() == "front"));
 }
@@ -131,4 +131,44 @@ fn a_container_that_must_not_be_served_is_not() {
     let wanted = wanted(&engine);
     assert!(wanted.tasks.iter().all(|t| t.name != "plain"));
     assert!(!services(&wanted).contains("plain "));
+}
+
+#[test]
+fn a_one_off_container_joins_its_networks_and_serves_nothing() {
+    let mut engine = worker();
+    let labels = &mut container(&mut engine, "composed")["Config"]["Labels"];
+    labels["com.docker.compose.oneoff"] = json!("True");
+    labels["portolan.networks"] = json!("front");
+    let wanted = wanted(&engine);
+    let task = task(&wanted, "composed");
+    assert_eq!((&task.service, task.joins[0].as_str()), (&None, "front"));
+    assert!(!services(&wanted).contains("blog_web"));
+    assert!(wanted.labelled_networks.contains(&task.joins[0]));
+}
+
+#[test]
+fn a_container_whose_end_was_missed_declares_nothing() {
+    let mut engine = worker();
+    container(&mut engine, "plain")["State"]["Status"] = json!("exited");
+    assert!(!services(&wanted(&engine)).contains("plain"));
+}
+
+#[test]
+fn a_namespace_of_nomad_fits_into_every_name() {
+    let job = "j".repeat(59);
+    let mut engine = worker();
+    let config = &mut container(&mut engine, "plain")["Config"];
+    config["Labels"]["com.hashicorp.nomad.alloc_id"] = json!("1");
+    config["Labels"]["portolan.stop_signal"] = json!("SIGNONE");
+    config["Env"] = json!([
+        format!("NOMAD_JOB_NAME={job}"),
+        "NOMAD_GROUP_NAME=g",
+        "NOMAD_TASK_NAME=t",
+        "NOMAD_NAMESPACE=staging"
+    ]);
+    config["Labels"].as_object_mut().unwrap().remove("portolan.service");
+    let wanted = wanted(&engine);
+    let long = task(&wanted, "plain").service.as_ref().unwrap();
+    assert_eq!(wanted.short_names[long].as_str(), format!("{job}-g-t"));
+    assert!(diagnostics(&wanted).concat().contains("'SIGNONE' is not a known signal"));
 }

@@ -23,6 +23,7 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
     let mut tasks: Vec<Owned<'_>> = Vec::new();
+    let mut containers = BTreeMap::new();
     let (mut addresses, mut placements, mut ended) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (&node, owner) in owners {
         let has_left = owner.has_left();
@@ -56,6 +57,9 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     Declared::add(&mut services, service.id.clone(), by, service);
                 }
                 Held::Task(task) => tasks.push((node, owner, task)),
+                Held::Container(it) => {
+                    containers.insert((it.id.clone(), node), Arc::clone(it));
+                }
                 Held::Floating(record) => addresses.push((node, &**record)),
                 Held::Placement(placement) => placements.push((owner.visible, placement)),
             }
@@ -74,6 +78,8 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
         (task.id.clone(), task_view(*node, owner.reach, task, &snapshot))
     });
     snapshot.tasks = renewed(&last.tasks, views);
+    containers.retain(|(id, _), _| !ended.contains(id));
+    snapshot.containers = renewed(&last.containers, containers);
     snapshot.addresses = floating::merge(&addresses, &snapshot);
     // A manager whose agent is away has missed the changes since.
     let is_current = placements.iter().any(|(is_visible, _)| *is_visible);

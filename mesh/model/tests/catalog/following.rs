@@ -42,6 +42,7 @@ fn task() -> impl Strategy<Value = Record> {
             weight: 1,
             docker: Vec::new(),
             closed: Vec::new(),
+            labels: None,
         })
     })
 }

@@ -52,6 +52,7 @@ fn task(id: &str, service: &str) -> Record {
         weight: 1,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     })
 }
 

@@ -148,3 +148,21 @@ fn an_empty_node_that_ran_alone_takes_the_subnet_of_the_cluster() {
         assert_eq!(nodes[0].state().slices, slices);
     }
 }
+
+#[test]
+fn a_task_with_a_new_address_gets_no_clients_until_it_has_it() {
+    let mut nodes =
+        [told("n1", "10.96.0.0/16", &[], NOW), told("n2", "10.97.0.0/16", &[], NOW + 1)];
+    for (node, id) in nodes.iter_mut().zip(["t1", "t2"]) {
+        node.apply(&stack(&[("web", 8080)]), false, NOW).unwrap();
+        node.refresh(NOW + 1);
+        add(node, id, "web");
+    }
+    exchange(&mut nodes, NOW + 2);
+    let states =
+        |node: &Node| node.snapshot().tasks.values().map(|it| it.state).collect::<Vec<_>>();
+    assert_eq!(states(&nodes[1]), [TaskState::Starting, TaskState::Healthy]);
+    nodes[0].set_attached(&"t1".parse().unwrap(), AttachState::Attached);
+    exchange(&mut nodes, NOW + 2);
+    assert_eq!(states(&nodes[0]), [TaskState::Healthy; 2]);
+}

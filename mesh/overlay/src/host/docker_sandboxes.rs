@@ -10,7 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::tasks::netns::{Netns, NetnsRef};
+use crate::{
+    netlink::Netlink,
+    tasks::netns::{Netns, NetnsRef},
+};
 
 /// Docker's default directory for network namespaces. `--exec-root` changes it.
 pub const DOCKER_SANDBOXES: &str = "/var/run/docker/netns";
@@ -49,13 +52,19 @@ pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<S
 /// Returns the addresses on other nodes to which Docker has a way, by the first ten characters of each network's id. Docker
 /// learns them by its own gossip, which can take a minute after a restart. Leaves out the networks that cannot be read.
 pub fn docker_peers(dir: &Path) -> BTreeMap<String, BTreeSet<IpAddr>> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let networks = paths.filter_map(|path| {
-        let id = network_of(&path)?;
-        let peers = Netns::open(&NetnsRef::Path(path)).ok()?.netlink().ok()?.neighbours().ok()?;
-        Some((id, peers.into_iter().map(|peer| peer.ip).collect()))
+    let peers = networks(dir).filter_map(|(id, mut netlink)| {
+        Some((id, netlink.neighbours().ok()?.into_iter().map(|peer| peer.ip).collect()))
     });
-    networks.collect()
+    peers.collect()
+}
+
+/// Returns the start of each network's id, with a socket in its namespace.
+pub(super) fn networks(dir: &Path) -> impl Iterator<Item = (String, Netlink)> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter_map(|path| {
+        let id = network_of(&path)?;
+        Some((id, Netns::open(&NetnsRef::Path(path)).ok()?.netlink().ok()?))
+    })
 }
 
 /// Returns the start of the id in the file name of a network's namespace, such as `1-n7q7irht4z`.

@@ -106,6 +106,11 @@ pub(crate) fn ipv6_switch(link: &str) -> PathBuf {
     path(6, link, "disable_ipv6")
 }
 
+/// Returns the file that decides if a link accepts packets from the namespace's own addresses.
+pub(crate) fn accept_local_switch(link: &str) -> PathBuf {
+    path(4, link, "accept_local")
+}
+
 /// Returns true if this kernel has IPv6.
 pub(crate) fn has_ipv6() -> bool {
     ipv6_switch("default").exists()

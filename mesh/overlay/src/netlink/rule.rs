@@ -19,6 +19,7 @@ use super::{Family, MAIN_TABLE, Netlink, NetlinkError, PROTOCOL};
 use crate::{PortRange, names::RULE_PRIORITY};
 
 const NEW_RULE: u16 = 32;
+const LOCAL_TABLE: u32 = 255;
 /// The priorities of the kernel's own rules, which select the tables `local`, `main` and `default`.
 const KERNEL_PRIORITIES: [u32; 3] = [0, 32766, 32767];
 
@@ -29,6 +30,8 @@ pub(crate) enum Selector {
     To(Ipv4Network),
     /// Packets from this address.
     Source(IpAddr),
+    /// Packets from the first address to the second one.
+    Between(Ipv4Addr, Ipv4Addr),
     /// Packets from this address and one of these ports.
     Served(Ipv6Addr, PortRange),
     /// Packets of this protocol from this address. They have no route, whatever the table has.
@@ -46,6 +49,7 @@ impl fmt::Display for Selector {
         match self {
             Self::To(subnet) => write!(f, "to {subnet}"),
             Self::Source(ip) => write!(f, "from {ip}"),
+            Self::Between(from, to) => write!(f, "from {from} to {to}"),
             Self::Served(ip, ports) => write!(f, "from {ip} {ports}"),
             Self::Refused(ip, protocol) => write!(f, "from {ip} ipproto {protocol} unreachable"),
             Self::Errors(ip) => write!(f, "from {ip} ipproto ipv6-icmp"),
@@ -58,7 +62,7 @@ impl fmt::Display for Selector {
 impl Selector {
     fn family(&self) -> Family {
         match self {
-            Self::To(_) | Self::Unbound(_) | Self::UnboundNearby => Family::V4,
+            Self::To(_) | Self::Between(..) | Self::Unbound(_) | Self::UnboundNearby => Family::V4,
             Self::Source(ip) => Family::of(*ip),
             Self::Served(..) | Self::Refused(..) | Self::Errors(_) => Family::V6,
         }
@@ -113,6 +117,14 @@ impl Rule {
             Selector::Source(ip) => {
                 message.header.src_len = Family::of(*ip).bits();
                 message.attributes.push(RuleAttribute::Source(*ip));
+            }
+            Selector::Between(from, to) => {
+                (message.header.src_len, message.header.dst_len) =
+                    (Family::V4.bits(), Family::V4.bits());
+                message.attributes.extend([
+                    RuleAttribute::Source((*from).into()),
+                    RuleAttribute::Destination((*to).into()),
+                ]);
             }
             Selector::Served(ip, ports) => {
                 message.header.src_len = Family::V6.bits();
@@ -175,6 +187,7 @@ impl Rule {
             }
         }
         let selector = match (destination, source) {
+            (Some(to), Some(IpAddr::V4(from))) => Selector::Between(from, to.ip()),
             (Some(subnet), _) => Selector::To(subnet),
             (None, Some(ip)) if carries.is_some() => served(ip, carries?, ports)?,
             (None, Some(ip)) => Selector::Source(ip),
@@ -194,7 +207,9 @@ fn is_foreign(message: &RuleMessage) -> bool {
         RuleAttribute::Priority(number) => Some(*number),
         _ => None,
     });
-    !is_own(message) && !KERNEL_PRIORITIES.contains(&priority.unwrap_or_default())
+    !is_own(message)
+        && super::docker::port_of(message).is_none()
+        && !KERNEL_PRIORITIES.contains(&priority.unwrap_or_default())
 }
 
 fn served(ip: IpAddr, carries: IpProtocol, ports: Option<RulePortRange>) -> Option<Selector> {
@@ -231,6 +246,28 @@ impl Netlink {
         self.change(RouteNetlinkMessage::DelRule(rule.message()), 0)
     }
 
+    /// Moves the kernel's IPv4 rule for the table `local` from priority 0 to 1, so that other rules can precede it.
+    pub(crate) fn postpone_local_rule(&mut self) -> Result<(), NetlinkError> {
+        let is_first = |message: &RuleMessage| {
+            let has_priority = |it: &RuleAttribute| matches!(it, RuleAttribute::Priority(1..));
+            message.attributes.contains(&RuleAttribute::Table(LOCAL_TABLE))
+                && !message.attributes.iter().any(has_priority)
+        };
+        if !self.rule_messages(Family::V4)?.iter().any(is_first) {
+            return Ok(());
+        }
+        let local = |priority| {
+            let mut message = RuleMessage::default();
+            (message.header.family, message.header.action) =
+                (Family::V4.number(), RuleAction::ToTable);
+            message.attributes =
+                vec![RuleAttribute::Priority(priority), RuleAttribute::Table(LOCAL_TABLE)];
+            message
+        };
+        self.change(RouteNetlinkMessage::NewRule(local(1)), NLM_F_CREATE)?;
+        self.change(RouteNetlinkMessage::DelRule(local(0)), 0)
+    }
+
     /// Makes packets to these subnets take the routes of the main table, whatever the rules of other programs say. If
     /// there are no such rules, this needs no rule either, and removes those of earlier calls and earlier builds.
     ///
@@ -262,7 +299,10 @@ impl Netlink {
         Ok(())
     }
 
-    fn rule_messages(&mut self, family: Family) -> Result<Vec<RuleMessage>, NetlinkError> {
+    pub(super) fn rule_messages(
+        &mut self,
+        family: Family,
+    ) -> Result<Vec<RuleMessage>, NetlinkError> {
         let mut message = RuleMessage::default();
         message.header.family = family.number();
         let request = RouteNetlinkMessage::GetRule(message);

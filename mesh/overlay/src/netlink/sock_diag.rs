@@ -1,12 +1,13 @@
-//! Ends TCP connections that no plane carries: those of the node's own processes, and of tasks that dial other tasks
-//! directly. The layouts are from `linux/sock_diag.h` and `linux/inet_diag.h`.
+//! Lists TCP connections, and ends those that no plane carries: of the node's own processes, and of tasks that dial other
+//! tasks directly. The layouts are from `linux/sock_diag.h`, `linux/inet_diag.h` and `linux/tcp.h`.
 
 use std::{
     collections::BTreeSet,
     io,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use netlink_packet_core::NlasIterator;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
 use rustix::io::Errno;
 
@@ -19,6 +20,29 @@ const LIST: u16 = 20;
 const DESTROY: u16 = 21;
 /// The states in which a process waits for its peer: from `ESTABLISHED` to `FIN_WAIT2`.
 const STATES: u32 = 0b11_1110;
+
+const LISTEN: u8 = 10;
+/// The states of sockets that listen, or have been established and are not closed yet.
+const OPEN: u32 = 0b1111_0011_0010;
+/// The attribute with `tcp_info`.
+const INFO: u8 = 2;
+
+/// An open TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpSocket {
+    /// A number that no other socket has.
+    pub cookie: u64,
+    /// The other end.
+    pub peer: IpAddr,
+    /// The port that was dialled.
+    pub port: u16,
+    /// True if the other end has dialled.
+    pub is_incoming: bool,
+    /// The bytes that it has sent and received, and the segments that it has sent again.
+    pub volume: [u64; 3],
+    /// The smoothed round-trip time.
+    pub rtt_us: u64,
+}
 
 /// A socket's ports, addresses, link and cookie (`inet_diag_sockid`).
 type SocketId = [u8; 48];
@@ -41,7 +65,9 @@ pub fn abort_connections(
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             sockets => sockets?,
         };
-        for id in sockets.iter().filter(|id| peer(family, id).is_some_and(|ip| peers.contains(&ip)))
+        for id in sockets
+            .iter()
+            .filter(|id| matches!(peer(family, id), Some(IpAddr::V4(ip)) if peers.contains(&ip)))
         {
             match ask(&socket, (DESTROY, ACK), family, id) {
                 Ok(_) => aborted += 1,
@@ -58,12 +84,59 @@ pub fn abort_connections(
     Ok(aborted)
 }
 
-fn peer(family: u8, id: &SocketId) -> Option<Ipv4Addr> {
-    let address: [u8; 16] = *id.get(20..)?.first_chunk()?;
-    if family == libc::AF_INET as u8 {
-        return Some(Ipv4Addr::from(*address.first_chunk()?));
+/// Lists the connections in the namespace of a netlink socket, except those on loopback.
+pub(crate) fn connections(socket: &Socket) -> io::Result<Vec<TcpSocket>> {
+    let (mut listening, mut found) = (BTreeSet::new(), Vec::new());
+    for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+        let body = [
+            &[family, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0][..],
+            &OPEN.to_ne_bytes(),
+            &[0; 48],
+        ];
+        let listed = exchange(socket, (LIST, DUMP), &body.concat(), |payload| {
+            let Some(own) = field(payload, 4).map(u16::from_be_bytes) else { return };
+            if payload.get(1) == Some(&LISTEN) {
+                listening.insert(own);
+            } else {
+                found.extend(connection(family, payload).map(|it| (own, it)));
+            }
+        });
+        // The kernel may have no IPv6.
+        listed.or_else(|it| if it.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(it) })?;
     }
-    Ipv6Addr::from(address).to_ipv4_mapped()
+    let found = found.into_iter().filter(|(_, it)| !it.peer.is_loopback());
+    let found = found.map(|(port, it)| {
+        if listening.contains(&port) { TcpSocket { port, is_incoming: true, ..it } } else { it }
+    });
+    Ok(found.collect())
+}
+
+/// Reads an `inet_diag_msg` as an outgoing connection.
+fn connection(family: u8, message: &[u8]) -> Option<TcpSocket> {
+    let id: SocketId = field(message, 4)?;
+    let mut attributes = NlasIterator::new(message.get(72..)?).map_while(Result::ok);
+    let info = attributes.find(|it| it.kind() == u16::from(INFO))?;
+    let long = |at| field(info.value(), at).map(u64::from_ne_bytes);
+    let short = |at| field(info.value(), at).map(|it| u64::from(u32::from_ne_bytes(it)));
+    Some(TcpSocket {
+        cookie: u64::from_ne_bytes(field(&id, 40)?),
+        peer: peer(family, &id)?,
+        port: u16::from_be_bytes(field(&id, 2)?),
+        is_incoming: false,
+        volume: [long(120)?, long(128)?, short(100)?],
+        rtt_us: short(68)?,
+    })
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+fn peer(family: u8, id: &SocketId) -> Option<IpAddr> {
+    if family == libc::AF_INET as u8 {
+        return field::<4>(id, 20).map(IpAddr::from);
+    }
+    field::<16>(id, 20).map(|ip| Ipv6Addr::from(ip).to_canonical())
 }
 
 /// Sends a request (`inet_diag_req_v2`), and returns the sockets in the answer.

@@ -37,7 +37,7 @@ pub(crate) struct Device {
 /// A peer, as the kernel has it.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
-    /// The addresses in the tunnel from which it may send.
+    /// The addresses in the tunnel from which it may send, in ascending order.
     pub(crate) addresses: Vec<IpAddr>,
     /// The source of its last authentic packet, unless it was set since.
     pub(crate) endpoint: Option<SocketAddr>,
@@ -107,24 +107,26 @@ impl WireGuard {
         self.set(Attribute::ListenPort(port))
     }
 
-    /// Adds or changes a peer that has one address in the tunnel. Its sessions go on.
+    /// Adds or changes a peer with its addresses in the tunnel. Its sessions go on.
     pub(crate) fn set_peer(
         &mut self,
         key: Key,
-        address: Ipv4Addr,
+        addresses: &[Ipv4Addr],
         endpoint: SocketAddr,
     ) -> Result<(), NetlinkError> {
-        let allowed = WireguardAllowedIp(vec![
-            Allowed::Family(WireguardAddressFamily::Ipv4),
-            Allowed::IpAddr(address.into()),
-            Allowed::Cidr(32),
-        ]);
+        let allowed = addresses.iter().map(|address| {
+            WireguardAllowedIp(vec![
+                Allowed::Family(WireguardAddressFamily::Ipv4),
+                Allowed::IpAddr((*address).into()),
+                Allowed::Cidr(32),
+            ])
+        });
         self.set(Attribute::Peers(vec![WireguardPeer(vec![
             PeerAttribute::PublicKey(key),
             PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
             PeerAttribute::Endpoint(endpoint),
             PeerAttribute::PersistentKeepalive(KEEPALIVE),
-            PeerAttribute::AllowedIps(vec![allowed]),
+            PeerAttribute::AllowedIps(allowed.collect()),
         ])]))
     }
 
@@ -173,6 +175,7 @@ impl Device {
                             peer.addresses.push(ip);
                         }
                     }
+                    peer.addresses.sort_unstable();
                 }
                 _ => {}
             }

@@ -33,7 +33,9 @@ impl Overlay {
         self.follow_errors = errors;
         self.filter.follow_gate(&links, &addresses);
         let spared = self.filter.follow().and_then(|()| self.filter.spare(&seen.addresses));
-        let routed = self.set_rules();
+        let ways = self.tunnel.docker.as_ref();
+        let of_docker = ways.map(|_| self.docker_routes.ensure(&mut self.netlink, ways, false));
+        let routed = self.set_rules().and(of_docker.unwrap_or(Ok(())));
         self.follow_errors.extend(spared.and(routed).err().map(|e| e.to_string()));
         if followed {
             links = self.links()?;

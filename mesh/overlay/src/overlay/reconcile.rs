@@ -92,6 +92,12 @@ impl Overlay {
                 self.tunnel_link.ensure(&mut self.netlink, kernel, wanted, snapshot.synced);
             failures.extend(ensured.err().map(|error| Subject::Encryption.failed(error)));
         }
+        let routed = self.docker_routes.ensure(
+            &mut self.netlink,
+            self.tunnel.docker.as_ref(),
+            snapshot.synced,
+        );
+        failures.extend(routed.err().map(|error| Subject::DOCKER.failed(error)));
         let settings = self.settings();
         failures.extend(self.upsert(&links, &desired));
         self.programmed = desired.networks.keys().copied().collect();
@@ -135,6 +141,8 @@ impl Overlay {
         let mut differences = program::compare(&mut self.netlink, settings, &desired)?;
         differences.extend(self.filter.difference());
         differences.extend(tunnel::compare(&self.links()?, &desired.tunnel)?);
+        differences
+            .extend(tunnel::docker::compare(&mut self.netlink, desired.tunnel.docker.as_ref())?);
         Ok(differences)
     }
 
@@ -155,6 +163,8 @@ impl Overlay {
             }
             Err(error) => errors.push(error),
         }
+        self.tunnel.docker = None;
+        errors.extend(self.docker_routes.ensure(&mut self.netlink, None, true).err());
         self.attached.clear();
         self.addresses.clear();
         self.subnets = Some(BTreeSet::new());
@@ -186,6 +196,7 @@ impl Overlay {
             tunnel: stage.has_tunnel().then_some(TunnelRules {
                 gossip_port: self.config.gossip_port,
                 is_required: stage == Stage::On,
+                docker: self.tunnel.docker.clone(),
             }),
             networks: known().map(|(vni, network)| (vni, network.subnets().collect())).collect(),
             elsewhere: BTreeSet::new(),

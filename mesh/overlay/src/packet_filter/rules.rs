@@ -26,7 +26,7 @@
 //! a container's VXLAN packet for a member's, so the filter drops such packets. Virtual machines that are members can
 //! send them, because the route back to such a machine leads through the same bridge.
 //!
-//! **The tunnel** of encryption carries only VXLAN and gossip, and its addresses can be reached only through it. While
+//! **The tunnel** of encryption carries only VXLAN, also Docker's, and gossip, and its addresses can be reached only through it. While
 //! encryption is on, VXLAN packets from other links are dropped.
 //!
 //! **Connection tracking** ignores the VXLAN packets between members. Tracking lowers the rate of new connections
@@ -156,7 +156,8 @@ impl Rules {
         let Dns { untracked, queries, answers, to_server, from_server } =
             self.resolver_port.map(Dns::at).unwrap_or_default();
         let Vips { from_node, to_relay } = self.vip_sockets.map(Vips::at).unwrap_or_default();
-        let tunnel = self.tunnel.map(|tunnel| tunnel.texts(port, &non_member)).unwrap_or_default();
+        let tunnel =
+            self.tunnel.as_ref().map(|tunnel| tunnel.texts(port, &non_member)).unwrap_or_default();
         let [to_tunnel, from_wireguard, outside_tunnel] = tunnel;
         // Incomplete rules do not know all addresses that the kernel's sets contain.
         let mask = AddressMask::of(self.addresses()).filter(|_| complete);

@@ -145,7 +145,9 @@ fn attach_all(
         let end = alias.end.filter(|_| alias.task == request.id);
         end.is_some_and(|end| end.answers == Answers::Turned)
     });
-    let answers = configure::route_answers(netns, &mut task.inside, &request.endpoints, turned)?;
+    let of_node = configure::addresses(netlink)?;
+    let answers =
+        configure::route_answers(netns, &mut task.inside, &request.endpoints, turned, &of_node)?;
     for endpoint in &request.endpoints {
         let alias = Alias {
             task: request.id.clone(),

@@ -28,6 +28,7 @@
 
 mod answers;
 mod ipv6;
+mod own_node;
 mod routes;
 
 use std::{
@@ -107,12 +108,13 @@ pub(crate) fn addresses_of(alias: &Alias) -> Option<BTreeSet<Ipv4Addr>> {
 }
 
 /// Makes answers from the ingress network leave through the overlay, if the task is on it. `turned` is true if the
-/// packet filter exists already.
+/// packet filter exists already. `of_node` has the node's addresses.
 pub(crate) fn route_answers(
     netns: &Netns,
     inside: &mut Netlink,
     endpoints: &[AttachEndpoint],
     turned: bool,
+    of_node: &BTreeSet<Ipv4Addr>,
 ) -> Result<Answers, OverlayError> {
     let Some(ingress) =
         endpoints.iter().find(|endpoint| endpoint.network.as_str() == INGRESS_NETWORK)
@@ -130,6 +132,7 @@ pub(crate) fn route_answers(
         selector: Selector::Source(ingress.address.into()),
         table,
     }];
+    rules.extend(own_node::allow(netns, inside, (link, ingress.address, table), of_node)?);
     if ingress.has_ipv6() {
         ipv6::route_answers(inside, link, table, ingress)?;
         addresses.push(ipv6::address(ingress));

@@ -36,7 +36,8 @@ pub enum NetnsRef {
 }
 
 impl NetnsRef {
-    pub(crate) fn path(&self) -> PathBuf {
+    /// Returns the file of the namespace.
+    pub fn path(&self) -> PathBuf {
         match self {
             Self::Path(path) => path.clone(),
             Self::Pid(pid) => processes().join(format!("{pid}/ns/net")),

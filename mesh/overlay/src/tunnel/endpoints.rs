@@ -37,7 +37,7 @@ struct Attempt {
 }
 
 impl Endpoints {
-    /// Returns the peers to add or change, each with its address in the tunnel and its endpoint. `own` are the
+    /// Returns the peers to add or change, each with its addresses in the tunnel and its endpoint. `own` are the
     /// addresses of this node.
     pub(super) fn changes(
         &mut self,
@@ -45,7 +45,7 @@ impl Endpoints {
         device: &Device,
         own: &[Address],
         now: Instant,
-    ) -> Vec<(Key, Ipv4Addr, SocketAddr)> {
+    ) -> Vec<(Key, Vec<Ipv4Addr>, SocketAddr)> {
         let before = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
         for (key, end) in tunnel.peers.values().filter_map(|end| Some((end.key?, end))) {
@@ -64,10 +64,10 @@ impl Endpoints {
             let nearby = end.local.filter(|local| is_nearby(local.ip(), own));
             let endpoint = present.unwrap_or_else(|| candidate(end, nearby, attempt.failures));
             let is_right = peer.is_some_and(|peer| {
-                peer.endpoint == Some(endpoint) && peer.addresses == [IpAddr::V4(end.address)]
+                peer.endpoint == Some(endpoint) && peer.addresses == end.sources()
             });
             if !is_right {
-                changes.push((key, end.address, endpoint));
+                changes.push((key, end.sources(), endpoint));
             }
             self.0.insert(key, attempt);
         }
@@ -98,14 +98,20 @@ mod tests {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let (public, local, moved) = (at("203.0.113.2:1"), at("10.0.0.6:1"), at("198.51.100.9:5"));
         let (key, address) = ([7; 32], Ipv4Addr::new(247, 0, 0, 2));
-        let end = TunnelEnd { address, key: Some(key), endpoint: public, local: Some(local) };
+        let end = TunnelEnd {
+            address,
+            key: Some(key),
+            endpoint: public,
+            local: Some(local),
+            docker: None,
+        };
         let tunnel = Tunnel { peers: [(NodeId::of_name("n2"), end)].into(), ..Tunnel::default() };
         let own = |ip: &str| [Address { link: 2, ip: ip.parse().unwrap(), prefix: 24 }];
         let begin = Instant::now();
         let first = |ip| Endpoints::default().changes(&tunnel, &Device::default(), &own(ip), begin);
-        assert_eq!(first("10.0.0.5"), [(key, address, local)]);
-        assert_eq!(first("10.0.1.5"), [(key, address, public)]);
-        assert_eq!(first("10.0.0.6"), [(key, address, public)]);
+        assert_eq!(first("10.0.0.5"), [(key, vec![address], local)]);
+        assert_eq!(first("10.0.1.5"), [(key, vec![address], public)]);
+        assert_eq!(first("10.0.0.6"), [(key, vec![address], public)]);
 
         let mut endpoints = Endpoints::default();
         let mut look = |endpoint, received, turns| {

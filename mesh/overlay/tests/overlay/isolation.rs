@@ -186,6 +186,7 @@ fn a_process_of_a_node_that_is_a_task_is_reached() -> Result<()> {
         weight: 0,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

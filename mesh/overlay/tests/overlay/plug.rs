@@ -66,6 +66,7 @@ fn a_link_that_somebody_else_moves_is_on_the_network() -> Result<()> {
             weight: 0,
             docker: Vec::new(),
             closed: Vec::new(),
+            labels: None,
         };
         let view = TaskView {
             standing: portolan_model::Standing::Normal,

@@ -198,6 +198,7 @@ fn an_address_from_outside_the_slices_is_reached_where_its_task_is() -> Result<(
                 weight: 1,
                 docker: Vec::new(),
                 closed: Vec::new(),
+                labels: None,
             }),
             node: id(2),
             state: TaskState::Healthy,

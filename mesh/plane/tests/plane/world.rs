@@ -127,5 +127,6 @@ pub(crate) fn task(id: &str, service: &str, state: TaskState, at: &[(&str, [u8; 
         weight: 1,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     }
 }

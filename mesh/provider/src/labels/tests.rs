@@ -181,3 +181,34 @@ fn a_header_in_every_datagram_is_a_form_of_v2() {
         assert_eq!(service.proxy_every_datagram, every);
     }
 }
+
+#[test]
+fn a_wrong_rule_is_named_and_opens_nothing() {
+    let long = (0..100).map(|at| format!("service{at}")).collect::<Vec<_>>().join(",");
+    for (name, text, kept, said) in [
+        ("portolan.from", "api:80, db:port", 1, "'db:port' allows nothing"),
+        ("portolan.from", " , ", 0, "the list is empty"),
+        ("portolan.from", "true", 0, "write a string"),
+        ("portolan.from", "${CALLERS}", 0, "variable"),
+        ("portolan.from", &long, 52, "more than 512 characters"),
+        ("portolan.from.api", "80", 0, "write a string"),
+        ("portolan.form", "api", 1, "did you mean from?"),
+        ("portolan.FROM", "api", 1, "unknown label"),
+        ("portolan.allow-from", "api", 1, "unknown label"),
+    ] {
+        let labels = [(name, text), ("portolan.policy", "audti")];
+        let rules = read(&labels).0.rules.unwrap();
+        assert_eq!(
+            (rules.from.map(|it| it.len()), rules.audit),
+            (Some(kept), false),
+            "{name}={text}"
+        );
+        let wrong = wrong(&labels);
+        assert!(wrong.len() == 2 && wrong.concat().contains(said), "{wrong:?}");
+        assert!(super::is_rule_label(name));
+    }
+    assert_eq!(
+        super::label_names().filter(|it| super::is_rule_label(&format!("portolan.{it}"))).count(),
+        3
+    );
+}

@@ -1,8 +1,10 @@
 //! Reads `x-portolan` of a service: options that the Compose format does not have.
 
-use portolan_model::{Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service};
+use portolan_model::{
+    Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
+};
 
-use super::floating;
+use super::{floating, rules};
 use crate::{
     cursor::{At, Field},
     duration::parse_duration,
@@ -19,14 +21,17 @@ pub(crate) const KEYS: &[&str] = &[
     "allow",
     "balancing",
     "drain",
+    "from",
     "health",
     "idle_timeout",
     "ipv6",
     "local_first",
     "node_timeout",
     "plane",
+    "policy",
     "proxy_protocol",
     "tasks",
+    "to",
     "udp_idle_timeout",
     "zone_first",
 ];
@@ -97,6 +102,9 @@ pub(crate) fn read_option(
                 );
             }
         }
+        "from" => rules::read(at, Side::From, service),
+        "to" => rules::read(at, Side::To, service),
+        "policy" => rules::read_policy(at, service),
         "tasks" => read_tasks(at),
         _ => option.unknown(KEYS),
     }

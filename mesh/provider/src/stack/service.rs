@@ -297,5 +297,6 @@ fn longest_task(service: &Service) -> Option<Task> {
         weight: u16::MAX,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     })
 }

@@ -171,7 +171,7 @@ impl Cluster {
 }
 
 /// Splits a line into arguments.
-fn words(line: &str) -> Vec<&str> {
+pub(crate) fn words(line: &str) -> Vec<&str> {
     // Every second part is between quotes.
     let parts = line.split('\'').enumerate();
     parts

@@ -2,7 +2,7 @@
 //! against the promises in `docs/operate.md`. [`second_day`] does the same with a Swarm and its operator's chores.
 //!
 //! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length. With `CHAOS_ENCRYPTED=1`, the cluster turns
-//! encryption on under the traffic, which needs a kernel with WireGuard.
+//! encryption on under the traffic, which needs a kernel with WireGuard. The Swarm then encrypts Docker's networks too.
 
 #![expect(
     clippy::indexing_slicing,

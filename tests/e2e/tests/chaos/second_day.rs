@@ -3,7 +3,11 @@
 //!
 //! `CHAOS_CHORES=Drain,Prune` selects some chores.
 
-use std::{env, fs, net::IpAddr, time::Duration};
+use std::{
+    env, fs,
+    net::IpAddr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
@@ -88,6 +92,7 @@ struct Swarm {
 pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
     let (mut random, mut swarm) = (SmallRng::seed_from_u64(seed), Swarm::start()?);
     let traffic = Traffic::start(&swarm.cluster, &swarm.ways())?;
+    let started = SystemTime::now().duration_since(UNIX_EPOCH)?.saturating_sub(traffic.now());
     let (mut events, mut shown, mut deck) = (Vec::new(), 0, Vec::new());
     let chosen = env::var("CHAOS_CHORES").unwrap_or_default();
     // Each chore has its turn before any comes again.
@@ -123,7 +128,11 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
         done.with_context(|| format!("{event}\n{}", swarm.state()))?;
         events.push(event);
         let broken = check::broken_promises(&PROMISES, &traffic.record(), &events, traffic.now());
+        let has_new = broken.len() > shown;
         check::show_new(&broken, &mut shown);
+        if has_new {
+            println!("The traffic began at {started:?}.\n{}", swarm.state());
+        }
     }
     let (record, end) = traffic.stop()?;
     println!("{}", check::summary(&PROMISES, &record, &events));
@@ -144,6 +153,10 @@ impl Swarm {
         )?;
         sh(cluster.engine(0)?, &format!("$PORTOLAN address add {ADDRESS}"))?;
         let swarm = Self { cluster, manager: 0, demoted: None, renames: 0, held: 0 };
+        if env::var_os("CHAOS_ENCRYPTED").is_some() {
+            swarm.is_whole().with_context(|| swarm.state())?;
+            println!("{}", sh(swarm.engine(0)?, "$PORTOLAN encryption on --docker")?);
+        }
         swarm.is_whole().with_context(|| swarm.state())?;
         Ok(swarm)
     }
@@ -214,7 +227,7 @@ impl Swarm {
                     sh(
                         self.engine(node)?,
                         &format!(
-                            "{links}; nft flush ruleset; rm -rf /sys/fs/bpf/portolan /run/portolan"
+                            "{links}; ip rule delete pref 1119; ip route flush table 1912602624; nft flush ruleset; rm -rf /sys/fs/bpf/portolan /run/portolan"
                         ),
                     )?;
                 }
@@ -326,7 +339,7 @@ impl Swarm {
 
     /// Returns the containers and the end of the agents' logs, for the message of a failure.
     fn state(&self) -> String {
-        let line = "docker ps -a; docker logs --tail 25 $(docker ps -qf name=portolan_agent) 2>&1; $PORTOLAN status";
+        let line = "docker ps -a; docker logs --tail 40 $(docker ps -qf name=portolan_agent) 2>&1; $PORTOLAN status";
         let of = |node| self.engine(node).and_then(|it| installation::try_sh(it, line));
         let all = (0..NODES)
             .map(|node| of(node).map_or_else(|error| format!("{error:#}"), |it| it.stdout));

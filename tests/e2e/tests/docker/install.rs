@@ -159,7 +159,7 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     says(&sh(manager, INSTALL)?, &["is up to date", &image, "runs on 2 of 2 nodes"])?;
     ensure!(containers(engines)? == running, "agents have restarted");
 
-    // docs/operate.md reads the key in this way.
+    // docs/shared-key.md reads the key in this way.
     let pid = "$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=portolan_agent))";
     let key = cluster.file(0, "key");
     sh(manager, &format!("cmp /proc/{pid}/root/etc/portolan.key {}", key.display()))?;
@@ -178,6 +178,18 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     sh(worker, "mkdir /run/extra")?;
     says(&sh(manager, INSTALL)?, &["runs on 2 of 2 nodes"])?;
 
+    cluster.load_images()?;
+    sh(worker, "docker run -d --name closed -l portolan.from=none busybox:testbed sleep 600")?;
+    let tables = || {
+        sh(
+            worker,
+            "nsenter --net=$(docker inspect -f {{.NetworkSettings.SandboxKey}} closed) nft list tables",
+        )
+    };
+    wait_until(PATIENCE, "the container has its rules", || {
+        Ok(tables()?.contains("portolan").then_some(()))
+    })?;
     sh(manager, "$PORTOLAN swarm uninstall")?;
+    ensure!(!tables()?.contains("portolan"), "rules are left");
     engines.into_iter().try_for_each(installation::is_clean)
 }

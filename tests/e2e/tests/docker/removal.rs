@@ -45,7 +45,8 @@ fn nothing_is_left_on_nodes_and_in_containers(plane: Plane) -> Result<()> {
     let mut loaded = Vec::new();
     for node in 0..2 {
         let bpf = Bpf::of(cluster.agent(node)?.pid())?;
-        ensure!(bpf.is_empty() == (plane == Plane::Relay), "{bpf:?}");
+        // Beside the relay, only the map has something in the kernel.
+        ensure!(if plane == Plane::Relay { bpf.len() <= 1 } else { bpf.len() > 1 }, "{bpf:?}");
         loaded.extend(bpf);
     }
     for node in 0..2 {

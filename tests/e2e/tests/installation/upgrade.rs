@@ -151,6 +151,40 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
     loads.into_iter().try_for_each(|load| load.stop()?.without_failures().map(drop))
 }
 
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn containers_get_their_own_ports_once_all_nodes_are_upgraded() -> Result<()> {
+    let mut cluster =
+        Cluster::prepare("upport", Options::nodes(2).on(Machines::Engines).plane(Plane::Ebpf))?;
+    cluster.install(0, &path_in("PORTOLAN_PREVIOUS")?)?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    cluster.load_images()?;
+    for (node, port, healthy) in [(0, 80, 1), (1, 81, 1), (1, 80, 3)] {
+        let labels = format!("--label portolan.service=web --label portolan.publish=8080:{port}");
+        cluster.docker(
+            node,
+            &format!(
+                "run -d {labels} -e PORT={port} --health-cmd true --health-interval 1s web:blue"
+            ),
+        )?;
+        cluster.wait_for(0, "the tasks are healthy", &["tasks"], |tasks| {
+            portolan_e2e::rows(tasks).filter(|task| task["state"] == "healthy").count() >= healthy
+        })?;
+    }
+    cluster.wait_problem(1, "at port 80 instead of 81, because node n1 runs an older version")?;
+    cluster.install(0, &binary()?)?;
+    cluster.reload(0)?;
+    for node in 0..2 {
+        wait_until(portolan_e2e::PATIENCE, "all tasks answer", || {
+            let answers = cluster.answers(cluster.node(node).at(8080), Protocol::Tcp, 6)?;
+            Ok((answers.len() == 3).then_some(()))
+        })?;
+        cluster.wait_no_problem(node)?;
+    }
+    Ok(())
+}
+
 fn path_in(variable: &str) -> Result<PathBuf> {
     env::var_os(variable).map(PathBuf::from).with_context(|| format!("{variable} is not set"))
 }

@@ -83,6 +83,9 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     }
     is_confined(manager)?;
     is_encrypted(&cluster)?;
+    // The way back has to undo this before the first node is cleaned.
+    let report = sh(manager, "/usr/local/bin/portolan encryption on --docker")?;
+    ensure!(report.contains("on, with Docker's networks"), "{report}");
 
     let back = command(&cluster, "uninstall")?;
     sees_client(&cluster, false)?;

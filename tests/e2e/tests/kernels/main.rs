@@ -5,6 +5,7 @@
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
+mod between;
 mod encryption;
 mod install;
 mod promise;

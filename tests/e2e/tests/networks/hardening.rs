@@ -1,4 +1,4 @@
-//! The settings of the kernel that hardening guides change, as docs/firewall.md lists them.
+//! The settings of the kernel that hardening guides change, as mesh/firewall/README.md lists them.
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, answers::whoami_server, on_both_planes};

@@ -11,4 +11,5 @@ mod nat;
 mod node_dns;
 mod other_flows;
 mod port_53;
+mod rules;
 mod used_addresses;

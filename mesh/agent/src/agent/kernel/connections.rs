@@ -1,13 +1,17 @@
-//! Resets the connections to lost tasks that no plane carries: those of the node's own processes, and those of tasks
-//! that dial other tasks directly.
+//! Resets the connections to lost tasks that no plane carries: those of the node's own processes, and those of
+//! containers that dial tasks directly.
 
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
+    path::Path,
 };
 
+use portolan_docker::EngineState;
 use portolan_model::{DockerAddress, Snapshot, Standing, Task, TaskView};
-use portolan_overlay::{NetnsRef, abort_connections};
+use portolan_overlay::{NetnsRef, abort_connections, on_docker_overlays};
+
+use super::sandboxes;
 
 /// The tasks that have become [`Standing::Lost`] between two snapshots.
 pub(crate) struct LostTasks<'a> {
@@ -26,17 +30,19 @@ impl<'a> LostTasks<'a> {
         (!tasks.is_empty()).then_some(Self { snapshot, tasks })
     }
 
-    /// Aborts the connections of the node and of these tasks of it, on another thread.
-    pub(crate) fn abort<'b>(&self, local: impl Iterator<Item = (NetnsRef, &'b Task)>) {
-        let in_use: BTreeSet<&DockerAddress> = (self.snapshot.tasks.values())
-            .filter(|view| view.standing != Standing::Lost)
-            .flat_map(|view| &view.task.docker)
-            .collect();
-        let inside = local.map(|(netns, task)| (Some(netns), self.addresses(Some(task), &in_use)));
-        let all = inside.chain([(None, self.addresses(None, &in_use))]);
-        let all: Vec<_> = all.filter(|(_, addresses)| !addresses.is_empty()).collect();
+    /// Aborts the connections of the node, of these tasks of it, and of all containers on Docker's overlay networks, on
+    /// another thread.
+    pub(crate) fn abort<'b>(
+        &self,
+        local: impl Iterator<Item = (NetnsRef, &'b Task)>,
+        engine: Option<&EngineState>,
+    ) {
+        let inside = local.map(|(netns, task)| (Some(netns), self.addresses(Some(task))));
+        let mut all: Vec<_> = inside.chain([(None, self.addresses(None))]).collect();
+        let (of_docker, sandboxes) = (self.docker_addresses(), sandboxes::directory(engine));
         drop(tokio::task::spawn_blocking(move || {
-            for (netns, addresses) in all {
+            all.extend(callers(&sandboxes, &of_docker));
+            for (netns, addresses) in all.into_iter().filter(|(_, it)| !it.is_empty()) {
                 match abort_connections(netns.as_ref(), &addresses) {
                     Ok(0) => {}
                     Ok(connections) => tracing::info!(
@@ -55,11 +61,7 @@ impl<'a> LostTasks<'a> {
 
     /// Returns the addresses at which a task reaches the lost tasks, or else at which the node does. Elsewhere, the same
     /// addresses may belong to others.
-    fn addresses(
-        &self,
-        from: Option<&Task>,
-        in_use: &BTreeSet<&DockerAddress>,
-    ) -> BTreeSet<Ipv4Addr> {
+    fn addresses(&self, from: Option<&Task>) -> BTreeSet<Ipv4Addr> {
         let endpoints = self.tasks.iter().flat_map(|view| &view.task.endpoints);
         let own = endpoints.filter_map(|endpoint| {
             let is_shared =
@@ -69,12 +71,30 @@ impl<'a> LostTasks<'a> {
                 _ => None,
             }
         });
+        own.collect()
+    }
+
+    /// Returns the addresses on Docker's networks that no other task has.
+    fn docker_addresses(&self) -> Vec<DockerAddress> {
+        let in_use: BTreeSet<&DockerAddress> = (self.snapshot.tasks.values())
+            .filter(|view| view.standing != Standing::Lost)
+            .flat_map(|view| &view.task.docker)
+            .collect();
         // Docker's networks have another tunnel, which may work while the node's agent answers.
         let away = self.tasks.iter().filter(|view| self.snapshot.away.contains_key(&view.node));
-        let dockers = away.flat_map(|view| &view.task.docker).filter(|address| {
-            let mut networks = from.into_iter().flat_map(|task| &task.docker);
-            !in_use.contains(address) && networks.any(|own| own.network == address.network)
-        });
-        own.chain(dockers.map(|address| address.ip)).collect()
+        away.flat_map(|view| &view.task.docker).filter(|it| !in_use.contains(it)).cloned().collect()
     }
+}
+
+/// Returns the containers on Docker's overlay networks, each with those of the addresses that it can reach.
+fn callers(
+    sandboxes: &Path,
+    lost: &[DockerAddress],
+) -> Vec<(Option<NetnsRef>, BTreeSet<Ipv4Addr>)> {
+    let containers = (!lost.is_empty()).then(|| on_docker_overlays(sandboxes).unwrap_or_default());
+    let callers = containers.into_iter().flatten().map(|(netns, networks)| {
+        let near = lost.iter().filter(|it| networks.iter().any(|id| it.network.starts_with(id)));
+        (Some(NetnsRef::Path(netns)), near.map(|it| it.ip).collect())
+    });
+    callers.collect()
 }

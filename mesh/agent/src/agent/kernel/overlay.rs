@@ -10,7 +10,7 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkName, NodeId, Setting, Snapshot, TaskId};
+use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId};
 use portolan_netfilter::Watch;
 use portolan_overlay::{
     Attachment, Counters, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
@@ -48,6 +48,7 @@ enum Request {
     Detach(TaskId, oneshot::Sender<Result<(), String>>),
     Compare(oneshot::Sender<Vec<String>>),
     Count(oneshot::Sender<()>),
+    Look(oneshot::Sender<()>),
     Clean(oneshot::Sender<Result<(), Vec<String>>>),
 }
 
@@ -85,6 +86,10 @@ pub(crate) struct OverlayStatus {
 pub(crate) struct EncryptionStatus {
     /// The last setting that was programmed in full.
     pub applied: Setting,
+    /// The last phase of Docker's networks that was programmed in full.
+    pub docker_applied: DockerPhase,
+    /// True if all its pairs are sealed.
+    pub docker_refuses_all: bool,
     /// The public key of the WireGuard link.
     pub key: Option<[u8; 32]>,
     /// The MTU that the overlay has with encryption.
@@ -140,6 +145,7 @@ pub(crate) fn start(
                 peers,
                 last_peers,
                 stamps,
+                guarded: BTreeSet::new(),
                 snapshot,
                 failures,
                 last_pass,
@@ -183,6 +189,11 @@ impl OverlayHandle {
     pub(crate) async fn detach(&self, id: TaskId) -> Result<(), String> {
         let answer = self.mailbox.ask(|reply| Request::Detach(id, reply)).await;
         answer.unwrap_or_else(|| Err(ENDED.to_owned()))
+    }
+
+    /// Waits until the status has the node's present links and addresses.
+    pub(crate) async fn looked(&self) {
+        self.mailbox.ask(Request::Look).await;
     }
 
     /// Returns the differences between the kernel and the last snapshot.
@@ -238,6 +249,8 @@ struct Worker {
     peers: watch::Sender<TunnelPeers>,
     last_peers: Instant,
     stamps: StampPrograms,
+    /// The cards that those programs know.
+    guarded: BTreeSet<String>,
     snapshot: Option<Arc<Snapshot>>,
     /// The failures of the last pass, worded for the user.
     failures: Vec<String>,
@@ -268,6 +281,10 @@ impl Worker {
                     self.reconcile();
                 }
             }
+            let phase = self.status.borrow().encryption.docker_applied;
+            if phase == DockerPhase::Sealed && self.guarded != self.cards() {
+                self.reconcile();
+            }
             if dirty || self.last_peers.elapsed() >= TUNNEL_LOOK {
                 self.last_peers = Instant::now();
                 // If the link is gone, the next look repairs it.
@@ -284,6 +301,10 @@ impl Worker {
             Request::Compare(reply) => drop(reply.send(self.differences())),
             Request::Count(reply) => {
                 self.counters.send_replace(self.overlay.counters());
+                let _unheard = reply.send(());
+            }
+            Request::Look(reply) => {
+                self.look();
                 let _unheard = reply.send(());
             }
             // Update the status before the answer. Otherwise the caller could read an older status
@@ -354,12 +375,28 @@ impl Worker {
         status.flaw = flaw.map(|failure| (setting, with_causes(&failure.error)));
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
-            status.no_stamps = self.stamps.follow(setting.stage, key.is_some()).err();
+            if self.status.borrow().node_network.is_none() {
+                self.look();
+            }
+            self.guarded = self.cards();
+            status.no_stamps = self.stamps.follow(snapshot, key.is_some(), &self.guarded).err();
             if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;
+                if key.is_some() && failures.iter().all(|it| it.subject != Subject::DOCKER) {
+                    status.docker_applied = snapshot.own_docker_part().phase;
+                    status.docker_refuses_all = snapshot.docker_ways().is_some_and(|ways| {
+                        ways.pairs.values().all(|it| *it == DockerPhase::Sealed)
+                    });
+                }
             }
         }
         status
+    }
+
+    /// Returns the links by which packets come from outside, as of the last look.
+    fn cards(&self) -> BTreeSet<String> {
+        let status = self.status.borrow();
+        status.node_network.iter().flat_map(|node| node.cards.keys().cloned()).collect()
     }
 
     fn look(&mut self) {

@@ -2,12 +2,14 @@
 //! refuses these packets too, but the reload of a firewall may remove it.
 
 use std::{
+    collections::BTreeSet,
+    net::SocketAddrV4,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use portolan_ebpf::Stamps;
-use portolan_model::Stage;
+use portolan_model::{DockerPhase, Snapshot, Stage};
 use portolan_overlay::{TUNNEL_LINK, VXLAN_LINK};
 
 use super::bpf_fs;
@@ -30,11 +32,18 @@ impl StampPrograms {
         Self { pins, loaded: None, is_stamping: false }
     }
 
-    /// Attaches or removes the programs as a stage needs them. `has_link` is true while the WireGuard link exists.
+    /// Attaches or removes the programs as a snapshot needs them. `has_link` is true while the WireGuard link exists.
+    /// `cards` are the links at which Docker's plain packets may arrive.
     ///
     /// # Errors
     /// Returns the reason why only the packet filter refuses plain packets.
-    pub(super) fn follow(&mut self, stage: Stage, has_link: bool) -> Result<(), String> {
+    pub(super) fn follow(
+        &mut self,
+        snapshot: &Snapshot,
+        has_link: bool,
+        cards: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let stage = snapshot.encryption().stage;
         self.is_stamping = false;
         if !stage.has_tunnel() {
             self.loaded = None;
@@ -53,7 +62,13 @@ impl StampPrograms {
         let stamps = loaded.as_mut().map_err(|(reason, _)| reason.clone())?;
         let (wireguard, vxlan) =
             (has_link.then_some(TUNNEL_LINK), (stage == Stage::On).then_some(VXLAN_LINK));
-        stamps.attach(wireguard, vxlan).map_err(|error| with_causes(&error))?;
+        let ways = snapshot.docker_ways();
+        let sealed = ways.iter().flat_map(|ways| {
+            ways.at_least(DockerPhase::Sealed).map(|ip| SocketAddrV4::new(ip, ways.own.port))
+        });
+        stamps
+            .attach(wireguard, vxlan, (cards, &sealed.collect()))
+            .map_err(|error| with_causes(&error))?;
         self.is_stamping = has_link;
         Ok(())
     }

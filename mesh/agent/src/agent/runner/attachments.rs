@@ -2,10 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use portolan_api::TaskLocator;
+use portolan_docker::EngineState;
 use portolan_model::{Snapshot, TaskId};
 use portolan_node::AttachState;
 use portolan_overlay::{AttachEndpoint, Attachment, NetnsRef};
@@ -31,6 +33,17 @@ pub(super) struct Attachments {
     /// The running attachments and detachments, at most one for each task.
     pub work: JoinSet<(TaskId, Done)>,
     busy: BTreeSet<TaskId>,
+    /// The tasks whose last attachment has failed.
+    failed: BTreeSet<TaskId>,
+}
+
+/// The progress of the runner with new containers.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Arrivals {
+    /// The state of the engine from which the tasks follow.
+    pub engine: Option<Arc<EngineState>>,
+    /// The tasks whose first attachment is in progress.
+    pub attaching: BTreeSet<TaskId>,
 }
 
 pub(super) enum Done {
@@ -70,9 +83,9 @@ impl Runner {
         let removed = inherited.extract_if(.., |id| !self.node.state().tasks.contains_key(id));
         attached.extend(removed.map(|id| (id, None)));
         for (id, place) in &wanted {
-            if self.attachments.busy.contains(id)
-                || self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place))
-            {
+            let is_there =
+                self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place));
+            if self.attachments.busy.contains(id) || is_there && self.node.is_attached(id) {
                 continue;
             }
             self.attachments.busy.insert(id.clone());
@@ -106,6 +119,33 @@ impl Runner {
         }
     }
 
+    pub(super) fn publish_arrivals(&mut self) {
+        let Attachments { busy, failed, .. } = &mut self.attachments;
+        let tasks = &self.node.state().tasks;
+        failed.retain(|id| tasks.contains_key(id) && !self.node.is_attached(id));
+        let attaching = busy
+            .difference(failed)
+            .filter(|id| tasks.contains_key(id) && !self.node.is_attached(id));
+        let now = Arrivals {
+            engine: self.node.docker().cloned(),
+            attaching: attaching.cloned().collect(),
+        };
+        self.wires.arrivals.send_if_modified(|before| {
+            let engine = |it: &Arrivals| it.engine.as_ref().map(Arc::as_ptr);
+            let has_news = engine(before) != engine(&now) || before.attaching != now.attaching;
+            *before = now;
+            has_news
+        });
+    }
+
+    /// Tells where the attached tasks are that no engine runs.
+    pub(super) fn publish_other_tasks(&self) {
+        let tasks = self.node.state().tasks.values();
+        let tasks = tasks.filter(|task| task.docker.is_none() && self.node.is_attached(&task.id));
+        let now = tasks.filter_map(|task| Some((task.id.clone(), netns(&task.place)?))).collect();
+        self.wires.other_tasks.send_if_modified(|before| std::mem::replace(before, now) != *before);
+    }
+
     pub(super) fn done(&mut self, id: TaskId, done: Done) {
         let result = match done {
             Done::Rested => {
@@ -132,6 +172,7 @@ impl Runner {
             }
             Done::Attached(_, Err(error)) => {
                 self.attachments.attached.remove(&id);
+                self.attachments.failed.insert(id.clone());
                 let pending = AttachState::Pending(error.clone());
                 let news = self.node.set_attached(&id, pending);
                 // A waiting user gets the error, and the task is removed.
@@ -213,9 +254,10 @@ impl Runner {
         for lost in rebooted.iter().chain(silent).filter_map(|now| LostTasks::between(before, now))
         {
             let tasks = self.node.state().tasks.values();
-            lost.abort(tasks.filter_map(|task| {
+            let local = tasks.filter_map(|task| {
                 Some((netns(&task.place)?, &*snapshot.tasks.get(&task.id)?.task))
-            }));
+            });
+            lost.abort(local, self.node.docker().map(|known| &**known));
         }
     }
 }

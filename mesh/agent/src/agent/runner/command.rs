@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
 use portolan_api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator};
-use portolan_model::{AddressOptions, Setting, TaskId};
+use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId};
 use portolan_node::{DriverChange, Joined, origin::hash_of};
 use tokio::sync::oneshot;
 
@@ -32,6 +32,10 @@ pub(in crate::agent) enum Command {
     SetDraining(bool, Reply<()>),
     /// Sets the cluster's state of encryption, unless it is further already.
     Encryption(Setting, Reply<()>),
+    /// The same for Docker's networks.
+    DockerEncryption(DockerSetting, Reply<()>),
+    /// Returns this node's part of Docker's networks to clear text, because no agent follows.
+    GiveUpDockerEncryption,
     /// Declares a floating address, or with `None` removes it.
     Address(IpAddr, Option<AddressOptions>, Reply<()>),
     /// Applies a request of Docker to its network driver.
@@ -89,6 +93,11 @@ impl Runner {
                 self.node.advance_encryption(setting);
                 self.answer(reply, Ok(()));
             }
+            Command::DockerEncryption(setting, reply) => {
+                self.node.advance_docker_encryption(setting);
+                self.answer(reply, Ok(()));
+            }
+            Command::GiveUpDockerEncryption => self.node.give_up_docker_encryption(),
             Command::Address(ip, options, reply) => {
                 self.node.declare_address(ip, options, agent::now_ms());
                 self.answer(reply, Ok(()));

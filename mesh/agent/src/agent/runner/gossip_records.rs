@@ -173,6 +173,7 @@ mod tests {
             weight: 1,
             docker: Vec::new(),
             closed: Vec::new(),
+            labels: None,
         });
         let value = record.encode().unwrap();
         (record.key().encode().into(), value.into())

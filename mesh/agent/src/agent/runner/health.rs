@@ -103,12 +103,16 @@ fn target(node: &Node, task: &LocalTask) -> Option<Target> {
     let endpoint = endpoints
         .find(|e| e.network.as_str() == INGRESS_NETWORK)
         .or_else(|| task.endpoints.first())?;
-    let question = match &service.health {
-        Some(check) => Question::Healthy {
-            port: port(service, &check.probe)?,
-            proxy_protocol: proxy_protocol(service, &check.probe),
-            check: check.clone(),
-        },
+    let question = match node.health_check(task) {
+        Some(check) => {
+            let service =
+                Service { ports: node.ports_of(task).collect(), ..Service::clone(service) };
+            Question::Healthy {
+                port: port(&service, &check.probe)?,
+                proxy_protocol: proxy_protocol(&service, &check.probe),
+                check: check.clone(),
+            }
+        }
         None => {
             Question::Listening(Some(node.awaited_ports(task)).filter(|ports| !ports.is_empty())?)
         }

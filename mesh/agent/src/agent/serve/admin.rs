@@ -88,6 +88,11 @@ fn router(shared: Shared) -> Router {
         .route("/v1/flows", get(flows))
         .route("/v1/trace", get(trace::trace))
         .route("/v1/explain", get(diagnosis::explain))
+        .route("/v1/explain/call", get(diagnosis::explain_call))
+        .route(
+            "/v1/map",
+            get(async |State(it): State<Shared>| Json(super::map::of_cluster(&it).await)),
+        )
         .route("/v1/problems", get(problems::of_cluster))
         .route("/v1/verify", get(diagnosis::verify))
         .route("/v1/verify/ports", get(diagnosis::verify_ports))

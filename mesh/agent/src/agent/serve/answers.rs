@@ -62,6 +62,7 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             problems.truncate(MAX_PROBLEMS);
             serde_json::to_vec(&problems)
         }
+        Question::Map => serde_json::to_vec(&shared.map.rows().await),
         Question::Trial { setting } => {
             serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
         }

@@ -8,6 +8,7 @@
 //! | `/readyz` | 200 when the node is ready, otherwise 503 and the reasons |
 //! | `/api/all.json` | [`All`] |
 //! | `/api/history.json` | [`crate::agent::monitor::history::History`] |
+//! | `/api/map.json` | [`ClusterMap`], at most five seconds old |
 //! | `/api/status.json`, `/api/nodes.json`, ... | the same as GET of that name in the admin API |
 
 pub(crate) mod connections;
@@ -28,18 +29,24 @@ use axum::{
     response::{Html, IntoResponse, Response},
     routing::get,
 };
-use portolan_api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
+use portolan_api::{AddressRow, ClusterMap, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
 use serde::Serialize;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::TcpListener,
+    sync::{Mutex, watch},
+    time::Instant,
+};
 use tokio_util::sync::CancellationToken;
 
-use super::{metrics, readiness, views::Facts};
+use super::{map, metrics, readiness, views::Facts};
 use crate::agent::shared::Shared;
 use connections::Limits;
 
 const PAGE: &str = include_str!("http/page.html");
 /// The time after which the runner counts as stuck. It sends a heartbeat at least every five seconds.
 const STUCK: Duration = Duration::from_secs(15);
+/// The age up to which a map is shown again. A new one asks all members.
+const MAP_AGE: Duration = Duration::from_secs(5);
 const LIMITS: Limits = Limits { connections: 256, lifetime: Some(Duration::from_mins(5)) };
 /// The page contains everything that it needs, and connects only to this agent.
 const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
@@ -66,7 +73,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let pages = Pages { shared: shared.clone(), last_beat_ms: Arc::default() };
+    let pages = Pages { shared: shared.clone(), last_beat_ms: Arc::default(), map: Arc::default() };
     let beats = pages.clone().follow_beats(shared.beat);
     tokio::select! {
         () = connections::serve(listener, router(pages), LIMITS, &cancel) => Ok(()),
@@ -79,6 +86,7 @@ struct Pages {
     shared: Shared,
     /// The time of the runner's last heartbeat, in milliseconds since the agent's start.
     last_beat_ms: Arc<AtomicU64>,
+    map: Arc<Mutex<Option<(Instant, ClusterMap)>>>,
 }
 
 impl Pages {
@@ -112,6 +120,7 @@ fn router(pages: Pages) -> Router {
         .route("/readyz", get(readyz))
         .route("/api/all.json", get(all))
         .route("/api/history.json", get(history))
+        .route("/api/map.json", get(map))
         .route("/api/status.json", get(async |s: State<Pages>| Json(facts(&s).await.status())))
         .route("/api/nodes.json", get(async |s: State<Pages>| Json(facts(&s).await.nodes())))
         .route("/api/networks.json", get(async |s: State<Pages>| Json(facts(&s).await.networks())))
@@ -164,6 +173,15 @@ async fn all(state: State<Pages>) -> Json<All> {
 
 async fn history(State(pages): State<Pages>) -> Response {
     Json(&*pages.shared.history.borrow()).into_response()
+}
+
+async fn map(State(pages): State<Pages>) -> Response {
+    let mut last = pages.map.lock().await;
+    let map = match last.take().filter(|(at, _)| at.elapsed() < MAP_AGE) {
+        Some(fresh) => fresh,
+        None => (Instant::now(), map::of_cluster(&pages.shared).await),
+    };
+    Json(&last.insert(map).1).into_response()
 }
 
 async fn healthz(State(pages): State<Pages>) -> (StatusCode, String) {

@@ -10,6 +10,7 @@ mod tests;
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context;
+use portolan_api::MapRow;
 use portolan_dns::DnsStats;
 use portolan_identity::message::Stage;
 use portolan_model::{Snapshot, TaskState};
@@ -41,6 +42,7 @@ pub(crate) async fn text(shared: &Shared) -> anyhow::Result<String> {
         plane: timeout(THREAD_TIMEOUT, shared.plane.stats()).await.unwrap_or_default(),
         gossip: shared.gossip.stats().await,
         dns: shared.dns.stats(),
+        calls: shared.map.rows().await.rows,
         process: Process::read(),
     };
     let families = counted.expose().families();
@@ -56,6 +58,7 @@ struct Counted {
     plane: PlanesStats,
     gossip: Stats,
     dns: DnsStats,
+    calls: Vec<MapRow>,
     /// The statistics of the process, or `None` if `/proc` is not available.
     process: Option<Process>,
 }
@@ -68,12 +71,34 @@ impl Counted {
         self.expose_planes(&mut to);
         self.expose_overlay(&mut to);
         self.expose_addresses(&mut to);
+        self.expose_calls(&mut to);
         self.expose_dns(&mut to);
         self.expose_gossip(&mut to);
         if let Some(process) = &self.process {
             process.expose(&mut to);
         }
         to
+    }
+
+    fn expose_calls(&self, to: &mut Exposition) {
+        for row in &self.calls {
+            let port = row.port.to_string();
+            let pair = [&*row.from, &row.to, &port, &row.protocol];
+            let with = |last| [&pair[..], &[last]].concat();
+            to.add(&d::CALL_CONNECTIONS, &pair, row.connections);
+            to.add(&d::CALL_FAILURES, &pair, row.failures);
+            to.add(&d::CALL_BYTES, &with("sent"), row.bytes_sent);
+            to.add(&d::CALL_BYTES, &with("received"), row.bytes_received);
+            to.add(&d::CALL_RETRANSMISSIONS, &pair, row.retransmissions);
+            if let Some(rtt_us) = row.rtt_us {
+                to.add(&d::CALL_RTT, &pair, Duration::from_micros(rtt_us).as_secs_f64());
+            }
+            for (policy, packets) in [("enforce", row.refused), ("audit", row.would_refuse)] {
+                if packets > 0 || policy == "enforce" {
+                    to.add(&d::CALL_REFUSALS, &with(policy), packets);
+                }
+            }
+        }
     }
 
     fn expose_cluster(&self, to: &mut Exposition) {

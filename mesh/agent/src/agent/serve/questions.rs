@@ -40,6 +40,8 @@ pub(crate) enum Question {
     /// Asks for the node's problems. The answer is a list of [`portolan_api::Problem`].
     /// `swarm` saves each worker its own question to a manager.
     Problems { swarm: SwarmReport },
+    /// Asks for the node's part of the map. The answer is a [`portolan_api::NodeMap`].
+    Map,
     /// Asks the node to take part in a trial of encryption. The answer is a [`super::encryption_trial::Outcome`].
     Trial { setting: Setting },
     /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].

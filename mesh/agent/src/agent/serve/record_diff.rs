@@ -57,6 +57,7 @@ fn key_name(key: &RecordKey) -> String {
         RecordKey::NodeSlices(name) => format!("slices of network {name}"),
         RecordKey::Service(id) => format!("service {id}"),
         RecordKey::Task(id) => format!("task {id}"),
+        RecordKey::Container(id) => format!("container {id}"),
         RecordKey::Ended(id) => format!("end of task {id}"),
         RecordKey::Floating(ip) => format!("address {ip}"),
         RecordKey::Placement(node) => format!("zone of node {node}"),

@@ -4,6 +4,7 @@
 mod addresses;
 mod clients;
 mod docker;
+mod docker_encryption;
 mod encryption;
 mod evidence;
 mod explain;
@@ -12,11 +13,12 @@ mod ipv6;
 mod members;
 mod planes;
 mod rows;
+mod rules;
 mod subnets;
 mod swarm;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -40,7 +42,9 @@ use crate::advice::{self, Deployment};
 use crate::agent::{
     identity,
     kernel::{
+        docker_overlays::DockerOverlays,
         docker_vips,
+        guards::Guarded,
         overlay::{OverlayStatus, TunnelPeers},
         planes::PlanesStatus,
     },
@@ -71,6 +75,10 @@ pub(crate) struct Facts {
     pub swarm: SwarmReport,
     /// The status of Docker's own virtual addresses.
     pub docker_vips: docker_vips::VipsStatus,
+    pub docker_overlays: DockerOverlays,
+    pub guarded: Guarded,
+    /// The services whose rules have lately refused an address that no agent reports.
+    pub refusing_unknown: BTreeSet<String>,
     pub dns_problems: Vec<String>,
     /// The members whose overlay packets do not arrive.
     pub lost_peers: LostPeers,
@@ -108,6 +116,9 @@ impl Facts {
             docker: shared.docker_seen(),
             swarm: SwarmReport::default(),
             docker_vips: shared.docker_vips.borrow().clone(),
+            docker_overlays: shared.docker_overlays.borrow().clone(),
+            guarded: shared.guarded.borrow().clone(),
+            refusing_unknown: shared.map.refusing_unknown.borrow().clone(),
             dns_problems: shared.dns.problems(),
             lost_peers: shared.reach.lost_peers(),
             silence: shared.silence(),
@@ -142,6 +153,7 @@ impl Facts {
             members: self.members(),
             encryption: self.gossip_encryption(),
             overlay_encryption: self.encryption_word().to_owned(),
+            docker_encryption: self.encrypts_docker(),
             unencrypted: self.unencrypted(),
             table_hash: format!("{:016x}", self.view.table_hash),
             planes: self.planes(),
@@ -234,7 +246,9 @@ impl Facts {
             .extend(self.snapshot.networks.values().flat_map(|view| self.network_problems(view)));
         problems.extend(self.shared_addresses());
         problems.extend(self.encryption_problems());
+        problems.extend(self.docker_encryption_problems());
         problems.extend(self.address_problems());
+        problems.extend(self.rule_problems());
         problems
             .extend(self.snapshot.services.values().flat_map(|view| self.service_problems(view)));
         let fit = |problem: Problem| Problem {

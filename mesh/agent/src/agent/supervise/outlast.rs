@@ -25,7 +25,7 @@ pub(super) async fn is_last_agent(shared: &Shared) -> bool {
     drained || answers.is_err()
 }
 
-fn is_drained(snapshot: &Snapshot) -> bool {
+pub(super) fn is_drained(snapshot: &Snapshot) -> bool {
     snapshot.placements.get(&snapshot.me).is_some_and(|placement| placement.is_drained)
 }
 

@@ -98,6 +98,8 @@ pub(crate) enum Step {
     },
     /// Turn on the encryption of the overlay
     Encrypt,
+    /// Turn off the encryption of Docker's networks
+    Decrypt,
     /// Move the agents from the shared key to identities
     Identities,
     /// Mend the node's identity

@@ -7,7 +7,7 @@ use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    job::{Job, NoAnswer, Outcome},
+    job::{self, Job, NoAnswer, Outcome},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
@@ -85,12 +85,51 @@ pub(super) async fn turn_on(
     for obstacle in obstacles {
         say(&format!("  {obstacle}"));
     }
+    if attempt == Attempt::Encrypted {
+        say(
+            "Traffic between services is not: `portolan encryption on --docker` encrypts Docker's networks too.",
+        );
+        say(
+            "It then has the speed of WireGuard, and a node that boots reaches no other one until its agent runs.",
+        );
+    }
     Ok(attempt)
+}
+
+/// Returns Docker's networks to clear text through the agent of one node, before the agents are removed one by one.
+pub(super) async fn open_docker(
+    manager: &Manager,
+    spec: &Spec,
+    node: &Node,
+    timeout: Duration,
+) -> Result<()> {
+    say("Returning Docker's networks to clear text");
+    let mut spec = spec.clone();
+    spec.place_on(&node.id);
+    for (node, done) in job::run::<bool>(manager, &spec, ("decrypt", &[]), &[node], timeout).await?
+    {
+        if let Err(reason) = done {
+            node.say(&format!("Docker's networks may pause until all nodes are clean: {reason}"));
+        }
+    }
+    Ok(())
+}
+
+/// Does that job on its node.
+pub(super) async fn open_docker_step(client: Client) -> Result<bool> {
+    let off = SwitchEncryption { on: false, force: true, docker: true };
+    client.with_timeout(SWITCH_TIMEOUT).post::<EncryptionReport>(PATH, &off).await?;
+    Ok(true)
+}
+
+/// Returns true if the node has an agent, and that encrypts Docker's networks.
+pub(super) async fn covers_docker(client: &Client) -> bool {
+    client.get(PATH).await.is_ok_and(|report: EncryptionReport| report.docker)
 }
 
 /// Does the job on its node. Returns the obstacles.
 pub(super) async fn step(client: Client) -> Result<Vec<String>> {
-    let on = SwitchEncryption { on: true, force: false };
+    let on = SwitchEncryption { on: true, force: false, docker: false };
     match client.with_timeout(SWITCH_TIMEOUT).post::<EncryptionReport>(PATH, &on).await {
         Ok(_) => Ok(Vec::new()),
         Err(ClientError::Refused(body)) => Ok(answer(body.errors)),

@@ -103,6 +103,12 @@ impl Spec {
         self.set(&format!("/Labels/{ENCRYPTION_LABEL}"), Some(json!(wants.to_string())));
     }
 
+    /// Lets the agents serve Docker's virtual addresses beside IPVS. The stack file lacks this, because an upgrade gains its
+    /// variables.
+    pub(super) fn serve_docker_vips(&mut self) {
+        self.push(ENV, json!("PORTOLAN_DOCKER_VIPS=always"));
+    }
+
     /// Returns true if the agents are named after their hosts.
     pub(super) fn uses_host_names(&self) -> bool {
         !items(&self.0, ENV).iter().any(|it| text(it, "").starts_with("PORTOLAN_NAME="))

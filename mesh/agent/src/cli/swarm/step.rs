@@ -56,6 +56,8 @@ pub(super) struct Checked {
     pub(super) firewall: ClosedPorts,
     /// The reason why an agent could not program its packet filter.
     pub(super) nft_error: Option<String>,
+    /// True if the node's agent encrypts Docker's networks.
+    pub(super) encrypts_docker: bool,
 }
 
 /// The answer of the step `report`.
@@ -95,7 +97,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = agent::closed_ports(&config, &peers);
-            serde_json::to_string(&Checked { firewall, nft_error, ..checked })?
+            let encrypts_docker =
+                runtime.block_on(encryption::covers_docker(&Client::new(&config.socket)));
+            serde_json::to_string(&Checked { firewall, nft_error, encrypts_docker, ..checked })?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);
@@ -105,6 +109,9 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         Step::Encrypt => serde_json::to_string(
             &runtime.block_on(encryption::step(Client::new(&config.socket)))?,
         )?,
+        Step::Decrypt => {
+            runtime.block_on(encryption::open_docker_step(Client::new(&config.socket)))?.to_string()
+        }
         Step::Identities => serde_json::to_string(
             &runtime.block_on(identities::step(Client::new(&config.socket)))?,
         )?,

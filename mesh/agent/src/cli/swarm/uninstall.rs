@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     args::UninstallArgs,
-    credentials,
+    credentials, encryption,
     image::Image,
     job::{self, NoAnswer},
     json::{items, text},
@@ -40,6 +40,8 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let active: Vec<&Node> = nodes.iter().filter(|node| node.obstacle.is_none()).collect();
     let checked = job::run::<Checked>(&manager, &spec, ("check", &[]), &active, timeout).await?;
     preflight::refuse_other_agents(&checked)?;
+    let encrypting = checked.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.encrypts_docker));
+    let encrypting = encrypting.map(|(node, _)| *node);
     let (mut able, mut unable) = (Vec::new(), Vec::new());
     for (node, outcome) in checked {
         match outcome {
@@ -55,6 +57,9 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         );
     }
 
+    if let Some(node) = encrypting {
+        encryption::open_docker(&manager, &spec, node, timeout).await?;
+    }
     if let Some(service) = &installed {
         say(&format!("Removing the service {SERVICE}, and giving the ports back to Swarm's mesh"));
         manager.engine.remove(&format!("/services/{}", service.id)).await?;

@@ -1,11 +1,14 @@
 //! The JSON of containers.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
-use serde::Deserialize;
+use ipnetwork::IpNetwork;
+use portolan_model::Protocol;
+use portolan_provider::LABEL_PREFIX;
+use serde::{Deserialize, de::IgnoredAny};
 
 use super::amount;
-use crate::observed::{Container, ContainerNetwork, ContainerState, Health, time::unix_ms};
+use crate::observed::{Container, ContainerNetwork, ContainerState, Health, Pod, time::unix_ms};
 
 /// An entry of the list of containers.
 #[derive(Deserialize, Default)]
@@ -27,9 +30,22 @@ pub(in crate::observed) struct Inspected {
     config: Config,
     host_config: HostConfig,
     network_settings: NetworkSettings,
-    /// [`crate::engine::Client::container`] adds this key and the next one.
+    /// [`crate::engine::Client::container`] adds this key and the next ones.
     image_labels: Option<BTreeMap<String, String>>,
     of_swarm: bool,
+    pod_members: Vec<PodMember>,
+}
+
+/// An entry of Podman's own list of containers.
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct PodMember {
+    names: Vec<String>,
+    created: String,
+    labels: BTreeMap<String, String>,
+    is_infra: bool,
+    pod: String,
+    pod_name: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -71,12 +87,14 @@ struct Config {
 #[serde(default, rename_all = "PascalCase")]
 struct HostConfig {
     network_mode: String,
+    runtime: String,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 pub(in crate::observed) struct NetworkSettings {
     sandbox_key: PathBuf,
+    ports: BTreeMap<String, Vec<IgnoredAny>>,
     pub(in crate::observed) networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -87,7 +105,43 @@ pub(in crate::observed) struct EndpointSettings {
     pub(in crate::observed) network_id: String,
     #[serde(rename = "IPAddress")]
     ip_address: String,
+    #[serde(rename = "IPPrefixLen", deserialize_with = "amount")]
+    prefix: Option<u32>,
+    gateway: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6_address: String,
+    #[serde(rename = "GlobalIPv6PrefixLen", deserialize_with = "amount")]
+    ipv6_prefix: Option<u32>,
+    #[serde(rename = "IPv6Gateway")]
+    ipv6_gateway: String,
     mac_address: String,
+}
+
+impl EndpointSettings {
+    fn subnets(&self) -> Vec<(IpNetwork, Option<IpAddr>)> {
+        let both = [
+            (&self.ip_address, self.prefix, &self.gateway),
+            (&self.ipv6_address, self.ipv6_prefix, &self.ipv6_gateway),
+        ];
+        let both = both.into_iter().filter_map(|(ip, prefix, gateway)| {
+            let ip: IpAddr = ip.parse().ok()?;
+            let prefix = prefix.filter(|it| *it > 0).and_then(|it| it.try_into().ok());
+            let subnet = prefix.and_then(|prefix| IpNetwork::new(ip, prefix).ok());
+            Some((subnet.unwrap_or_else(|| ip.into()), gateway.parse().ok()))
+        });
+        both.collect()
+    }
+}
+
+/// Returns the ports, such as `80/tcp`, that have bindings on the node.
+fn published(ports: &BTreeMap<String, Vec<IgnoredAny>>) -> Vec<(Protocol, u16)> {
+    let bound = ports.iter().filter(|(_, bindings)| !bindings.is_empty());
+    let bound = bound.filter_map(|(port, _)| match port.split_once('/')? {
+        (port, "tcp") => Some((Protocol::Tcp, port.parse().ok()?)),
+        (port, "udp") => Some((Protocol::Udp, port.parse().ok()?)),
+        _ => None,
+    });
+    bound.collect()
 }
 
 impl From<Inspected> for Container {
@@ -100,6 +154,8 @@ impl From<Inspected> for Container {
             image: container.config.image,
             image_id: container.image,
             nomad_service: nomad_service(&container.config.env),
+            nomad_namespace: variable(&container.config.env, "NOMAD_NAMESPACE=").map(str::to_owned),
+            pod: pod(&container.config.labels, &container.pod_members),
             labels: container.config.labels,
             image_labels: container.image_labels,
             of_swarm: container.of_swarm,
@@ -118,12 +174,15 @@ impl From<Inspected> for Container {
             on_host_network: container.host_config.network_mode == "host",
             stop_signal: container.config.stop_signal,
             stop_timeout_s: container.config.stop_timeout,
+            runtime: container.host_config.runtime,
+            published: published(&container.network_settings.ports),
             networks: container
                 .network_settings
                 .networks
                 .into_iter()
                 .map(|(name, endpoint)| ContainerNetwork {
                     name,
+                    subnets: endpoint.subnets(),
                     id: endpoint.network_id,
                     address: endpoint.ip_address.parse().ok(),
                     mac: serde_json::from_value(endpoint.mac_address.into()).ok(),
@@ -137,9 +196,23 @@ impl From<Inspected> for Container {
 /// Returns the name that Nomad gives to a service of the task with these environment variables, if the service has no
 /// name of its own.
 fn nomad_service(env: &[String]) -> Option<String> {
-    let value = |name| env.iter().find_map(|line| line.strip_prefix(name));
+    let value = |name| variable(env, name);
     let (job, group) = (value("NOMAD_JOB_NAME=")?, value("NOMAD_GROUP_NAME=")?);
     Some(format!("{job}-{group}-{}", value("NOMAD_TASK_NAME=")?))
+}
+
+fn variable<'a>(env: &'a [String], start: &str) -> Option<&'a str> {
+    env.iter().find_map(|line| line.strip_prefix(start))
+}
+
+fn pod(labels: &BTreeMap<String, String>, members: &[PodMember]) -> Option<Pod> {
+    let is_ours = |(name, _): &(&String, &String)| name.starts_with(LABEL_PREFIX);
+    let alike = members
+        .iter()
+        .filter(|it| it.labels.iter().filter(is_ours).eq(labels.iter().filter(is_ours)));
+    let first = alike.min_by_key(|it| (!it.is_infra, unix_ms(&it.created), &it.names))?;
+    let service = if first.is_infra { &first.pod_name } else { first.names.first()? };
+    Some(Pod { id: first.pod.clone(), service: service.clone() })
 }
 
 fn health(health: &HealthState) -> Option<Health> {

@@ -85,6 +85,7 @@ fn task(world: &mut Snapshot, n: u8, address: &str, mac: bool) {
         weight: 1,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

@@ -7,9 +7,14 @@ use std::{
 };
 
 use portolan_ebpf::{DockerOverlay, VipTasks};
-use portolan_model::{Snapshot, TaskView};
+use portolan_model::{Service, Snapshot, Standing, TaskView};
+use portolan_overlay::IpvsTable;
 
 type ByOverlay = BTreeMap<DockerOverlay, BTreeSet<IpAddr>>;
+/// The tables of Docker's balancers on this node.
+pub(super) type Balancers = BTreeMap<DockerOverlay, IpvsTable>;
+/// A task with its address on one network.
+type Backend<'a> = (&'a TaskView, Ipv4Addr);
 
 /// The addresses on other nodes to which Docker has a way. The agent often knows a task earlier.
 #[derive(Debug, Default)]
@@ -31,24 +36,26 @@ impl Peers {
         &mut self,
         snapshot: &Snapshot,
         overlays: &BTreeSet<DockerOverlay>,
+        ipvs: Option<&Balancers>,
     ) -> VipTasks {
-        let chosen = self.known.as_ref().map(|known| vips(snapshot, overlays, known));
+        let chosen = self.known.as_ref().map(|known| vips(snapshot, overlays, known, ipvs));
         let chosen = chosen.filter(|(_, is_incomplete)| !is_incomplete).unwrap_or_else(|| {
             let read = portolan_overlay::docker_peers(&self.sandboxes).into_iter();
             let read = read.filter_map(|(id, peers)| Some((DockerOverlay::of_id(&id)?, peers)));
-            vips(snapshot, overlays, self.known.insert(read.collect()))
+            vips(snapshot, overlays, self.known.insert(read.collect()), ipvs)
         });
         self.is_incomplete = chosen.1;
         chosen.0
     }
 }
 
-/// Chooses by [`TaskView::PREFERENCE`], first among the tasks with a way. Without tasks no connection can succeed. Also returns
-/// true if a way would change the choice.
+/// Chooses first among the tasks with a way. An address without tasks refuses connections, and one that is missing is left to
+/// IPVS. Also returns true if a way would change the choice.
 fn vips(
     snapshot: &Snapshot,
     overlays: &BTreeSet<DockerOverlay>,
     peers: &ByOverlay,
+    ipvs: Option<&Balancers>,
 ) -> (VipTasks, bool) {
     let (mut vips, mut is_incomplete) = (VipTasks::new(), false);
     for service in snapshot.services.values().map(|view| &view.service) {
@@ -57,28 +64,66 @@ fn vips(
             let Some(overlay) = overlay.filter(|overlay| overlays.contains(overlay)) else {
                 continue;
             };
-            let has_way = |view: &TaskView, ip: Ipv4Addr| {
+            let tasks = snapshot.tasks_of(&service.id).filter_map(|view| {
+                Some((view, view.task.docker.iter().find(|at| at.network == vip.network)?.ip))
+            });
+            let mut tasks: Vec<Backend> = tasks.collect();
+            if let Some(balancers) = ipvs {
+                let is_needed = service.lists_callers();
+                let used =
+                    balancers.get(&overlay).map(|it| confirmed(tasks.clone(), it, is_needed));
+                if !is_needed
+                    || used.as_ref().is_some_and(|it| !best(snapshot, service, it).is_empty())
+                {
+                    tasks = used.unwrap_or_default();
+                }
+            }
+            let all = best(snapshot, service, &tasks);
+            tasks.retain(|(view, ip)| {
                 view.node == snapshot.me
-                    || peers.get(&overlay).is_none_or(|it| it.contains(&ip.into()))
-            };
-            let best = |counts: &dyn Fn(&TaskView, Ipv4Addr) -> bool| {
-                let mut sets = TaskView::PREFERENCE.iter().map(|fits| {
-                    let tasks =
-                        snapshot.tasks_of(&service.id).filter(|it| fits(it) && it.task.weight > 0);
-                    let addresses =
-                        tasks.flat_map(|view| view.task.docker.iter().map(move |at| (view, at)));
-                    let there = addresses
-                        .filter(|(view, at)| at.network == vip.network && counts(view, at.ip));
-                    there.map(|(_, at)| at.ip).collect::<BTreeSet<_>>()
-                });
-                sets.find(|found| !found.is_empty())
-            };
-            let (reached, all) = (best(&has_way), best(&|_, _| true));
+                    || peers.get(&overlay).is_none_or(|it| it.contains(&(*ip).into()))
+            });
+            let reached = best(snapshot, service, &tasks);
             is_incomplete |= reached != all;
-            vips.insert((overlay, vip.ip), reached.or(all).unwrap_or_default());
+            if ipvs.is_none() || !all.is_empty() {
+                vips.insert((overlay, vip.ip), if reached.is_empty() { all } else { reached });
+            }
         }
     }
     (vips, is_incomplete)
+}
+
+/// Returns those tasks of a service to which IPVS sends connections too. Returns none if IPVS has one that no agent reports,
+/// unless it cannot take over (`is_needed`). IPVS knows a service only by a mark, so its tasks identify it.
+fn confirmed<'a>(
+    mut tasks: Vec<Backend<'a>>,
+    table: &IpvsTable,
+    is_needed: bool,
+) -> Vec<Backend<'a>> {
+    // In some containers IPVS exists, and refuses Docker.
+    if table.is_empty() {
+        return tasks;
+    }
+    let reported = tasks.iter().filter(|(view, _)| view.standing != Standing::Unattended);
+    let reported: BTreeSet<Ipv4Addr> = reported.map(|(_, ip)| *ip).collect();
+    let own = table.iter().filter(|service| !service.is_disjoint(&reported));
+    let used: BTreeSet<Ipv4Addr> = own.flatten().copied().collect();
+    let is_sure = is_needed || used.is_subset(&reported);
+    tasks.retain(|(_, ip)| is_sure && used.contains(ip));
+    tasks
+}
+
+/// Chooses by [`TaskView::PREFERENCE`], and then by nearness. Returns the addresses with their weights.
+fn best(snapshot: &Snapshot, service: &Service, tasks: &[Backend]) -> BTreeMap<Ipv4Addr, u16> {
+    let rank = |view: &TaskView| {
+        let fitness = TaskView::PREFERENCE.iter().position(|fits| fits(view))?;
+        let is_remote = service.local_first && view.node != snapshot.me;
+        let is_far = service.zone_first && snapshot.is_in_other_zone(&view.node);
+        (view.task.weight > 0).then_some((fitness, is_remote, is_far))
+    };
+    let first = tasks.iter().filter_map(|(view, _)| rank(view)).min();
+    let chosen = tasks.iter().filter(|(view, _)| first.is_some() && rank(view) == first);
+    chosen.map(|(view, ip)| (*ip, view.task.weight)).collect()
 }
 
 #[cfg(test)]
@@ -92,12 +137,12 @@ mod tests {
         vec![DockerAddress { network: network.to_owned(), ip: ip.parse().unwrap() }]
     }
 
-    /// Returns the tasks behind the VIP of a service on the network `back0000`. Each task is in one
-    /// of the given states.
-    fn behind(states: &[TaskState], peers: Option<&[u8]>) -> Vec<String> {
+    /// Returns a snapshot of n1 with a service on the network `back0000`. Each task is in one of the given states. With
+    /// `local_first`, the first runs on n1.
+    fn cluster(states: &[TaskState], local_first: bool) -> Snapshot {
         let mut redis = Service::new("redis".parse().unwrap());
-        redis.docker_vips = on("back0000", "10.0.1.2");
-        let tasks = states.iter().enumerate().map(|(number, state)| {
+        (redis.docker_vips, redis.local_first) = (on("back0000", "10.0.1.2"), local_first);
+        let mut tasks = states.iter().enumerate().map(|(number, state)| {
             Record::Task(Task {
                 id: format!("t{number}").parse().unwrap(),
                 service: Some(redis.id.clone()),
@@ -107,22 +152,55 @@ mod tests {
                 weight: 1,
                 docker: on("back0000", &format!("10.0.1.{}", 10 + number)),
                 closed: Vec::new(),
+                labels: None,
             })
         });
         let mut catalog = Catalog::new(NodeId::of_name("n1"));
-        catalog.set_owner(
-            NodeId::of_name("n2"),
-            true,
-            tasks.chain([Record::Service(redis.clone())]),
-        );
-        let snapshot = catalog.snapshot(true);
+        if local_first {
+            catalog.set_owner(NodeId::of_name("n1"), true, tasks.next());
+        }
+        let records = tasks.chain([Record::Service(redis.clone())]);
+        catalog.set_owner(NodeId::of_name("n2"), true, records);
+        catalog.snapshot(true)
+    }
+
+    /// Returns the last numbers of the addresses behind the VIP beside IPVS, or `None` if it is left to IPVS.
+    fn beside(snapshot: &Snapshot, table: &[&[u8]]) -> Option<Vec<u8>> {
+        let back = DockerOverlay::of_id("back0000").unwrap();
+        let table = table.iter().map(|all| all.iter().map(|it| [10, 0, 1, *it].into()).collect());
+        let ipvs = [(back, table.collect())].into();
+        let (vips, _) = vips(snapshot, &[back].into(), &ByOverlay::new(), Some(&ipvs));
+        Some(vips.values().next()?.keys().map(|ip| ip.octets()[3]).collect())
+    }
+
+    fn behind(states: &[TaskState], peers: Option<&[u8]>) -> Vec<String> {
+        let snapshot = cluster(states, false);
         let [back, other] = ["back0000", "other000"].map(|id| DockerOverlay::of_id(id).unwrap());
         let peers = peers.map(|all| (back, all.iter().map(|it| [10, 0, 1, *it].into()).collect()));
         let peers = peers.into_iter().collect();
-        assert!(vips(&snapshot, &BTreeSet::from([other]), &peers).0.is_empty());
-        let (vips, _) = vips(&snapshot, &BTreeSet::from([back, other]), &peers);
+        assert!(vips(&snapshot, &BTreeSet::from([other]), &peers, None).0.is_empty());
+        let (vips, _) = vips(&snapshot, &BTreeSet::from([back, other]), &peers, None);
         let tasks = vips.get(&(back, Ipv4Addr::new(10, 0, 1, 2))).unwrap();
-        tasks.iter().map(ToString::to_string).collect()
+        tasks.keys().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn ipvs_takes_over_wherever_the_agents_are_unsure() {
+        use TaskState::{Healthy, Unhealthy};
+        let snapshot = cluster(&[Healthy, Healthy, Unhealthy], false);
+        assert_eq!(beside(&snapshot, &[&[50], &[10, 11, 12]]), Some(vec![10, 11]));
+        assert_eq!(beside(&snapshot, &[&[11]]), Some(vec![11]), "the Swarm stops a task");
+        assert_eq!(beside(&snapshot, &[&[10, 11, 13]]), None, "a task is unknown");
+        assert_eq!(beside(&snapshot, &[&[13]]), None, "all known tasks are gone");
+        assert_eq!(beside(&snapshot, &[&[12]]), None, "no task is healthy");
+        assert_eq!(beside(&snapshot, &[]), Some(vec![10, 11]), "IPVS refuses Docker");
+    }
+
+    #[test]
+    fn a_local_task_comes_first_while_it_serves() {
+        let snapshot = cluster(&[TaskState::Healthy; 3], true);
+        assert_eq!(beside(&snapshot, &[&[10, 11, 12]]), Some(vec![10]));
+        assert_eq!(beside(&snapshot, &[&[11, 12]]), Some(vec![11, 12]));
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub(super) fn renew<'a>(sandboxes: impl Iterator<Item = &'a PathBuf>, vips: &Vip
     }
     let namespaces = sandboxes.filter_map(|path| Some(fs::metadata(path).ok()?.ino()));
     let namespaces: BTreeSet<u64> = namespaces.collect();
-    let ready: BTreeSet<Ipv4Addr> = vips.values().flatten().copied().collect();
+    let ready: BTreeSet<Ipv4Addr> = vips.values().flat_map(BTreeMap::keys).copied().collect();
     let mut stale: BTreeMap<u64, BTreeMap<u64, Ipv4Addr>> = BTreeMap::new();
     for process in fs::read_dir(processes).into_iter().flatten().flatten() {
         let name = process.file_name();

@@ -8,7 +8,8 @@ use axum::{
 };
 use futures_util::future::join_all;
 use portolan_api::{
-    Arrived, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow, TraceFrontend,
+    Arrived, CallVerdict, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow,
+    TraceFrontend,
 };
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{NodeId, ServiceId};
@@ -50,6 +51,22 @@ pub(super) async fn explain(
         }
     }
     Ok(Json(explanation))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CallQuery {
+    from: String,
+    to: String,
+}
+
+pub(super) async fn explain_call(
+    State(shared): State<Shared>,
+    query: Result<Query<CallQuery>, QueryRejection>,
+) -> Result<Json<Vec<CallVerdict>>, Refusal> {
+    let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
+    let verdicts = Facts::gather(&shared).await.verdicts(&query.from, &query.to);
+    verdicts.map(Json).map_err(Refusal::bad_input)
 }
 
 async fn service(

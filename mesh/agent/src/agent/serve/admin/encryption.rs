@@ -1,5 +1,6 @@
 //! The requests that switch the encryption of the overlay.
 
+mod docker;
 mod progress;
 
 use std::{sync::Arc, time::Duration};
@@ -7,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt, stream};
 use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
-use portolan_model::{Node, NodeId, Setting, Snapshot, Stage};
+use portolan_model::{DockerGoal, Node, NodeId, Setting, Snapshot, Stage};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{
@@ -45,7 +46,7 @@ pub(super) async fn report(State(shared): State<Shared>) -> Json<EncryptionRepor
 
 pub(super) async fn switch(
     State(shared): State<Shared>,
-    Body(SwitchEncryption { on, force }): Body<SwitchEncryption>,
+    Body(SwitchEncryption { on, force, docker }): Body<SwitchEncryption>,
 ) -> Answer<EncryptionReport> {
     if !shared.snapshot().synced {
         let error = "this node has not heard from its cluster yet; see `portolan status`";
@@ -56,8 +57,12 @@ pub(super) async fn switch(
         reason = "a trial has to end, also if the user stops waiting"
     )]
     let switched = tokio::spawn(async move {
-        let done = if on { turn_on(&shared).await } else { turn_off(&shared, force).await };
-        done?;
+        match (on, docker) {
+            (true, true) => docker::turn_on(&shared, turn_on(&shared)).await?,
+            (true, false) => turn_on(&shared).await?,
+            (false, true) => docker::turn_off(&shared, force).await?,
+            (false, false) => turn_off(&shared, force).await?,
+        }
         Ok(report(State(shared)).await)
     });
     switched.await.map_err(|_| Refusal::ending())?
@@ -130,6 +135,9 @@ async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal> {
             obstacles.push("--force turns encryption off nevertheless".to_owned());
             return Err(unchanged(obstacles));
         }
+    }
+    if snapshot.docker_setting().goal == DockerGoal::On {
+        docker::turn_off(shared, true).await?;
     }
     advance(shared, next).await?;
     match confirmed(shared, last, CONFIRM_TIMEOUT).await {

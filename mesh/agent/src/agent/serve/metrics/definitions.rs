@@ -68,6 +68,19 @@ definitions! {
     SERVICE_HEALTHY_TASKS = Gauge "portolan_service_healthy_tasks" ["service"]
         "Tasks of the service on all nodes that take new flows.";
 
+    CALL_CONNECTIONS = Counter "portolan_call_connections_total" ["from", "to", "port", "protocol"]
+        "Connections that containers of this node have opened, or accepted from outside.";
+    CALL_FAILURES = Counter "portolan_call_failures_total" ["from", "to", "port", "protocol"]
+        "Their attempts that ended without a connection.";
+    CALL_BYTES = Counter "portolan_call_bytes_total" ["from", "to", "port", "protocol", "direction"]
+        "Bytes that the caller has sent or received.";
+    CALL_RETRANSMISSIONS = Counter "portolan_call_retransmissions_total" ["from", "to", "port", "protocol"]
+        "Segments that the containers of this node have sent again.";
+    CALL_RTT = Gauge "portolan_call_rtt_seconds" ["from", "to", "port", "protocol"]
+        "Mean round-trip time of the latest connections.";
+    CALL_REFUSALS = Counter "portolan_call_refusals_total" ["from", "to", "port", "protocol", "policy"]
+        "First packets of calls that no rule allows, by policy: enforce or audit.";
+
     PLANE_SERVING = Gauge "portolan_plane_serving" ["plane"]
         "1 if the plane serves, 0 if it cannot.";
     PLANE_FRONTENDS = Gauge "portolan_plane_frontends" ["plane", "state"]

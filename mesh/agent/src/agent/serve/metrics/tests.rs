@@ -103,6 +103,13 @@ fn counted() -> Counted {
             queries: vec![QueryCount { qtype: "A", rcode: "NOERROR", count: 9 }],
             ..DnsStats::default()
         },
+        calls: vec![MapRow {
+            from: "api".into(),
+            to: "db".into(),
+            refused: 1,
+            rtt_us: Some(90),
+            ..MapRow::default()
+        }],
         process: Process::read(),
     }
 }

@@ -135,7 +135,17 @@ impl Facts {
                     "containers on this node cannot reach services of the Swarm by name: {reason}"
                 ),
             )),
-            VipsStatus::Unused | VipsStatus::Docker | VipsStatus::Served => None,
+            VipsStatus::Failed(reason) => Some(Problem::new(
+                Code::DockerVipsLeftToIpvs,
+                "docker",
+                format!(
+                    "IPVS serves the virtual addresses, although docker_vips is always: {reason}"
+                ),
+            )),
+            VipsStatus::Unused
+            | VipsStatus::Docker
+            | VipsStatus::Served
+            | VipsStatus::Beside(_) => None,
         };
         let all = link.into_iter().chain(names).chain(taken);
         all.chain(unserved).collect()
@@ -202,7 +212,7 @@ impl Facts {
             return None;
         }
         match &self.docker_vips {
-            VipsStatus::Docker => None,
+            VipsStatus::Docker | VipsStatus::Beside(_) | VipsStatus::Failed(_) => None,
             VipsStatus::Lost(reason) => {
                 Some(format!("containers on this node cannot reach it by name: {reason}"))
             }

@@ -38,6 +38,7 @@ impl Facts {
         EncryptionReport {
             state,
             turned_off: setting.is_turned_off(),
+            docker: self.encrypts_docker(),
             nodes,
             unencrypted: self.unencrypted(),
         }
@@ -56,24 +57,6 @@ impl Facts {
     /// Returns true if the overlay sends nothing in clear text.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.snapshot.encryption().stage.encrypts()
-    }
-
-    /// Lists the traffic between nodes that Docker carries in clear text, with remedies.
-    pub(super) fn unencrypted(&self) -> Vec<String> {
-        let networks = self.known().into_iter().flat_map(|known| &known.observed.networks);
-        let plain = networks.filter(|network| {
-            network.driver == "overlay"
-                && network.options.get("encrypted").is_none_or(|text| text == "false")
-        });
-        let lines = plain.map(|network| {
-            let name = &network.name;
-            if network.ingress {
-                format!("Docker's network {name}, for clients that Swarm's own mesh serves: keep the agent and its fast path at work on every node")
-            } else {
-                format!("Docker's network {name}: create it with Portolan's network driver, or with `--opt encrypted`")
-            }
-        });
-        lines.collect()
     }
 
     /// Names the nodes because of which no trial can begin.
@@ -190,7 +173,7 @@ fn unable(node: &Node) -> Option<Problem> {
 }
 
 /// Returns true for an address that the internet routes. 100.64.0.0/10 belongs to carriers and VPNs (RFC 6598).
-fn is_public(ip: IpAddr) -> bool {
+pub(super) fn is_public(ip: IpAddr) -> bool {
     let is_inside = match ip {
         IpAddr::V4(ip) => {
             ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..])

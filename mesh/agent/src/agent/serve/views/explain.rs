@@ -4,7 +4,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend};
 use portolan_docker::is_of_swarm;
-use portolan_model::{PublishMode, PublishedPort, ServiceId, ServiceView, TaskState};
+use portolan_ebpf::DockerOverlay;
+use portolan_model::{
+    DockerAddress, PublishMode, PublishedPort, ServiceId, ServiceView, TaskState,
+};
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
 use super::{Facts, planes::DOCKERS};
@@ -153,15 +156,21 @@ impl Facts {
 
     /// Returns a row for each virtual address that the service's name has on Docker's own networks.
     fn name_rows(&self, view: &ServiceView) -> Vec<PortRow> {
-        let (plane, problem) = match &self.docker_vips {
+        let problem = match &self.docker_vips {
             VipsStatus::Unused => return Vec::new(),
-            VipsStatus::Docker => (DOCKERS.to_owned(), None),
-            VipsStatus::Served => (PlaneKind::Ebpf.to_string(), None),
-            VipsStatus::Lost(reason) => (DOCKERS.to_owned(), Some(reason.clone())),
+            VipsStatus::Lost(reason) => Some(reason.clone()),
+            _ => None,
+        };
+        let is_ours = |vip: &DockerAddress| match &self.docker_vips {
+            VipsStatus::Beside(served) => {
+                DockerOverlay::of_id(&vip.network).is_some_and(|on| served.contains(&(on, vip.ip)))
+            }
+            other => *other == VipsStatus::Served,
         };
         let active = self.count(view, TaskState::Healthy);
-        let rows = self.docker_vips(view).map(|(network, ip)| PortRow {
-            plane: plane.clone(),
+        let vips = self.docker_vips(view).zip(&view.service.docker_vips);
+        let rows = vips.map(|((network, ip), vip)| PortRow {
+            plane: if is_ours(vip) { PlaneKind::Ebpf.to_string() } else { DOCKERS.to_owned() },
             plane_reason: Some(format!("its name on network {network}")),
             problem: problem.clone(),
             ..docker_row(view, format!("{ip}:*"), active)

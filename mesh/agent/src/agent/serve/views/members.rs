@@ -176,9 +176,9 @@ impl Facts {
                     .remedy(doubt.unwrap_or(&remedy))
             }
             Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside a tunnel")
-                .remedy("on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/firewall.md)"),
+                .remedy("on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/troubleshooting.md)"),
             Lost::Large => problem(Code::OverlayLargePacketsLost, "large overlay packets from it are lost on the way: the network between the nodes carries less than the MTU of their interfaces")
-                .remedy("lower that MTU on every node (docs/firewall.md)"),
+                .remedy("lower that MTU on every node (docs/troubleshooting.md)"),
         }
     }
 

@@ -26,7 +26,7 @@ const JOINS_WITHIN: Duration = Duration::from_secs(10);
 #[serde(default)]
 pub(crate) struct SwarmReport {
     /// The nodes without an agent, each with its name and address.
-    without_agent: Vec<String>,
+    pub(super) without_agent: Vec<String>,
     services: BTreeMap<ServiceId, ServiceReport>,
     /// The errors of the agents' tasks that do not run, by the address of their node.
     start_errors: BTreeMap<IpAddr, String>,

@@ -37,6 +37,8 @@ pub(in crate::agent) fn config() -> Config {
         fast_path_flows: 1024,
         direct_server_return: false,
         port_tests: true,
+        map: true,
+        docker_vips: portolan_config::VipChoice::Auto,
         bpf_dir: "/sys/fs/bpf/portolan".into(),
         dns_upstream: Vec::new(),
         dns_port: 53,
@@ -89,6 +91,7 @@ pub(super) fn task(id: &str, service: Option<&str>, slot: u32, ip: &str, state: 
         weight: 1,
         docker: Vec::new(),
         closed: Vec::new(),
+        labels: None,
     }
 }
 
@@ -189,7 +192,10 @@ pub(in crate::agent) fn facts() -> Facts {
         planes: Some(PlanesStatus { frontends, relay, ..PlanesStatus::default() }),
         docker: None,
         swarm: SwarmReport::default(),
+        docker_overlays: DockerOverlays::default(),
         docker_vips: docker_vips::VipsStatus::default(),
+        guarded: BTreeMap::new(),
+        refusing_unknown: BTreeSet::new(),
         dns_problems: Vec::new(),
         clients: Clients::default(),
         broken_ports: Vec::new(),

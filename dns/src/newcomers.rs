@@ -1,0 +1,106 @@
+//! The queries of containers that have just started. Such a container asks before the engine has reported it, so its queries
+//! wait until the agent has caught up with the engine.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use portolan_model::shares::Shares;
+use tokio::sync::watch;
+
+/// The longest wait of a query. Docker's resolver gives up after 4 s.
+const HOLD: Duration = Duration::from_secs(3);
+/// The maximum number of waiting queries. One client can have half of them.
+const MAX_HELD: usize = 256;
+
+/// The waiting queries. Each has a number.
+#[derive(Debug)]
+pub(crate) struct Held {
+    asked: watch::Sender<u64>,
+    released: watch::Sender<u64>,
+    places: Arc<Shares<IpAddr>>,
+}
+
+/// The means to release waiting queries. Queries wait only while it exists.
+#[derive(Debug)]
+pub struct Newcomers {
+    asked: watch::Receiver<u64>,
+    released: watch::Sender<u64>,
+}
+
+impl Held {
+    pub(crate) fn new() -> Self {
+        let (asked, released) = Default::default();
+        Self { asked, released, places: Shares::new(MAX_HELD, 1) }
+    }
+
+    pub(crate) fn newcomers(&self) -> Newcomers {
+        Newcomers { asked: self.asked.subscribe(), released: self.released.clone() }
+    }
+
+    /// Waits until the agent knows every container that ran at the time of the call.
+    pub(crate) async fn wait(&self, client: IpAddr) {
+        let Some(_place) = self.places.take(client).filter(|_| !self.asked.is_closed()) else {
+            return;
+        };
+        let mut number = 0;
+        self.asked.send_modify(|last| {
+            *last += 1;
+            number = *last;
+        });
+        let mut released = self.released.subscribe();
+        drop(tokio::time::timeout(HOLD, released.wait_for(|last| *last >= number)).await);
+    }
+}
+
+impl Newcomers {
+    /// Waits for a query. Then runs `catch_up` for as long as queries may wait, and releases those that came before it began.
+    pub async fn release_after(&mut self, catch_up: impl Future<Output = ()>) {
+        if self.asked.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        let last = *self.asked.borrow_and_update();
+        let _late = tokio::time::timeout(HOLD, catch_up).await;
+        self.released.send_replace(last);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use futures_util::FutureExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
+
+    #[tokio::test]
+    async fn a_query_waits_for_a_round_that_began_after_it() {
+        let held = Held::new();
+        assert!(held.wait(CLIENT).now_or_never().is_some(), "nobody would release it");
+        let mut newcomers = held.newcomers();
+        let (mut early, mut late) = (Box::pin(held.wait(CLIENT)), Box::pin(held.wait(CLIENT)));
+        let (end, ended) = oneshot::channel::<()>();
+        let mut round = Box::pin(newcomers.release_after(ended.map(drop)));
+        assert!((&mut early).now_or_never().is_none());
+        assert!((&mut round).now_or_never().is_none());
+        assert!((&mut late).now_or_never().is_none());
+        drop(end);
+        round.await;
+        assert!(early.now_or_never().is_some() && (&mut late).now_or_never().is_none());
+        newcomers.release_after(async {}).await;
+        assert!(late.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_silent_engine_holds_few_queries_and_none_for_ever() {
+        let held = Held::new();
+        let _silent = held.newcomers();
+        let mut waits: Vec<_> = (0..MAX_HELD)
+            .map(|_| Box::pin(tokio::task::unconstrained(held.wait(CLIENT))))
+            .collect();
+        waits.retain_mut(|wait| wait.now_or_never().is_none());
+        assert_eq!(waits.len(), MAX_HELD / 2);
+        tokio::time::timeout(10 * HOLD, waits.remove(0)).await.unwrap();
+    }
+}

@@ -1,0 +1,116 @@
+//! Counts the connections of containers, for the map (see `bpf/map.bpf.c`).
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    net::{IpAddr, Ipv6Addr},
+    path::Path,
+};
+
+use aya::{
+    maps::{Array, MapData},
+    programs::{CgroupAttachMode, SockOps, links::FdLink},
+};
+
+use crate::{
+    CALLS, EbpfError,
+    error::{Cause, Doing},
+    layout,
+    maps::{self, Hash},
+    pins, sizes, syscall,
+};
+
+/// The connections between a network namespace and one port of a caller or a destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Call {
+    /// The cookie of the namespace.
+    pub netns: u64,
+    /// The other end, or `None` for the internet.
+    pub peer: Option<IpAddr>,
+    /// The port of the destination.
+    pub port: u16,
+    /// True if the other end is the caller.
+    pub is_incoming: bool,
+}
+
+/// The counters of a [`Call`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CallCounts {
+    /// The connections that were established.
+    pub connections: u64,
+    /// The outgoing ones that ended before that.
+    pub failures: u64,
+    /// The bytes that closed connections have sent and received, and the segments that they have sent again.
+    pub volume: [u64; 3],
+    /// The sum of their round-trip times in microseconds, and their number.
+    pub rtt: [u64; 2],
+}
+
+/// The program that counts. It is pinned, and keeps counting without an agent.
+pub struct Calls(Hash<layout::Call, layout::CallCounts>);
+
+impl Calls {
+    /// The name of the directory of the pins. Its number increases with every change of the maps' layouts.
+    const DIR: &str = "map-v1";
+
+    /// Attaches the program to the root cgroup in place of an earlier agent's, and takes over its counters. It leaves out the
+    /// namespace of the calling thread.
+    ///
+    /// # Errors
+    /// The kernel refuses it, or this build has none.
+    pub fn open(pins: &Path, cgroup: &Path) -> Result<Self, EbpfError> {
+        let pins = pins.join(Self::DIR);
+        let own = syscall::netns_cookie().doing("read the cookie of a namespace")?;
+        let mut object = maps::load(CALLS, &pins, &[("calls", sizes::of_sockets())])?;
+        let mut node: Array<MapData, u64> = maps::take(&mut object, "node_netns")?;
+        node.set(0, own, 0).doing("write the node's namespace")?;
+        let program: &mut SockOps = maps::program(&mut object, "count_calls")?;
+        let mut attach = |pin: &Path| -> Result<(), Cause> {
+            // Two programs would count twice.
+            if pin.exists() {
+                fs::remove_file(pin)?;
+            }
+            let id = program.attach(File::open(cgroup)?, CgroupAttachMode::Single)?;
+            FdLink::try_from(program.take_link(id)?)?.pin(pin)?;
+            Ok(())
+        };
+        attach(&pins.join("count_calls")).doing("attach program count_calls to the cgroup")?;
+        Ok(Self(maps::take(&mut object, "calls")?))
+    }
+
+    /// Reads all counters. One may be missing if the kernel drops an entry meanwhile.
+    pub fn read(&self) -> BTreeMap<Call, CallCounts> {
+        // The walk begins anew at a dropped entry, so it needs a bound.
+        let entries = self.0.iter().take(2 * sizes::of_sockets() as usize).flatten();
+        let entries = entries.map(|(key, it)| {
+            let peer = Some(Ipv6Addr::from(key.peer)).filter(|ip| !ip.is_unspecified());
+            let call = Call {
+                netns: key.netns,
+                peer: peer.map(|ip| ip.to_canonical()),
+                port: key.port as u16,
+                is_incoming: key.is_incoming != 0,
+            };
+            let (volume, rtt) = ([it.sent, it.received, it.retransmissions], [it.rtt_us, it.rtts]);
+            (call, CallCounts { connections: it.connections, failures: it.failures, volume, rtt })
+        });
+        entries.collect()
+    }
+
+    /// Removes the counters of a call, if the kernel still has them.
+    pub fn forget(&mut self, call: &Call) {
+        let _ = self.0.remove(&layout::Call {
+            netns: call.netns,
+            peer: call.peer.map_or([0; 16], layout::address),
+            port: call.port.into(),
+            is_incoming: call.is_incoming.into(),
+        });
+    }
+
+    /// Detaches the program and removes its pins below a directory.
+    ///
+    /// # Errors
+    /// The first pin that could not be removed. All others are removed.
+    pub fn clean(pins: &Path) -> Result<(), EbpfError> {
+        Ok(pins::remove_dir(&pins.join(Self::DIR))?)
+    }
+}

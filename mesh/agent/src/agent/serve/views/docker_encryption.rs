@@ -1,0 +1,183 @@
+//! The encryption of Docker's own overlay networks: its obstacles, and the pairs of nodes that it leaves out or cuts off.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use portolan_api::{Code, Problem};
+use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId};
+
+use super::{Facts, encryption::is_public};
+
+const TURN_ON: &str = "run `portolan encryption on --docker`";
+
+impl Facts {
+    /// Returns true if the operator has turned it on.
+    pub(super) fn encrypts_docker(&self) -> bool {
+        self.snapshot.docker_setting().goal == DockerGoal::On
+    }
+
+    /// Lists the networks that Docker carries in clear text, with remedies.
+    pub(super) fn unencrypted(&self) -> Vec<String> {
+        let known = self.known().filter(|_| !self.encrypts_docker());
+        let networks = known.into_iter().flat_map(|known| &known.observed.networks);
+        let plain = networks.filter(|network| {
+            network.driver == "overlay"
+                && network.options.get("encrypted").is_none_or(|text| text == "false")
+        });
+        let lines = plain.map(|network| {
+            let users =
+                if network.ingress { ", for clients that Swarm's own mesh serves" } else { "" };
+            format!("Docker's network {}{users}: {TURN_ON}", network.name)
+        });
+        lines.collect()
+    }
+
+    /// Names the nodes that cannot say whether they are able to encrypt.
+    pub(crate) fn obstacles_to_docker_survey(&self) -> Vec<String> {
+        let nodes = self.snapshot.nodes.values();
+        let older = nodes.filter(|node| node.encryption.is_some_and(|own| own.docker.is_none()));
+        let older = older.map(|node| format!("node {}: {}; {}", node.name, OLDER.0, OLDER.1));
+        self.obstacles_to_encryption().into_iter().chain(older).collect()
+    }
+
+    /// Names the nodes that have said that they are not. `is_complete` is true if all have answered.
+    pub(crate) fn obstacles_to_docker_encryption(&self, is_complete: bool) -> Vec<String> {
+        let parts = || self.snapshot.nodes.values().filter_map(|it| Some((it, it.docker_part()?)));
+        let mut lines: Vec<String> = parts()
+            .filter_map(|(node, part)| {
+                let (cause, remedy) = unfit(part.unfit?)?;
+                Some(format!("node {}: {cause}; {remedy}", node.name))
+            })
+            .collect();
+        if is_complete && lines.is_empty() && parts().all(|(_, part)| part.end.is_none()) {
+            lines.push("no node is in a Docker Swarm; leave out --docker".to_owned());
+        }
+        lines
+    }
+
+    pub(super) fn docker_encryption_problems(&self) -> Vec<Problem> {
+        let mut problems: Vec<Problem> = self.cut_off_pairs().collect();
+        match self.snapshot.docker_setting().goal {
+            DockerGoal::On => problems.extend(self.plain_pairs()),
+            DockerGoal::Unset => problems.extend(self.exposed_networks()),
+            DockerGoal::Survey | DockerGoal::Off => {}
+        }
+        problems.extend(self.docker_overlays.no_mtu.iter().map(|reason| {
+            let observed = format!("a container's large packets travel in fragments: {reason}");
+            Problem::new(Code::DockerMtuNotLowered, "encryption", observed)
+        }));
+        problems
+    }
+
+    fn exposed_networks(&self) -> Option<Problem> {
+        let known = self.known().filter(|_| !self.unencrypted().is_empty())?;
+        let own = known.observed.engine.swarm.as_ref()?.address?;
+        let other = known.wanted.peers.iter().find(|other| is_public(own) || is_public(**other))?;
+        let observed = format!(
+            "Docker's overlay networks are in clear text between public addresses, such as {own} and {other}"
+        );
+        let remedy = format!("{TURN_ON}, or keep that with `portolan encryption off --docker`");
+        Some(
+            Problem::new(Code::DockerNetworksExposed, "Docker's networks", observed).remedy(remedy),
+        )
+    }
+
+    /// Describes the nodes to which this node's Docker sends in clear text.
+    fn plain_pairs(&self) -> Vec<Problem> {
+        let problem = |other: &str, (cause, remedy): (&str, &str)| {
+            let observed = format!(
+                "Docker's networks are in clear text between {} and {other}: {cause}",
+                self.config.name
+            );
+            Problem::new(Code::DockerPairInClearText, "encryption", observed).remedy(remedy)
+        };
+        let (me, remotes) = (self.snapshot.me, &self.docker_overlays.remotes);
+        if self.snapshot.own_docker_part().phase < DockerPhase::Sending {
+            let own = self.snapshot.node(&me).filter(|_| !remotes.is_empty());
+            return own
+                .map(|own| problem("all other nodes", self.why_plain(&me, own)))
+                .into_iter()
+                .collect();
+        }
+        let peers = self.snapshot.docker_peers();
+        let encrypted = peers.values().filter(|(_, phase)| *phase >= DockerPhase::Sending);
+        let encrypted: BTreeSet<IpAddr> = encrypted.map(|(address, _)| (*address).into()).collect();
+        let plain = remotes.difference(&encrypted).map(|address| {
+            let member = self.snapshot.all_nodes().find(|(id, node)| {
+                node.underlay == *address || peers.get(id).is_some_and(|(own, _)| own == address)
+            });
+            if let Some((id, node)) = member {
+                return problem(&node.name, self.why_plain(id, node));
+            }
+            let mut listed = self.known().into_iter().flat_map(|known| &known.observed.nodes);
+            let name = listed.find(|node| node.ready && node.address == Some(*address));
+            let name =
+                name.map_or(address.to_string(), |node| format!("{} ({address})", node.name));
+            problem(&name, ("that node has no agent in this cluster", "start one there"))
+        });
+        plain.collect()
+    }
+
+    /// Returns the cause and the remedy.
+    fn why_plain(&self, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
+        let Some(part) = node.docker_part() else { return OLDER };
+        if self.snapshot.away.contains_key(id) {
+            return (
+                "that node is drained, or its agent has ended",
+                "activate the node, or start its agent",
+            );
+        }
+        part.unfit.and_then(unfit).unwrap_or((
+            "the switch has not finished, as when the tunnel to some node does not answer",
+            "`portolan encryption` on both nodes shows the tunnel",
+        ))
+    }
+
+    /// Describes the nodes that one end expects in the tunnel, and the other does not reach there.
+    fn cut_off_pairs(&self) -> impl Iterator<Item = Problem> {
+        let own = self.snapshot.own_docker_part().phase;
+        let peers = self.snapshot.docker_peers();
+        self.snapshot.all_nodes().filter_map(move |(id, node)| {
+            node.docker_part().filter(|part| part.phase >= DockerPhase::Sending)?;
+            let answers = !self.snapshot.silent.contains(id)
+                && self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some());
+            let is_used = own >= DockerPhase::Sending && peers.contains_key(id);
+            let (cause, remedy) = match (is_used, answers, self.snapshot.away.contains_key(id)) {
+                (true, false, true) => (
+                    "it has no agent and does not answer in the tunnel, as after a boot",
+                    "start its agent, or go back to clear text with `portolan encryption off --docker --force`",
+                ),
+                (true, false, false) => ("it does not answer in the tunnel", "`portolan netcheck` tells more"),
+                (false, true, true) if !self.encrypts_docker() => {
+                    ("it still encrypts them, because its agent is away", "start its agent, or boot the node")
+                }
+                _ => return None,
+            };
+            let observed = format!(
+                "no packet of Docker's networks passes between {} and {}: {cause}",
+                self.config.name, node.name
+            );
+            Some(Problem::new(Code::DockerPairCutOff, "encryption", observed).remedy(remedy))
+        })
+    }
+}
+
+const OLDER: (&str, &str) = ("its version cannot encrypt Docker's networks", "upgrade it");
+
+/// Returns the cause and the remedy, or `None` for a node that has nothing to encrypt.
+const fn unfit(reason: DockerUnfit) -> Option<(&'static str, &'static str)> {
+    Some(match reason {
+        DockerUnfit::NoSwarm => return None,
+        DockerUnfit::Translated => (
+            "its address in the Swarm is on none of its links, as behind NAT, so Docker would drop its packets from the tunnel",
+            "join it to the Swarm with an address of its own",
+        ),
+        DockerUnfit::Ipv6 => (
+            "Docker's packets go by IPv6 there",
+            "join it to the Swarm with an IPv4 address as --data-path-addr",
+        ),
+        DockerUnfit::SeveralAddresses => (
+            "it reaches the Swarm's other nodes from several addresses",
+            "join all nodes with a --data-path-addr on one network",
+        ),
+    })
+}

@@ -1,0 +1,252 @@
+//! The problems of rules, and their verdict on a call.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use portolan_api::{CallVerdict, Code, Problem};
+use portolan_model::{
+    Capability, Directory, NodeId, Party, Peer, Ports, Protocol, Rule, Rules, Side, Snapshot,
+    is_internet,
+};
+
+use super::Facts;
+use crate::agent::kernel::places::OF_THE_NODE;
+
+const OLD: &str = "has an agent without rules";
+
+impl Facts {
+    pub(super) fn rule_problems(&self) -> Vec<Problem> {
+        let snapshot = &*self.snapshot;
+        let open = |name: &str, why: &str| {
+            Problem::new(
+                Code::RulesNotEnforced,
+                format!("task {name}"),
+                format!("its rules are not enforced: {why}"),
+            )
+        };
+        let mut problems = Vec::new();
+        for (id, (name, result)) in &self.guarded {
+            let task = snapshot.tasks.get(id).map(|view| snapshot.task_name(&view.task));
+            problems
+                .extend(result.as_ref().err().map(|why| open(task.as_ref().unwrap_or(name), why)));
+        }
+        let services = snapshot.services.values().map(|view| &view.service);
+        let services: Vec<_> =
+            services.filter(|it| it.rules.as_ref().is_some_and(Rules::restricts)).collect();
+        for view in services.iter().flat_map(|service| snapshot.tasks_of(&service.id)) {
+            let name = snapshot.task_name(&view.task);
+            let is_process = view.task.endpoints.iter().any(|it| it.mac.is_none());
+            if !enforces(snapshot, view.node) {
+                let why = format!("node {} {OLD}", snapshot.node_name(&view.node));
+                problems.push(open(&name, &why).remedy("upgrade the agent there"));
+            } else if is_process
+                && view.node == snapshot.me
+                && !self.guarded.contains_key(&view.task.id)
+            {
+                problems.push(open(&name, OF_THE_NODE));
+            }
+        }
+        let away = snapshot.away.values().map(|node| node.name.clone());
+        let unattended: Vec<String> =
+            away.chain(self.swarm.without_agent.iter().cloned()).collect();
+        if !unattended.is_empty() && !services.is_empty() {
+            let observed = format!(
+                "containers that start on {} have no rules, and services with `from` refuse them, because no agent runs there",
+                unattended.join(", ")
+            );
+            problems.push(Problem::new(Code::RulesMissCallers, "the cluster", observed));
+        }
+        if !services.is_empty() {
+            problems.extend(hidden_callers(snapshot));
+        }
+        problems.extend(self.refusing_unknown.iter().map(|name| {
+            let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
+            Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
+        }));
+        problems
+    }
+
+    /// Judges the calls of a caller to `DESTINATION:PORT`. Each is a name, or an address outside.
+    ///
+    /// # Errors
+    /// Returns what is wrong with the words, and the remedy.
+    pub(crate) fn verdicts(&self, from: &str, to: &str) -> Result<Vec<CallVerdict>, String> {
+        let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
+        let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
+        if ports.first != ports.last {
+            return Err("the destination needs one port; write it as in db:5432".to_owned());
+        }
+        let directory = Directory::of(&self.snapshot);
+        let mut all = Vec::new();
+        for caller in ends(&directory, None, &from)? {
+            let project = caller.party().and_then(|it| it.project.as_deref());
+            for destination in ends(&directory, project, &to)? {
+                let verdict = self.verdict(&directory, [&caller, &destination], ports);
+                if !all.contains(&verdict) {
+                    all.push(verdict);
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn verdict(&self, directory: &Directory, [from, to]: [&End; 2], ports: Ports) -> CallVerdict {
+        let port = (ports.protocol.unwrap_or(Protocol::Tcp), ports.first);
+        let (mut allowed, mut reasons) = (true, Vec::new());
+        for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
+            let Some(owner) = own.party() else { continue };
+            let (name, key) = (owner.name(), side.key());
+            let rules = owner.rules.as_ref().and_then(|it| it.of(side));
+            let judged = match other {
+                End::Party(other) => directory.judge((owner, side), other, port),
+                End::Outside(peer) => rules.clone().map(|all| {
+                    all.into_iter()
+                        .find(|rule| rule.ports.contains(port) && covers(&rule.peer, peer))
+                }),
+            };
+            let service = owner.service.as_ref().and_then(|id| self.snapshot.services.get(id));
+            let mut published = service
+                .iter()
+                .flat_map(|it| it.service.ports.iter().chain(&it.service.docker_ports));
+            let is_free = other.party().is_none()
+                && if side == Side::To {
+                    port.1 == 53
+                } else {
+                    published.any(|it| Ports::targets_of(it).contains(port))
+                };
+            reasons.push(match judged {
+                None => format!("{name} has no `{key}`"),
+                Some(Some(rule)) => format!("`{key}` of {name} has {rule}"),
+                Some(None) if is_free => {
+                    format!("`{key}` of {name} leaves DNS and published ports open")
+                }
+                Some(None) => {
+                    let listed: Vec<String> =
+                        rules.iter().flatten().map(ToString::to_string).collect();
+                    let listed = if listed.is_empty() {
+                        "nothing".into()
+                    } else {
+                        format!("only {}", listed.join(", "))
+                    };
+                    let audits = owner.rules.as_ref().is_some_and(|it| it.audit);
+                    let is_open = owner.has_own_kernel
+                        || owner.node().is_some_and(|it| !enforces(&self.snapshot, it));
+                    allowed &= audits || is_open;
+                    let but = match (audits, is_open) {
+                        (_, true) => ", but is not enforced",
+                        (true, _) => ", but `policy` is audit",
+                        _ => "",
+                    };
+                    format!("`{key}` of {name} allows {listed}{but}")
+                }
+            });
+        }
+        CallVerdict {
+            from: from.name(),
+            to: to.name(),
+            port: format!("{}/{}", port.1, port.0),
+            allowed,
+            reasons,
+        }
+    }
+}
+
+fn enforces(snapshot: &Snapshot, node: NodeId) -> bool {
+    snapshot.node(&node).is_none_or(|node| node.has(Capability::Rules))
+}
+
+/// Names the allowed callers that reach a virtual address through a balancer which hides them.
+fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
+    let has_any = !snapshot.all_have(Capability::Rules)
+        || snapshot.containers.values().any(|it| it.has_own_kernel);
+    let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
+    let services =
+        directory.parties().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
+    let problems = services.filter_map(|service| {
+        let rules = service.rules.as_ref().filter(|it| !it.audit)?.of(Side::From)?;
+        let callers = rules.iter().flat_map(|rule| match &rule.peer {
+            Peer::Name(name) => directory.named(service.project.as_deref(), name),
+            _ => Vec::new(),
+        });
+        let hidden = callers.filter_map(|caller| {
+            let node = caller.node()?;
+            let why = if caller.has_own_kernel {
+                "with a kernel of its own"
+            } else {
+                "with an earlier agent"
+            };
+            let place = format!("{} on {} {why}", caller.name(), snapshot.node_name(&node));
+            (caller.has_own_kernel || !enforces(snapshot, node)).then_some(place)
+        });
+        let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
+        let observed = format!(
+            "a balancer hides these callers, so its rules refuse them: {}",
+            hidden.join(", ")
+        );
+        (!hidden.is_empty()).then(|| {
+            Problem::new(Code::RulesMissCallers, format!("service {}", service.name()), observed)
+        })
+    });
+    problems.collect()
+}
+
+enum End<'a> {
+    Party(&'a Party),
+    Outside(Peer),
+}
+
+impl End<'_> {
+    const fn party(&self) -> Option<&Party> {
+        if let Self::Party(party) = self { Some(party) } else { None }
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Self::Party(party) => party.name().to_owned(),
+            Self::Outside(peer) => Rule { peer: peer.clone(), ports: Ports::ALL }.to_string(),
+        }
+    }
+}
+
+/// Returns the tasks and containers that a word means, or else their services. The project's name may be left out.
+fn ends<'a>(
+    directory: &'a Directory,
+    project: Option<&str>,
+    peer: &Peer,
+) -> Result<Vec<End<'a>>, String> {
+    let has = |party: &&Party, ip: IpAddr| party.addresses.iter().any(|(_, own)| *own == ip);
+    let mut found = match peer {
+        Peer::Name(name) => directory.named(project, name),
+        Peer::Range(range) => directory.parties().iter().filter(|it| has(it, range.ip())).collect(),
+        Peer::Internet => Vec::new(),
+    };
+    if found.is_empty() {
+        let Peer::Name(name) = peer else { return Ok(vec![End::Outside(peer.clone())]) };
+        let projects: BTreeSet<_> =
+            directory.parties().iter().filter_map(|it| it.project.as_deref()).collect();
+        found = projects.into_iter().flat_map(|it| directory.named(Some(it), name)).collect();
+        if found.is_empty() {
+            return Err(format!(
+                "no service or container is named {name}; `portolan map` shows the names"
+            ));
+        }
+    }
+    let running: BTreeSet<&str> =
+        found.iter().filter(|it| it.place.is_some()).map(|it| it.name()).collect();
+    found.retain(|it| it.place.is_some() || !running.contains(it.name()));
+    // Tasks differ only in their rules, in their nodes and in their addresses.
+    found.truncate(100);
+    Ok(found.into_iter().map(End::Party).collect())
+}
+
+/// Returns true if a rule means all addresses of an end outside.
+fn covers(rule: &Peer, end: &Peer) -> bool {
+    match (rule, end) {
+        (Peer::Range(all), Peer::Range(some)) => {
+            all.contains(some.ip()) && all.prefix() <= some.prefix()
+        }
+        (Peer::Range(all), Peer::Internet) => all.prefix() == 0,
+        (Peer::Internet, Peer::Range(some)) => is_internet(some.ip()),
+        (Peer::Internet, Peer::Internet) => true,
+        _ => false,
+    }
+}

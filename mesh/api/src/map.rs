@@ -1,0 +1,159 @@
+//! The answers of `portolan map`, and of `portolan explain` for a call.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use portolan_model::{Ports, Protocol, Rule, Side};
+use serde::{Deserialize, Serialize};
+
+use crate::Unanswered;
+
+/// The calls of one caller to one port of a destination.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MapRow {
+    /// The caller: a service, a container, or a word in brackets.
+    pub from: String,
+    /// The destination, in the same form.
+    pub to: String,
+    /// The port of the destination. 0 stands for those that have no room.
+    pub port: u16,
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    /// The connections that were established.
+    pub connections: u64,
+    /// The attempts that ended without a connection.
+    pub failures: u64,
+    /// The first packets that rules have dropped.
+    pub refused: u64,
+    /// The first packets that rules would have dropped without `audit`.
+    pub would_refuse: u64,
+    /// The bytes from the caller.
+    pub bytes_sent: u64,
+    /// The bytes to the caller.
+    pub bytes_received: u64,
+    /// The segments that were sent again, by the caller if it is a container.
+    pub retransmissions: u64,
+    /// The mean round-trip time of the latest connections, in microseconds.
+    pub rtt_us: Option<u64>,
+    /// True if an attempt has failed in the last five minutes.
+    pub failing: bool,
+    /// The ends outside that a rule would have to name: `internet`, or private addresses.
+    pub outside: BTreeSet<String>,
+}
+
+impl MapRow {
+    /// The name of all callers and destinations that are no containers or tasks.
+    pub const OUTSIDE: &str = "(outside)";
+    /// The name of an address on a network between nodes that no agent reports, such as that of Docker's balancer.
+    pub const UNKNOWN: &str = "(unknown)";
+    /// The name of the pairs that have no room.
+    pub const OTHER: &str = "(other)";
+
+    /// Adds the same row of another node.
+    fn add(&mut self, other: Self) {
+        let weighted = [&*self, &other].map(|it| it.rtt_us.map(|rtt| (rtt, it.connections.max(1))));
+        let [sum, weight] =
+            weighted.into_iter().flatten().fold([0_u128; 2], |[sum, all], (rtt, n)| {
+                [sum.saturating_add(u128::from(rtt) * u128::from(n)), all + u128::from(n)]
+            });
+        self.rtt_us = sum.checked_div(weight).and_then(|mean| mean.try_into().ok());
+        for (sum, more) in [
+            (&mut self.connections, other.connections),
+            (&mut self.failures, other.failures),
+            (&mut self.refused, other.refused),
+            (&mut self.would_refuse, other.would_refuse),
+            (&mut self.bytes_sent, other.bytes_sent),
+            (&mut self.bytes_received, other.bytes_received),
+            (&mut self.retransmissions, other.retransmissions),
+        ] {
+            *sum = sum.saturating_add(more);
+        }
+        self.failing |= other.failing;
+        self.outside.extend(other.outside);
+    }
+}
+
+/// The rows that one node has counted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMap {
+    /// The rows.
+    pub rows: Vec<MapRow>,
+    /// The reason why the node counts only refusals.
+    pub off: Option<String>,
+}
+
+/// The answer to `portolan map`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterMap {
+    /// The rows, sorted by caller, destination and port.
+    pub rows: Vec<MapRow>,
+    /// The nodes whose calls are missing.
+    pub missing: Vec<Unanswered>,
+}
+
+impl ClusterMap {
+    /// Merges the answers of nodes, each with the node's name.
+    pub fn merge(answers: impl IntoIterator<Item = (String, Result<NodeMap, String>)>) -> Self {
+        let (mut rows, mut missing) = (BTreeMap::<_, MapRow>::new(), Vec::new());
+        for (node, answer) in answers {
+            let map = answer.unwrap_or_else(|reason| {
+                missing.push(Unanswered { node: node.clone(), reason });
+                NodeMap::default()
+            });
+            missing.extend(
+                map.off.map(|off| Unanswered { reason: format!("node {node}: {off}"), node }),
+            );
+            for row in map.rows {
+                let key = (row.from.clone(), row.to.clone(), row.port, row.protocol.clone());
+                match rows.get_mut(&key) {
+                    Some(known) => known.add(row),
+                    None => drop(rows.insert(key, row)),
+                }
+            }
+        }
+        Self { rows: rows.into_values().collect(), missing }
+    }
+
+    /// Returns the lists `from` and `to` of each service that allow the calls that were not refused.
+    pub fn labels(&self) -> BTreeMap<String, BTreeMap<&'static str, String>> {
+        let mut all: BTreeMap<&String, BTreeMap<Side, BTreeSet<String>>> = BTreeMap::new();
+        for row in self.rows.iter().filter(|it| it.connections + it.would_refuse > 0) {
+            let protocol = (row.protocol == "udp").then_some(Protocol::Udp);
+            let ports = Ports { first: row.port, last: row.port, protocol };
+            let ports = if row.port == 0 { Ports::ALL } else { ports };
+            for (own, side, other) in
+                [(&row.to, Side::From, &row.from), (&row.from, Side::To, &row.to)]
+            {
+                if own.starts_with('(') {
+                    continue;
+                }
+                let peers =
+                    row.outside.iter().chain([other]).filter_map(|it| it.parse::<Rule>().ok());
+                let rules = peers.map(|rule| Rule { ports, ..rule }.to_string());
+                all.entry(own).or_default().entry(side).or_default().extend(rules);
+            }
+        }
+        let lists = |mut lists: BTreeMap<Side, BTreeSet<String>>| {
+            Side::ALL.map(|side| {
+                let rules: Vec<String> = lists.remove(&side).into_iter().flatten().collect();
+                (side.key(), if rules.is_empty() { "none".to_owned() } else { rules.join(", ") })
+            })
+        };
+        all.into_iter().map(|(name, all)| (name.clone(), lists(all).into())).collect()
+    }
+}
+
+/// The answer to `portolan explain CALLER DESTINATION:PORT`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallVerdict {
+    /// The caller's full name, or its address.
+    pub from: String,
+    /// The same for the destination.
+    pub to: String,
+    /// The port, such as `5432/tcp`.
+    pub port: String,
+    /// True if no rule drops the call.
+    pub allowed: bool,
+    /// The reasons.
+    pub reasons: Vec<String>,
+}

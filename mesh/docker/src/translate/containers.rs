@@ -1,0 +1,109 @@
+//! Names all containers, and reads their own rules.
+
+use std::collections::BTreeMap;
+
+use portolan_model::{
+    Container as Record, Ports, Rules, Scope, Service, ServiceId, Subnet, Surroundings,
+};
+use portolan_provider::{Labels, is_rule_label};
+
+use super::{Finding, Sandbox, network::Networks, plain, service::STACK_LABEL, task};
+use crate::observed::{Container, ContainerState, DockerNetwork};
+
+/// Parts of the names of runtimes whose containers have a kernel of their own.
+const OWN_KERNELS: [&str; 3] = ["runsc", "gvisor", "kata"];
+
+/// A container that runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedContainer {
+    /// The container's record.
+    pub record: Record,
+    /// The container's network namespace.
+    pub place: Sandbox,
+    /// The container's subnets and published ports.
+    pub around: Surroundings,
+    /// True if it only holds the network namespace of a pod, or of a group in Nomad.
+    pub is_placeholder: bool,
+}
+
+/// Takes the labels of rules from a container that no Swarm has started, and reads them. They alone make it no task. If its
+/// image is unknown, all of its `labels` count, because ignoring one would open it.
+pub(super) fn take_rules(
+    judged: &mut Container,
+    labels: &BTreeMap<String, String>,
+    findings: &mut Vec<Finding>,
+) -> Option<Rules> {
+    if judged.of_swarm {
+        return None;
+    }
+    let own: BTreeMap<_, _> = judged.labels.extract_if(.., |name, _| is_rule_label(name)).collect();
+    let own = if judged.image_labels.is_some() { &own } else { labels };
+    let own = own.iter().filter(|(name, _)| is_rule_label(name));
+    let mut service = Service::new("rules".parse().ok()?);
+    let source = format!("container {}", judged.name);
+    let read = Labels::apply(own.map(|(name, text)| (&**name, &**text)), &source, &mut service);
+    findings.extend(read.wrong.into_iter().map(|diagnostic| Finding { service: None, diagnostic }));
+    service.rules.filter(Rules::restricts)
+}
+
+/// Returns `None` if the container does not run.
+pub(super) fn named(
+    container: &Container,
+    rules: Option<Rules>,
+    (all, networks): (&[DockerNetwork], &Networks),
+) -> Option<NamedContainer> {
+    if !matches!(container.state, ContainerState::Running | ContainerState::Paused) {
+        return None;
+    }
+    let label = |name: &str| container.labels.get(name).filter(|_| container.of_swarm).cloned();
+    let (mut names, project, service) = if let Some(name) = label(task::SERVICE_NAME_LABEL) {
+        (vec![name], label(STACK_LABEL), label(task::SERVICE_LABEL).and_then(|id| id.parse().ok()))
+    } else {
+        let read = plain::read(container).ok();
+        let is_task =
+            read.as_ref().is_some_and(|it| !it.is_one_off) && plain::is_labelled(container);
+        let service = read.map(|it| it.service);
+        let names = service.iter().map(|it| it.name.clone()).chain([container.name.clone()]);
+        let project = service.as_ref().and_then(|it| it.stack.clone());
+        (names.collect(), project, service.map(|it| it.id).filter(|_| is_task))
+    };
+    // Terminals and metrics show them.
+    let is_name = |name: &String| name.parse::<ServiceId>().is_ok();
+    names.retain(is_name);
+    names.dedup();
+    let subnets = container.networks.iter().flat_map(|endpoint| {
+        let network = all.iter().find(|network| network.id == endpoint.id);
+        let scope = match (networks.name(&endpoint.id), network.map(|it| it.driver.as_str())) {
+            (Some(name), _) => Scope::Own(name.clone()),
+            (_, Some("overlay")) => Scope::of_docker(&endpoint.id),
+            (_, Some("macvlan" | "ipvlan")) => Scope::Lan,
+            _ => Scope::Node,
+        };
+        endpoint.subnets.iter().map(move |(address, gateway)| Subnet {
+            scope: scope.clone(),
+            address: *address,
+            gateway: *gateway,
+            is_ingress: network.is_some_and(|it| it.ingress),
+        })
+    });
+    let subnets: Vec<Subnet> = subnets.collect();
+    let published = container.published.iter();
+    let published =
+        published.map(|(it, port)| Ports { first: *port, last: *port, protocol: Some(*it) });
+    Some(NamedContainer {
+        record: Record {
+            id: task::id(container)?,
+            names,
+            project: project.filter(is_name),
+            service,
+            started_ms: container.started_ms,
+            addresses: subnets.iter().map(|it| (it.scope.clone(), it.address.ip())).collect(),
+            rules,
+            has_own_kernel: OWN_KERNELS.iter().any(|it| container.runtime.contains(it)),
+        },
+        place: task::place(container)?,
+        around: Surroundings { subnets, published: published.collect() },
+        is_placeholder: container.name.starts_with("nomad_init_")
+            || container.name.ends_with("-infra"),
+    })
+}

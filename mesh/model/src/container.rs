@@ -1,0 +1,81 @@
+//! The records that name containers. Rules and the map need them also for containers that are no tasks.
+
+use std::net::IpAddr;
+
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::{NetworkName, Record, Rules, ServiceId, TaskId};
+
+/// The containers for which an address has the same meaning.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// The containers of the same node, as on a bridge.
+    #[n(0)]
+    Node,
+    /// All containers, as with macvlan.
+    #[n(1)]
+    Lan,
+    /// The containers on an overlay network of Docker, which is known by the start of its id.
+    #[n(2)]
+    Docker(#[n(0)] String),
+    /// The containers on one of Portolan's networks.
+    #[n(3)]
+    Own(#[n(0)] NetworkName),
+}
+
+impl Scope {
+    /// Returns the scope of the overlay network with this id in Docker.
+    pub fn of_docker(id: &str) -> Self {
+        Self::Docker(id.chars().take(10).collect())
+    }
+}
+
+/// A container, or several that share a network namespace. It runs on the node that owns the record.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+pub struct Container {
+    /// The id that it has as a task, or would have.
+    #[n(0)]
+    pub id: TaskId,
+    /// The names by which rules may call it. The map shows the first.
+    #[n(1)]
+    pub names: Vec<String>,
+    /// The container's stack, or its project in Compose.
+    #[n(2)]
+    pub project: Option<String>,
+    /// The service whose name and rules it has.
+    #[n(3)]
+    pub service: Option<ServiceId>,
+    /// The container's start, in Unix milliseconds. Of two containers with one address, the later one has it.
+    #[n(4)]
+    pub started_ms: u64,
+    /// The container's addresses. Its record as a task may have more.
+    #[n(5)]
+    pub addresses: Vec<(Scope, IpAddr)>,
+    /// The rules in its own labels, which replace those of its service.
+    #[n(6)]
+    pub rules: Option<Rules>,
+    /// True if its sockets are not those of the node's kernel, as under gVisor.
+    #[n(7)]
+    pub has_own_kernel: bool,
+}
+
+impl Container {
+    /// Returns a copy that fits into a record. Other nodes need its rules only to explain them, so these go first.
+    #[must_use]
+    pub fn shortened(&self) -> Self {
+        let mut short = self.clone();
+        while Record::Container(short.clone()).encode().is_err() {
+            let has_dropped = short.rules.take().is_some()
+                || short.names.len() > 2 && short.names.pop().is_some()
+                || short.addresses.pop().is_some();
+            if !has_dropped {
+                break;
+            }
+        }
+        short
+    }
+}

@@ -1,0 +1,240 @@
+//! Tells which container or task has an address, and which ones a rule means.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use super::{Peer, Rule, Rules, Side, fits};
+use crate::{
+    Container, INGRESS_NETWORK, NodeId, Protocol, Scope, Service, ServiceId, Snapshot, TaskId,
+    TaskView, claims,
+};
+
+/// A container or a task. A service's virtual addresses are a party too, without a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Party {
+    /// The id of the container or task, and its node.
+    pub place: Option<(TaskId, NodeId)>,
+    /// The names by which rules may call it. The map shows the first.
+    pub names: Vec<String>,
+    /// The party's stack, or its project in Compose.
+    pub project: Option<String>,
+    /// The party's service, if that is declared.
+    pub service: Option<ServiceId>,
+    /// The party's addresses.
+    pub addresses: Vec<(Scope, IpAddr)>,
+    /// The rules that apply to it.
+    pub rules: Option<Rules>,
+    /// See [`Container::has_own_kernel`].
+    pub has_own_kernel: bool,
+    started_ms: u64,
+}
+
+impl Party {
+    /// Returns the name that the map shows.
+    pub fn name(&self) -> &str {
+        self.names.first().map_or("", String::as_str)
+    }
+
+    /// Returns its node, or `None` for virtual addresses.
+    pub fn node(&self) -> Option<NodeId> {
+        self.place.as_ref().map(|(_, node)| *node)
+    }
+
+    /// Combines the records of a container and of its task. One of them may be missing.
+    pub fn of(snapshot: &Snapshot, place: (TaskId, NodeId), container: Option<&Container>) -> Self {
+        let task = snapshot.tasks.get(&place.0).filter(|view| view.node == place.1);
+        let service = task.and_then(|view| view.task.service.as_ref());
+        let service = service.or_else(|| container?.service.as_ref());
+        let service = service.and_then(|id| snapshot.services.get(id));
+        let mut party = service.map_or_else(Self::default, |view| Self::named(&view.service));
+        party.addresses.extend(task.into_iter().flat_map(addresses_of));
+        if let Some(container) = container {
+            party.names.extend(container.names.iter().cloned());
+            party.names.dedup();
+            party.project = party.project.or_else(|| container.project.clone());
+            party.addresses.extend(container.addresses.iter().cloned());
+            party.addresses.sort();
+            party.addresses.dedup();
+            party.rules = container.rules.clone().or(party.rules);
+            (party.started_ms, party.has_own_kernel) =
+                (container.started_ms, container.has_own_kernel);
+        }
+        if party.names.is_empty() {
+            party.names.push(place.0.to_string());
+        }
+        party.rules.take_if(|rules| !rules.restricts());
+        Self { place: Some(place), ..party }
+    }
+
+    fn named(service: &Service) -> Self {
+        Self {
+            names: vec![service.name.clone()],
+            project: service.stack.clone(),
+            service: Some(service.id.clone()),
+            rules: service.rules.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the party of a service's virtual addresses.
+    pub fn of_service(service: &Service) -> Self {
+        let own = service.networks.iter();
+        let own = own.filter_map(|it| Some((Scope::Own(it.name.clone()), it.vip?.into())));
+        let dockers = service.docker_vips.iter();
+        let dockers = dockers.map(|it| (Scope::of_docker(&it.network), it.ip.into()));
+        Self { addresses: own.chain(dockers).collect(), ..Self::named(service) }
+    }
+
+    /// Returns the key of one of its addresses, or of another address in the same scope.
+    fn key(&self, scope: &Scope, ip: IpAddr) -> Key {
+        (ip, scope.clone(), self.node().filter(|_| *scope == Scope::Node))
+    }
+}
+
+fn addresses_of(view: &TaskView) -> impl Iterator<Item = (Scope, IpAddr)> {
+    let own = view.task.endpoints.iter().map(|it| (Scope::Own(it.network.clone()), it.ip));
+    own.chain(view.task.docker.iter().map(|it| (Scope::of_docker(&it.network), it.ip.into())))
+}
+
+type Key = (IpAddr, Scope, Option<NodeId>);
+
+/// All parties of a cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Directory {
+    parties: Vec<Party>,
+    /// The indices of the parties that have each address. Several processes of a node share its address.
+    holders: BTreeMap<Key, Vec<usize>>,
+    by_name: BTreeMap<String, Vec<usize>>,
+}
+
+impl Directory {
+    /// Reads all services, tasks and containers.
+    pub fn of(snapshot: &Snapshot) -> Self {
+        let containers = snapshot.containers.iter();
+        let containers = containers.map(|(at, it)| Party::of(snapshot, at.clone(), Some(it)));
+        let tasks = snapshot.tasks.iter().map(|(id, view)| (id.clone(), view.node));
+        let tasks = tasks.filter(|at| !snapshot.containers.contains_key(at));
+        let services = snapshot.services.values().map(|view| Party::of_service(&view.service));
+        let tasks = tasks.map(|at| Party::of(snapshot, at, None));
+        let mut all =
+            Self { parties: containers.chain(tasks).chain(services).collect(), ..Self::default() };
+        let mut starts: BTreeMap<Key, u64> = BTreeMap::new();
+        for (at, party) in all.parties.iter().enumerate() {
+            for name in &party.names {
+                all.by_name.entry(name.clone()).or_default().push(at);
+            }
+            for (scope, ip) in &party.addresses {
+                let key = party.key(scope, *ip);
+                // The end of the address's last holder may not be known yet. Without a start, either may be the later one.
+                let start = starts.entry(key.clone()).or_default();
+                let holders = all.holders.entry(key).or_default();
+                if party.started_ms > *start {
+                    holders.retain(|it| all.parties.get(*it).is_some_and(|it| it.started_ms == 0));
+                    *start = party.started_ms;
+                }
+                if party.started_ms == *start || party.started_ms == 0 {
+                    holders.push(at);
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns all parties.
+    pub fn parties(&self) -> &[Party] {
+        &self.parties
+    }
+
+    /// Returns the parties that a name or a pattern means within a project.
+    pub fn named<'a>(&'a self, project: Option<&str>, name: &str) -> Vec<&'a Party> {
+        let own = project.map(|project| format!("{project}_{name}"));
+        // The project `shop_old` has names that begin like those of `shop`.
+        let is_own =
+            |at: &&usize| self.parties.get(**at).is_some_and(|it| it.project.as_deref() == project);
+        let matching = |pattern: &str| -> Vec<&'a usize> {
+            let start = pattern.split('*').next().unwrap_or_default();
+            let near = self.by_name.range(start.to_owned()..);
+            let near = near.take_while(|(it, _)| it.starts_with(start));
+            near.filter(|(it, _)| fits(pattern, it)).flat_map(|(_, all)| all).collect()
+        };
+        let mut found: BTreeSet<&usize> =
+            own.iter().flat_map(|own| matching(own)).filter(is_own).collect();
+        if found.is_empty() || name.contains('*') {
+            found.extend(matching(name));
+        }
+        found.into_iter().filter_map(|at| self.parties.get(*at)).collect()
+    }
+
+    /// Returns the party that has an address, as another one sees it.
+    pub fn at(&self, viewer: &Party, ip: IpAddr) -> Option<&Party> {
+        let scopes = viewer.addresses.iter().map(|(scope, _)| scope);
+        let mut scopes = scopes.filter(|it| **it != Scope::Node).chain([&Scope::Node, &Scope::Lan]);
+        let holders = scopes.find_map(|scope| self.holders.get(&viewer.key(scope, ip)))?;
+        self.parties.get(*holders.last()?)
+    }
+
+    /// Returns the addresses that a party has for another one.
+    pub fn addresses<'a>(
+        &'a self,
+        of: &'a Party,
+        viewer: &'a Party,
+    ) -> impl Iterator<Item = IpAddr> + 'a {
+        let shared = of.addresses.iter().filter(move |(scope, ip)| {
+            let is_shared = match scope {
+                Scope::Node => of.node() == viewer.node(),
+                Scope::Lan => true,
+                _ => viewer.addresses.iter().any(|(own, _)| own == scope),
+            };
+            let holders = is_shared.then(|| self.holders.get(&of.key(scope, *ip))).flatten();
+            let mut holders = holders.into_iter().flatten().filter_map(|at| self.parties.get(*at));
+            holders.any(|holder| holder.place == of.place)
+        });
+        shared.map(|(_, ip)| *ip)
+    }
+
+    /// Returns the addresses of the parties that one of a party's rules means.
+    pub fn meant(&self, owner: &Party, peer: &Peer) -> BTreeSet<IpAddr> {
+        let of = |party| self.addresses(party, owner);
+        match peer {
+            Peer::Name(name) => {
+                self.named(owner.project.as_deref(), name).into_iter().flat_map(of).collect()
+            }
+            Peer::Range(range) => {
+                self.parties.iter().flat_map(of).filter(|ip| range.contains(*ip)).collect()
+            }
+            Peer::Internet => BTreeSet::new(),
+        }
+    }
+
+    /// Judges a call between two parties by one list of one of them. Returns `None` if `owner` has no such list, and otherwise
+    /// the rule that allows the call, if there is one.
+    pub fn judge(
+        &self,
+        (owner, side): (&Party, Side),
+        other: &Party,
+        port: (Protocol, u16),
+    ) -> Option<Option<Rule>> {
+        let means = |peer: &Peer| match peer {
+            Peer::Name(name) => self.named(owner.project.as_deref(), name).contains(&other),
+            Peer::Range(range) => self.addresses(other, owner).any(|ip| range.contains(ip)),
+            Peer::Internet => false,
+        };
+        let mut rules = owner.rules.as_ref()?.of(side)?.into_iter();
+        Some(rules.find(|rule| rule.ports.contains(port) && means(&rule.peer)))
+    }
+}
+
+impl Snapshot {
+    /// Returns the addresses that a node itself has on one of Portolan's networks.
+    pub fn addresses_of_node(&self, network: &str, node: &NodeId) -> Vec<IpAddr> {
+        let view = self.networks.values().find(|view| view.network.name.as_str() == network);
+        let slice = view.and_then(|view| view.slices.get(node)?.first());
+        let sources = slice
+            .filter(|_| network == INGRESS_NETWORK)
+            .into_iter()
+            .flat_map(claims::source_addresses);
+        sources.chain(slice.map(|it| it.prefix.ip())).map(IpAddr::from).collect()
+    }
+}

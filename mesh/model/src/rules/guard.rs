@@ -1,0 +1,173 @@
+//! Translates the rules of one container into addresses and ports.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnetwork::IpNetwork;
+
+use super::{Directory, Party, Peer, Ports, Side};
+use crate::{Capability, INGRESS_NETWORK, Scope, Snapshot};
+
+const DNS: Ports = Ports { first: 53, last: 53, protocol: None };
+
+/// A subnet of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Subnet {
+    /// The scope of its addresses.
+    pub scope: Scope,
+    /// The container's address, with the subnet's prefix length.
+    pub address: IpNetwork,
+    /// The node's address in it.
+    pub gateway: Option<IpAddr>,
+    /// True if it only carries the clients of published ports.
+    pub is_ingress: bool,
+}
+
+/// What only a container's own node knows of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Surroundings {
+    /// The container's subnets.
+    pub subnets: Vec<Subnet>,
+    /// The container's ports to which published ones lead.
+    pub published: Vec<Ports>,
+}
+
+impl Surroundings {
+    /// Adds what the snapshot knows: Portolan's networks, and the ports of the party's service.
+    #[must_use]
+    pub fn completed(&self, snapshot: &Snapshot, party: &Party) -> Self {
+        let mut all = self.clone();
+        let service = party.service.as_ref().and_then(|id| snapshot.services.get(id));
+        let service = service.map(|view| &view.service);
+        let task = party.place.as_ref().and_then(|(id, _)| snapshot.tasks.get(id));
+        let labels = task.and_then(|view| view.task.labels.as_ref());
+        if let Some(service) = service {
+            let ports = service.ports.iter().chain(&service.docker_ports);
+            all.published
+                .extend(ports.map(|it| Ports::targets_of(&snapshot.port_in(service, labels, it))));
+        }
+        all.published.sort();
+        all.published.dedup();
+        for (scope, _) in &party.addresses {
+            let Scope::Own(name) = scope else { continue };
+            let Some(view) = snapshot.networks.get(name) else { continue };
+            all.subnets.extend(view.network.ranges().map(|range| Subnet {
+                scope: scope.clone(),
+                address: range.into(),
+                gateway: view.gateway(&snapshot.me).map(IpAddr::from),
+                is_ingress: name.as_str() == INGRESS_NETWORK,
+            }));
+        }
+        all
+    }
+
+    /// Returns the subnet of an address that another container may have.
+    pub fn of_neighbour(&self, ip: IpAddr) -> Option<&Subnet> {
+        self.subnets.iter().find(|it| it.address.contains(ip) && it.gateway != Some(ip))
+    }
+}
+
+/// The addresses outside a container's subnets that a [`Grant`] allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Beyond {
+    /// None.
+    Nothing,
+    /// The addresses in a range. It also counts within the subnets, except for [`Guard::overlays`].
+    Range(IpNetwork),
+    /// The public ones.
+    Internet,
+    /// All.
+    All,
+}
+
+/// Addresses that are allowed for some ports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Grant {
+    /// The ports of the destination.
+    pub ports: Ports,
+    /// Single addresses.
+    pub known: BTreeSet<IpAddr>,
+    /// More addresses.
+    pub beyond: Beyond,
+}
+
+/// All that a packet filter in a container needs to enforce its rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Guard {
+    /// The allowed callers. With `None`, all are.
+    pub from: Option<Vec<Grant>>,
+    /// The allowed destinations. With `None`, all are.
+    pub to: Option<Vec<Grant>>,
+    /// True if other calls are only counted.
+    pub audit: bool,
+    /// The container's subnets.
+    pub subnets: BTreeSet<IpNetwork>,
+    /// The subnets that connect nodes. Only known addresses are allowed in them, because another one may be that of a
+    /// balancer, which stands for everybody.
+    pub overlays: BTreeSet<IpNetwork>,
+    /// The subnets and ports at which the clients of published ports arrive, with any address.
+    pub ingress: BTreeSet<(IpNetwork, Ports)>,
+}
+
+impl Guard {
+    /// Returns `None` if a party of this node has no rules. `around` must be [completed](Surroundings::completed).
+    pub fn of(
+        (snapshot, directory): (&Snapshot, &Directory),
+        party: &Party,
+        around: &Surroundings,
+    ) -> Option<Self> {
+        let rules = party.rules.as_ref()?;
+        let [mut from, mut to] = Side::ALL.map(|side| {
+            let grants = rules.of(side)?.into_iter().map(|rule| Grant {
+                ports: rule.ports,
+                known: directory.meant(party, &rule.peer),
+                beyond: match rule.peer {
+                    Peer::Name(_) => Beyond::Nothing,
+                    Peer::Range(range) => Beyond::Range(range),
+                    Peer::Internet => Beyond::Internet,
+                },
+            });
+            Some(grants.collect::<Vec<_>>())
+        });
+        let gateways: BTreeSet<IpAddr> =
+            around.subnets.iter().filter_map(|it| it.gateway).collect();
+        let outside = |ports| Grant { ports, known: gateways.clone(), beyond: Beyond::All };
+        if let Some(from) = &mut from {
+            from.extend(around.published.iter().copied().map(outside));
+            let known = nodes(snapshot, around);
+            from.push(Grant { ports: Ports::ALL, known, beyond: Beyond::Nothing });
+        }
+        // Docker's resolver asks the next one from within the container.
+        if let Some(to) = &mut to {
+            to.push(outside(DNS));
+        }
+        let range = |it: &Subnet| IpNetwork::new(it.address.network(), it.address.prefix()).ok();
+        let overlays =
+            around.subnets.iter().filter(|it| !matches!(it.scope, Scope::Node | Scope::Lan));
+        let ingress = around.subnets.iter().filter(|it| it.is_ingress).filter_map(range);
+        Some(Self {
+            from,
+            to,
+            audit: rules.audit,
+            subnets: around.subnets.iter().filter_map(range).collect(),
+            overlays: overlays.filter_map(range).collect(),
+            ingress: ingress
+                .flat_map(|it| around.published.iter().map(move |to| (it, *to)))
+                .collect(),
+        })
+    }
+}
+
+/// Returns the addresses of nodes on Portolan's networks. Health checks come from them, and the calls through a relay, which
+/// has judged them. That of an earlier version has not.
+fn nodes(snapshot: &Snapshot, around: &Surroundings) -> BTreeSet<IpAddr> {
+    let mut all = BTreeSet::new();
+    for subnet in &around.subnets {
+        let Scope::Own(network) = &subnet.scope else { continue };
+        for (id, node) in snapshot.all_nodes() {
+            if *id == snapshot.me || !subnet.is_ingress && node.has(Capability::Rules) {
+                all.extend(snapshot.addresses_of_node(network.as_str(), id));
+            }
+        }
+    }
+    all
+}

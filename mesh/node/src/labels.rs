@@ -1,0 +1,166 @@
+//! Services that labels declare. They are what their living containers say, on all nodes together.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use portolan_docker::{DesiredState, Origin};
+use portolan_model::{
+    Capability, Exposure, Labelled, ServiceId, ServiceView, Standing, TaskState, TaskView,
+};
+
+use super::{Finding, Node};
+
+/// The namespace of Nomad that keeps a contested name.
+const DEFAULT_NAMESPACE: &str = "default";
+
+impl Node {
+    /// Returns the tasks of a service that may still run. Every node that hears from a task's node must count the task.
+    /// Otherwise two nodes would overrule one another for ever.
+    fn living<'a>(&'a self, id: &ServiceId) -> impl Iterator<Item = &'a TaskView> {
+        let is_gone = |view: &TaskView| {
+            view.standing == Standing::Lost && self.snapshot.away.contains_key(&view.node)
+        };
+        self.snapshot.tasks_of(id).filter(move |view| !is_gone(view))
+    }
+
+    /// Returns the task whose labels count: the one that was started last. Returns `None` if a node does not tell.
+    fn deciding(&self, id: &ServiceId) -> Option<&TaskView> {
+        let tells = |view: &TaskView| {
+            self.snapshot.node(&view.node).is_some_and(|node| node.has(Capability::OwnLabels))
+        };
+        if !self.living(id).all(tells) {
+            return None;
+        }
+        let declaring = self.living(id).filter(|view| exposure(view).is_some());
+        declaring.max_by_key(|view| (view.task.labels.as_ref().map(|it| it.started_ms), view.node))
+    }
+
+    /// Returns true if the labels of this node's containers replace any declaration of a service by labels, even a later one.
+    pub(crate) fn has_deciding_labels(&self, id: &ServiceId) -> bool {
+        self.deciding(id).is_some_and(|view| view.node == self.identity.id)
+    }
+
+    /// Takes the namespace out of the names of Nomad's services, unless another namespace has the same name.
+    pub(crate) fn with_short_names<'a>(&mut self, all: &'a DesiredState) -> Cow<'a, DesiredState> {
+        self.short_names = all.short_names.clone();
+        self.short_names.retain(|long, _| self.snapshot.tasks_of(long).next().is_none());
+        let names = self.short_names.iter();
+        let kept = names.filter(|(long, short)| self.keeps_name(all, long, short));
+        self.short_names = kept.map(|(long, short)| (long.clone(), short.clone())).collect();
+        if self.short_names.is_empty() {
+            return Cow::Borrowed(all);
+        }
+        let mut all = all.clone();
+        for service in all.services.iter_mut().map(|wanted| &mut wanted.service) {
+            if let Some(short) = self.short_names.get(&service.id) {
+                (service.id, service.name) = (short.clone(), short.to_string());
+            }
+        }
+        for id in all.tasks.iter_mut().filter_map(|task| task.service.as_mut()) {
+            *id = self.short_names.get(id).unwrap_or(id).clone();
+        }
+        Cow::Owned(all)
+    }
+
+    /// Returns true if the namespace of the service `long` has the first claim to the name `short`.
+    fn keeps_name(&self, all: &DesiredState, long: &ServiceId, short: &ServiceId) -> bool {
+        let here =
+            all.tasks.iter().filter_map(|task| task.service.as_ref().zip(task.labels.as_ref()));
+        let here = here.filter(|(id, _)| *id == short || all.short_names.get(id) == Some(short));
+        let own =
+            here.clone().find(|(id, _)| *id == long).and_then(|(_, it)| it.namespace.as_ref());
+        let elsewhere = self.living(short).filter(|view| view.node != self.identity.id);
+        let elsewhere = elsewhere.filter_map(|view| view.task.labels.as_ref());
+        let claims = here.map(|(_, labels)| labels).chain(elsewhere).filter_map(|labels| {
+            let namespace = labels.namespace.as_ref()?;
+            Some((namespace != DEFAULT_NAMESPACE, labels.started_ms, namespace))
+        });
+        claims.min().map(|(.., namespace)| namespace) == own
+    }
+
+    /// Reports the services of this node's containers whose containers contradict one another.
+    pub(crate) fn compare_labels(&mut self, wanted: &DesiredState) {
+        let labelled = wanted.tasks.iter().filter(|task| task.origin == Origin::Engine);
+        let services: BTreeSet<&ServiceId> =
+            labelled.filter_map(|it| it.service.as_ref()).collect();
+        let views = services.into_iter().filter_map(|id| self.snapshot.services.get(id));
+        let findings = views.flat_map(|view| {
+            let texts = [self.disagreement(view), self.unserved_port(view), self.shared_slot(view)];
+            let service = Some(view.service.id.clone());
+            texts.into_iter().flatten().map(move |text| Finding { service: service.clone(), text })
+        });
+        let findings: Vec<Finding> = findings.collect();
+        self.docker_refusals.extend(findings);
+    }
+
+    /// Returns the tasks of a service that are not about to end.
+    fn staying<'a>(&'a self, view: &ServiceView) -> impl Iterator<Item = &'a TaskView> {
+        let tasks = self.snapshot.tasks_of(&view.service.id);
+        tasks.filter(|task| task.state != TaskState::Draining && task.standing < Standing::Silent)
+    }
+
+    fn disagreement(&self, view: &ServiceView) -> Option<String> {
+        let declaring = || self.staying(view).filter_map(|task| Some((task, exposure(task)?)));
+        let started = |task: &TaskView| task.task.labels.as_ref().map(|it| it.started_ms);
+        let (newest, counts) = declaring().max_by_key(|(task, _)| (started(task), task.node))?;
+        let (other, differs) = declaring().find(|(_, other)| *other != counts)?;
+        let labels = match (differs.ports == counts.ports, differs.allow == counts.allow) {
+            (true, _) => "the label portolan.allow",
+            (_, true) => "the ports that portolan.publish opens",
+            _ => "the labels portolan.publish and portolan.allow",
+        };
+        view.service.is_of_labels().then(|| {
+            format!(
+                "{} and {} disagree on {labels}, and the newer container decides for all; give them the same labels, or different names with portolan.service",
+                self.described(other),
+                self.described(newest)
+            )
+        })
+    }
+
+    fn unserved_port(&self, view: &ServiceView) -> Option<String> {
+        let own = |task: &TaskView| {
+            let labels: &Labelled = task.task.labels.as_ref()?;
+            view.ports.iter().find_map(|port| Some((labels.other_target(port)?, port.target)))
+        };
+        let (task, (own, used)) = self.staying(view).find_map(|task| Some((task, own(task)?)))?;
+        let mut nodes = self.snapshot.all_nodes();
+        let (_, older) = nodes.find(|(_, node)| !node.has(Capability::OwnLabels))?;
+        view.service.is_of_labels().then(|| {
+            format!(
+                "{} gets its clients at port {used} instead of {own}, because node {} runs an older version, which knows one port for all tasks; upgrade it",
+                self.described(task),
+                older.name
+            )
+        })
+    }
+
+    /// Reports a slot that tasks on two nodes have. On one node, a new container may run beside the one that it replaces.
+    fn shared_slot(&self, view: &ServiceView) -> Option<String> {
+        let mut holders = BTreeMap::new();
+        self.staying(view).find_map(|task| {
+            let first: &TaskView = holders.entry(task.task.slot).or_insert(task);
+            (first.node != task.node).then(|| {
+                format!(
+                    "{} has the name of a task on {}, so the name leads to both; change or remove the label portolan.slot",
+                    self.described(task),
+                    self.snapshot.node_name(&first.node)
+                )
+            })
+        })
+    }
+
+    fn described(&self, task: &TaskView) -> String {
+        format!(
+            "{} on {}",
+            self.snapshot.task_name(&task.task),
+            self.snapshot.node_name(&task.node)
+        )
+    }
+}
+
+fn exposure(task: &TaskView) -> Option<Exposure> {
+    task.task.labels.as_ref()?.exposure
+}

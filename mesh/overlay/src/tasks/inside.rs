@@ -1,0 +1,107 @@
+//! What rules and the map need from the network namespace of a container.
+
+use std::io;
+
+use ipnetwork::IpNetwork;
+use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
+use portolan_model::{Guard, Side};
+use rustix::fs::fstat;
+
+use super::{
+    guard::{self, FAMILIES, Refused, TABLE},
+    netns::{Netns, NetnsRef},
+};
+use crate::netlink::sock_diag::{self, TcpSocket};
+
+/// An open network namespace that is not the node's. All methods block.
+#[derive(Debug)]
+pub struct Inside(Netns);
+
+impl Inside {
+    /// Returns `None` for the namespace of the calling thread.
+    ///
+    /// # Errors
+    /// There is no namespace at this place.
+    pub fn open(at: &NetnsRef) -> io::Result<Option<Self>> {
+        let netns = Netns::open(at)?;
+        Ok((!netns.is_current()?).then_some(Self(netns)))
+    }
+
+    /// Returns a number that no other namespace has while this one exists.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn number(&self) -> io::Result<u64> {
+        Ok(fstat(&self.0)?.st_ino)
+    }
+
+    /// Runs a closure in the namespace.
+    ///
+    /// # Errors
+    /// Returns that of the closure.
+    pub fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        self.0.run(work)
+    }
+
+    /// Returns the addresses with their prefix lengths, except those of Portolan's links and those that no other link reaches.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn addresses(&self) -> io::Result<Vec<IpNetwork>> {
+        let mut netlink = self.0.netlink()?;
+        let mut links = netlink.links().map_err(io::Error::other)?;
+        links.retain(|link| link.name != "lo" && !link.name.starts_with("pt"));
+        let all = netlink.addresses().map_err(io::Error::other)?.into_iter();
+        let all = all.filter(|it| links.iter().any(|link| link.index == it.link));
+        let all = all.filter_map(|it| IpNetwork::new(it.ip, it.prefix).ok());
+        Ok(all
+            .filter(|it| !matches!(it, IpNetwork::V6(it) if it.ip().is_unicast_link_local()))
+            .collect())
+    }
+
+    /// Lists the open TCP connections.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn connections(&self) -> io::Result<Vec<TcpSocket>> {
+        sock_diag::connections(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
+    }
+
+    /// Programs the packet filter for a container's rules, or with `None` removes it.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn set_guard(&self, guard: Option<&Guard>) -> io::Result<()> {
+        let script = guard.map_or_else(|| portolan_netfilter::removal(TABLE), guard::script);
+        self.run(|| portolan_netfilter::apply(&script).map_err(io::Error::other))
+    }
+
+    /// Returns true if that filter exists. Runs no program.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn is_guarded(&self) -> io::Result<bool> {
+        self.run(|| portolan_netfilter::has_rules(TABLE))
+    }
+
+    /// Returns the calls that the filter has refused lately, each with its number of packets.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn refused(&self) -> io::Result<Vec<(Refused, u64)>> {
+        self.run(|| {
+            let mut all = Vec::new();
+            for side in Side::ALL {
+                for (family, _) in FAMILIES {
+                    let counted = portolan_netfilter::counters(TABLE, &guard::set(side, family))?;
+                    all.extend(
+                        counted
+                            .iter()
+                            .filter_map(|(key, n)| Some((Refused::of_key(side, key)?, *n))),
+                    );
+                }
+            }
+            Ok(all)
+        })
+    }
+}
