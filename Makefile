@@ -124,7 +124,7 @@ test-nft: root programs ## Test the image beside the nft of each release of Debi
 	@$(MAKE) --no-print-directory nextest ONLY='--run-ignored only nft_versions::'
 
 .PHONY: test-engines
-test-engines: root programs ## Test the pages for Compose, Podman 5 and Nomad; missing programs come from conda-forge
+test-engines: root programs ## Test the pages for Compose, Podman 5, Nomad and Traefik; missing programs come from conda-forge
 	@.ci/deps demo test engines
 	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; \
 	    $(MAKE) --no-print-directory nextest TESTS="$(TESTS) -E 'binary(engines)' --run-ignored only"
@@ -205,8 +205,8 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run
-	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address tests/debian.sh tests/fetch-docker tests/fetch-engines \
-	    tests/fetch-nft
+	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address docs/pictures/screenshot tests/debian.sh \
+	    tests/fetch-docker tests/fetch-engines tests/fetch-nft
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
@@ -241,6 +241,11 @@ nextest:
 .PHONY: docs
 docs: ## Generate docs/commands.md from the program's help
 	PORTOLAN_WRITE_DOCS=1 $(CARGO) test --locked --workspace --lib --quiet the_page_of_commands_is_current
+
+.PHONY: screenshot
+screenshot: root build ## Take the README's picture of the status page from the demo
+	@.ci/deps demo browser
+	docs/pictures/screenshot $(PORTOLAN)
 
 .PHONY: fuzz-smoke
 fuzz-smoke: ## Fuzz everything that reads input from outside, 10 seconds each

@@ -12,8 +12,10 @@ use crate::{
     machines::{prepare, shell},
     pairs::Pairs,
     server::{PORT, Server},
-    table::Ratios,
+    table::{HEADLINE, Ratios, print_block},
 };
+
+const BY_NAME: &str = "by name, task on another node";
 
 /// A container of a service on the network `shop`.
 struct Container {
@@ -49,16 +51,20 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
         rows.add(name, pairs.compare(&Measure::FORWARDED, path(&own), path(&other))?);
         Ok(())
     };
-    add("by name, task on another node", |it| it.call(it.far.vip))?;
+    add(BY_NAME, |it| it.call(it.far.vip))?;
     add("by name, task on the same node", |it| it.call(it.near.vip))?;
     own.cluster.cli(ENTRY, &["encryption", "on"])?;
     add("a server on the node, with `encryption on`", Swarm::node)?;
     own.cluster.cli(ENTRY, &["encryption", "on", "--docker"])?;
     add("a server on the node, with `--docker`", Swarm::node)?;
     other.encrypt_by_hand()?;
+    add("the same, beside WireGuard by hand", Swarm::node)?;
     add("to a task's address with `--docker`, beside WireGuard by hand", |it| {
         it.call(it.far.address)
     })?;
+    let mut headline = Ratios::new(&Measure::FORWARDED);
+    headline.add("Swarm's virtual address, from one service to another", rows.row(BY_NAME));
+    print_block("headline", &headline.text(HEADLINE));
     rows.print("between", "share of a Swarm without agents")
 }
 

@@ -1,11 +1,13 @@
 //! Compares the ways to lead a client through an entry node to a task on another node.
 
+mod flood;
 mod swarm;
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, Task};
 use portolan_testbed::{Node, require};
 
+pub(crate) use self::swarm::flooded;
 use crate::{
     load::{Measure, Target},
     machines::{prepare, shell},
@@ -13,12 +15,15 @@ use crate::{
     proxies,
     routing::{Routing, TASK, Tunnel},
     server::{Server, published},
-    table::{Ratios, print_block},
+    table::{HEADLINE, Ratios, print_block},
 };
 
 /// The node that the client dials, and that of the task.
 pub(crate) const ENTRY: usize = 0;
 pub(crate) const FAR: usize = 1;
+
+/// The program of the map runs for all sockets of the machine, so it would slow the reference too.
+pub(crate) const WITHOUT_MAP: &str = "--map=false";
 
 const FAST_PATH: &str = "fast path";
 const RELAY: &str = "relay";
@@ -26,6 +31,7 @@ const ENCRYPTED: &str = "fast path, encrypted";
 const WIREGUARD: &str = "plain routing through WireGuard";
 const NFT: &str = "nftables, DNAT and SNAT";
 const HAPROXY: &str = "HAProxy";
+const SAME_PATH: &str = "HAProxy on the relay's path";
 const NGINX: &str = "nginx";
 
 /// The reference, and the rows so far.
@@ -69,13 +75,21 @@ impl Comparison {
     }
 
     fn planes(&mut self) -> Result<()> {
-        let mut cluster = start_cluster(&[])?;
+        let mut cluster = start_cluster(&[WITHOUT_MAP])?;
         let _far = publish(&mut cluster, "far", FAR, 9000, "ebpf")?;
         let _near = publish(&mut cluster, "near", ENTRY, 9010, "ebpf")?;
-        let _relayed = publish(&mut cluster, "relayed", FAR, 9020, "relay")?;
+        let (_server, relayed) = publish(&mut cluster, "relayed", FAR, 9020, "relay")?;
         self.add(FAST_PATH, &cluster, 9000, true)?;
         self.add("fast path, task on the entry node", &cluster, 9010, true)?;
         self.add(RELAY, &cluster, 9020, false)?;
+        let entry = cluster.node(ENTRY);
+        let _haproxy = proxies::haproxy(entry, 9030, relayed.address("ingress")?.parse()?)?;
+        let [tcp @ .., _datagrams] = Measure::FORWARDED;
+        self.add_path(
+            SAME_PATH,
+            Target { client: &cluster.client, address: entry.at(9030) },
+            &tcp,
+        )?;
         // The gate turns on connection tracking for good, so it comes last.
         cluster.node(ENTRY).set_sysctl("net.ipv4.conf.eth0.forwarding", "1")?;
         demand_gate(&cluster, "iptables-nft -A FORWARD")?;
@@ -83,7 +97,7 @@ impl Comparison {
     }
 
     fn direct_server_return(&mut self) -> Result<()> {
-        let mut cluster = start_cluster(&["--direct-server-return"])?;
+        let mut cluster = start_cluster(&[WITHOUT_MAP, "--direct-server-return"])?;
         let _far = publish(&mut cluster, "far", FAR, 9000, "ebpf")?;
         self.add("fast path, direct server return", &cluster, 9000, true)?;
         ensure!(cluster.fast_path_counters(FAR)?.contains_key("direct"), "no reply went directly");
@@ -106,7 +120,7 @@ impl Comparison {
     fn encryption(&mut self) -> Result<()> {
         require(&["wg"])?;
         self.add_path(WIREGUARD, Routing::build(Tunnel::WireGuard)?.target(), &Measure::FORWARDED)?;
-        let mut cluster = start_cluster(&[])?;
+        let mut cluster = start_cluster(&[WITHOUT_MAP])?;
         let _far = publish(&mut cluster, "far", FAR, 9000, "ebpf")?;
         cluster.cli(ENTRY, &["encryption", "on"])?;
         self.add(ENCRYPTED, &cluster, 9000, true)
@@ -122,11 +136,13 @@ impl Comparison {
         };
         let headline = [
             ("Swarm's mesh", swarm::PORTOLAN, swarm::MESH),
+            ("Swarm's mesh, with Portolan's map on", swarm::WITH_MAP, swarm::MESH),
+            ("Swarm's mesh, both encrypted", swarm::ENCRYPTED, swarm::ENCRYPTED_MESH),
             ("nftables", FAST_PATH, NFT),
             (HAPROXY, FAST_PATH, HAPROXY),
             (NGINX, FAST_PATH, NGINX),
         ];
-        print_block("headline", &quotients(&headline).text("Portolan's rate, divided by that of"));
+        print_block("headline", &quotients(&headline).text(HEADLINE));
         let encrypted = [("plain routing through WireGuard", ENCRYPTED, WIREGUARD)];
         print_block(
             "encrypted",
@@ -143,14 +159,14 @@ fn demand_gate(cluster: &Cluster, append: &str) -> Result<()> {
     cluster.wait_for(ENTRY, "clients take the gate", &["status"], has_gate).map(drop)
 }
 
-fn start_cluster(args: &[&str]) -> Result<Cluster> {
+pub(crate) fn start_cluster(args: &[&str]) -> Result<Cluster> {
     let cluster = Cluster::start("bench", Options::nodes(2).plane(Plane::Ebpf).args(args))?;
     prepare(&cluster.lab, &[&cluster.client, cluster.node(ENTRY), cluster.node(FAR)])?;
     Ok(cluster)
 }
 
 /// Publishes a service with one task, from the port `first` on.
-fn publish(
+pub(crate) fn publish(
     cluster: &mut Cluster,
     name: &str,
     node: usize,

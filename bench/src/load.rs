@@ -80,6 +80,7 @@ impl Target<'_> {
 pub(crate) struct Load {
     measure: Measure,
     to: SocketAddr,
+    at_once: usize,
     streams: Vec<TcpStream>,
     sockets: Vec<UdpSocket>,
     buffer: Vec<u8>,
@@ -87,13 +88,22 @@ pub(crate) struct Load {
 
 impl Load {
     /// Opens the sockets in the thread's namespace.
-    pub(crate) fn open(measure: Measure, mut to: SocketAddr) -> Result<Self> {
+    pub(crate) fn open(measure: Measure, to: SocketAddr) -> Result<Self> {
+        Self::with(AT_ONCE, measure, to)
+    }
+
+    /// Does the same for steps of one request.
+    pub(crate) fn single(measure: Measure, to: SocketAddr) -> Result<Self> {
+        Self::with(1, measure, to)
+    }
+
+    fn with(at_once: usize, measure: Measure, mut to: SocketAddr) -> Result<Self> {
         let (offset, streams, sockets) = match measure {
             Measure::Connections => (0, 0, 0),
-            Measure::Requests => (0, AT_ONCE, 0),
+            Measure::Requests => (0, at_once, 0),
             Measure::Download | Measure::Upload => (STREAMS, 1, 0),
-            Measure::Datagrams => (DATAGRAMS, 0, AT_ONCE),
-            Measure::Queries => (0, 0, AT_ONCE),
+            Measure::Datagrams => (DATAGRAMS, 0, at_once),
+            Measure::Queries => (0, 0, at_once),
         };
         to.set_port(to.port() + offset);
         let socket = |_| {
@@ -104,6 +114,7 @@ impl Load {
         Ok(Self {
             measure,
             to,
+            at_once,
             streams: (0..streams).map(|_| connect(to)).collect::<Result<_>>()?,
             sockets: (0..sockets).map(socket).collect::<Result<_, _>>()?,
             buffer: vec![0; BLOCK],
@@ -114,7 +125,8 @@ impl Load {
     pub(crate) fn step(&mut self) -> Result<()> {
         match self.measure {
             Measure::Connections => {
-                self.streams = (0..AT_ONCE).map(|_| connect(self.to)).collect::<Result<_>>()?;
+                self.streams =
+                    (0..self.at_once).map(|_| connect(self.to)).collect::<Result<_>>()?;
                 self.request()?;
                 self.streams.clear();
                 Ok(())

@@ -10,6 +10,9 @@ use crate::{load::Measure, pairs::Ratio};
 /// A figure shows the spread of its rounds if that is larger.
 const NOTABLE_SPREAD: f64 = 0.1;
 
+/// The text above the first column of the README's table.
+pub(crate) const HEADLINE: &str = "work per instruction, divided by that of";
+
 /// A table of ratios, with a column for each measure.
 pub(crate) struct Ratios {
     measures: &'static [Measure],
@@ -28,16 +31,18 @@ impl Ratios {
         self.rows.push((name.to_owned(), ratios));
     }
 
+    /// Returns the ratios of a row.
+    pub(crate) fn row(&self, name: &str) -> Vec<Ratio> {
+        self.rows.iter().filter(|row| row.0 == name).flat_map(|row| row.1.clone()).collect()
+    }
+
     /// Returns the ratios of one row, divided by those of another.
     pub(crate) fn divide(&self, name: &str, other: &str) -> Vec<Ratio> {
-        let row = |name: &str| {
-            self.rows
-                .iter()
-                .filter(|row| row.0 == name)
-                .flat_map(|row| row.1.clone())
-                .collect::<Vec<_>>()
-        };
-        row(name).into_iter().zip(row(other)).map(|(own, other)| own.over(other)).collect()
+        self.row(name)
+            .into_iter()
+            .zip(self.row(other))
+            .map(|(own, other)| own.over(other))
+            .collect()
     }
 
     /// Returns the table with this text above the first column.

@@ -27,15 +27,17 @@ SPARSE(BPF_MAP_TYPE_HASH, sealed, __u64, __u8, 16384);
 /* Returns that key, 0 for a packet without a UDP header, or -1 if the headers cannot be read. */
 static __always_inline __s64 sender(struct __sk_buff *skb)
 {
-	struct iphdr ip;
-	__be16 port;
-	if (bpf_skb_load_bytes_relative(skb, 0, &ip, sizeof(ip), BPF_HDR_START_NET))
+	struct {
+		struct iphdr ip;
+		struct udphdr udp;
+	} h;
+	if (bpf_skb_load_bytes_relative(skb, 0, &h, sizeof(h), BPF_HDR_START_NET))
 		return -1;
-	if (ip.protocol != IPPROTO_UDP || ip.frag_off & htons(0x1fff))
+	if (h.ip.protocol != IPPROTO_UDP || h.ip.frag_off & htons(0x1fff))
 		return 0;
-	if (bpf_skb_load_bytes_relative(skb, ip.ihl * 4 + offsetof(struct udphdr, dport), &port, sizeof(port), BPF_HDR_START_NET))
+	if (h.ip.ihl != 5 && bpf_skb_load_bytes_relative(skb, h.ip.ihl * 4, &h.udp, sizeof(h.udp), BPF_HDR_START_NET))
 		return -1;
-	return (__s64)ntohl(ip.saddr) << 16 | ntohs(port);
+	return (__s64)ntohl(h.ip.saddr) << 16 | ntohs(h.udp.dport);
 }
 
 /* On the cards. Docker's VXLAN links are in other namespaces, and do not show where a packet came from. */

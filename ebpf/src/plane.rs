@@ -285,7 +285,7 @@ impl DataPlane for EbpfPlane {
             let active = served.spec.backends.iter().filter(|backend| choice::takes_flows(backend));
             let mut lost = active.filter(|backend| self.place(frontend, backend).is_none());
             lost.next().map_or_else(
-                || "no backend takes new flows".to_owned(),
+                || "no task takes new flows".to_owned(),
                 |backend| format!("the fast path does not reach {}", backend.name),
             )
         })

@@ -3,35 +3,111 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, installation::sh};
 use portolan_testbed::{Namespace, wait_until};
 
-use super::{Comparison, ENTRY, FAR, demand_gate};
+use super::{Comparison, ENTRY, FAR, WITHOUT_MAP, demand_gate, flood};
 use crate::{
+    load::{Measure, Target},
     machines::prepare,
     server::{Server, published},
+    table::{origin, print_block, table},
 };
 
 pub(super) const MESH: &str = "Swarm's mesh";
 pub(super) const PORTOLAN: &str = "fast path on that Swarm";
+pub(super) const WITH_MAP: &str = "fast path on that Swarm, with the map";
+pub(super) const ENCRYPTED_MESH: &str = "Swarm's mesh, encrypted";
+pub(super) const ENCRYPTED: &str = "fast path on that Swarm, encrypted";
 
 pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
     ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
-    let options = Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf);
-    let mut cluster = Cluster::prepare("bench", options)?;
+    plain(comparison)?;
+    encrypted(comparison)
+}
+
+fn start() -> Result<Cluster> {
+    let cluster =
+        Cluster::prepare("bench", Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf))?;
     prepare(&cluster.lab, &[&cluster.client, cluster.node(ENTRY), cluster.node(FAR)])?;
+    Ok(cluster)
+}
+
+fn start_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
+    [ENTRY, FAR].into_iter().try_for_each(|node| cluster.start_agent_with(node, args))?;
+    cluster.wait_ready()?;
+    cluster.wait_served("far", 1)
+}
+
+fn plain(comparison: &mut Comparison) -> Result<()> {
+    let mut cluster = start()?;
     let _far = publish(&cluster, "far", FAR, 9000)?;
     let _near = publish(&cluster, "near", ENTRY, 9010)?;
     comparison.add(MESH, &cluster, 9000, false)?;
     comparison.add("Swarm's mesh, task on the entry node", &cluster, 9010, false)?;
 
-    [ENTRY, FAR].into_iter().try_for_each(|node| cluster.start_agent(node))?;
-    cluster.wait_ready()?;
-    ["far", "near"].into_iter().try_for_each(|service| cluster.wait_served(service, 1))?;
+    start_agents(&mut cluster, &[WITHOUT_MAP])?;
+    cluster.wait_served("near", 1)?;
     comparison.add(PORTOLAN, &cluster, 9000, true)?;
     comparison.add("fast path on that Swarm, task on the entry node", &cluster, 9010, true)?;
+
+    // The map slows the reference's connections too. It leaves datagrams alone, so they tell by how much.
+    let reference = comparison.reference.target();
+    let (connections, datagrams) =
+        ((Measure::Connections, reference), (Measure::Datagrams, reference));
+    let before = comparison.pairs.compare_unlike(connections, datagrams)?;
+    restart_agents(&mut cluster, &[])?;
+    let path = Target { client: &cluster.client, address: cluster.node(ENTRY).at(9000) };
+    path.wait_until_seen(cluster.client.ipv4(), true)?;
+    let mut ratios = vec![
+        comparison.pairs.compare_unlike((Measure::Connections, path), datagrams)?.over(before),
+    ];
+    let [_connections, others @ ..] = Measure::FORWARDED;
+    ratios.extend(comparison.pairs.compare(&others, path, reference)?);
+    comparison.rows.add(WITH_MAP, ratios);
+
+    restart_agents(&mut cluster, &[WITHOUT_MAP])?;
     demand_gate(&cluster, "iptables -I DOCKER-USER")?;
     comparison.add("fast path on that Swarm, through the gate", &cluster, 9000, true)
+}
+
+fn restart_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
+    [ENTRY, FAR].into_iter().try_for_each(|node| cluster.kill_agent(node))?;
+    start_agents(cluster, args)
+}
+
+/// Compares the mesh on an `ingress` with `--opt encrypted`, which is IPsec, and Portolan with WireGuard.
+fn encrypted(comparison: &mut Comparison) -> Result<()> {
+    let mut cluster = start()?;
+    sh(cluster.engine(0)?, "echo y | docker network rm ingress")?;
+    let create = "network create -d overlay --ingress --opt encrypted sealed";
+    wait_until(PATIENCE, "the new ingress", || cluster.docker(0, create).map(Some))?;
+    let _far = publish(&cluster, "far", FAR, 9000)?;
+    comparison.add(ENCRYPTED_MESH, &cluster, 9000, false)?;
+    let states = cluster.node(ENTRY).run(["ip", "xfrm", "state"])?.stdout;
+    ensure!(states.contains("proto esp"), "Swarm's mesh does not use IPsec");
+    start_agents(&mut cluster, &[WITHOUT_MAP])?;
+    cluster.cli(ENTRY, &["encryption", "on"])?;
+    comparison.add(ENCRYPTED, &cluster, 9000, true)
+}
+
+/// Prints the table of a SYN flood. A flood leaves full tables behind, so each row gets a Swarm of its own.
+pub(crate) fn flooded() -> Result<()> {
+    ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
+    let mut rows = Vec::new();
+    for (name, has_agents) in [("fast path", true), (MESH, false)] {
+        let mut cluster = start()?;
+        let (_far, forger) = (publish(&cluster, "far", FAR, 9000)?, cluster.lab.client("c2")?);
+        if has_agents {
+            start_agents(&mut cluster, &[])?;
+        }
+        let path = Target { client: &cluster.client, address: cluster.node(ENTRY).at(9000) };
+        path.wait_until_seen(cluster.client.ipv4(), has_agents)?;
+        rows.push(flood::row(name, &cluster, &forger, 9000)?);
+    }
+    let head = ["", "forged SYNs per second", "real clients served at their first SYN"];
+    print_block("flood", &format!("{}\n{}\n", table(&head, rows), origin()?));
+    Ok(())
 }
 
 /// Creates a service with one container on a node, and starts the servers in its network namespace.

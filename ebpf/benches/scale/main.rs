@@ -1,5 +1,5 @@
-//! Measures the fast path with 10,000 services of 10 tasks each: the time to fill the maps and to change one task. Prints a
-//! table of `docs/performance.md`. `make bench ARGS=changes` runs it.
+//! Measures the fast path with 10,000 services of 10 tasks each: the time to fill the maps and to change one task, or with the
+//! argument `packets` that of a packet. Prints a table of `docs/performance.md`. `make bench ARGS='changes packets'` runs it.
 
 #![allow(
     dead_code,
@@ -14,6 +14,7 @@
 #[path = "../../tests/fast_path/cluster.rs"]
 mod cluster;
 mod maps;
+mod packets;
 mod world;
 
 use std::time::Duration;
@@ -22,7 +23,10 @@ use anyhow::Result;
 use rustix::time::{ClockId, clock_gettime};
 
 fn main() -> Result<()> {
-    // Do not parse arguments, because cargo passes its own flags to every benchmark.
+    // Cargo passes its own flags to every benchmark.
+    if std::env::args().any(|it| it == "packets") {
+        return packets::measure();
+    }
     println!("<!-- bench:changes -->\n| CPU time | median | longest |\n|---|---|---|");
     maps::measure()?;
     println!("<!-- /bench -->");

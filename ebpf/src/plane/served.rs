@@ -363,7 +363,9 @@ fn carried(spec: &FrontendSpec) -> Result<FrontendKey, OpError> {
     let why = match () {
         () if policy.plane == PlaneChoice::Relay => "its service asks for the relay",
         () if policy.proxy_protocol.is_some() => "it uses the PROXY protocol",
-        () if spec.backends.iter().any(|backend| backend.ip.is_ipv6()) => "it has an IPv6 backend",
+        () if spec.backends.iter().any(|backend| backend.ip.is_ipv6()) => {
+            "it has a task with an IPv6 address"
+        }
         () if is_ipv6(&spec.frontend) && !spec.has_ipv6_backends() => {
             "its address is IPv6, but not all of its tasks have IPv6 addresses"
         }

@@ -43,7 +43,7 @@ pub enum TraceSyntax {
     Client,
     /// The text is not a frontend.
     #[error(
-        "a frontend is a port, with or without an IP address and a protocol: :8080, 10.0.0.11:8080/tcp, [2001:db8::1]:8080/tcp"
+        "give a port, with or without an IP address and a protocol: :8080, 10.0.0.11:8080/tcp, [2001:db8::1]:8080/tcp"
     )]
     Frontend,
 }

@@ -120,7 +120,7 @@ keys! {
     IgnoredLabels: "ignored_labels", List, "LABEL,...",
         "Labels that containers may not set, such as publish,networks,weight";
     Plane: "plane", Text, "PLANE",
-        "The plane that forwards flows: auto, ebpf or relay [default: auto]";
+        "What forwards connections: auto, ebpf (the fast path) or relay (a proxy) [default: auto]";
     BpfDir: "bpf_dir", Text, "DIR",
         "Directory for the fast path's pinned programs and maps [default: /sys/fs/bpf/portolan]";
     FastPathFlows: "fast_path_flows", Number, "N",

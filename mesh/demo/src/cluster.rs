@@ -256,7 +256,7 @@ impl Cluster {
             return Ok(());
         }
         loaded?;
-        self.wait_each(STEP_TIMEOUT, stop, notes, "serves its ports on its plane", |agent| {
+        self.wait_each(STEP_TIMEOUT, stop, notes, "serves its ports", |agent| {
             let status: Status = self.call(agent, &["status"])?;
             let plane = plane_of(&status);
             let elsewhere = status.ports.iter().find(|port| {

@@ -131,7 +131,7 @@ fn start(
     progress.step("Waiting until the published ports answer on every node", |notes| {
         traffic::wait_answered(cluster, plan, stop, notes)
     })?;
-    progress.step("Waiting until each node's plane serves the published ports", |notes| {
+    progress.step("Waiting until each node serves the published ports", |notes| {
         cluster.wait_planes(stop, notes)
     })?;
     let startup = progress.elapsed();

@@ -215,7 +215,7 @@ impl fmt::Display for Summary {
         };
         let heading =
             |task: &TaskSummary| format!("{}:{} ON {}", task.name, port(task.service), task.node);
-        let headings = ["NODE", "ADDRESS", "PLANE"].map(str::to_owned);
+        let headings = ["NODE", "ADDRESS", "SERVED BY"].map(str::to_owned);
         table.set_header(headings.into_iter().chain(self.tasks.iter().map(heading)));
         for node in &self.nodes {
             let cells = [node.name.clone(), node.address.to_string(), node.plane.clone()];

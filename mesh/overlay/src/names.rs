@@ -7,12 +7,10 @@
 //! | WireGuard link that carries its packets | `ptvxwg` |
 //! | group of the bridges and the VXLAN link | [`LINK_GROUP`] |
 //! | the gate's veth pair | `ptg0`, and its far end `ptg1` |
-//! | VXLAN link of one network, created by earlier builds | `ptvx<vni>` |
 //! | node's end of a task's veth pair | `ptv` and 12 hex digits, a hash of task and network |
 //! | task's end | `pt` and a number, in the task's namespace. The overlay finds it by its Ethernet address |
 //! | alias of the node's end | [`crate::tasks::alias::Alias`] |
 //! | task's end, until another program moves it | `ptp` and the same digits |
-//! | routing table of a network, used by earlier builds | [`TABLE_BASE`] + vni |
 //! | routing table of a task on `ingress`, in its namespace | [`TASK_TABLE_BASE`] + the lower 24 bits of its address |
 //! | packet filter in tasks that have a UDP port and other links | `ip portolan_task_…`, `ip6 portolan_task_…`, with the last three numbers of its address |
 //! | routing table of Docker's packets, while they are encrypted | [`DOCKER_TABLE`] |
@@ -25,8 +23,6 @@ use sha2::{Digest, Sha256};
 
 /// The group of the bridges and the VXLAN link, by which the packet filter recognises them: `pt` in ASCII.
 pub(crate) const LINK_GROUP: u32 = 0x7074;
-/// The routing table of VNI 0 in earlier builds.
-const TABLE_BASE: u32 = 0x7000_0000;
 /// The first routing table in a task's namespace. If several tasks share a namespace, each has its own table. The
 /// number is far from the small ones that people choose, and from those that other software derives from marks and
 /// interface indexes.
@@ -69,8 +65,6 @@ pub(crate) enum Role {
     Bridge(u32),
     /// The VXLAN link of all networks.
     Vxlan,
-    /// The VXLAN link of one network, created by earlier builds. It holds the UDP port.
-    Outdated,
 }
 
 /// Returns true for the ends of the gate.
@@ -88,7 +82,6 @@ pub(crate) fn role(link: &str) -> Option<Role> {
     match link.split_at_checked(BRIDGE.len())? {
         (BRIDGE, digits) => vni(digits).map(Role::Bridge),
         (VXLAN, "") => Some(Role::Vxlan),
-        (VXLAN, digits) => vni(digits).map(|_| Role::Outdated),
         _ => None,
     }
 }
@@ -139,11 +132,6 @@ pub(crate) fn task_table(address: Ipv4Addr) -> u32 {
     TASK_TABLE_BASE + (address.to_bits() & 0x00ff_ffff)
 }
 
-/// Returns the VNI of the network for which an earlier build used a routing table.
-pub(crate) fn vni_of_table(table: u32) -> Option<u32> {
-    table.checked_sub(TABLE_BASE).filter(|vni| *vni <= MAX_VNI)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -154,7 +142,6 @@ mod tests {
         assert!(bridge(MAX_VNI).len() <= 15);
         assert_eq!(role(&bridge(4096)), Some(Role::Bridge(4096)));
         assert_eq!(role(VXLAN), Some(Role::Vxlan));
-        assert_eq!(role("ptvx4096"), Some(Role::Outdated));
         for foreign in ["ptbr", "ptbrx", "ptvx16777216", "br0", "ptv0123456789ab"] {
             assert_eq!(role(foreign), None, "{foreign}");
         }
@@ -167,13 +154,5 @@ mod tests {
         assert_ne!(host_end(&task, &a), host_end(&task, &b));
         assert!(is_host_end(&host_end(&task, &a)) && host_end(&task, &a).len() <= 15);
         assert!(!is_host_end("ptvx123456789"));
-    }
-
-    #[test]
-    fn a_table_of_an_earlier_build_is_its_network() {
-        assert_eq!(vni_of_table(TABLE_BASE + 4096), Some(4096));
-        assert_eq!(vni_of_table(254), None);
-        assert_eq!(vni_of_table(TABLE_BASE + MAX_VNI + 1), None);
-        assert_eq!(vni_of_table(task_table(Ipv4Addr::UNSPECIFIED)), None);
     }
 }

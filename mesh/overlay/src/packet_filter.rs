@@ -28,8 +28,6 @@ use crate::{
 };
 
 const TABLE: &str = "inet portolan_overlay";
-/// The table in which earlier versions had the rules for virtual addresses.
-const FORMER_RELAY_TABLE: &str = "inet portolan_relay";
 const NON_MEMBER: &str = "non_member";
 const MISDIRECTED: &str = "misdirected";
 const FORGED_SOURCE: &str = "forged_source";
@@ -256,8 +254,7 @@ impl PacketFilter {
     pub(crate) fn remove(&mut self) -> Result<(), OverlayError> {
         self.applied = None;
         self.table = Table::new(&[TABLE]);
-        let removed =
-            Table::new(&[TABLE, FORMER_RELAY_TABLE]).remove().and(self.sender_filter.remove());
+        let removed = Table::new(&[TABLE]).remove().and(self.sender_filter.remove());
         let traffic = Traffic { resolver: self.node_address, ..Traffic::default() };
         match (removed.and(self.exceptions.replace(traffic)), self.exceptions.refusals().last()) {
             (Ok(()), Some((chain, error))) => {

@@ -13,6 +13,7 @@
 pub mod answers;
 mod cluster;
 pub mod floating;
+pub mod flood;
 pub mod installation;
 pub mod internet;
 mod kernel;

@@ -99,7 +99,7 @@ pub(crate) enum Command {
     Map(MapArgs),
     /// Explain how each node serves a port, a service or a client, or if a call is allowed
     #[command(
-        after_help = "Shows the service, its tasks, the plane on each node, and each problem with its remedy.\n\n\
+        after_help = "Shows the service, its tasks, what serves it on each node, and each problem with its remedy.\n\n\
                       Examples: portolan explain 8080/tcp\n          portolan explain shop_web\n          \
                       portolan explain 10.0.0.5\n          portolan explain api db:5432"
     )]
@@ -186,7 +186,7 @@ pub(crate) struct AgentArgs {
 pub(crate) struct FlowsArgs {
     #[command(flatten)]
     pub(crate) listing: Listing,
-    /// The highest number of flows to list for each plane
+    /// The highest number of flows to list for the fast path, and for the relay
     #[arg(long, default_value_t = 100, value_name = "N")]
     pub(crate) limit: usize,
     /// List only flows of this service, by name or id
@@ -446,6 +446,7 @@ pub(crate) struct TraceArgs {
     pub(crate) client: TraceClient,
     /// The published port, with or without an address and a protocol: :8080, 10.0.0.11:8080/tcp
     /// [default: any]
+    #[arg(value_name = "PORT")]
     pub(crate) frontend: Option<TraceFrontend>,
     /// Stop after this many packets
     #[arg(long, value_name = "N")]

@@ -59,7 +59,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     if !explained.tasks.is_empty() {
         let _ = write!(text, "\n{}", tasks.render());
     }
-    let mut nodes = Table::new(["NODE", "PORT", "ACTIVE", "PLANE", "PROBLEM"]);
+    let mut nodes = Table::new(["NODE", "PORT", "ACTIVE", "SERVED BY", "PROBLEM"]);
     for node in &explained.nodes {
         for port in node.ports.iter().take(SHOWN) {
             nodes.row([

@@ -166,7 +166,15 @@ fn plain(value: &Value) -> String {
 
 pub(crate) fn flows(rows: &[Value]) -> String {
     let mut table = Table::new([
-        "CLIENT", "FRONTEND", "SERVICE", "TASK", "BACKEND", "PLANE", "AGE", "IN", "OUT",
+        "CLIENT",
+        "DIALLED",
+        "SERVICE",
+        "TASK",
+        "ADDRESS",
+        "SERVED BY",
+        "AGE",
+        "IN",
+        "OUT",
     ]);
     for row in rows {
         match Flow::deserialize(row) {

@@ -71,13 +71,14 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     line("Overlay", format!("MTU {}", status.overlay_mtu));
     for plane in &status.planes {
         let serves = if plane.serving {
-            paint.good(&format!("serves {}", count(plane.frontends, "frontend")))
+            paint.good(&format!("serves {}", count(plane.frontends, "port")))
         } else {
             "does not serve".to_owned()
         };
         let reason =
             if plane.reason.is_empty() { String::new() } else { format!(": {}", plane.reason) };
-        line("Plane", format!("{} {serves}{reason}", plane.plane));
+        let name = if plane.plane == "relay" { "Relay" } else { "Fast path" };
+        line(name, format!("{serves}{reason}"));
     }
     if !status.pins.is_empty() {
         let pins = count(status.pins.len(), "pin");
@@ -133,7 +134,7 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     let (mut shown, served): (Vec<_>, Vec<_>) =
         ports.iter().partition(|port| port.problem.is_some());
     shown.extend(served);
-    let mut table = Table::new(["PORT", "SERVICE", "ACTIVE", "DRAINING", "PLANE", "PROBLEM"]);
+    let mut table = Table::new(["PORT", "SERVICE", "ACTIVE", "DRAINING", "SERVED BY", "PROBLEM"]);
     for port in shown.iter().take(SHOWN) {
         table.row([
             port.frontend.clone(),
@@ -276,7 +277,7 @@ mod tests {
         assert_eq!(lines[0], "Node        n1 at 10.0.0.1, up for 5 s, version 0.1.0");
         assert!(lines.contains(&"Members     2 alive, 1 suspect"), "{screen}");
         assert!(lines.contains(&"Cluster     3 nodes, 1 network, 1 service, 2 tasks"), "{screen}");
-        assert!(lines.contains(&"Plane       relay serves 21 frontends: chosen"), "{screen}");
+        assert!(lines.contains(&"Relay       serves 21 ports: chosen"), "{screen}");
         assert!(lines.contains(&"Pinned      2 pins: v1/flows, v1/from_mesh-3"), "{screen}");
         let header = lines.iter().position(|line| line.starts_with("PORT")).unwrap();
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");

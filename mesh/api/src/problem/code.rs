@@ -100,7 +100,7 @@ codes! {
     RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
     FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
-    PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows the plane on all nodes";
+    PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
     Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
     DnsFailed = "dns_failed", Error, Text, "the agent tries again; its log tells more";
     TaskFailed = "task_failed", Error, Text, "`portolan tasks` on this node shows the task";

@@ -26,8 +26,6 @@ pub(crate) struct Underlay {
     pub(crate) problems: Vec<String>,
     /// The networks that have a bridge, by VNI. The value is true if tasks are attached.
     pub(crate) networks: BTreeMap<u32, bool>,
-    /// True if VXLAN links of an earlier build exist.
-    pub(crate) outdated: bool,
     /// True if another program's VXLAN link holds the overlay's UDP port.
     pub(crate) port_taken: bool,
 }
@@ -84,10 +82,9 @@ impl Underlay {
             networks: roles()
                 .filter_map(|role| match role {
                     Role::Bridge(vni) => Some((vni, in_use.contains(&vni))),
-                    Role::Vxlan | Role::Outdated => None,
+                    Role::Vxlan => None,
                 })
                 .collect(),
-            outdated: roles().any(|role| role == Role::Outdated),
         }
     }
 }

@@ -168,7 +168,7 @@ impl Rule {
         message
     }
 
-    /// Reads one of the overlay's rules. Returns `None` for rules of other programs and of earlier builds.
+    /// Reads one of the overlay's rules. Returns `None` for rules of other programs.
     fn parse(message: &RuleMessage) -> Option<Self> {
         let (mut priority, mut table) = (0, None);
         let (mut destination, mut source, mut carries, mut ports) = (None, None, None, None);
@@ -182,7 +182,6 @@ impl Rule {
                 RuleAttribute::Source(ip) => source = Some(*ip),
                 RuleAttribute::IpProtocol(protocol) => carries = Some(*protocol),
                 RuleAttribute::SourcePortRange(range) => ports = Some(*range),
-                RuleAttribute::Iifname(_) => return None,
                 _ => {}
             }
         }
@@ -269,7 +268,7 @@ impl Netlink {
     }
 
     /// Makes packets to these subnets take the routes of the main table, whatever the rules of other programs say. If
-    /// there are no such rules, this needs no rule either, and removes those of earlier calls and earlier builds.
+    /// there are no such rules, this needs no rule either, and removes those of earlier calls.
     ///
     /// Any rule slows down all packets that the node forwards, because the kernel then no longer looks only into the
     /// main table.

@@ -52,7 +52,7 @@ pub(crate) fn in_use(present: &[Link]) -> BTreeSet<u32> {
             let bridge = present.iter().find(|l| Some(l.index) == port.master)?;
             match names::role(&bridge.name)? {
                 Role::Bridge(vni) => Some(vni),
-                Role::Vxlan | Role::Outdated => None,
+                Role::Vxlan => None,
             }
         })
         .collect()
@@ -68,7 +68,6 @@ pub(crate) fn ensure_vxlan(
     // The kernel cannot change the port of a VXLAN link.
     let is_stale = |link: &Link| match names::role(&link.name) {
         Some(Role::Vxlan) => matches!(link.kind, Kind::Vxlan { .. }) && link.kind != kind,
-        Some(Role::Outdated) => true,
         Some(Role::Bridge(_)) | None => false,
     };
     for stale in present.iter().filter(|link| is_stale(link)) {
@@ -151,8 +150,7 @@ fn ensure_link(
     Ok(link.index)
 }
 
-/// Puts the links of an earlier build into the overlay's group. Call this before the packet filter, which would take
-/// them for others.
+/// Puts the overlay's links back into its group. Call this before the packet filter, which would take them for others.
 pub(crate) fn set_groups(netlink: &mut Netlink, present: &[Link]) -> Result<(), OverlayError> {
     let mut ours = present.iter().filter(|link| names::role(&link.name).is_some());
     ours.try_for_each(|link| set_group(netlink, link))

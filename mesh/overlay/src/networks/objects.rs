@@ -121,11 +121,8 @@ impl Objects {
         // A neighbour belongs to the network whose routes use it.
         let mut gateways = BTreeMap::new();
         for route in netlink.routes(Family::V4).doing("list", || "routes".into())? {
-            let vni = match route.table {
-                MAIN_TABLE => Some(route.metric).filter(|metric| *metric < names::GATE_METRIC),
-                table => names::vni_of_table(table),
-            };
-            if let Some(vni) = vni {
+            let vni = route.metric;
+            if route.table == MAIN_TABLE && vni < names::GATE_METRIC {
                 if let Hop::Tunnel { gateway, .. } = route.hop {
                     gateways.insert(gateway, vni);
                 }

@@ -87,7 +87,6 @@ pub(crate) fn remove(
         let needed = match names::role(&link.name) {
             Some(Role::Bridge(vni)) => desired.networks.contains_key(&vni) || stays(&vni),
             Some(Role::Vxlan) => has_networks,
-            Some(Role::Outdated) => false,
             None => true,
         };
         if !needed {

@@ -54,7 +54,7 @@ fn loose<'a>(
         .iter()
         .filter_map(|link| match names::role(&link.name)? {
             Role::Bridge(vni) => Some((&known.get(&vni)?.name, link.index)),
-            Role::Vxlan | Role::Outdated => None,
+            Role::Vxlan => None,
         })
         .collect();
     let ends = links.iter().filter_map(|link| {

@@ -40,11 +40,6 @@ impl Overlay {
         self.tunnel.clone_from(&desired.tunnel);
         let underlay = self.observe(&links, &addresses);
         self.gate.doubt();
-        // Links that an earlier version of Portolan created occupy the UDP port. They forward packets until the
-        // snapshot is complete. Then one pass replaces them.
-        if underlay.outdated && !snapshot.synced {
-            return Vec::new();
-        }
         let mut failures: Vec<_> = desired
             .remove_conflicts(&underlay.addresses)
             .into_iter()

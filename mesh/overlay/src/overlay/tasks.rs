@@ -123,7 +123,7 @@ impl Overlay {
         // The next pass completes the rules.
         let bridges = links.iter().filter_map(|link| match names::role(&link.name)? {
             Role::Bridge(vni) => Some(vni),
-            Role::Vxlan | Role::Outdated => None,
+            Role::Vxlan => None,
         });
         let vnis = bridges.chain(endpoints.iter().map(|endpoint| endpoint.vni)).collect();
         let rules = self.filter_rules(vnis).sparing(&underlay.addresses);

@@ -29,8 +29,8 @@
 //! **The tunnel** of encryption carries only VXLAN, also Docker's, and gossip, and its addresses can be reached only through it. While
 //! encryption is on, VXLAN packets from other links are dropped.
 //!
-//! **Connection tracking** ignores the VXLAN packets between members. Tracking lowers the rate of new connections
-//! between nodes by an eighth, and fills the table, because VXLAN uses another source port for each flow. IPv6 packets
+//! **Connection tracking** ignores the VXLAN packets between members, and Docker's in the tunnel. Tracking lowers the rate of
+//! new connections between nodes by an eighth, and fills the table, because VXLAN uses another source port for each flow. IPv6 packets
 //! stay tracked, because firewalls let in a router's "packet too big" only if it relates to a tracked packet.
 //!
 //! **Virtual addresses** belong to the relay, whose sockets get the packets for all their ports (`tproxy`). If the module
@@ -59,11 +59,11 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_netfilter::{list, removal};
+use portolan_netfilter::list;
 
 use super::{
-    FLOW_SECONDS, FORGED_SOURCE, FORMER_RELAY_TABLE, MISDIRECTED, NON_MEMBER, TABLE,
-    exclusive::Exclusive, mask::AddressMask, tunnel::TunnelRules,
+    FLOW_SECONDS, FORGED_SOURCE, MISDIRECTED, NON_MEMBER, TABLE, exclusive::Exclusive,
+    mask::AddressMask, tunnel::TunnelRules,
 };
 use crate::{
     PROBE_PORT, VipSockets,
@@ -158,7 +158,7 @@ impl Rules {
         let Vips { from_node, to_relay } = self.vip_sockets.map(Vips::at).unwrap_or_default();
         let tunnel =
             self.tunnel.as_ref().map(|tunnel| tunnel.texts(port, &non_member)).unwrap_or_default();
-        let [to_tunnel, from_wireguard, outside_tunnel] = tunnel;
+        let [to_tunnel, from_wireguard, outside_tunnel, into_tunnel] = tunnel;
         // Incomplete rules do not know all addresses that the kernel's sets contain.
         let mask = AddressMask::of(self.addresses()).filter(|_| complete);
         let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
@@ -358,6 +358,7 @@ table {TABLE} {{
     reject
   }}
   chain output {{
+    {into_tunnel}
     @th,16,16 {port} meta l4proto udp ip daddr @members4 notrack accept
     {to_overlay}jump to_overlay
     {from_overlay}goto from_overlay
@@ -386,30 +387,20 @@ table {TABLE} {{
 }}
 "#
         );
+        // Adding a chain first avoids an error if it does not exist.
+        for verb in ["add", "flush", "delete"] {
+            let _ = writeln!(script, "{verb} chain {TABLE} bridged");
+        }
         if self.bridge_filters {
             let _ = write!(
                 script,
-                "add chain {TABLE} bridged
-flush chain {TABLE} bridged
-delete chain {TABLE} bridged
-add chain {TABLE} bridged {{ type filter hook prerouting priority {FIRST}; }}
+                "add chain {TABLE} bridged {{ type filter hook prerouting priority {FIRST}; }}
 add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
 "
             );
         }
-        // Adding a chain first avoids an error if it does not exist. The release 027e98c has the chain `networks`.
-        let mut unused = Vec::new();
-        if !self.bridge_filters {
-            unused.push("bridged");
-        }
         if complete {
-            unused.push("networks");
-            script += &(removal(FORMER_RELAY_TABLE) + &self.exclusive.script());
-        }
-        for chain in unused {
-            for verb in ["add", "flush", "delete"] {
-                let _ = writeln!(script, "{verb} chain {TABLE} {chain}");
-            }
+            script += &self.exclusive.script();
         }
         script + &self.networks()
     }

@@ -17,10 +17,10 @@ pub(crate) struct TunnelRules {
 }
 
 impl TunnelRules {
-    /// Returns the first rules of the chains `prerouting`, `from_wireguard` and `outer`. `refuse` counts and drops a
-    /// packet.
-    pub(super) fn texts(&self, vxlan_port: u16, refuse: &str) -> [String; 3] {
-        let (mut plain_docker, mut encrypted_docker) = (String::new(), String::new());
+    /// Returns the first rules of the chains `prerouting`, `from_wireguard`, `outer` and `output`. `refuse` counts and
+    /// drops a packet.
+    pub(super) fn texts(&self, vxlan_port: u16, refuse: &str) -> [String; 4] {
+        let [mut plain_docker, mut encrypted_docker, mut output]: [String; 3] = Default::default();
         if let Some(ways) = &self.docker {
             let DockerEnd { address, port } = ways.own;
             if let Some(sealed) = list(ways.at_least(DockerPhase::Sealed)) {
@@ -31,9 +31,10 @@ impl TunnelRules {
             // Networks with `--opt encrypted` keep their IPsec. The kernel routes their packets anew when Docker marks them,
             // without their ports, so they pass the tunnel by. Another program's rule with ports can change that.
             encrypted_docker = format!(
-                "ip daddr {address} udp dport {port} accept
+                "ip daddr {address} udp dport {port} notrack accept
     ip daddr {address} meta l4proto 50 accept"
             );
+            output = format!("@th,16,16 {port} oifname {TUNNEL} meta l4proto udp notrack accept");
         }
         let prerouting = format!(
             "iifname {TUNNEL} goto from_wireguard
@@ -54,6 +55,6 @@ impl TunnelRules {
             gossip.unwrap_or_default()
         );
         let outer = self.is_required.then(|| format!("iifname != {TUNNEL} iif != lo {refuse}"));
-        [prerouting, from_wireguard, outer.unwrap_or_default()]
+        [prerouting, from_wireguard, outer.unwrap_or_default(), output]
     }
 }

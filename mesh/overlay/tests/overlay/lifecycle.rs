@@ -155,30 +155,6 @@ fn a_restart_disturbs_no_transfer() -> Result<()> {
 }
 
 #[test]
-fn an_earlier_builds_links_carry_on_until_all_is_known() -> Result<()> {
-    let cluster = several_networks(2)?;
-    let node = &cluster.nodes[0];
-    for command in [
-        "ip link add ptvx4096 type vxlan external vnifilter dstport 4789",
-        "ip link set ptvx4096 up",
-        "bridge vni add dev ptvx4096 vni 4096",
-    ] {
-        node.run(command.split(' '))?;
-    }
-    let before = state(node)?;
-    let mut unsure = cluster.snapshot(1);
-    unsure.synced = false;
-    cluster.overlays[0].reconcile(&unsure)?;
-    assert_same(&before, &state(node)?);
-    cluster.reconcile()?;
-    ensure!(!state(node)?.contains("ptvx4096"));
-    let a = cluster.task(1, "t1", &[("ingress", "10.208.1.2")])?;
-    let _b = cluster.task(2, "t2", &[("ingress", "10.208.2.2")])?;
-    ensure!(pings(&a, "10.208.2.2")?);
-    Ok(())
-}
-
-#[test]
 fn until_synced_nothing_is_removed() -> Result<()> {
     let cluster = several_networks(2)?;
     cluster.reconcile()?;
@@ -261,29 +237,6 @@ fn a_vpn_does_not_take_packets_to_tasks() -> Result<()> {
     node.run("ip rule del priority 5270".split(' '))?;
     look()?;
     assert_eq!(rules()?, own, "{}", node.run(["ip", "rule"])?.stdout);
-    Ok(())
-}
-
-/// Earlier builds had a routing table for each network, and rules that selected it.
-#[test]
-fn rules_and_tables_of_an_earlier_build_are_removed() -> Result<()> {
-    let cluster = Cluster::new("ov", 2)?;
-    cluster.reconcile()?;
-    let node = &cluster.nodes[0];
-    let before = state(node)?;
-    for command in [
-        "route add 10.208.1.0/24 dev ptbr4096 src 10.208.1.0 table 1879052288 proto 112",
-        "route add default dev ptvx scope link table 1879048192 proto 112",
-        "rule add priority 1120 iif ptbr4096 lookup 1879052288 protocol 112",
-        "rule add priority 1120 iif ptvx tun_id 4096 lookup 1879052288 protocol 112",
-        "rule add priority 1120 iif lo to 10.208.0.0/12 lookup 1879052288 protocol 112",
-        "rule add priority 1121 iif ptbr4096 lookup 1879052288 unreachable protocol 112",
-        "rule add priority 1121 iif ptvx lookup 1879048192 protocol 112",
-    ] {
-        node.run(["ip"].into_iter().chain(command.split(' ')))?;
-    }
-    cluster.reconcile()?;
-    assert_same(&before, &state(node)?);
     Ok(())
 }
 

@@ -8,7 +8,6 @@ mod answered;
 mod cloud;
 mod dns;
 mod global_service;
-mod https;
 mod identity;
 mod install;
 mod labels;

@@ -1,8 +1,9 @@
-//! The pages for Compose, Podman, Nomad and rules, typed against the real programs on two nodes. `make test-engines` runs them.
+//! The pages for Compose, Podman, Nomad, HTTPS and rules, typed against the real programs. `make test-engines` runs them.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test")]
 
 mod compose;
+mod https;
 mod nomad;
 mod podman;
 mod rules;

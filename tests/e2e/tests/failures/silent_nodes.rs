@@ -99,7 +99,7 @@ fn the_fate_of_an_agent_does_not_touch_its_tasks(plane: Plane) -> Result<()> {
     cluster.kill_agent(1)?;
     is_served(&cluster, "killed")?;
     let status = cluster.cli(0, &["status"])?;
-    ensure!(status.contains("its agent is silent, but its tasks still answer"), "{status}");
+    ensure!(status.contains("its agent does not answer, but its tasks still do"), "{status}");
     cluster.start_agent(1)?;
     cluster.wait_ready()?;
     cluster.wait_served("web", 1)?;

@@ -2,7 +2,7 @@
 
 use std::{
     io::{Read, Write},
-    net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream},
+    net::{SocketAddr, SocketAddrV4, TcpStream},
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -10,10 +10,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, Plane,
+    flood::Forger,
     stream::{both_ends, listen},
 };
 use portolan_testbed::{Load, LoadOptions, Namespace};
-use socket2::{Domain, Protocol, Socket, Type};
 
 /// Several times as many as a flow table has entries.
 const SYNS: u32 = 250_000;
@@ -34,44 +34,10 @@ fn exchange((client, task): &mut Ends) -> Result<()> {
     client.read_exact(&mut [0]).context("read")
 }
 
-/// Returns the Internet checksum of 16-bit words (RFC 1071).
-fn checksum(bytes: &[u8]) -> u16 {
-    let (pairs, _) = bytes.as_chunks();
-    let words = pairs.iter().map(|pair| u32::from(u16::from_be_bytes(*pair)));
-    let sum = words.sum::<u32>();
-    let sum = (sum & 0xffff) + (sum >> 16);
-    !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap_or_default()
-}
-
-/// Returns the `number`th connection request, in an IPv4 packet from 198.18.0.0/15 (RFC 2544).
-fn syn(number: u32, to: SocketAddrV4) -> [u8; 40] {
-    let from = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number % (1 << 17));
-    let mut packet = [0; 40];
-    // The kernel adds the length and the checksum of the IPv4 header.
-    packet[..10].copy_from_slice(&[0x45, 0, 0, 0, 0, 0, 0, 0, 64, 6]);
-    packet[12..16].copy_from_slice(&from.octets());
-    packet[16..20].copy_from_slice(&to.ip().octets());
-    let port = 1024 + u16::try_from(number >> 17).unwrap_or_default();
-    packet[20..22].copy_from_slice(&port.to_be_bytes());
-    packet[22..24].copy_from_slice(&to.port().to_be_bytes());
-    packet[24..28].copy_from_slice(&number.to_be_bytes());
-    // A header of 20 bytes, SYN, and a window.
-    packet[32..36].copy_from_slice(&[0x50, 0x02, 0xff, 0xff]);
-    // The checksum covers the addresses, the protocol and the length, too.
-    let mut covered = packet[12..40].to_vec();
-    covered.extend([0, 6, 0, 20]);
-    packet[36..38].copy_from_slice(&checksum(&covered).to_be_bytes());
-    packet
-}
-
 fn flood(from: &Namespace, to: SocketAddrV4) -> Result<()> {
     from.enter(|| {
-        // With `IPPROTO_RAW` the sender writes the IPv4 header, too (raw(7)).
-        let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255)))?;
-        for number in 0..SYNS {
-            socket.send_to(&syn(number, to), &SocketAddr::V4(to).into())?;
-        }
-        Ok(())
+        let mut forger = Forger::open(to)?;
+        (0..SYNS).try_for_each(|_| forger.send())
     })
 }
 

@@ -229,6 +229,8 @@ fn has_the_features_of_0_2(cluster: &Cluster) -> Result<()> {
         ensure!(!rows.to_string().contains("older version"), "{rows:#}");
     }
     cluster.cli(0, &["rm", "every"])?;
+    let refusal = cluster.try_cli(0, &["encryption", "on", "--docker"])?.stderr;
+    ensure!(refusal.contains("node n2: its version cannot encrypt Docker's networks"), "{refusal}");
     // From here on, the two versions also shake hands and check each other's signatures.
     cluster.cli(0, &["identity", "on"])?;
     cluster.wait_for(1, "the end of the shared key", &["identity"], |list| {

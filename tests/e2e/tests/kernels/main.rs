@@ -6,6 +6,7 @@
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
 mod between;
+mod data_path;
 mod encryption;
 mod install;
 mod promise;

@@ -124,7 +124,7 @@ fn log_changes(before: &Silence, now: &Silence, snapshot: &Snapshot) {
     }
     if now.isolated && !before.isolated {
         tracing::warn!(
-            "most nodes fell silent together, so the fault is probably here; resetting no connections"
+            "most nodes stopped answering together, so the fault is probably here; resetting no connections"
         );
     }
 }

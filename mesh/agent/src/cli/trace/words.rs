@@ -67,7 +67,7 @@ fn became(hop: &TraceHop) -> String {
             format!("reply of {task}{at}, sent to the client from {}", hop.from_after)
         }
         TraceVerdict::Left => hop.meaning.clone().unwrap_or_else(|| {
-            "left to the kernel: not addressed to a frontend of the fast path".to_owned()
+            "left to the kernel: not addressed to a port of the fast path".to_owned()
         }),
         TraceVerdict::Dropped => hop
             .meaning
@@ -142,7 +142,7 @@ pub(super) mod tests {
             ..is(TraceVerdict::Dropped)
         };
         assert_eq!(said(&dropped), "dropped: for a reason");
-        assert!(said(&is(TraceVerdict::Left)).contains("not addressed to a frontend"));
+        assert!(said(&is(TraceVerdict::Left)).contains("not addressed to a port"));
         let error = TraceHop { icmp_error: true, flags: Vec::new(), ..hop() };
         assert!(line(&error).contains(" tcp ICMP error, "));
     }

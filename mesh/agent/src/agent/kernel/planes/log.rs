@@ -13,8 +13,8 @@ pub(super) fn changes(before: Option<&PlanesStatus>, now: &PlanesStatus) {
     let over = |of: fn(&PlanesStatus) -> Failures<'_>, what| {
         failures(&before.map(of).unwrap_or_default(), &of(now), what);
     };
-    over(of_relay, "cannot serve these frontends; trying again");
-    over(of_fast, "the relay serves these frontends, because the fast path cannot; trying again");
+    over(of_relay, "cannot serve these ports; trying again");
+    over(of_fast, "the relay serves these ports, because the fast path cannot; trying again");
     if before.is_some_and(|before| before.fast.serves) != now.fast.serves {
         let reason = now.fast.reason.as_deref();
         if now.fast.serves {
@@ -48,7 +48,7 @@ fn failures(before: &Failures<'_>, now: &Failures<'_>, what: &str) {
     let over = before.keys().filter(|frontend| !now.contains_key(*frontend));
     let over: Vec<&Frontend> = over.copied().collect();
     if !over.is_empty() {
-        tracing::info!(frontends = summary(&over), "these frontends no longer fail");
+        tracing::info!(frontends = summary(&over), "these ports no longer fail");
     }
 }
 

@@ -108,7 +108,7 @@ impl Facts {
             "no_route" => format!("{from} had no default route"),
             "excluded" => format!("{from} was no longer allowed to hold it"),
             "link" => format!("{from} lost its link"),
-            "silent" => format!("the agent of {from} fell silent"),
+            "silent" => format!("the agent of {from} stopped answering"),
             "unanswered" => format!("{from} did not answer on the address's link"),
             "command" => format!("the command of {from} failed"),
             other => other.to_owned(),

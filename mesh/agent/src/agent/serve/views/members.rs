@@ -83,9 +83,9 @@ impl Facts {
             };
             Some(match self.silence.reach.get(node) {
                 Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
-                Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent is silent and its records may be outdated, so new flows avoid its tasks")
+                Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent does not answer and its records may be outdated, so new flows avoid its tasks")
                     .remedy("if this lasts, start the agent, or run `portolan leave --clean` there"),
-                _ if self.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent is silent, but its tasks still answer and get flows"),
+                _ if self.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows"),
                 _ => return None,
             })
         });

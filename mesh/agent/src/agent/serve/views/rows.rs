@@ -154,7 +154,7 @@ impl Facts {
         let observed = match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
             (0, _) | (_, 1..) => return None,
             _ if Standing::of_last_resort(tasks.into_iter()).is_some() => {
-                let observed = "new flows go to tasks on nodes that are silent or leaving, because it has no others";
+                let observed = "new flows go to tasks on nodes that do not answer or are leaving, because it has no others";
                 return Some(of_service(Code::ServiceOnLastResort, view, observed));
             }
             _ if self.may_lack_tasks(view) => return None,
@@ -245,7 +245,7 @@ impl Facts {
             TaskState::Draining => match view.standing {
                 Standing::Leaving => "its node is leaving".to_owned(),
                 Standing::Unattended => {
-                    "its node's agent is silent, and the task may have ended".to_owned()
+                    "its node's agent does not answer, and the task may have ended".to_owned()
                 }
                 _ => "its node is draining".to_owned(),
             },

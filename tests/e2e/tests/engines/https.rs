@@ -10,12 +10,22 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, stream::connect};
-use portolan_testbed::{Node, Output, output_within, wait_until};
+use portolan_testbed::{Node, Output, binary, output_within, wait_until};
+
+use crate::sh;
 
 const PAGE: &str = include_str!("../../../../docs/https.md");
 const ADDRESS: &str = "10.77.0.200";
-const CADDY: &str =
-    r#"{"Cmd":["caddy","run","--config","/etc/caddy/Caddyfile"],"Env":["HOME=/tmp"]}"#;
+/// The tests have no registry, so Traefik and PostgreSQL come from the machine.
+const PROGRAMS: &str = "
+version: '3.8'
+services:
+  proxy: {volumes: ['TRAEFIK:/traefik:ro']}
+  db:
+    user: '65534'
+    volumes: ['/etc/passwd:/etc/passwd:ro', '/lib:/lib:ro', '/lib64:/lib64:ro', '/usr:/usr:ro']
+    command: [sh, -c, 'BIN/initdb -N -U postgres /dev/shm/db && exec BIN/postgres -D /dev/shm/db -k /dev/shm -h 0.0.0.0 -F']
+";
 /// An application with a page, a large file, a WebSocket that echoes lines, and a log of its requests.
 const SHOP: &str = r#"{"Env":["HOME=/tmp"],"Cmd":["sh","-c","cd /tmp; echo shop >index.html; dd if=/dev/zero of=big bs=1M count=32; printf ':80\nlog\nreverse_proxy /ws 127.0.0.1:81\nfile_server\n' >Caddyfile; websocketd --port=81 cat & exec caddy run"]}"#;
 const BIG: u64 = 32 << 20;
@@ -24,6 +34,7 @@ const BIG: u64 = 32 << 20;
 fn block(word: &str, banned: &Node) -> Result<String> {
     let mut blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let block = blocks.find(|block| block.contains(word)).context(word.to_owned())?;
+    let block = block.replace("-c shop.yml", "-c shop.yml -c programs.yml");
     Ok(block.replace("192.0.2.100", ADDRESS).replace("198.51.100.7", &banned.ipv4().to_string()))
 }
 
@@ -48,16 +59,36 @@ fn chat(socket: &mut BufReader<TcpStream>) -> Result<()> {
     Ok(())
 }
 
+/// Returns true if a service's container gets a connection to the database.
+fn reaches_database(cluster: &Cluster, service: &str) -> Result<bool> {
+    let place = |node| {
+        let id = cluster.docker(node, &format!("ps -q -f name={service}")).ok()?;
+        (!id.is_empty()).then_some((node, id))
+    };
+    let (node, id) = (0..2).find_map(place).context("it has no container")?;
+    Ok(cluster.try_docker(node, &format!("exec {id} nc -w 2 db 5432 -e true"))?.status.success())
+}
+
 #[test]
+#[ignore = "needs Traefik and PostgreSQL: `make test-engines` runs it"]
 fn https_on_one_address_outlives_its_holder() -> Result<()> {
     let mut cluster =
         Cluster::start("dt-https", Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf))?;
-    cluster.load_programs(&["caddy", "websocketd"], &[("caddy:2", CADDY), ("shop:1", SHOP)])?;
+    let images =
+        [("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#), ("postgres:17", "{}"), ("shop:1", SHOP)];
+    cluster.load_programs(&["caddy", "websocketd"], &images)?;
     let (banned, dir, ip) =
         (cluster.lab.client("c2")?, cluster.file(0, "shop"), ADDRESS.parse::<IpAddr>()?);
     fs::create_dir(&dir)?;
+    let traefik = sh(cluster.engine(0)?, "realpath $(command -v traefik)")?;
+    let postgres = sh(cluster.engine(0)?, "ls -d /usr/lib/postgresql/*/bin | tail -1")?;
+    let programs = PROGRAMS.replace("TRAEFIK", traefik.trim()).replace("BIN", postgres.trim());
+    fs::write(dir.join("programs.yml"), programs)?;
+    let (program, socket) = (binary()?, cluster.file(0, "agent.sock"));
+    let portolan =
+        format!(r#"portolan() {{ {} --socket {} "$@"; }}"#, program.display(), socket.display());
     let typed = |mut shell: Command, word: &str| -> Result<Output> {
-        let script = format!("cd {}\n{}", dir.display(), block(word, &banned)?);
+        let script = format!("{portolan}\ncd {}\n{}", dir.display(), block(word, &banned)?);
         output_within(
             shell.args(["-ec", &script]).env("DOCKER_HOST", "unix:///run/docker.sock"),
             PATIENCE,
@@ -65,7 +96,7 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
     };
     // The node that will die gets no task.
     cluster.docker(0, "node update --availability pause n3")?;
-    for word in ["openssl", "stack deploy"] {
+    for word in ["openssl req", "stack deploy"] {
         typed(cluster.engine(0)?.command("sh"), word)?.success()?;
     }
     cluster.wait_served("shop_proxy", 2)?;
@@ -82,6 +113,26 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
             Ok((log.stdout + &log.stderr).contains(&line).then_some(()))
         })?;
     }
+
+    let encrypted = typed(cluster.engine(0)?.command("sh"), "encryption on")?;
+    let has_wireguard = banned.run(["ip", "link", "add", "wg0", "type", "wireguard"]).is_ok();
+    ensure!(encrypted.status.success() == has_wireguard, "{encrypted:?}");
+    ensure!((encrypted.stdout + &encrypted.stderr).contains(if has_wireguard {
+        "Docker's networks"
+    } else {
+        "WireGuard"
+    }));
+
+    let calls = |service: &str, is_allowed: bool| {
+        wait_until(PATIENCE, format!("{service} reaches the database: {is_allowed}"), || {
+            Ok((reaches_database(&cluster, service)? == is_allowed).then_some(()))
+        })
+    };
+    calls("shop_proxy", true)?;
+    typed(cluster.engine(0)?.command("sh"), "portolan.from")?.success()?;
+    calls("shop_proxy", false)?;
+    calls("shop_app", true)?;
+    visit(&cluster.client)?;
 
     for node in 0..3 {
         for word in ["ipset create", "ipset add"] {
