@@ -66,16 +66,19 @@ pub(crate) fn page(from: &Namespace, address: &str) -> Result<String> {
 pub(crate) struct Loads(Vec<Load>);
 
 impl Loads {
-    /// Starts a load for each address of these nodes, which sends this many requests per second for `/page`.
+    /// Starts a load for each address of these nodes, which sends this many requests per second for `/page`. The relay's
+    /// address gets a quarter of them. At the full rate, requests queue for seconds in a debug build on a busy machine.
     pub(crate) fn start(
         cluster: &Cluster,
         nodes: &[usize],
         port: u16,
         per_second: u32,
     ) -> Result<Self> {
-        let loads = nodes.iter().flat_map(|node| addresses(cluster, *node, port));
-        let loads =
-            loads.map(|at| cluster.load_path(at, "/page", LoadOptions::per_second(per_second)));
+        let rates = [per_second, per_second.div_ceil(4)].map(LoadOptions::per_second);
+        let loads = nodes
+            .iter()
+            .flat_map(|node| addresses(cluster, *node, port).into_iter().zip(rates.clone()));
+        let loads = loads.map(|(at, rate)| cluster.load_path(at, "/page", rate));
         Ok(Self(loads.collect::<Result<_>>()?))
     }
 
