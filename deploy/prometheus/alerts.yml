@@ -1,27 +1,31 @@
-# Alerts for Portolan. docs/monitoring.md says how to use them, and what to do about each one.
+# Alerts for Portolan. docs/monitoring.md says how to use them. The comment above each one says what to do.
 # `promtool test rules deploy/prometheus/tests/*.yml` tests them.
 groups:
   - name: portolan
     rules:
+      # Start the agent, and check that Prometheus reaches its `http` address.
       - alert: PortolanAgentDown
         expr: up{job="portolan"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: Prometheus does not reach the agent"
+      # `/readyz` and `portolan status` show why.
       - alert: PortolanNodeNotReady
         expr: portolan_node_ready == 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the node is not ready"
+      # An agent of 0.2, which has no codes, has problems. `portolan status` lists them.
       - alert: PortolanNodeProblems
-        # Agents of 0.2 have no codes.
         expr: portolan_node_problems > 0 unless on (job, instance) portolan_node_findings
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} problems for 15 minutes"
+      # Some nodes have had an error for 5 minutes, or a warning for 30. The label `code` is one of those in
+      # docs/troubleshooting.md, and `portolan problems` on any node shows the remedy.
       - alert: PortolanError
         expr: count by (job, code) (portolan_node_findings{severity="error"})
         for: 5m
@@ -34,6 +38,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "{{ $value }} nodes report the warning {{ $labels.code }}; `portolan problems` shows the remedy"
+      # Start the node's agent, or run `portolan problems`, which says what the other nodes see of it.
       - alert: PortolanMemberDown
         expr: max by (job) (portolan_gossip_members{state="down"}) > 0
         for: 2m
@@ -41,24 +46,28 @@ groups:
         annotations:
           summary: "{{ $value }} members of the cluster are down"
 
+      # `portolan tasks` shows why no task takes new flows.
       - alert: PortolanServiceWithoutHealthyTask
         expr: count by (service) (portolan_service_healthy_tasks == 0 and portolan_service_tasks > 0) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }}: none of its tasks takes new flows"
+      # `portolan status` names the ports and the reason, such as another process on the port.
       - alert: PortolanPortNotServed
         expr: portolan_plane_frontends{plane="relay", state="failed"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} published ports or virtual addresses are not served"
+      # The reason is one of those in docs/metrics.md. For `limit`, raise `max_connections` or look for a flood.
       - alert: PortolanFlowsRefused
         expr: sum by (service, reason) (rate(portolan_plane_refused_total{reason!="not_allowed"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Service {{ $labels.service }}: flows are refused ({{ $labels.reason }})"
+      # Check the task, and add a health check (docs/stack-file.md) so that it gets no new flows while it fails.
       - alert: PortolanTaskDoesNotAnswer
         expr: sum by (service, task) (rate(portolan_plane_connect_failures_total[5m])) > 0
         for: 10m
@@ -66,6 +75,7 @@ groups:
         annotations:
           summary: "Task {{ $labels.task }}: connections to it fail"
 
+      # Raise `fast_path_flows` (docs/install.md). New flows share a smaller table when this one is full.
       - alert: PortolanFlowTableFull
         expr: >-
           portolan_fast_path_flow_table_entries{table="flows"}
@@ -74,30 +84,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the flow table is {{ $value | humanizePercentage }} full"
+      # The agent's log and `portolan status` name the change that the kernel refuses.
       - alert: PortolanOverlayErrors
         expr: rate(portolan_overlay_programming_errors_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the kernel refuses changes to the overlay"
+      # The reason is one of those in docs/metrics.md. See also what a task can reach (docs/firewall.md).
       - alert: PortolanOverlayDrops
         expr: sum by (instance, reason) (rate(portolan_overlay_dropped_packets_total[5m])) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the overlay drops {{ $value | humanize }} packets per second ({{ $labels.reason }})"
+      # `portolan encryption` names the nodes, and `portolan netcheck` the cause.
       - alert: PortolanTunnelDown
         expr: portolan_tunnel_peers{state="unreachable"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} nodes do not answer through WireGuard"
+      # `portolan addresses` names the cause.
       - alert: PortolanAddressNotHeld
         expr: max by (address) (portolan_address_holders) == 0 or max by (address) (portolan_address_problems) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Address {{ $labels.address }}: no node holds it, or its command fails"
+      # A floating address (docs/addresses.md) has left a failing node in the last 15 minutes. Look at that node.
       - alert: PortolanAddressMoved
         expr: >-
           time() - max by (address, holder, reason)
@@ -105,6 +120,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Address {{ $labels.address }} has moved to {{ $labels.holder }} after a fault: {{ $labels.reason }}"
+      # The network between the two nodes loses packets, or one of them is overloaded.
       - alert: PortolanPingsLost
         expr: >-
           rate(portolan_gossip_lost_pings_total[10m])
@@ -113,6 +129,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the pings to {{ $labels.member }} are lost"
+      # Check the upstream resolvers of the node: `portolan_dns_forward_failures_total` counts their failures.
       - alert: PortolanDnsErrors
         expr: >-
           sum by (instance) (rate(portolan_dns_queries_total{rcode="SERVFAIL"}[5m]))
