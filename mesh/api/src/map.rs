@@ -78,7 +78,7 @@ impl MapRow {
 pub struct NodeMap {
     /// The rows.
     pub rows: Vec<MapRow>,
-    /// The reason why the node counts only refusals.
+    /// The reason why the rows are incomplete.
     pub off: Option<String>,
 }
 

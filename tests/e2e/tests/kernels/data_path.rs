@@ -60,7 +60,8 @@ fn dockers_own_data_path_stays_encrypted() -> Result<()> {
     ensure!(!is_readable(&cluster, Capture::start(&cluster)?)?, "the marker is on the wire");
 
     // The client keeps calling, so that no moment of a restart goes unseen.
-    let calls = "for i in $(seq 3600); do wget -T 1 -qO /dev/null http://app/page; sleep 0.2; done";
+    let calls =
+        "for i in $(seq 3600); do timeout 1 wget -qO /dev/null http://app/page; sleep 0.2; done";
     cluster.docker(0, &format!("exec -d client sh -c '{calls}'"))?;
     let capture = Capture::start(&cluster)?;
     cluster.engine_mut(1)?.stop()?;
@@ -80,7 +81,7 @@ fn dockers_own_data_path_stays_encrypted() -> Result<()> {
 /// Waits until a call is answered. Returns true if the capture has seen such an answer.
 fn is_readable(cluster: &Cluster, capture: Capture) -> Result<bool> {
     let answered = wait_until(2 * PATIENCE, "the application answers", || {
-        let page = cluster.docker(0, "exec client wget -T 3 -qO- http://app/page")?;
+        let page = cluster.docker(0, "exec client timeout 3 wget -qO- http://app/page")?;
         Ok(page.contains(MARKER).then_some(()))
     });
     answered.with_context(|| cluster.docker_state())?;

@@ -5,7 +5,7 @@ mod tally;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
 
 use portolan_api::NodeMap;
 use portolan_ebpf::Calls;
@@ -73,6 +73,7 @@ pub(crate) async fn follow(
         let cleaned = block_in_place(|| calls::clean(&sources.pins));
         program = Some(Err(cleaned.err().unwrap_or_else(|| OFF.to_owned())));
     }
+    let mut unread = None;
     let (mut names, mut tally) = (Names::default(), Tally::default());
     let (mut read_at, mut list_at, mut free_at) = (Instant::now(), Instant::now(), Instant::now());
     loop {
@@ -101,7 +102,8 @@ pub(crate) async fn follow(
             let guarded = sources.guarded.borrow().clone();
             block_in_place(|| {
                 let mut calls = program.as_mut().and_then(|it| it.as_mut().ok());
-                let reading = read(calls.as_deref(), &places, &guarded, lists);
+                let (reading, failure) = read(calls.as_deref(), &places, &guarded, lists);
+                unread = failure.or(unread.take().filter(|_| !lists));
                 for idle in tally.take(reading, &mut names, now) {
                     if let Some(calls) = &mut calls {
                         calls.forget(&idle);
@@ -121,6 +123,7 @@ pub(crate) async fn follow(
         match question {
             Some(Some(reply)) => {
                 let off = program.as_ref().and_then(|it| it.as_ref().err().cloned());
+                let off = off.or_else(|| unread.clone());
                 // The other side may have stopped waiting.
                 let _ = reply.send(NodeMap { rows: tally.rows(now), off });
             }
@@ -130,8 +133,15 @@ pub(crate) async fn follow(
     }
 }
 
-/// The counters come first, so that a connection which closes meanwhile is not counted twice.
-fn read(calls: Option<&Calls>, places: &[Place], guarded: &Guarded, lists: bool) -> Reading {
+/// The counters come first, so that a connection which closes meanwhile is not counted twice. Also returns a container
+/// that could not be read, with the reason.
+fn read(
+    calls: Option<&Calls>,
+    places: &[Place],
+    guarded: &Guarded,
+    lists: bool,
+) -> (Reading, Option<String>) {
+    let mut failure = None;
     let mut reading =
         Reading { counted: calls.map(Calls::read).unwrap_or_default(), ..Reading::default() };
     let mut open = (lists && calls.is_some()).then(Vec::new);
@@ -142,13 +152,18 @@ fn read(calls: Option<&Calls>, places: &[Place], guarded: &Guarded, lists: bool)
         let Some((inside, cookie)) = netns.and_then(|it| Some((it.open()?, it.cookie))) else {
             continue;
         };
+        let mut fail = |what: &str, error: &io::Error| {
+            failure = Some(format!("the {what} of {} cannot be read ({error})", place.id));
+        };
         if let Some((open, cookie)) = open.as_mut().zip(cookie) {
-            open.extend(inside.connections().into_iter().flatten().map(|it| (cookie, it)));
+            let listed = inside.connections().inspect_err(|it| fail("open connections", it));
+            open.extend(listed.into_iter().flatten().map(|it| (cookie, it)));
         }
         if is_guarded {
-            let refused = inside.refused().into_iter().flatten();
+            let refused =
+                inside.refused().inspect_err(|it| fail("refusals", it)).into_iter().flatten();
             reading.refused.extend(refused.map(|(it, packets)| ((place.id.clone(), it), packets)));
         }
     }
-    Reading { open, ..reading }
+    (Reading { open, ..reading }, failure)
 }
