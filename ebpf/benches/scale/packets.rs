@@ -110,7 +110,7 @@ impl Rig {
         ])?;
         cluster.threads[0].run(|inside| {
             inside.plane = None;
-            let options = OpenOptions { pins: inside.pins.with_extension("full"), flows: TABLE };
+            let options = OpenOptions { pins: inside.pins.with_file_name("full"), flows: TABLE };
             inside.plane = Some(EbpfPlane::open(&options).unwrap());
         });
         let addresses: Vec<String> = (0..TASKS).map(|at| format!("10.208.1.{}", 2 + at)).collect();

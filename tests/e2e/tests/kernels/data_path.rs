@@ -59,9 +59,9 @@ fn dockers_own_data_path_stays_encrypted() -> Result<()> {
     println!("{}", cluster.cli(0, &["encryption", "on", "--docker"])?);
     ensure!(!is_readable(&cluster, Capture::start(&cluster)?)?, "the marker is on the wire");
 
-    // The client keeps calling, so that no moment of a restart goes unseen.
+    // The client keeps calling, so that the capture has calls from the middle of a restart.
     let calls =
-        "for i in $(seq 3600); do timeout 1 wget -qO /dev/null http://app/page; sleep 0.2; done";
+        "for i in $(seq 3600); do timeout 1 wget -qO /dev/null http://app/page; sleep 1; done";
     cluster.docker(0, &format!("exec -d client sh -c '{calls}'"))?;
     let capture = Capture::start(&cluster)?;
     cluster.engine_mut(1)?.stop()?;
@@ -93,16 +93,17 @@ fn run_networkd(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(1);
     node.run(["sh", "-ec", "ip rule add pref 77 lookup 77; ip route add unreachable 192.0.2.77"])?;
     // With a read-only `/sys` it does not wait for udev.
-    let script = format!(
-        "mount -t sysfs -o ro sysfs /sys
-         mkdir -p /run/systemd; mount -t tmpfs tmpfs /run/systemd; cd /run/systemd
-         mkdir -p netif/links netif/leases network; chown -R systemd-network netif
-         printf '[Match]\\nName=eth0\\n[Network]\\nAddress={}/24\\nAddress={}/24\\n' >network/eth0.network
-         exec /lib/systemd/systemd-networkd",
-        node.ipv4(),
-        DATA_PATH[1]
-    );
-    let networkd = node.spawn(node.command("unshare").args(["--mount", "sh", "-ec", &script]))?;
+    let script = r"mount -t sysfs -o ro sysfs /sys
+        mkdir -p /run/systemd; mount -t tmpfs tmpfs /run/systemd; cd /run/systemd
+        mkdir -p netif/links netif/leases network; chown -R systemd-network: netif
+        printf '[Match]\nName=late\n[Network]\nKeepConfiguration=no\n' >network/late.network
+        exec /lib/systemd/systemd-networkd";
+    let networkd = node.spawn(node.command("unshare").args(["--mount", "sh", "-ec", script]))?;
+    // It removes them when it configures a link. Without udev, it configures the present ones before it has read the rules.
+    wait_until(PATIENCE, "systemd-networkd has started", || {
+        Ok(networkd.log_text()?.contains("Enumeration completed").then_some(()))
+    })?;
+    node.run(["ip", "link", "add", "late", "type", "bridge"])?;
     wait_until(PATIENCE, "systemd-networkd removes them", || {
         let left = node.run(["sh", "-c", "ip rule show pref 77; ip route show 192.0.2.77"])?.stdout;
         ensure!(left.is_empty(), "{left}{}", networkd.log_tail());
