@@ -120,7 +120,8 @@ impl Rig {
         let upsert = |at| Op::Upsert(Arc::new(spec(1, 10_000 + at as u16, Protocol::Tcp, &places)));
         let plan = Plan { ops: (0..services).map(upsert).collect() };
         let names = cluster.threads[0].run(move |inside| {
-            assert!(inside.plane().apply(&plan).is_empty());
+            let failures = inside.plane().apply(&plan);
+            assert!(failures.is_empty(), "{:?}", failures.first());
             inside.node_config.tasks.clone()
         });
         let index = |link: &str| -> Result<u32> {
@@ -175,17 +176,27 @@ impl Rig {
             let pinned = sched_setaffinity(None, &only);
             start.wait();
             pinned.context("this needs two CPUs")?;
-            let mut sum = Duration::ZERO;
-            // Established flows get a first packet that fills the caches as far as they hold them.
-            let warm =
-                if kind == Segment::Ack && flows[0].abs_diff(flows[1]) <= 2 { flows } else { &[] };
+            let mut sum = 0.0;
+            // Busy flows get a first packet that fills the caches.
+            let is_busy = kind == Segment::Ack && flows[0].abs_diff(flows[1]) <= 2;
+            let warm = if is_busy { flows } else { &[] };
             for (at, flow) in warm.iter().chain(flows).enumerate() {
                 let (client, port) = self.ends(*flow);
                 let (time, _) = run(&self.from_outside, self.card, client, port, kind)?;
-                sum += if at < warm.len() { Duration::ZERO } else { time };
+                if at >= warm.len() {
+                    sum += time.as_secs_f64() - self.overhead()?.as_secs_f64();
+                }
             }
-            Ok(sum.as_secs_f64() * 1e9 / flows.len() as f64)
+            Ok(sum * 1e9 / flows.len() as f64)
         })
+    }
+
+    /// Returns the time that the kernel reports for a frame without IP, which the program leaves at once.
+    fn overhead(&self) -> Result<Duration> {
+        let mut frame = [0; 60];
+        frame[12..14].copy_from_slice(&[0x88, 0xb5]);
+        let options = TestRunOptions { data_in: Some(&frame), ..TestRunOptions::new() };
+        Ok(self.from_outside.test_run(options)?.duration)
     }
 }
 
