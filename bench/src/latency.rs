@@ -1,5 +1,7 @@
 //! Compares the time of single requests at a fixed rate. The paths take turns with each request.
 
+#![expect(clippy::disallowed_methods, reason = "sleeping sets the rate")]
+
 use std::{
     sync::atomic::{AtomicBool, Ordering},
     thread,

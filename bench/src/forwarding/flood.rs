@@ -1,5 +1,10 @@
 //! Counts the real clients that are served while forged ones open connections.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "sleeping sets the flood's share of the CPU, and its length"
+)]
+
 use std::{
     net::SocketAddrV4,
     sync::atomic::{AtomicBool, Ordering},

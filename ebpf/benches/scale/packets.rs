@@ -1,6 +1,8 @@
 //! Measures the time of a client's packet in the programs, as the kernel reports it for `BPF_PROG_TEST_RUN`. The tasks run on
 //! the client's node, so one program does the work of both nodes.
 
+#![expect(clippy::disallowed_methods, reason = "sleeping limits the rate of new flows")]
+
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},

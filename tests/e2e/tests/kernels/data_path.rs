@@ -1,7 +1,5 @@
 //! The encryption of Docker's networks on a Swarm with a data path of its own, while programs of a node restart.
 
-#![expect(clippy::print_stdout, reason = "the log of a virtual machine shows what users see")]
-
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, internet::Capture};
 use portolan_testbed::wait_until;
