@@ -8,14 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use portolan_e2e::Cluster;
 use portolan_testbed::Namespace;
 
 use crate::{
     forwarding::{ENTRY, FAR, WITHOUT_MAP, publish, start_cluster},
     load::{Load, Measure, Target},
-    machines::prepare,
+    machines::{beside, prepare},
     pairs::median,
     proxies,
     routing::{Routing, TASK, Tunnel},
@@ -120,17 +120,4 @@ fn while_tasks_change<T>(cluster: &Cluster, work: impl FnOnce() -> Result<T>) ->
         done
     };
     Ok(beside(work, change)?.0)
-}
-
-/// Runs two functions at the same time.
-pub(crate) fn beside<A, B: Send>(
-    first: impl FnOnce() -> Result<A>,
-    second: impl FnOnce() -> Result<B> + Send,
-) -> Result<(A, B)> {
-    thread::scope(|scope| {
-        let second = scope.spawn(second);
-        let first = first();
-        let second = second.join().map_err(|_| anyhow!("a thread has panicked"))?;
-        Ok((first?, second?))
-    })
 }

@@ -1,8 +1,8 @@
-//! The settings that all machines of the benchmarks share.
+//! The settings that all machines of the benchmarks share, and the ways to run work on them.
 
-use std::path::Path;
+use std::{path::Path, thread};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use portolan_testbed::{Lab, Namespace};
 
 /// Gives the machines of every path the same settings.
@@ -23,4 +23,17 @@ pub(crate) fn prepare(lab: &Lab, machines: &[&Namespace]) -> Result<()> {
 /// Runs a script, which ends at its first error.
 pub(crate) fn shell(machine: &Namespace, script: &str) -> Result<()> {
     machine.run(["sh", "-ec", script]).map(drop)
+}
+
+/// Runs two functions at the same time.
+pub(crate) fn beside<A, B: Send>(
+    first: impl FnOnce() -> Result<A>,
+    second: impl FnOnce() -> Result<B> + Send,
+) -> Result<(A, B)> {
+    thread::scope(|scope| {
+        let second = scope.spawn(second);
+        let first = first();
+        let second = second.join().map_err(|_| anyhow!("a thread has panicked"))?;
+        Ok((first?, second?))
+    })
 }

@@ -17,7 +17,7 @@ use portolan_e2e::{Cluster, flood::Forger};
 use portolan_testbed::{Load, LoadOptions, Namespace};
 
 use super::ENTRY;
-use crate::{latency::beside, machines::shell};
+use crate::machines::{beside, shell};
 
 /// The flood sends for this long, and then pauses for as long. Its thread also does the work of the nodes.
 const BURST: Duration = Duration::from_millis(5);

@@ -37,7 +37,7 @@ fn is_well(cluster: &Cluster, node: usize) -> Result<Option<()>> {
         return Ok(None);
     };
     let status = cluster.docker(node, &format!("exec {agent} portolan status"))?;
-    ensure!(status.contains("No problems") && status.contains("ebpf serves"), "{status}");
+    ensure!(status.contains("No problems") && status.contains("Fast path   serves"), "{status}");
     Ok(Some(()))
 }
 

@@ -78,7 +78,7 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     sees_client(&cluster, true)?;
     let status = sh(manager, "/usr/local/bin/portolan status")?;
     println!("{status}{}", sh(manager, "dmesg | grep 'apparmor=\"DENIED\"' || true")?);
-    for words in ["ebpf serves", "overlay on", "Docker's network ingress", "No problems"] {
+    for words in ["Fast path   serves", "overlay on", "Docker's network ingress", "No problems"] {
         ensure!(status.contains(words), "{status}");
     }
     is_confined(manager)?;
