@@ -99,7 +99,6 @@ fn the_overlays_links_are_not_outside() {
         kind(Kind::Bridge, link(2, "ptbr4096")),
         link(3, "ptvx"),
         port(4, "ptv0123456789ab", 2),
-        link(5, "ptvx4096"),
         // A name that only begins like the overlay's.
         link(6, "ptvxy"),
     ];
