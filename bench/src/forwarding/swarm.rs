@@ -21,12 +21,12 @@ pub(super) const ENCRYPTED_MESH: &str = "Swarm's mesh, encrypted";
 pub(super) const ENCRYPTED: &str = "fast path on that Swarm, encrypted";
 
 pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
-    ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
     plain(comparison)?;
     encrypted(comparison)
 }
 
 fn start() -> Result<Cluster> {
+    ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
     let cluster =
         Cluster::prepare("bench", Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf))?;
     prepare(&cluster.lab, &[&cluster.client, cluster.node(ENTRY), cluster.node(FAR)])?;
@@ -93,7 +93,6 @@ fn encrypted(comparison: &mut Comparison) -> Result<()> {
 
 /// Prints the table of a SYN flood. A flood leaves full tables behind, so each row gets a Swarm of its own.
 pub(crate) fn flooded() -> Result<()> {
-    ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
     let mut rows = Vec::new();
     for (name, has_agents) in [("fast path", true), (MESH, false)] {
         let mut cluster = start()?;
