@@ -69,17 +69,18 @@ pub(crate) fn measure() -> Result<()> {
                 let flow = |at| if kind == Segment::Syn { new(batch) + at } else { known(at) };
                 (0..BATCH).map(flow).collect()
             };
-            let time = |rig: &Rig, flows: &[u32]| rig.time(0, kind, flows, &Barrier::new(1));
-            let base = time(&small, &flows(0, &|at| at))?;
-            let hot = time(&large, &flows(0, &|at| large.flows - 1 - at))?;
+            let (alone, are_busy) = (Barrier::new(1), kind == Segment::Ack);
+            let base = small.time(0, kind, (&flows(0, &|at| at), are_busy), &alone)?;
+            let hot = flows(0, &|at| large.flows - 1 - at);
+            let hot = large.time(0, kind, (&hot, are_busy), &alone)?;
             let anywhere = |at| large.flows - 1 - (turn * BATCH + at) * 7919 % (large.flows / 2);
-            let spread = time(&large, &flows(1, &anywhere))?;
+            let spread = large.time(0, kind, (&flows(1, &anywhere), false), &alone)?;
             thread::sleep(CALM);
             let both = Barrier::new(2);
             let halves = [0, 1].map(|cpu| flows(2 + cpu, &|at| at % (BATCH / 2) * 2 + cpu));
             let (first, second) = thread::scope(|scope| {
-                let second = scope.spawn(|| small.time(1, kind, &halves[1], &both));
-                (small.time(0, kind, &halves[0], &both), second.join().unwrap())
+                let second = scope.spawn(|| small.time(1, kind, (&halves[1], are_busy), &both));
+                (small.time(0, kind, (&halves[0], are_busy), &both), second.join().unwrap())
             });
             let figures = [base, hot / base, spread / base, base / first? + base / second?];
             rows.iter_mut().zip(figures).for_each(|(row, figure)| row[column].push(figure));
@@ -170,8 +171,15 @@ impl Rig {
         run(&self.from_outside, self.card, client, port, Segment::Ack).map(drop)
     }
 
-    /// Returns the mean time in nanoseconds of one packet of each flow, on a CPU.
-    fn time(&self, cpu: usize, kind: Segment, flows: &[u32], start: &Barrier) -> Result<f64> {
+    /// Returns the mean time in nanoseconds of one packet of each flow, on a CPU. Busy flows get a packet before, which
+    /// fills the caches.
+    fn time(
+        &self,
+        cpu: usize,
+        kind: Segment,
+        (flows, are_busy): (&[u32], bool),
+        start: &Barrier,
+    ) -> Result<f64> {
         self.cluster.nodes[0].enter(|| {
             let mut only = CpuSet::new();
             only.set(cpu);
@@ -179,9 +187,7 @@ impl Rig {
             start.wait();
             pinned.context("this needs two CPUs")?;
             let mut sum = 0.0;
-            // Busy flows get a first packet that fills the caches.
-            let is_busy = kind == Segment::Ack && flows[0].abs_diff(flows[1]) <= 2;
-            let warm = if is_busy { flows } else { &[] };
+            let warm = if are_busy { flows } else { &[] };
             for (at, flow) in warm.iter().chain(flows).enumerate() {
                 let (client, port) = self.ends(*flow);
                 let (time, _) = run(&self.from_outside, self.card, client, port, kind)?;

@@ -41,7 +41,7 @@ pub(crate) async fn check(held: [u16; 2]) -> Checked {
     let flag = OsString::from(format!("{CHECK}={},{}", held[0], held[1]));
     let mut output = run(&program, arguments.iter().chain([&flag])).await;
     let mut expected = INHERITS;
-    // The release a160b14 does not know the flag.
+    // Version 0.1 does not know the flag.
     if output.as_ref().is_ok_and(|output| String::from_utf8_lossy(&output.stderr).contains(CHECK))
         && let Some(command) = arguments.iter_mut().find(|argument| *argument == "agent")
     {

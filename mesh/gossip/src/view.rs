@@ -40,6 +40,14 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the members that have not left, in the order of their names.
+    pub fn remaining(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        let all = self.members.iter().map(|(id, member)| (*id, member));
+        let mut all: Vec<_> = all.filter(|(_, member)| member.state != MemberState::Left).collect();
+        all.sort_by_key(|(_, member)| &member.name);
+        all.into_iter()
+    }
+
     /// Returns what a node has set with [`crate::Trust::set_note`].
     pub fn note(&self, node: NodeId) -> Option<&Bytes> {
         self.owners.get(&node)?.records.get(&NOTE)

@@ -160,7 +160,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The number of records of one node that an agent of the release a160b14 can hold.
+    /// The number of records of one node that an agent of 0.1 can hold.
     pub const FORMER_MAX_RECORDS: u32 = 4094;
     /// The maximum length of [`Self::unserved`].
     pub const MAX_UNSERVED: usize = 32;

@@ -177,7 +177,7 @@ impl Parts {
             }
         }
         shared.floating.keep_for_next_agent().await;
-        // Without this, members of the release a160b14 would declare the node and its tasks dead after
+        // Without this, members of 0.1 would declare the node and its tasks dead after
         // two or three seconds.
         shared.gossip.pause(NEXT).await;
         drop(shared);

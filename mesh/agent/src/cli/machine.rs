@@ -5,6 +5,8 @@ use std::{fs, io, net::IpAddr, os::unix::fs::PermissionsExt, path::Path};
 use portolan_config::Machine;
 use rustix::time::{ClockId, clock_gettime};
 
+use super::connection::runtime;
+
 /// The machine that this process runs on.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ThisMachine {
@@ -32,10 +34,7 @@ impl Machine for ThisMachine {
 
     fn swarm_address(&self, engine: &Path) -> Option<IpAddr> {
         // The configuration is needed before the agent's runtime exists, so this call has its own.
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_all().build().ok()?;
-        let asked = portolan_docker::own_swarm(engine);
-        runtime.block_on(asked).ok()??.address
+        runtime().ok()?.block_on(portolan_docker::own_swarm(engine)).ok()??.address
     }
 
     fn exists(&self, path: &Path) -> bool {

@@ -46,7 +46,7 @@ fn the_next_connection_is_shown_to_its_end() {
     assert_eq!(lines.len(), 5, "{}", ran.stdout);
     assert!(
         lines[0].starts_with("12:00:01.123456 n1 eth0 ")
-            && lines[0].ends_with("new flow to web.1 (10.208.2.2:80) on n2, through the tunnel"),
+            && lines[0].ends_with("new flow to web.1 (10.208.2.2:80) on n2, through the overlay"),
         "{}",
         lines[0]
     );

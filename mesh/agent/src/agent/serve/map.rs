@@ -2,7 +2,6 @@
 
 use futures_util::future::join_all;
 use portolan_api::{ClusterMap, NodeMap};
-use portolan_gossip::MemberState;
 use portolan_model::Capability;
 
 use super::questions::{self, Question};
@@ -11,11 +10,10 @@ use crate::agent::shared::Shared;
 /// Asks all members at once, so that the timeouts of silent ones do not add up.
 pub(super) async fn of_cluster(shared: &Shared) -> ClusterMap {
     let (view, snapshot) = (shared.view(), shared.snapshot());
-    let members = view.members.iter().filter(|(_, member)| member.state != MemberState::Left);
-    let answers = members.map(async |(id, member)| {
-        let answer = if *id == view.me {
+    let answers = view.remaining().map(async |(id, member)| {
+        let answer = if id == view.me {
             Ok(shared.map.rows().await)
-        } else if snapshot.node(id).is_some_and(|node| !node.has(Capability::Rules)) {
+        } else if snapshot.node(&id).is_some_and(|node| !node.has(Capability::Rules)) {
             Err(format!("node {}: its agent is older than the map; upgrade it", member.name))
         } else {
             let asked = questions::ask::<NodeMap>(
@@ -27,7 +25,5 @@ pub(super) async fn of_cluster(shared: &Shared) -> ClusterMap {
         };
         (member.name.clone(), answer)
     });
-    let mut answers = join_all(answers).await;
-    answers.sort_by(|one, other| one.0.cmp(&other.0));
-    ClusterMap::merge(answers)
+    ClusterMap::merge(join_all(answers).await)
 }

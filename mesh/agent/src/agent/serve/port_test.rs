@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::{join, join_all};
 use nix::ifaddrs::getifaddrs;
 use portolan_api::{FailedStep, NodePorts, TestedPort};
-use portolan_gossip::{Member, MemberState};
+use portolan_gossip::Member;
 use portolan_model::{Capability, NodeId, NodeState};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -85,10 +85,7 @@ fn is_serving(shared: &Shared) -> bool {
 /// Tests the ports of all members.
 pub(crate) async fn of_all_nodes(shared: &Shared) -> Vec<NodePorts> {
     let view = shared.view();
-    let members = view.members.iter().filter(|(_, member)| member.state != MemberState::Left);
-    let mut all = join_all(members.map(|(id, member)| of_node(shared, *id, member))).await;
-    all.sort_by(|a, b| a.node.cmp(&b.node));
-    all
+    join_all(view.remaining().map(|(id, member)| of_node(shared, id, member))).await
 }
 
 async fn of_node(shared: &Shared, id: NodeId, member: &Member) -> NodePorts {

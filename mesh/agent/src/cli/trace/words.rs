@@ -7,7 +7,7 @@ use portolan_model::Protocol;
 pub(super) fn line(hop: &TraceHop) -> String {
     let side = match hop.side {
         TraceSide::Outside => "outside",
-        TraceSide::Tunnel => "tunnel",
+        TraceSide::Tunnel => "overlay",
         TraceSide::Task => "task",
     };
     format!(
@@ -50,7 +50,7 @@ fn became(hop: &TraceHop) -> String {
         TraceVerdict::Forwarded => {
             let way = peer.map_or_else(
                 || "on this node".to_owned(),
-                |node| format!("on {node}, through the tunnel"),
+                |node| format!("on {node}, through the overlay"),
             );
             format!("{new}to {task} ({}) {way}", hop.to_after)
         }
@@ -60,7 +60,7 @@ fn became(hop: &TraceHop) -> String {
             hop.to_after
         ),
         TraceVerdict::SentBack => {
-            format!("reply of {task}, through the tunnel to {}", peer.unwrap_or("another node"))
+            format!("reply of {task}, through the overlay to {}", peer.unwrap_or("another node"))
         }
         TraceVerdict::GivenBack => {
             let at = peer.map(|node| format!(" on {node}")).unwrap_or_default();
@@ -121,7 +121,7 @@ pub(super) mod tests {
         assert_eq!(
             line(&forwarded),
             "12:00:01.123456 n1 eth0            outside 10.77.0.100:40000 > 10.77.0.11:8080 tcp SYN, 60 bytes: \
-             new flow to web.2 (10.208.2.3:80) on n2, through the tunnel\n"
+             new flow to web.2 (10.208.2.3:80) on n2, through the overlay\n"
         );
         let here = TraceHop { peer: None, first: false, ..hop() };
         assert_eq!(said(&here), "to web.2 (10.208.2.3:80) on this node");
@@ -132,7 +132,7 @@ pub(super) mod tests {
             said(&is(TraceVerdict::Delivered)),
             "new flow from n2, delivered to web.2 (10.208.2.3:80)"
         );
-        assert_eq!(said(&is(TraceVerdict::SentBack)), "reply of web.2, through the tunnel to n2");
+        assert_eq!(said(&is(TraceVerdict::SentBack)), "reply of web.2, through the overlay to n2");
         assert_eq!(
             said(&is(TraceVerdict::GivenBack)),
             "reply of web.2 on n2, sent to the client from 10.77.0.100:40000"

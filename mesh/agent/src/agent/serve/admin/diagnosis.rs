@@ -11,7 +11,7 @@ use portolan_api::{
     Arrived, CallVerdict, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow,
     TraceFrontend,
 };
-use portolan_gossip::{Member, MemberState};
+use portolan_gossip::Member;
 use portolan_model::{NodeId, ServiceId};
 use serde::Deserialize;
 use tokio::time::Instant;
@@ -161,7 +161,7 @@ async fn unlike_peers(shared: &Shared, facts: &Facts) -> Vec<String> {
 
 pub(super) async fn netcheck(State(shared): State<Shared>) -> Json<Vec<PeerRow>> {
     let facts = Facts::gather(&shared).await;
-    let members = peers(&facts).map(|(id, member)| ways(&shared, &facts, *id, member));
+    let members = peers(&facts).map(|(id, member)| ways(&shared, &facts, id, member));
     let mut rows = join_all(members).await;
     // A node with another key never becomes a member.
     let (seeds, _) = join::look_up(&shared.config.join).await;
@@ -224,7 +224,6 @@ async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
 }
 
 /// Returns the other members, except those that left.
-fn peers(facts: &Facts) -> impl Iterator<Item = (&NodeId, &Member)> {
-    let members = facts.view.members.iter();
-    members.filter(|(id, member)| **id != facts.view.me && member.state != MemberState::Left)
+fn peers(facts: &Facts) -> impl Iterator<Item = (NodeId, &Member)> {
+    facts.view.remaining().filter(|(id, _)| *id != facts.view.me)
 }

@@ -3,7 +3,6 @@
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
 use portolan_api::{ClusterProblems, Problem};
-use portolan_gossip::{Member, MemberState};
 
 use crate::agent::{
     serve::questions::{self, Question},
@@ -14,13 +13,7 @@ use crate::agent::{
 pub(super) async fn of_cluster(State(shared): State<Shared>) -> Json<ClusterProblems> {
     let facts = questions::facts_with_swarm(&shared).await;
     let (view, question) = (&facts.view, Question::Problems { swarm: facts.swarm.clone() });
-    let others = view
-        .members
-        .iter()
-        .filter(|(id, member)| **id != view.me && member.state != MemberState::Left);
-    let mut others: Vec<&Member> = others.map(|(_, member)| member).collect();
-    others.sort_by_key(|member| &member.name);
-    let answers = others.into_iter().map(async |member| {
+    let answers = view.remaining().filter(|(id, _)| *id != view.me).map(async |(_, member)| {
         let peer = (member.name.as_str(), member.addr);
         let answer = questions::ask::<Vec<Problem>>(&shared.gossip, peer, &question).await;
         (member.name.clone(), answer.map(|answer| answer.answer))

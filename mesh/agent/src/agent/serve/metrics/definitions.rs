@@ -44,7 +44,7 @@ definitions! {
     NODE_READY = Gauge "portolan_node_ready" []
         "1 if the node serves as it should, otherwise 0. /readyz shows why.";
     NODE_ISOLATED = Gauge "portolan_node_isolated" []
-        "1 if most other nodes fell silent together, so that the fault is probably on this one.";
+        "1 if most other nodes stopped answering at once, so that the fault is probably on this one.";
     LOG_DROPPED = Counter "portolan_log_dropped_lines_total" []
         "Lines of the log that were lost, because standard error refused them or took them too slowly.";
     NODE_PROBLEMS = Gauge "portolan_node_problems" []

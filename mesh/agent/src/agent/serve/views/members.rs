@@ -175,7 +175,7 @@ impl Facts {
                 problem(Code::OverlayPacketsLost, &format!("no overlay packet arrives from it{way}"))
                     .remedy(doubt.unwrap_or(&remedy))
             }
-            Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside a tunnel")
+            Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside VXLAN")
                 .remedy("on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/troubleshooting.md)"),
             Lost::Large => problem(Code::OverlayLargePacketsLost, "large overlay packets from it are lost on the way: the network between the nodes carries less than the MTU of their interfaces")
                 .remedy("lower that MTU on every node (docs/troubleshooting.md)"),
