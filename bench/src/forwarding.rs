@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, Plane, Task};
 use portolan_testbed::{Node, require};
 
-pub(crate) use self::swarm::flooded;
+pub(crate) use self::swarm::{encrypted, flooded};
 use crate::{
     load::{Measure, Target},
     machines::{prepare, shell},
@@ -44,8 +44,7 @@ struct Comparison {
 /// Prints the tables. `all` adds the paths that need WireGuard and IPVS.
 pub(crate) fn measure(pairs: Pairs, all: bool) -> Result<()> {
     require(&["haproxy", "nginx", "nft", "iptables-nft"])?;
-    let reference = Routing::build(Tunnel::Vxlan)?;
-    let mut comparison = Comparison { pairs, reference, rows: Ratios::new(&Measure::FORWARDED) };
+    let mut comparison = Comparison::new(pairs)?;
     comparison.planes()?;
     comparison.direct_server_return()?;
     comparison.proxies()?;
@@ -61,6 +60,11 @@ pub(crate) fn measure(pairs: Pairs, all: bool) -> Result<()> {
 }
 
 impl Comparison {
+    fn new(pairs: Pairs) -> Result<Self> {
+        let reference = Routing::build(Tunnel::Vxlan)?;
+        Ok(Self { pairs, reference, rows: Ratios::new(&Measure::FORWARDED) })
+    }
+
     /// Measures the ports of a cluster's entry node. `keeps_address` says if the task has to see the client's address.
     fn add(&mut self, name: &str, cluster: &Cluster, port: u16, keeps_address: bool) -> Result<()> {
         let path = Target { client: &cluster.client, address: cluster.node(ENTRY).at(port) };
@@ -126,27 +130,28 @@ impl Comparison {
         self.add(ENCRYPTED, &cluster, 9000, true)
     }
 
+    /// Returns a table of named quotients of two rows.
+    fn quotients(&self, rows: &[(&str, &str, &str)]) -> Ratios {
+        let mut table = Ratios::new(&Measure::FORWARDED);
+        for (name, own, other) in rows {
+            table.add(name, self.rows.divide(own, other));
+        }
+        table
+    }
+
     fn print_quotients(&self) {
-        let quotients = |rows: &[(&str, &str, &str)]| {
-            let mut table = Ratios::new(&Measure::FORWARDED);
-            for (name, own, other) in rows {
-                table.add(name, self.rows.divide(own, other));
-            }
-            table
-        };
         let headline = [
             ("Swarm's mesh", swarm::PORTOLAN, swarm::MESH),
             ("Swarm's mesh, with Portolan's map on", swarm::WITH_MAP, swarm::MESH),
-            ("Swarm's mesh, both encrypted", swarm::ENCRYPTED, swarm::ENCRYPTED_MESH),
             ("nftables", FAST_PATH, NFT),
             (HAPROXY, FAST_PATH, HAPROXY),
             (NGINX, FAST_PATH, NGINX),
         ];
-        print_block("headline", &quotients(&headline).text(HEADLINE));
+        print_block("headline", &self.quotients(&headline).text(HEADLINE));
         let encrypted = [("plain routing through WireGuard", ENCRYPTED, WIREGUARD)];
         print_block(
             "encrypted",
-            &quotients(&encrypted).text("the rate with encryption, divided by that of"),
+            &self.quotients(&encrypted).text("the rate with encryption, divided by that of"),
         );
     }
 }

@@ -10,20 +10,14 @@ use super::{Comparison, ENTRY, FAR, WITHOUT_MAP, demand_gate, flood};
 use crate::{
     load::{Measure, Target},
     machines::prepare,
+    pairs::Pairs,
     server::{Server, published},
-    table::{origin, print_block, table},
+    table::{HEADLINE, origin, print_block, table},
 };
 
 pub(super) const MESH: &str = "Swarm's mesh";
 pub(super) const PORTOLAN: &str = "fast path on that Swarm";
 pub(super) const WITH_MAP: &str = "fast path on that Swarm, with the map";
-pub(super) const ENCRYPTED_MESH: &str = "Swarm's mesh, encrypted";
-pub(super) const ENCRYPTED: &str = "fast path on that Swarm, encrypted";
-
-pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
-    plain(comparison)?;
-    encrypted(comparison)
-}
 
 fn start() -> Result<Cluster> {
     ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
@@ -39,7 +33,7 @@ fn start_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
     cluster.wait_served("far", 1)
 }
 
-fn plain(comparison: &mut Comparison) -> Result<()> {
+pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
     let mut cluster = start()?;
     let _far = publish(&cluster, "far", FAR, 9000)?;
     let _near = publish(&cluster, "near", ENTRY, 9010)?;
@@ -77,18 +71,31 @@ fn restart_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
 }
 
 /// Compares the mesh on an `ingress` with `--opt encrypted`, which is IPsec, and Portolan with WireGuard.
-fn encrypted(comparison: &mut Comparison) -> Result<()> {
+pub(crate) fn encrypted(pairs: Pairs) -> Result<()> {
+    let (mesh, portolan) = ("Swarm's mesh, encrypted", "fast path on that Swarm, encrypted");
+    let mut comparison = Comparison::new(pairs)?;
     let mut cluster = start()?;
     sh(cluster.engine(0)?, "echo y | docker network rm ingress")?;
     let create = "network create -d overlay --ingress --opt encrypted sealed";
     wait_until(PATIENCE, "the new ingress", || cluster.docker(0, create).map(Some))?;
+    // An engine may miss the new network while it removes the old one.
+    for node in [ENTRY, FAR] {
+        let engine = cluster.engine_mut(node)?;
+        engine.stop()?;
+        engine.start_again()?;
+        let joined = || cluster.docker(node, "network inspect sealed");
+        wait_until(PATIENCE, "the node joins it", || Ok(joined()?.contains("sbox").then_some(())))?;
+    }
     let _far = publish(&cluster, "far", FAR, 9000)?;
-    comparison.add(ENCRYPTED_MESH, &cluster, 9000, false)?;
+    comparison.add(mesh, &cluster, 9000, false)?;
     let states = cluster.node(ENTRY).run(["ip", "xfrm", "state"])?.stdout;
     ensure!(states.contains("proto esp"), "Swarm's mesh does not use IPsec");
     start_agents(&mut cluster, &[WITHOUT_MAP])?;
     cluster.cli(ENTRY, &["encryption", "on"])?;
-    comparison.add(ENCRYPTED, &cluster, 9000, true)
+    comparison.add(portolan, &cluster, 9000, true)?;
+    let row = ("Swarm's mesh, both encrypted", portolan, mesh);
+    print_block("headline", &comparison.quotients(&[row]).text(HEADLINE));
+    Ok(())
 }
 
 /// Prints the table of a SYN flood. A flood leaves full tables behind, so each row gets a Swarm of its own.
