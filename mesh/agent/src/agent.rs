@@ -42,10 +42,13 @@ use crate::{
 pub(crate) use errands::{ERRAND_LABEL, NODE_USR, VERSION_LABEL};
 pub(crate) use floating::NODE_ROOT;
 pub(crate) use identity::has_last_signer;
-pub(crate) use kernel::installation::{ClosedPorts, closed_ports, release_ports};
 use kernel::{
     docker_overlays::{self, DockerOverlays},
     docker_vips, fast_path, firewall, floating, guards, overlay, places, planes,
+};
+pub(crate) use kernel::{
+    guards::remove_rules,
+    installation::{ClosedPorts, closed_ports, release_ports},
 };
 use monitor::{
     history::{self, History},

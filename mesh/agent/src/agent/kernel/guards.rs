@@ -159,14 +159,24 @@ fn load(file: &Path) -> BTreeSet<PathBuf> {
 /// # Errors
 /// Returns the last filter that could not be removed.
 pub(crate) fn clean(state_dir: &Path) -> Result<(), String> {
-    let (file, mut done) = (state_dir.join(LIST), Ok(()));
-    for path in load(&file) {
+    let file = state_dir.join(LIST);
+    // Most nodes have no such file.
+    remove_rules(load(&file)).inspect(|()| drop(fs::remove_file(file)))
+}
+
+/// Removes the filters of these network namespaces.
+///
+/// # Errors
+/// Returns the last filter that could not be removed.
+pub(crate) fn remove_rules(namespaces: impl IntoIterator<Item = PathBuf>) -> Result<(), String> {
+    let mut done = Ok(());
+    for path in namespaces {
         if let Ok(Some(inside)) = Inside::open(&NetnsRef::Path(path.clone()))
+            && inside.is_guarded().unwrap_or(true)
             && let Err(error) = inside.set_guard(None)
         {
             done = Err(format!("cannot remove the rules in {}: {error}", path.display()));
         }
     }
-    // Most nodes have no such file.
-    done.inspect(|()| drop(fs::remove_file(file)))
+    done
 }

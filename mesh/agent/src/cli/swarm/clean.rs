@@ -1,6 +1,11 @@
 //! Removes Portolan from one node, after an uninstallation or after the node has left its Swarm.
 
-use std::{fs, io, os::unix::net::UnixStream, path::Path, time::Duration};
+use std::{
+    fs, io,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use portolan_config::{Config, DEFAULT_SOCKET};
@@ -30,10 +35,26 @@ const DRAINED: Duration = Duration::from_hours(30 * 24);
 pub(super) fn node(runtime: &Runtime, engine: &Control, config: &Config) -> Result<()> {
     runtime.block_on(end_of_agent(engine, config))?;
     let mut errors = agent::clean(config).err().unwrap_or_default();
-    let rest = [remove_files(config), runtime.block_on(remove_volume(engine))];
+    // The list of the containers with rules is in the volume, which a job does not have.
+    let rules = runtime
+        .block_on(namespaces(engine))
+        .context("cannot list the containers, to remove their rules")
+        .and_then(|all| agent::remove_rules(all).map_err(anyhow::Error::msg));
+    let rest = [rules, remove_files(config), runtime.block_on(remove_volume(engine))];
     errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
     ensure!(errors.is_empty(), "{}", errors.join("; "));
     Ok(())
+}
+
+/// Returns the network namespaces of the engine's running containers.
+async fn namespaces(engine: &Control) -> Result<Vec<PathBuf>> {
+    let (containers, mut all) = (engine.get::<Vec<Value>>("/containers/json").await?, Vec::new());
+    for container in containers {
+        // It may have ended meanwhile.
+        let details = engine.find(&format!("/containers/{}/json", text(&container, "/Id"))).await?;
+        all.extend(details.map(|it: Value| text(&it, "/NetworkSettings/SandboxKey").into()));
+    }
+    Ok(all)
 }
 
 /// Removes the containers that agents have started.
