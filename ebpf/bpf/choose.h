@@ -240,7 +240,8 @@ __noinline int choose(const struct packet *p, const struct frontend *frontend, c
 static __always_inline int is_backend(__u32 index, __be32 address, __u32 node)
 {
 	struct backend *backend = bpf_map_lookup_elem(&backends, &index);
-	return backend && (backend->node == node || node == ANY_NODE) && backend->ip.word[3] == address;
+	/* With the node first, the verifier of Debian's Linux 7.3 needs twenty times as many steps for `scan_slots`. */
+	return backend && backend->ip.word[3] == address && (backend->node == node || node == ANY_NODE);
 }
 
 /* The number of slots that `scan_slots` reads, and the number of its calls for one packet. */
