@@ -84,6 +84,11 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     for node in [2, 0] {
         while_stopped(&mut cluster, node, "rm -r $volume/*")?;
     }
+    // The workers take a while to find the restarted manager, and the repair skips those that are down.
+    wait_until(PATIENCE, "the Swarm has all nodes again", || {
+        let states = cluster.docker(0, "node ls --format {{.Status}}")?;
+        Ok((states.matches("Ready").count() == 3).then_some(()))
+    })?;
     wait_problem(&cluster, 0, "run `portolan swarm install`")?;
     let printed = sh(cluster.engine(0)?, INSTALL)?;
     ensure!(printed.contains("stays out") && printed.contains("2 of 3"), "{printed}");
