@@ -21,6 +21,9 @@ Dir::Etc::sourceparts "/dev/null";
 Dir::State::lists "$PWD/apt/lists";
 Dir::State::status "/dev/null";
 Dir::Cache "$PWD/apt/cache";
+// Images of containers turn the cache off, and each command would then parse all lists again.
+Binary::apt-get::Dir::Cache::pkgcache "pkgcache.bin";
+Binary::apt-cache::Dir::Cache::pkgcache "pkgcache.bin";
 APT::Sandbox::User "root";
 END
     export APT_CONFIG="$PWD/apt/apt.conf"

@@ -216,7 +216,9 @@ impl Rig {
 
     /// Runs one program on a packet that came from this node; 0 is none.
     fn run_alone(&mut self, link: &str, program: &str, packet: &[u8], node: u32) -> (u32, Vec<u8>) {
-        self.run_in(program, packet, [(40, netdev::index(link).unwrap()), (8, node)])
+        // The loopback is link 1 in every namespace. A lookup opens a socket, which is too slow for the tests of floods.
+        let index = if link == "lo" { 1 } else { netdev::index(link).unwrap() };
+        self.run_in(program, packet, [(40, index), (8, node)])
     }
 
     /// Runs one program with these fields of `struct __sk_buff`, each with its offset.
