@@ -14,26 +14,26 @@ NEXTEST_VERSION := 0.9.143
 .PHONY: help
 help: ## List the targets
 	@echo 'Portolan: an ingress routing mesh. Targets:'
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-18s %s\n", $$1, $$2 }'
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{ printf "%-23s %s\n", $$1, $$2 }'
 	@echo
-	@echo '`make demo` and `make test` create network namespaces and need root.'
+	@echo '`make demo` and `make test` call sudo themselves. The other tests with network namespaces need root.'
 
 .PHONY: deps
 deps: ## Install the missing programs that build, demo and tests need (by apt)
 	@.ci/deps build demo test
 
-.PHONY: build
+# The demo and the tests share this build. Cargo gives a dependency the features that the selected crates and their tests
+# need, so `cargo build` would build most dependencies a second time.
+PROGRAMS := test --locked --no-run --workspace --test cli --test plugin
+.PHONY: build programs
+programs: build
 build: ## Build the program, target/debug/portolan
 	@.ci/deps build
-	@$(CARGO) build --locked -p portolan-agent -p portolan-plugin
-
-# Builds the programs for the tests. Cargo gives a dependency the features that the selected crates and their tests need, so
-# another selection than that of all tests would build most of them a second time.
-PROGRAMS := test --locked --no-run --workspace --test cli --test plugin
-.PHONY: programs
-programs:
-	@.ci/deps build
 	@$(CARGO) $(PROGRAMS)
+
+.PHONY: build-tests
+build-tests: build
+	@$(CARGO) test --locked --no-run --quiet $(TESTS)
 
 # Static programs run on any distribution, and in images without libraries. With --target, the flags do not apply to
 # build scripts and macros, which cannot be static.
@@ -83,15 +83,33 @@ demo: build ## Three nodes on this machine, until Ctrl-C; ARGS=--once checks the
 	@.ci/deps demo
 	@if [ "$$(id -u)" = 0 ]; then exec $(PORTOLAN) demo $(ARGS); else exec sudo $(PORTOLAN) demo $(ARGS); fi
 
-# The test programs that have tests without root. `make check` does not link the others.
-ROOT_TESTS := mesh/overlay/% %/real.rs %/kernel/main.rs
-PLAIN_TESTS := structure $(notdir $(basename $(subst /main.rs,,\
-    $(filter-out $(ROOT_TESTS),$(wildcard mesh/*/tests/*.rs mesh/*/tests/*/main.rs)))))
+# The targets beside `make test`: the fuzzers, and one for each other tier of tests/tiers.
+TIERS := test-fuzz $(shell awk '/^[a-z]/ && $$1 != "unit" && $$1 != "smoke" { print "test-" $$1 }' tests/tiers)
+CRATES = --workspace
+# In the recipe of test-NAME, this runs all tests of the tier NAME.
+RUN_TIER = $(MAKE) --no-print-directory nextest \
+    TESTS='$(CRATES) $(addprefix --test ,$(shell sed -n 's/^$(@:test-%=%)  *//p' tests/tiers)) --run-ignored all $(TIER_OPTIONS)'
+
+.PHONY: test
+test: ## Run the quick tests: unit tests, packet tests, the main job end to end, and the demo
+	@.ci/deps build
+	@CARGO='$(CARGO)' tests/quick; status=$$?; \
+	    echo 'The other tiers, which `make` describes and `make test-all` runs: lint $(TIERS)' | fold -s -w 100; exit $$status
 
 .PHONY: check
-check: lint ## Run everything that needs no root: format, clippy, docs, and the tests without namespaces
-	$(CARGO) nextest run --locked --workspace --lib --bins $(PLAIN_TESTS:%=--test %) -E 'group(@global)'
-	$(CARGO) test --locked --workspace --doc --quiet
+check: lint ## Run the lints and the unit tests, which need no root
+	@CARGO='$(CARGO)' tests/quick unit
+
+.PHONY: test-all
+test-all: root ## Run the lints and all tiers, which takes hours
+	@.ci/deps build demo lint fuzz test engines kernels machines packages
+	@MAKE='$(MAKE)' .ci/stages test lint $(TIERS) 'test-upgrade PREVIOUS=5d6d6446' \
+	    $(foreach tier,docker swarm second-day,'test-$(tier) TEST_DOCKER=newest')
+
+.PHONY: test-namespaces
+test-namespaces: root ## Test all features on this kernel, in network namespaces with real clients and servers
+	@.ci/deps build demo namespaces
+	@$(RUN_TIER)
 
 # The release of Debian with the newest Docker.
 DOCKER_SUITE ?= forky
@@ -99,43 +117,34 @@ DOCKER_SUITE ?= forky
 TEST_DOCKER ?= installed
 FETCH_DOCKER = tests/fetch-docker $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
 
-.PHONY: test
-test: root deps lint programs ## Run the lints, all tests on this kernel, and the demo
-	@$(MAKE) --no-print-directory fuzz-smoke
-	@$(MAKE) --no-print-directory nextest
-	$(CARGO) test --locked --workspace --doc --quiet
-	$(PORTOLAN) demo --once
-
-.PHONY: test-docker
-test-docker: root programs ## Test only Docker and Swarm, with the installed Docker and with Debian's newest
-	@.ci/deps demo test && $(FETCH_NFT)
-	@for docker in $(if $(filter file,$(origin TEST_DOCKER)),installed newest,$(TEST_DOCKER)); do \
-	    $(MAKE) --no-print-directory nextest TEST_DOCKER=$$docker TESTS="--workspace --test docker --run-ignored all" || exit; \
-	    $(MAKE) --no-print-directory test-second-day TEST_DOCKER=$$docker || exit; \
-	done
+.PHONY: test-docker test-swarm
+test-docker: ## Test Docker, a Swarm and Podman; TEST_DOCKER=newest takes Debian's newest Docker
+test-swarm: ## Test `swarm install` on unusual Swarms, and its repairs
+test-docker test-swarm: root
+	@.ci/deps build demo test
+	@$(RUN_TIER)
 
 NFT_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/nft
 FETCH_NFT = .ci/deps debian && tests/fetch-nft $(NFT_DIR) bullseye bookworm trixie forky
 export PORTOLAN_TEST_NFT = $(NFT_DIR)
 
 .PHONY: test-nft
-test-nft: root programs ## Test the image beside the nft of each release of Debian, and beside fail2ban
-	@.ci/deps demo test && $(FETCH_NFT)
-	@$(MAKE) --no-print-directory nextest ONLY='--run-ignored only nft_versions::'
+test-nft: root ## Test the image beside the nft of each release of Debian, and beside fail2ban
+	@.ci/deps build demo test && $(FETCH_NFT)
+	@$(RUN_TIER)
 
 .PHONY: test-engines
-test-engines: root programs ## Test the pages for Compose, Podman 5, Nomad and Traefik; missing programs come from conda-forge
-	@.ci/deps demo test engines
-	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; \
-	    $(MAKE) --no-print-directory nextest TESTS="$(TESTS) -E 'binary(engines)' --run-ignored only"
+test-engines: root ## Test the pages for Compose, Podman 5, Nomad and Traefik; missing programs come from conda-forge
+	@.ci/deps build demo test engines
+	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; $(RUN_TIER)
 
 .PHONY: test-kernels
-test-kernels: root programs ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
-	@.ci/deps demo test kernels
+test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
+	@.ci/deps build demo test kernels
 	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= 5d6d6446
+PREVIOUS ?= c872df73
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: previous-source
@@ -146,7 +155,7 @@ previous-source:
 	@git archive $(PREVIOUS) | tar -x -C $(PREVIOUS_DIR)/source
 
 .PHONY: previous
-previous: previous-source
+previous: previous-source build
 	@# Cargo checks these copies of the built dependencies. In one directory, the two versions would replace each other.
 	@[ -d $(PREVIOUS_DIR)/debug ] || ! cd $(or $(CARGO_TARGET_DIR),target) || [ ! -d debug/deps ] || \
 	    find debug/.fingerprint debug/build debug/deps -mindepth 1 -maxdepth 1 ! -name '*portolan*' \
@@ -155,35 +164,42 @@ previous: previous-source
 	    --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml --target-dir $(PREVIOUS_DIR)
 
 .PHONY: test-upgrade
-test-upgrade: root programs previous ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
-	@.ci/deps demo test
-	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan PORTOLAN_PREVIOUS_SOURCE=$(PREVIOUS_DIR)/source \
-	    $(CARGO) nextest run --locked --workspace --test installation --run-ignored only upgrade::$(ONLY)
+test-upgrade: root ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
+	@.ci/deps build demo test
+	@$(MAKE) --no-print-directory previous
+	@PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan PORTOLAN_PREVIOUS_SOURCE=$(PREVIOUS_DIR)/source $(RUN_TIER)
 
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.
 CHAOS_SECONDS ?= 180
 CHAOS_SEED ?=
-CHAOS = CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) $(MAKE) --no-print-directory nextest \
-    TESTS="$(TESTS) -E 'binary(chaos)' --run-ignored only --no-capture" ONLY=
+CHAOS = CHAOS_SECONDS=$(CHAOS_SECONDS) CHAOS_SEED=$(CHAOS_SEED) $(RUN_TIER)
+test-chaos test-second-day: TIER_OPTIONS = --no-capture
 
 .PHONY: test-chaos
-test-chaos: root programs ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
-	@.ci/deps demo test
-	@NEXTEST_RETRIES=0 $(CHAOS)the_promises_hold
+test-chaos: root ## Hold five agents to their promises under random faults; CHAOS_SECONDS and CHAOS_SEED set the run
+	@.ci/deps build demo namespaces
+	@NEXTEST_RETRIES=0 $(CHAOS)
 
 .PHONY: test-second-day
-test-second-day: root programs ## Drain, reboot, rename and prune the nodes of a Swarm under load, with the same two settings
-	@.ci/deps demo test
-	@$(CHAOS)a_swarm_lives
+test-second-day: root ## Drain, reboot, rename and prune the nodes of a Swarm under load, with the same two settings
+	@.ci/deps build demo test
+	@$(CHAOS)
 
 .PHONY: test-packages
-test-packages: root programs packages ## Install, upgrade and remove the packages on machines with systemd
-	@.ci/deps demo test
-	@$(CARGO) nextest run --locked --workspace --test installation --run-ignored only the_released_package
+test-packages: root packages ## Install, upgrade and remove the packages on machines with systemd
+	@.ci/deps build demo test
+	@$(RUN_TIER)
+
+.PHONY: test-load
+test-load: CRATES = -p portolan-relay
+test-load: TIER_OPTIONS = --release --no-capture
+test-load: root ## Test an optimised relay with many connections
+	@.ci/deps build demo
+	@$(RUN_TIER)
 
 .PHONY: test-machines
-test-machines: root programs previous-source ## Upgrade, reboot and cut the power of three virtual machines under load
-	@.ci/deps demo test kernels machines
+test-machines: root previous-source ## Upgrade, reboot and cut the power of three virtual machines under load
+	@.ci/deps build demo test kernels machines
 	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(PREVIOUS_DIR)
 
 # The version of cargo-deny to install if it is missing.
@@ -195,60 +211,58 @@ audit: ## Check the crates for security advisories and for their licences; this 
 	$(CARGO) deny --locked check advisories licenses sources
 
 .PHONY: lint-workflow
-lint-workflow: ## Check the release workflow with actionlint
-	@command -v actionlint >/dev/null || { \
-	    echo 'actionlint is not installed: see https://github.com/rhysd/actionlint' >&2; exit 1; }
-	actionlint
+lint-workflow: ## Check the workflows with actionlint; if it is missing, it comes from conda-forge
+	@dir=$(abspath $(or $(CARGO_TARGET_DIR),target))/actionlint; PATH=$$PATH:$$dir/bin; \
+	    command -v actionlint >/dev/null || micromamba create -y -q -p "$$dir" --override-channels -c conda-forge actionlint || { \
+	    echo 'actionlint is missing. Put it into PATH, or install micromamba, which fetches it.' >&2; exit 1; }; \
+	    set -x; actionlint
 
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts
-	@.ci/deps lint
+	@.ci/deps build lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run
-	shellcheck .ci/list-flaky .ci/run bench/run deploy/hetzner-address docs/pictures/screenshot tests/debian.sh \
-	    tests/fetch-docker tests/fetch-engines tests/fetch-nft
+	shellcheck .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address docs/pictures/screenshot tests/debian.sh \
+	    tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	$(CARGO) fmt --all --check
+	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
-	@$(CARGO) tree --locked --quiet --depth 0 --manifest-path tests/fuzz/Cargo.toml >/dev/null \
-	    || { echo 'Run `cargo update -w` in tests/fuzz.' >&2; exit 1; }
+	@$(CARGO) tree --locked --quiet --depth 0 --manifest-path tests/fuzz/libfuzzer/Cargo.toml >/dev/null \
+	    || { echo 'Run `cargo update -w` in tests/fuzz/libfuzzer.' >&2; exit 1; }
 
 TESTS := --workspace --lib --bins --tests
-# A part of the names of the tests that `make nextest` runs.
+# A part of the names of the tests that `make nextest` or the target of a tier runs.
 ONLY ?=
 # More than CPUs, because tests with Docker engines and network namespaces often wait.
 TESTS_AT_ONCE = $$(($$(nproc) + 2))
 # The first kernel with the fast path is 5.15.
 NO_FAST_PATH := $(shell uname -r | awk -F. '$$1 * 1000 + $$2 < 5015 { print "--profile no-fast-path" }')
-# If cargo-nextest cannot be installed, cargo runs the tests. It does not know the groups of .config/nextest.toml, so it
-# runs fewer at once.
 .PHONY: nextest
-nextest:
+nextest: build
 	@[ -z '$(NO_FAST_PATH)' ] || echo "Linux $$(uname -r) has no fast path: the tests that need it are left out." >&2
 	@case '$(TEST_DOCKER)' in \
 	    installed) ;; \
 	    newest) .ci/deps debian && docker=$$($(FETCH_DOCKER)) && PATH=$$docker:$$PATH || exit ;; \
 	    *) echo 'TEST_DOCKER is $(TEST_DOCKER): use installed or newest' >&2; exit 2 ;; \
 	esac; \
-	if $(CARGO) nextest --version >/dev/null 2>&1 \
-	    || $(CARGO) install --locked cargo-nextest --version $(NEXTEST_VERSION); then \
-	    set -x; exec $(CARGO) nextest run --locked --test-threads $(TESTS_AT_ONCE) $(NO_FAST_PATH) $(TESTS) $(ONLY); \
-	else \
-	    echo 'cargo-nextest cannot be installed: using cargo test' >&2; \
-	    exec $(CARGO) test --locked $(TESTS) -- --test-threads=2 $(ONLY); \
-	fi
+	$(CARGO) nextest --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-nextest --version $(NEXTEST_VERSION) || exit; \
+	set -x; NEXTEST_TEST_THREADS=$(TESTS_AT_ONCE) exec $(CARGO) nextest run --locked $(NO_FAST_PATH) $(TESTS) $(ONLY)
 
 .PHONY: docs
-docs: ## Generate docs/commands.md from the program's help
-	PORTOLAN_WRITE_DOCS=1 $(CARGO) test --locked --workspace --lib --quiet the_page_of_commands_is_current
+docs: ## Generate docs/commands.md from the program's help, and the sample of all metrics
+	PORTOLAN_WRITE_DOCS=1 $(CARGO) test --locked --workspace --lib --quiet -- the_page_of_commands_is_current \
+	    the_sample_of_all_metrics_is_current
 
 .PHONY: screenshot
 screenshot: root build ## Take the README's picture of the status page from the demo
 	@.ci/deps demo browser
 	docs/pictures/screenshot $(PORTOLAN)
 
-.PHONY: fuzz-smoke
-fuzz-smoke: ## Fuzz everything that reads input from outside, 10 seconds each
+.PHONY: test-fuzz fuzz-smoke
+fuzz-smoke: test-fuzz
+test-fuzz: ## Fuzz everything that reads input from outside, 10 seconds each
+	@.ci/deps fuzz
 	tests/fuzz/run 10
 
 .PHONY: sim

@@ -7,28 +7,12 @@ permissions:
   contents: read
 jobs:
   test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 180
-    # The tests are written for Debian 12. They create namespaces and cgroups, and start Docker engines.
-    container:
-      image: rust:1.95-bookworm
-      options: --privileged --init --cgroupns=host
-      volumes:
-        - /lib/modules:/lib/modules:ro
-        # An engine cannot keep its layers on the container's own overlay file system.
-        - /tmp
-        - /var/tmp
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          # The tests of upgrades build earlier commits.
-          fetch-depth: 0
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+    uses: ./.github/workflows/test.yml
   audit:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
+      - run: rustup toolchain install
       - run: make audit
   packages:
     strategy:
@@ -37,8 +21,9 @@ jobs:
     runs-on: ${{ matrix.machine }}
     steps:
       - uses: actions/checkout@v4
+      - run: rustup toolchain install
       # `portolan swarm install` of these packages uses this image by default.
-      - run: sudo env "PATH=$PATH" "PORTOLAN_RELEASE_IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}" make packages
+      - run: env "PORTOLAN_RELEASE_IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}" make packages
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.machine }}

@@ -11,8 +11,8 @@ use hickory_server::{
 use crate::{
     NodeClients,
     answer::{Action, answer},
-    reply::UDP_PAYLOAD,
-    testing::{World, encoded, network_name},
+    reply::{Reply, UDP_PAYLOAD},
+    testing::{World, network_name},
     zone::{Rotation, Scope, Ttls, Zones},
 };
 
@@ -66,4 +66,13 @@ fn check(request: &Request, action: Action<'_>) {
         _ => usize::from(u16::MAX),
     };
     assert!(bytes.len() <= limit, "{} bytes", bytes.len());
+}
+
+/// Encodes a reply with the same limit as hickory's server.
+#[expect(clippy::unwrap_used, reason = "a reply that cannot be decoded is a finding")]
+pub(crate) fn encoded(request: &Request, reply: Reply) -> Option<Vec<u8>> {
+    let bytes = reply.encode(request).ok()?;
+    let message = Message::from_vec(&bytes).unwrap();
+    assert_eq!(message.edns.is_some(), request.edns.is_some(), "{message}");
+    Some(bytes)
 }

@@ -47,11 +47,11 @@ mod stats;
 mod testing;
 mod zone;
 
-#[cfg(feature = "fuzzing")]
+#[cfg(any(test, feature = "fuzzing"))]
 mod fuzzing;
 
 pub use config::{DnsConfig, DnsError, Upstreams};
-#[cfg(feature = "fuzzing")]
+#[cfg(any(test, feature = "fuzzing"))]
 pub use fuzzing::fuzz_query;
 pub use lookup::look_up;
 pub use newcomers::Newcomers;

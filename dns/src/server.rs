@@ -4,8 +4,6 @@ mod connections;
 mod datagrams;
 mod handler;
 mod listeners;
-#[cfg(test)]
-mod tests;
 
 use std::{
     net::IpAddr,

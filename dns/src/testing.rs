@@ -1,17 +1,14 @@
 //! Creates snapshots for tests and fuzz targets from the records that nodes publish.
 
-#![expect(clippy::unwrap_used, reason = "all input is written in tests and fuzz targets")]
+#![allow(clippy::unwrap_used, reason = "all input is written in tests and fuzz targets")]
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use hickory_server::{proto::op::Message, server::Request};
 use ipnetwork::Ipv4Network;
 use portolan_model::{
     Catalog, Endpoint, EndpointMode, Network, NetworkName, Node, NodeId, NodeSlices, Protocol,
     PublishedPort, Record, Service, ServiceNetwork, Slice, Snapshot, Task, TaskState,
 };
-
-use crate::reply::Reply;
 
 /// The records of a single node.
 #[derive(Debug, Clone, Default)]
@@ -169,12 +166,4 @@ pub(crate) fn service(name: &str, places: &[Place<'_>]) -> Service {
 
 pub(crate) fn dnsrr(service: Service) -> Service {
     Service { endpoint_mode: EndpointMode::Dnsrr, ..service }
-}
-
-/// Encodes a reply with the same limit as hickory's server.
-pub(crate) fn encoded(request: &Request, reply: Reply) -> Option<Vec<u8>> {
-    let bytes = reply.encode(request).ok()?;
-    let message = Message::from_vec(&bytes).unwrap();
-    assert_eq!(message.edns.is_some(), request.edns.is_some(), "{message}");
-    Some(bytes)
 }

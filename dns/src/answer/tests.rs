@@ -15,7 +15,8 @@ use proptest::prelude::*;
 
 use super::{Action, answer};
 use crate::{
-    testing::{World, dnsrr, encoded, network_name, service},
+    fuzzing::encoded,
+    testing::{World, dnsrr, network_name, service},
     zone::{Rotation, Ttls, Zones},
 };
 
@@ -260,7 +261,6 @@ fn more_answers_than_a_message_takes_are_cut_over_tcp_too() {
     assert!(reply.answers.len() > 3000, "{}", reply.answers.len());
 }
 
-#[cfg(feature = "fuzzing")]
 mod fuzzed {
     use super::*;
 

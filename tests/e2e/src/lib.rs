@@ -11,9 +11,11 @@
 )]
 
 pub mod answers;
+pub mod booted;
 mod cluster;
 pub mod floating;
 pub mod flood;
+pub mod fresh_machine;
 pub mod installation;
 pub mod internet;
 mod kernel;
@@ -23,6 +25,7 @@ mod plane;
 mod podman;
 mod shared;
 pub mod stream;
+pub mod wire;
 
 pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task, rows};
 pub use kernel::{Bpf, kernel};

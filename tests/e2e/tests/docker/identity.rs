@@ -74,7 +74,6 @@ fn a_swarm_admits_and_removes_its_nodes() -> Result<()> {
 }
 
 #[test]
-#[ignore = "slow: `make test-docker` runs it"]
 fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     let mut cluster = swarm("pl-quorum")?;
     cluster.docker(0, "node promote n2")?;

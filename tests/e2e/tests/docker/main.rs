@@ -4,23 +4,20 @@
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
+mod allow_list;
 mod answered;
-mod cloud;
 mod dns;
 mod global_service;
 mod identity;
-mod install;
 mod labels;
 mod names;
-mod nested_engines;
 mod next_swarm;
-mod nft_versions;
 mod outages;
 mod own_mesh;
 mod plain;
 mod plugin;
+mod podman;
 mod removal;
-mod repair;
 mod reports;
 mod stacks;
 mod tasks_end;

@@ -2,7 +2,7 @@
 //! tests create Docker's chains as Docker does, with both back ends of iptables.
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, on_both_planes};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, on_both_planes};
 use portolan_testbed::{Node, Protocol, wait_until};
 
 const STACK: &str = "services: {web: {ports: ['8080:80', '8081:80']}}\n";
@@ -11,7 +11,6 @@ const BACK_ENDS: [&str; 2] = ["iptables-nft", "iptables-legacy"];
 on_both_planes! {
     clients_that_docker_user_drops_get_no_answer,
     rules_that_only_the_kernel_can_apply_are_applied,
-    a_port_that_docker_serves_has_the_list_of_its_service,
 }
 
 /// Runs a program on the first node. Spaces separate its arguments.
@@ -101,66 +100,4 @@ fn rules_that_only_the_kernel_can_apply_are_applied(plane: Plane) -> Result<()> 
         })?;
     }
     Ok(())
-}
-
-/// Returns whether the client gets an answer over IPv4, over IPv6, and with IP options.
-fn ways_in(cluster: &Cluster) -> Result<Vec<bool>> {
-    let node = cluster.node(0);
-    let options = format!(
-        "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | timeout 2 socat -t1 - TCP4:{},ipoptions=x01010100 | grep HTTP",
-        node.at(8080)
-    );
-    let [v4, v6] = [node.at(8080), node.at_v6(8080)].map(|to| format!("http://{to}/"));
-    let ways = [["curl", "-sSm1", &v4], ["curl", "-sSm1", &v6], ["sh", "-c", &options]];
-    let ways = ways.iter();
-    ways.map(|way| Ok(cluster.client.output(way)?.status.success())).collect()
-}
-
-fn a_port_that_docker_serves_has_the_list_of_its_service(plane: Plane) -> Result<()> {
-    let options = Options::nodes(1).on(Machines::Swarm).plane(plane);
-    let mut cluster = Cluster::start("dlist", options)?;
-    cluster.load_images()?;
-    let _mesh = cluster.imitate_mesh(0, 8080)?;
-    cluster.docker(
-        0,
-        "service create -d --name web -p 8080:80 --label portolan.allow=192.0.2.0/24 web:blue",
-    )?;
-    cluster.wait_healthy(0, "web", 1)?;
-    let wait_closed = |cluster: &Cluster| {
-        wait_until(PATIENCE, "no client gets in that is not on the list", || {
-            let served = ways_in(cluster)?;
-            ensure!(served == [false; 3], "{served:?}");
-            Ok(Some(()))
-        })
-    };
-    wait_closed(&cluster)?;
-    // The table comes back, whatever the user's rules say about it.
-    let comment = "add table inet own; add chain inet own notes; \
-        add rule inet own notes accept comment \"see portolan_docker\"";
-    cluster.node(0).run(["nft", comment])?;
-    for verb in ["delete", "flush"] {
-        cluster.node(0).run(["nft", verb, "table inet portolan_docker"])?;
-        wait_until(PATIENCE, format!("the table is back after `nft {verb}`"), || {
-            let rules = cluster.node(0).run(["nft", "list table inet portolan_docker"])?.stdout;
-            Ok(rules.contains("drop").then_some(()))
-        })?;
-    }
-    wait_closed(&cluster)?;
-    // The next agent keeps the list in force until it has read the current one.
-    cluster.kill_agent(0)?;
-    cluster.start_agent(0)?;
-    let mut opened = false;
-    wait_until(PATIENCE, "the next agent has the port", || {
-        opened |= ways_in(&cluster)?.contains(&true);
-        let known = reason(&cluster, 8080)?.contains("own mesh");
-        Ok(known.then_some(()))
-    })?;
-    ensure!(!opened, "the port was open for a moment");
-    let list = "portolan.allow=10.77.0.0/24,fd77::/64";
-    cluster.docker(0, &format!("service update -d --label-add {list} web"))?;
-    wait_until(PATIENCE, "clients on the list get in", || {
-        let served = ways_in(&cluster)?;
-        ensure!(served == [true; 3], "{served:?}");
-        Ok(Some(()))
-    })
 }

@@ -1,4 +1,4 @@
-//! The contents of the packages and of the image, and the workflow that publishes them.
+//! The contents of the packages and of the image.
 
 use std::{
     fs,
@@ -10,8 +10,6 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::installation::{IMAGE, deploy};
 use portolan_testbed::{Lab, Output, binary, output_within};
-
-use crate::booted::repository;
 
 const PACKING: Duration = Duration::from_mins(4);
 
@@ -92,19 +90,5 @@ fn a_program_of_more_than_30_mb_is_not_packed() -> Result<()> {
     );
     let refused = sh(lab.switch().dir(), &script)?;
     ensure!(!refused.status.success() && refused.stderr.contains("more than 30 MB"), "{refused:?}");
-    Ok(())
-}
-
-#[test]
-fn the_workflow_publishes_only_after_the_tests_and_the_audit() -> Result<()> {
-    let workflow = fs::read_to_string(repository(".github/workflows/release.yml"))?;
-    let job = |name: &str| {
-        let lines = workflow.lines().skip_while(|line| *line != format!("  {name}:")).skip(1);
-        lines.take_while(|line| line.starts_with("    ")).collect::<Vec<_>>().join("\n")
-    };
-    ensure!(job("test").contains("- run: .ci/run") && job("audit").contains("- run: make audit"));
-    ensure!(job("release").contains("needs: [test, audit, packages]"));
-    let may_publish = |text: &str| text.matches(": write").count();
-    ensure!(may_publish(&workflow) == may_publish(&job("release")), "another job may publish");
     Ok(())
 }

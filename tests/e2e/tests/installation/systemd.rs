@@ -3,11 +3,10 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use portolan_e2e::booted::{Booted, repository};
 use portolan_e2e::{Cluster, Options, PATIENCE, answers::each};
 use portolan_testbed::{Protocol, binary, wait_until};
 use serde_json::Value;
-
-use crate::booted::{Booted, repository};
 
 /// Installs the unit and the program by hand, on a machine with an identity of its own. A web server runs there in the
 /// network namespace `box`. It answers with the machine's name.

@@ -1,10 +1,10 @@
-//! Commands, diagnosis, monitoring and Podman, as an operator uses them.
+//! Commands, diagnosis, monitoring and stored state, as an operator uses them.
 
 mod commands;
 mod diagnosis;
 mod http;
 mod monitoring;
 mod outcomes;
-mod podman;
 mod port_tests;
 mod problems;
+mod stored_state;

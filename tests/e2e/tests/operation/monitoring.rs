@@ -106,6 +106,17 @@ fn dashboard() -> Result<Vec<(String, String)>> {
 }
 
 #[test]
+fn promtool_accepts_the_sample_of_all_metrics() -> Result<()> {
+    let mut promtool = Command::new("sh");
+    promtool
+        .args(["-c", "promtool check metrics <prometheus/tests/metrics.txt"])
+        .current_dir(deploy());
+    let said = output_within(&mut promtool, Duration::from_secs(30))?.success()?;
+    ensure!(said.stdout.is_empty() && said.stderr.is_empty(), "{said:?}");
+    Ok(())
+}
+
+#[test]
 fn the_alerts_pass_their_tests() -> Result<()> {
     for args in [["check", "rules", "alerts.yml"], ["test", "rules", "tests/alerts.yml"]] {
         let mut promtool = Command::new("promtool");

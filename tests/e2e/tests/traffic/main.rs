@@ -6,5 +6,4 @@ mod first_steps;
 mod idle_udp;
 mod ipv6;
 mod packet_sizes;
-mod published_ports;
 mod scaling;

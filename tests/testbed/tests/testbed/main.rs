@@ -1,6 +1,5 @@
 //! Tests of the testbed on the real kernel. They need root.
 
-mod docker;
 mod lab;
 mod sweep;
 mod traffic;

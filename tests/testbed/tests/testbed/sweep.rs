@@ -2,7 +2,7 @@
 
 use std::env;
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -11,15 +11,15 @@ use anyhow::{Context, Result};
 use portolan_testbed::{Lab, nginx, sweep};
 
 const PREFIX: &str = "tb-swept";
+/// With this variable, the test plays the process that it otherwise starts and kills.
+const AS_OWNER: &str = "PORTOLAN_TEST_AS_OWNER";
 
-#[test]
-#[ignore = "it is the process that the test below kills, and runs until then"]
 fn owner() -> Result<()> {
     let lab = Lab::new(PREFIX)?;
     let n1 = lab.node("n1")?;
     n1.set_resolver([10, 77, 0, 1].into(), &[], &[])?;
     let web = nginx(&n1, 80, "hello")?;
-    println!("\nready {}", web.pid());
+    writeln!(io::stdout(), "\nready {}", web.pid())?;
     loop {
         thread::park();
     }
@@ -27,6 +27,9 @@ fn owner() -> Result<()> {
 
 #[test]
 fn leftovers_of_a_killed_owner_are_removed() -> Result<()> {
+    if env::var_os(AS_OWNER).is_some() {
+        return owner();
+    }
     let (mut owner, web) = start_owner()?;
     let proc = format!("/proc/{web}");
     let left = [
@@ -58,7 +61,8 @@ fn leftovers_of_a_killed_owner_are_removed() -> Result<()> {
 
 fn start_owner() -> Result<(Child, u32)> {
     let mut owner = Command::new(env::current_exe()?)
-        .args(["--exact", "sweep::owner", "--ignored", "--nocapture"])
+        .args(["--exact", "sweep::leftovers_of_a_killed_owner_are_removed", "--nocapture"])
+        .env(AS_OWNER, "1")
         .stdout(Stdio::piped())
         .spawn()?;
     let lines = BufReader::new(owner.stdout.take().context("stdout")?).lines();

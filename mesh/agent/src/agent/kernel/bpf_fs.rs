@@ -112,22 +112,4 @@ mod tests {
         assert!(is_ours(&mounts, Path::new("/run/my pins")));
         assert!(!is_ours(&mounts, Path::new("/run")));
     }
-
-    #[test]
-    fn a_file_system_is_mounted_where_none_is_and_unmounted_when_empty() {
-        let dir = tempfile::tempdir().unwrap();
-        let pins = dir.path().join("pins");
-        prepare(&pins).unwrap();
-        prepare(&pins).unwrap();
-        let inside = pins.join("v1");
-        fs::create_dir(&inside).unwrap();
-        release(&pins).unwrap();
-        assert!(inside.exists(), "something is pinned");
-        // A directory on a file system that somebody else mounted.
-        release(&inside).unwrap();
-        assert!(!inside.exists());
-        release(&pins).unwrap();
-        assert!(!pins.exists());
-        release(&pins).unwrap();
-    }
 }

@@ -32,21 +32,9 @@ impl Cgroup {
     }
 }
 
-fn mount() -> io::Result<OwnedFd> {
+pub(super) fn mount() -> io::Result<OwnedFd> {
     let fs = fsopen("cgroup2", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&fs)?;
     let mount = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
     Ok(mount)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_mount_of_its_own_is_the_root_of_the_cgroups() {
-        let own = mount().expect("root is needed");
-        let path = format!("/proc/self/fd/{}/cgroup.controllers", own.as_raw_fd());
-        assert!(std::fs::exists(path).unwrap());
-    }
 }

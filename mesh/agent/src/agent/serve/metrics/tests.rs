@@ -1,9 +1,4 @@
-use std::{
-    collections::BTreeSet,
-    io::Write,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{collections::BTreeSet, env, fs, time::Duration};
 
 use portolan_dns::QueryCount;
 use portolan_gossip::Pings;
@@ -244,18 +239,23 @@ fn a_node_that_waits_is_not_ready() {
     assert!(text.contains("\nportolan_plane_serving{plane=\"relay\"} 0\n"));
 }
 
+/// An end-to-end test gives this file to promtool, because no running agent has all metrics at once.
 #[test]
-fn promtool_has_nothing_to_say() {
-    let mut promtool = Command::new("promtool")
-        .args(["check", "metrics"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("promtool is needed: apt-get install prometheus");
-    promtool.stdin.take().unwrap().write_all(exposed().as_bytes()).unwrap();
-    let output = promtool.wait_with_output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.is_empty(), "{said}");
+fn the_sample_of_all_metrics_is_current() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/tests/metrics.txt");
+    // The values of labels and series depend on the build and on the process. The bounds of buckets do not.
+    let without_values = |line: &str| match line.rsplit_once(' ') {
+        _ if line.starts_with('#') || line.contains("_bucket{") => format!("{line}\n"),
+        Some((series, _)) => {
+            series.split('"').step_by(2).collect::<Vec<_>>().join("\"x\"") + " 0\n"
+        }
+        None => panic!("no value: {line}"),
+    };
+    let mut seen = BTreeSet::new();
+    let sample: String =
+        exposed().lines().map(without_values).filter(|line| seen.insert(line.clone())).collect();
+    if env::var_os("PORTOLAN_WRITE_DOCS").is_some() {
+        fs::write(path, &sample).unwrap();
+    }
+    assert!(fs::read_to_string(path).unwrap() == sample, "run `make docs` to update {path}");
 }

@@ -1,0 +1,82 @@
+# Runs the tiers of tests as parallel jobs: for pull requests, for main, and before a release.
+name: test
+on:
+  pull_request:
+  push:
+    branches: [main]
+  workflow_call:
+permissions:
+  contents: read
+concurrency:
+  group: test-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+# .ci/run has the same settings, with their reasons.
+env:
+  CARGO_INCREMENTAL: 0
+  CARGO_PROFILE_DEV_DEBUG: 'false'
+  CHAOS_SEED: 1
+  NEXTEST_RETRIES: 1
+  PROPTEST_RNG_SEED: 1
+jobs:
+  # This runs as on a contributor's machine: without a container, and as a user who has sudo.
+  quick:
+    strategy:
+      fail-fast: false
+      matrix:
+        machine: [ubuntu-22.04, ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.machine }}
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install
+      - run: .ci/list-flaky make test
+  tier:
+    name: ${{ matrix.make }}
+    strategy:
+      fail-fast: false
+      matrix:
+        make:
+          - lint lint-workflow
+          - test-fuzz
+          - test-namespaces
+          - test-docker
+          - test-docker TEST_DOCKER=newest
+          - test-swarm TEST_DOCKER=newest
+          - test-engines TEST_DOCKER=newest
+          - test-nft TEST_DOCKER=newest
+          - test-upgrade
+          - test-chaos
+          - test-second-day TEST_DOCKER=newest
+          - test-load
+          - test-packages
+          - test-kernels KERNELS=install
+          - test-kernels KERNELS=between
+          - test-kernels KERNELS='package 5.10 6.1'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    # The tests are written for Debian 12. They create namespaces and cgroups, and start Docker engines.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /lib/modules:/lib/modules:ro
+        # An engine cannot keep its layers on the container's own overlay file system.
+        - /tmp
+        - /var/tmp
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The tests of upgrades build earlier commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup toolchain install
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest@0.9.143
+      # The Makefile fetches Nomad, Compose, Podman 5, Traefik and actionlint with micromamba, and the rest with apt.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+          generate-run-shell: false
+      - run: .ci/list-flaky make ${{ matrix.make }}

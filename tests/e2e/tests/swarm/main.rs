@@ -1,0 +1,8 @@
+//! `portolan swarm install` on unusual Swarms: in a cloud, in containers, with obstacles, and with lost identities.
+
+#![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
+
+mod cloud;
+mod install;
+mod nested_engines;
+mod repair;

@@ -1,0 +1,285 @@
+//! Two versions of the agent in one cluster, as during an upgrade.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{
+    Cluster, Machines, Options, Plane,
+    answers::each,
+    installation::{self, DOCKER_RUN, IMAGE, sh},
+    stream::{PacedStream, connect, echo, echo_server},
+};
+use portolan_testbed::{Load, LoadOptions, Protocol, binary, output_within, wait_until};
+use serde_json::Value;
+
+/// The container of a node's agent, for the shell.
+const AGENT: &str = "$(docker ps -qf name=portolan_agent)";
+
+/// Returns a stack with one service.
+fn stack(service: &str, published: u16) -> String {
+    format!(
+        "services:\n  {service}:\n    ports: ['{published}:80']\n    x-portolan: {{drain: 500ms}}\n"
+    )
+}
+
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
+    let previous = path_in("PORTOLAN_PREVIOUS")?;
+    let mut cluster = Cluster::prepare("upgrade", Options::nodes(3).plane(Plane::Ebpf))?;
+    for node in 0..3 {
+        cluster.install(node, &previous)?;
+        cluster.start_agent(node)?;
+    }
+    cluster.wait_ready()?;
+    cluster.apply(0, &stack("web", 8080))?;
+    cluster.apply(0, "services:\n  echo:\n    ports: ['9000:90']\n")?;
+    let task = cluster.task("e1", 0, "echo")?;
+    let _echo = echo_server(&task.netns, 90)?;
+    cluster.wait_served("echo", 1)?;
+    let streams = (0..3).map(|node| connect(&cluster.client, cluster.node(node).at(9000)));
+    let mut streams = streams.collect::<Result<Vec<_>>>()?;
+    let _web = [cluster.whoami("a1", 0, "web")?, cluster.whoami("a3", 2, "web")?];
+    cluster.wait_served("web", 2)?;
+    // Agents that start together drop each other's first test packets.
+    let before = (0..3).map(|node| cluster.fast_path_counters(node)).collect::<Result<Vec<_>>>()?;
+    let start = |node| cluster.load(cluster.node(node).at(8080), LoadOptions::per_second(100));
+    let loads = (0..3).map(start).collect::<Result<Vec<Load>>>()?;
+    for node in 0..3 {
+        replace_agent(&mut cluster, node, &binary()?)?;
+        if node == 0 && cluster.cli(1, &["--version"])?.contains(" 0.1.") {
+            has_the_limits_of_0_1(&cluster)?;
+        } else if node == 0 {
+            shares_the_features_of_0_2(&cluster)?;
+        }
+    }
+    streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;
+    for load in loads {
+        load.stop()?.without_failures()?;
+    }
+    for (node, before) in before.iter().enumerate() {
+        let counters = cluster.fast_path_counters(node)?;
+        let lost = counters.iter().find(|(name, count)| {
+            (name.starts_with("drop") || *name == "retried") && before.get(*name) != Some(count)
+        });
+        ensure!(lost.is_none(), "n{}: {counters:?}", node + 1);
+    }
+    // Back to the earlier version and forward again, after an agent that has inherited from one of its own version.
+    cluster.reload(1)?;
+    replace_agent(&mut cluster, 1, &previous)?;
+    replace_agent(&mut cluster, 1, &binary()?)
+}
+
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
+    const OLD: &str = "portolan:previous";
+    let (previous, source) = (path_in("PORTOLAN_PREVIOUS")?, path_in("PORTOLAN_PREVIOUS_SOURCE")?);
+    let cluster = Cluster::prepare("pl-up", Options::nodes(2).on(Machines::Swarm))?;
+    cluster.load_images()?;
+    let engines @ [manager, _] = [cluster.engine(0)?, cluster.engine(1)?];
+    let old = manager.dir().join("previous.tar");
+    let mut pack = Command::new(source.join("deploy/image"));
+    output_within(pack.arg(&previous).arg(OLD).arg(&old), Duration::from_mins(2))?.success()?;
+    let new = installation::pack(manager)?;
+    for engine in engines {
+        installation::prepare(engine)?;
+        [&old, &new].into_iter().try_for_each(|tar| installation::load(engine, tar))?;
+    }
+    let create = "service create -d -q --no-resolve-image";
+    cluster.docker(0, &format!("{create} --name web --replicas 2 -p 8080:80 web:blue"))?;
+    cluster.docker(0, &format!("{create} --name echo -p 9000:90 web:blue nc -ll -p 90 -e cat"))?;
+    let installed = sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install"))?;
+
+    // The installation puts its own program on the manager.
+    let ask = |command: &str| -> Result<Value> {
+        let line = format!("/usr/local/bin/portolan {command} --format json");
+        Ok(serde_json::from_str(&sh(manager, &line)?)?)
+    };
+    let (mut streams, mut loads) = (Vec::new(), Vec::new());
+    for (node, engine) in engines.into_iter().enumerate() {
+        wait_until(Duration::from_mins(1), "the fast path has all tasks", || {
+            let status = sh(engine, &format!("docker exec {AGENT} portolan status --format json"))?;
+            let status: Value = serde_json::from_str(&status)?;
+            let ports = status["ports"].as_array().context("no ports")?;
+            let has = |port: &str, tasks: u64| {
+                ports.iter().any(|row| {
+                    row["frontend"] == port && row["plane"] == "ebpf" && row["active"] == tasks
+                })
+            };
+            Ok((has("*:8080/tcp", 2) && has("*:9000/tcp", 1)).then_some(()))
+        })?;
+        streams.push(PacedStream::start(&cluster.client, cluster.node(node).at(9000))?);
+        let at = cluster.node(node).at(8080);
+        loads.push(cluster.load_path(at, "/page", LoadOptions::per_second(30))?);
+    }
+    let (identities, encryption) = (ask("identity")?, ask("encryption")?);
+    ensure!(identities["nodes"].as_array().is_some_and(|nodes| nodes.len() == 2), "{identities}");
+
+    let printed = sh(manager, &format!("{DOCKER_RUN} {IMAGE} swarm install"))?;
+    ensure!(
+        printed.contains("Updating the service") && printed.contains("runs on 2 of 2 nodes."),
+        "{printed}"
+    );
+    ensure!(printed.lines().filter(|line| line.ends_with(", fast path")).count() == 2, "{printed}");
+    for engine in engines {
+        let image = sh(engine, &format!("docker inspect -f '{{{{.Config.Image}}}}' {AGENT}"))?;
+        ensure!(image.trim() == IMAGE, "{image}");
+    }
+    sh(
+        manager,
+        &format!(
+            "cmp /proc/$(docker inspect -f '{{{{.State.Pid}}}}' {AGENT})/root/bin/portolan /usr/local/bin/portolan"
+        ),
+    )?;
+    let now = ask("identity")?;
+    let keys = |list: &Value| [0, 1].map(|node| list["nodes"][node]["key"].clone());
+    ensure!(now["cluster"] == identities["cluster"] && keys(&now) == keys(&identities), "{now}");
+    ensure!(ask("encryption")?["state"] == encryption["state"], "{printed}");
+    // An installation of 0.2 is left as it is. Later ones remember that they should be encrypted, and try again.
+    ensure!(
+        !(installed.contains("version 0.2.") && printed.contains("The overlay is")),
+        "{printed}"
+    );
+    for stream in streams {
+        stream.goes_on(20)?;
+        stream.stop()?;
+    }
+    loads.into_iter().try_for_each(|load| load.stop()?.without_failures().map(drop))
+}
+
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn containers_get_their_own_ports_once_all_nodes_run_0_3() -> Result<()> {
+    let mut cluster =
+        Cluster::prepare("upport", Options::nodes(2).on(Machines::Engines).plane(Plane::Ebpf))?;
+    cluster.install(0, &path_in("PORTOLAN_PREVIOUS")?)?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    cluster.load_images()?;
+    for (node, port, healthy) in [(0, 80, 1), (1, 81, 1), (1, 80, 3)] {
+        let labels = format!("--label portolan.service=web --label portolan.publish=8080:{port}");
+        cluster.docker(
+            node,
+            &format!(
+                "run -d {labels} -e PORT={port} --health-cmd true --health-interval 1s web:blue"
+            ),
+        )?;
+        cluster.wait_for(0, "the tasks are healthy", &["tasks"], |tasks| {
+            portolan_e2e::rows(tasks).filter(|task| task["state"] == "healthy").count() >= healthy
+        })?;
+    }
+    if is_before_0_3(&cluster, 0)? {
+        cluster
+            .wait_problem(1, "at port 80 instead of 81, because node n1 runs an older version")?;
+    } else {
+        all_containers_answer(&cluster)?;
+    }
+    cluster.install(0, &binary()?)?;
+    cluster.reload(0)?;
+    all_containers_answer(&cluster)
+}
+
+fn all_containers_answer(cluster: &Cluster) -> Result<()> {
+    for node in 0..2 {
+        wait_until(portolan_e2e::PATIENCE, "all tasks answer", || {
+            let answers = cluster.answers(cluster.node(node).at(8080), Protocol::Tcp, 6)?;
+            Ok((answers.len() == 3).then_some(()))
+        })?;
+        cluster.wait_no_problem(node)?;
+    }
+    Ok(())
+}
+
+fn is_before_0_3(cluster: &Cluster, node: usize) -> Result<bool> {
+    let version = cluster.cli(node, &["--version"])?;
+    Ok(version.contains(" 0.1.") || version.contains(" 0.2."))
+}
+
+fn path_in(variable: &str) -> Result<PathBuf> {
+    env::var_os(variable).map(PathBuf::from).with_context(|| format!("{variable} is not set"))
+}
+
+/// Checks that n1 refuses what the agents of 0.1 on the other nodes cannot do.
+fn has_the_limits_of_0_1(cluster: &Cluster) -> Result<()> {
+    let many: String = (0..4100)
+        .map(|number| format!("  s{number}: {{deploy: {{endpoint_mode: dnsrr}}}}\n"))
+        .collect();
+    let refusal =
+        cluster.apply(0, &format!("services:\n{many}")).err().context("too many were applied")?;
+    ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
+    let refusal = cluster.try_cli(0, &["encryption", "on"])?.stderr;
+    ensure!(refusal.contains("node n2: its version cannot encrypt"), "{refusal}");
+    // The earlier version is no candidate, and still serves a service that has the new options.
+    cluster.apply(0, "services: {near: {ports: ['8099:80'], x-portolan: {address: 10.77.0.200, zone_first: true}}}")?;
+    ensure!(cluster.wait_holder([10, 77, 0, 200].into())? == 0);
+    cluster.wait_for(1, "the new service", &["services"], |rows| {
+        rows.to_string().contains("8099:80")
+    })?;
+    cluster.ask(([10, 77, 0, 200], 8080).into(), Protocol::Tcp)?;
+    cluster.cli(0, &["rm", "near"])?;
+    let refusal = cluster.try_cli(0, &["identity", "on"])?.stderr;
+    ensure!(
+        ["node n2 ", "node n3 ", "upgrade it"].iter().all(|it| refusal.contains(it)),
+        "{refusal}"
+    );
+    Ok(())
+}
+
+/// Checks that n1 uses the capabilities that the other nodes have from 0.2 on. Agents of 0.2 list none.
+fn shares_the_features_of_0_2(cluster: &Cluster) -> Result<()> {
+    let options = "{proxy_protocol: v2-every-datagram}";
+    cluster.apply(
+        0,
+        &format!("services: {{every: {{ports: ['8099:80/udp'], x-portolan: {options}}}}}"),
+    )?;
+    for node in 0..3 {
+        let rows = cluster.wait_for(node, "the new service", &["services"], |rows| {
+            rows.to_string().contains("8099:80")
+        })?;
+        ensure!(!rows.to_string().contains("older version"), "{rows:#}");
+    }
+    cluster.cli(0, &["rm", "every"])?;
+    if is_before_0_3(cluster, 1)? {
+        let refusal = cluster.try_cli(0, &["encryption", "on", "--docker"])?.stderr;
+        ensure!(
+            refusal.contains("node n2: its version cannot encrypt Docker's networks"),
+            "{refusal}"
+        );
+    }
+    // From here on, the two versions also shake hands and check each other's signatures.
+    cluster.cli(0, &["identity", "on"])?;
+    cluster.wait_for(1, "the end of the shared key", &["identity"], |list| {
+        list["cluster"].is_string() && list["accepts_shared_key"] == false
+    })?;
+    Ok(())
+}
+
+/// Replaces a node's agent in place by another version. Checks that the node and its neighbour then learn of each
+/// other's services and tasks.
+fn replace_agent(cluster: &mut Cluster, node: usize, program: &Path) -> Result<()> {
+    cluster.install(node, program)?;
+    cluster.reload(node)?;
+    cluster.wait_served("web", 2)?;
+    let other = (node + 1) % 3;
+    cluster.apply(node, &stack("new", 8081))?;
+    let tasks = [cluster.whoami("b1", node, "new")?, cluster.whoami("b2", other, "new")?];
+    cluster.wait_served("new", 2)?;
+    for node in 0..3 {
+        let seen = cluster.answers(cluster.node(node).at(8081), Protocol::Tcp, 4)?;
+        ensure!(seen == each(&["b1", "b2"], 2), "n{}: {seen:?}", node + 1);
+    }
+    for task in tasks {
+        cluster.retire(task)?;
+    }
+    cluster.cli(other, &["rm", "new"])?;
+    cluster.wait_for(node, "the removal", &["services"], |rows| {
+        rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["name"] != "new"))
+    })?;
+    Ok(())
+}
