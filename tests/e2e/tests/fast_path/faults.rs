@@ -202,9 +202,6 @@ fn detached(program: &str, node: usize) -> Result<()> {
     load.wait_answers(50, ANSWERED)?;
     let mut rounds = Vec::new();
     for (round, by) in [By::Pin, By::Detaching].into_iter().enumerate() {
-        // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every ten.
-        let change = format!("ip address add 198.51.100.{round}/32 dev lo");
-        cluster.node(node).run(change.split(' '))?;
         let metric = match by {
             By::Pin => "portolan_fast_path_lost_pins_total",
             By::Detaching => "portolan_fast_path_detached_programs_total",
@@ -218,6 +215,10 @@ fn detached(program: &str, node: usize) -> Result<()> {
         }
         let begin = SystemTime::now();
         rounds.push((from, load.elapsed()));
+        // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every ten.
+        // The change comes last, because the agent does not count a pin that goes while it is looking.
+        let change = format!("ip address add 198.51.100.{round}/32 dev lo");
+        cluster.node(node).run(change.split(' '))?;
         wait_until(PATIENCE, format!("{program} is attached again"), || {
             let noted = cluster.metric(node, metric, &[])?;
             let whole = pins()?.len() == before.len() && noted >= before.len() as f64;

@@ -194,6 +194,7 @@ fn a_program_that_someone_detaches_is_attached_again_with_no_connection_lost() -
         Cluster::with_web("fp-detach", Options::nodes(2).plane(Plane::Ebpf), STACK, [1])?;
     let target = format!("{}/", cluster.node(0).at(8080));
     let load = Load::start(&cluster.client, &target, LoadOptions::per_second(100))?;
+    load.wait_answers(50, HEALED)?;
     let links = || pins(&cluster, 0).into_iter().filter(|pin| is_link(pin));
     let before: Vec<PathBuf> = links().collect();
     ensure!(!before.is_empty(), "no program is attached");
@@ -205,8 +206,11 @@ fn a_program_that_someone_detaches_is_attached_again_with_no_connection_lost() -
         Ok((links().count() == before.len()).then_some(()))
     })?;
     is_seen_itself(&cluster, 0)?;
-    let lost = cluster.metric(0, "portolan_fast_path_lost_pins_total", &[])?;
-    ensure!(lost >= before.len() as f64, "{lost} pins lost");
+    wait_until(HEALED, "the lost pins are counted", || {
+        let lost = cluster.metric(0, "portolan_fast_path_lost_pins_total", &[])?;
+        ensure!(lost >= before.len() as f64, "{lost} pins lost");
+        Ok(Some(()))
+    })?;
     let report = load.stop()?;
     let unconnected = report.failures.iter().any(|f| f.error.contains(": connect"));
     ensure!(report.requests > 0 && !unconnected, "{report}");
