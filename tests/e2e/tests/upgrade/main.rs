@@ -123,7 +123,7 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
 
     let printed = sh(manager, &format!("{DOCKER_RUN} {IMAGE} swarm install"))?;
     ensure!(
-        printed.contains("Updating the service") && printed.contains("runs on 2 of 2 nodes."),
+        printed.contains("Updating the service") && printed.contains("runs on 2 of 2 nodes"),
         "{printed}"
     );
     ensure!(printed.lines().filter(|line| line.ends_with(", fast path")).count() == 2, "{printed}");
