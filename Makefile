@@ -4,6 +4,10 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
 CARGO ?= cargo
+# Under sudo the tests get a directory of their own. Files of root would otherwise stop the user's next build.
+ifneq ($(and $(SUDO_USER),$(filter 0,$(shell id -u)),$(filter test test-% nextest,$(MAKECMDGOALS))),)
+export CARGO_TARGET_DIR ?= $(CURDIR)/target/root
+endif
 # Options of the demo or the benchmark: make demo ARGS="--once --nodes 5"
 ARGS ?=
 PORTOLAN := $(or $(CARGO_TARGET_DIR),target)/debug/portolan
@@ -91,10 +95,9 @@ RUN_TIER = $(MAKE) --no-print-directory nextest \
     TESTS='$(CRATES) $(addprefix --test ,$(shell sed -n 's/^$(@:test-%=%)  *//p' tests/tiers)) --run-ignored all $(TIER_OPTIONS)'
 
 .PHONY: test
-test: ## Run the quick tests: unit tests, packet tests, the main job end to end, and the demo
-	@.ci/deps build
+test: ## Run the quick tests: unit tests, packet tests, ports and names end to end, and the demo
 	@CARGO='$(CARGO)' tests/quick; status=$$?; \
-	    echo 'The other tiers, which `make` describes and `make test-all` runs: lint $(TIERS)' | fold -s -w 100; exit $$status
+	    echo 'The other tiers, which `make help` describes and `make test-all` runs: lint $(TIERS)' | fold -s -w 100; exit $$status
 
 .PHONY: check
 check: lint ## Run the lints and the unit tests, which need no root
@@ -103,8 +106,10 @@ check: lint ## Run the lints and the unit tests, which need no root
 .PHONY: test-all
 test-all: root ## Run the lints and all tiers, which takes hours
 	@.ci/deps build demo lint fuzz test engines kernels machines packages
-	@MAKE='$(MAKE)' .ci/stages test lint $(TIERS) 'test-upgrade PREVIOUS=5d6d6446' \
-	    $(foreach tier,docker swarm second-day,'test-$(tier) TEST_DOCKER=newest')
+	@tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines >/dev/null
+	@# 5d6d6446 is version 0.2.
+	@MAKE='$(MAKE)' .ci/stages test lint lint-workflow $(TIERS) 'test-upgrade PREVIOUS=5d6d6446' \
+	    $(foreach tier,docker swarm engines nft second-day,'test-$(tier) TEST_DOCKER=newest')
 
 .PHONY: test-namespaces
 test-namespaces: root ## Test all features on this kernel, in network namespaces with real clients and servers
@@ -186,8 +191,9 @@ test-second-day: root ## Drain, reboot, rename and prune the nodes of a Swarm un
 	@$(CHAOS)
 
 .PHONY: test-packages
-test-packages: root packages ## Install, upgrade and remove the packages on machines with systemd
-	@.ci/deps build demo test
+test-packages: root ## Install, upgrade and remove the packages on machines with systemd
+	@.ci/deps build demo namespaces
+	@$(MAKE) --no-print-directory packages
 	@$(RUN_TIER)
 
 .PHONY: test-load
@@ -258,6 +264,11 @@ docs: ## Generate docs/commands.md from the program's help, and the sample of al
 screenshot: root build ## Take the README's picture of the status page from the demo
 	@.ci/deps demo browser
 	docs/pictures/screenshot $(PORTOLAN)
+
+.PHONY: build-fuzz
+build-fuzz:
+	@.ci/deps fuzz
+	tests/fuzz/run --build
 
 .PHONY: test-fuzz fuzz-smoke
 fuzz-smoke: test-fuzz

@@ -38,13 +38,15 @@ jobs:
         make:
           - lint lint-workflow
           - test-fuzz
-          - test-namespaces
+          # The first target installs a second clang, which the packet tests then try too.
+          - test-namespaces test
           - test-docker
           - test-docker TEST_DOCKER=newest
           - test-swarm TEST_DOCKER=newest
           - test-engines TEST_DOCKER=newest
           - test-nft TEST_DOCKER=newest
           - test-upgrade
+          - test-upgrade PREVIOUS=5d6d6446 # version 0.2
           - test-chaos
           - test-second-day TEST_DOCKER=newest
           - test-load
@@ -80,3 +82,5 @@ jobs:
           init-shell: none
           generate-run-shell: false
       - run: .ci/list-flaky make ${{ matrix.make }}
+        env:
+          BOOT_SECONDS: 4200

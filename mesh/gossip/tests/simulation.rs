@@ -1,5 +1,5 @@
 //! Tests of whole clusters on a virtual clock. A failing test prints its seed. To repeat that run,
-//! use `SEED=17 cargo nextest run -p portolan-gossip --test simulation`.
+//! use `SEED=17 cargo test -p portolan-gossip --test simulation`.
 
 #![expect(
     clippy::expect_used,

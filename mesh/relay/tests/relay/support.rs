@@ -85,7 +85,7 @@ pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Tests run at the same time in different processes.
+        // Tests may run at the same time in different processes.
         let port =
             10_000 + ((std::process::id() as u16).wrapping_mul(37).wrapping_add(step)) % 20_000;
         let any = |ip: IpAddr| {

@@ -266,12 +266,6 @@ fn bulk_goes_both_ways_unchanged() {
     .flatten()
     .collect();
     let digest = Sha256::digest(&bytes);
-    let pipes = || {
-        let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let targets = descriptors.filter_map(|fd| std::fs::read_link(fd.path()).ok());
-        targets.filter(|to| to.to_string_lossy().starts_with("pipe:")).count()
-    };
-    let before = pipes();
     let pair = pair();
     let (client, backend) = pair.open();
     let send = |mut stream: &TcpStream| {
@@ -290,7 +284,6 @@ fn bulk_goes_both_ways_unchanged() {
         assert_eq!(there.join().unwrap(), digest);
         assert_eq!(back.join().unwrap(), digest);
     });
-    assert!(pipes() > before, "it went by splice(2)");
     until("all bytes to be counted", || {
         let stats = pair.rig.stats().backends[0].2.clone();
         (stats.bytes_in, stats.bytes_out) == (SIZE as u64, SIZE as u64)

@@ -47,10 +47,16 @@ fn every_test_program_is_in_one_tier() -> Result<()> {
 }
 
 #[test]
-fn every_tier_has_a_target_that_the_manual_describes() -> Result<()> {
+fn every_tier_has_a_target_a_description_and_a_job() -> Result<()> {
+    let workflow = read(".github/workflows/test.yml")?;
     let (table, makefile, manual) =
         (read("tests/tiers")?, read("Makefile")?, read("CONTRIBUTING.md")?);
     for (tier, _) in tiers(&table).filter(|(tier, _)| !["unit", "smoke"].contains(tier)) {
+        // Whole machines need two idle cores, which a shared runner does not promise.
+        ensure!(
+            tier == "machines" || workflow.contains(&format!("- test-{tier}")),
+            "test.yml lacks test-{tier}"
+        );
         ensure!(makefile.contains(&format!("\ntest-{tier}:")), "the Makefile lacks test-{tier}");
         ensure!(
             manual.contains(&format!("`make test-{tier}`")),
