@@ -2,7 +2,7 @@
 #![cfg(test)]
 
 #[path = "relay/support.rs"]
-#[expect(dead_code, reason = "the tests without root use the rest")]
+#[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
 
 use std::{
