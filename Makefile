@@ -107,8 +107,7 @@ check: lint ## Run the lints and the unit tests, which need no root
 test-all: root ## Run the lints and all tiers, which takes hours
 	@.ci/deps build demo lint fuzz test engines kernels machines packages
 	@tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines >/dev/null
-	@# 5d6d6446 is version 0.2.
-	@MAKE='$(MAKE)' .ci/stages test lint lint-workflow $(TIERS) 'test-upgrade PREVIOUS=5d6d6446' \
+	@MAKE='$(MAKE)' .ci/stages test lint lint-workflow $(TIERS) \
 	    $(foreach tier,docker swarm engines nft second-day,'test-$(tier) TEST_DOCKER=newest')
 
 .PHONY: test-namespaces

@@ -46,7 +46,6 @@ jobs:
           - test-engines TEST_DOCKER=newest
           - test-nft TEST_DOCKER=newest
           - test-upgrade
-          - test-upgrade PREVIOUS=5d6d6446 # version 0.2
           - test-chaos
           - test-second-day TEST_DOCKER=newest
           - test-load

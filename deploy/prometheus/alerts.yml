@@ -17,13 +17,6 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: the node is not ready"
-      # An agent of 0.2, which has no codes, has problems. `portolan status` lists them.
-      - alert: PortolanNodeProblems
-        expr: portolan_node_problems > 0 unless on (job, instance) portolan_node_findings
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} problems for 15 minutes"
       # Some nodes have had an error for 5 minutes, or a warning for 30. The label `code` is one of those in
       # docs/troubleshooting.md, and `portolan problems` on any node shows the remedy.
       - alert: PortolanError

@@ -8,7 +8,6 @@ tests:
     input_series:
       - {series: 'up{job="portolan", instance="n2"}', values: '1x60'}
       - {series: 'portolan_node_ready{instance="n2"}', values: '1x60'}
-      - {series: 'portolan_node_problems{instance="n2"}', values: '0x60'}
       - {series: 'portolan_gossip_members{job="portolan", instance="n2", state="down"}', values: '0x60'}
       - {series: 'portolan_service_tasks{instance="n2", service="web"}', values: '2x60'}
       - {series: 'portolan_service_healthy_tasks{instance="n2", service="web"}', values: '1x60'}
@@ -45,7 +44,6 @@ tests:
     input_series:
       - {series: 'up{job="portolan", instance="n1"}', values: '0x60'}
       - {series: 'portolan_node_ready{instance="n1"}', values: '0x60'}
-      - {series: 'portolan_node_problems{instance="n1"}', values: '2x60'}
       - {series: 'portolan_gossip_members{job="portolan", instance="n1", state="down"}', values: '1x60'}
       - {series: 'portolan_service_tasks{instance="n1", service="web"}', values: '2x60'}
       - {series: 'portolan_service_healthy_tasks{instance="n1", service="web"}', values: '0x60'}
@@ -85,7 +83,6 @@ tests:
         exp_samples:
           - {labels: '{alertname="PortolanAgentDown"}', value: 1}
           - {labels: '{alertname="PortolanNodeNotReady"}', value: 1}
-          - {labels: '{alertname="PortolanNodeProblems"}', value: 1}
           - {labels: '{alertname="PortolanMemberDown"}', value: 1}
           - {labels: '{alertname="PortolanServiceWithoutHealthyTask"}', value: 1}
           - {labels: '{alertname="PortolanPortNotServed"}', value: 1}
@@ -103,7 +100,6 @@ tests:
   - name: a problem that several nodes report is one alert, with its code
     interval: 1m
     input_series:
-      - {series: 'portolan_node_problems{job="portolan", instance="n1"}', values: '2x60'}
       - {series: 'portolan_node_findings{job="portolan", instance="n1", code="port_not_served", severity="error"}', values: '2x60'}
       - {series: 'portolan_node_findings{job="portolan", instance="n2", code="port_not_served", severity="error"}', values: '1x60'}
       - {series: 'portolan_node_findings{job="portolan", instance="n2", code="odd", severity="warning"}', values: '1x60'}

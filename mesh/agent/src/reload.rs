@@ -37,17 +37,9 @@ pub(crate) struct Checked {
 
 /// Asks the program file whether it would start. This agent holds the ports in `held`, which is no obstacle.
 pub(crate) async fn check(held: [u16; 2]) -> Checked {
-    let (program, mut arguments) = command_line();
+    let (program, arguments) = command_line();
     let flag = OsString::from(format!("{CHECK}={},{}", held[0], held[1]));
-    let mut output = run(&program, arguments.iter().chain([&flag])).await;
-    let mut expected = INHERITS;
-    // Version 0.1 does not know the flag.
-    if output.as_ref().is_ok_and(|output| String::from_utf8_lossy(&output.stderr).contains(CHECK))
-        && let Some(command) = arguments.iter_mut().find(|argument| *argument == "agent")
-    {
-        *command = "check".into();
-        (output, expected) = (run(&program, arguments.iter()).await, "configuration: ok");
-    }
+    let output = run(&program, arguments.iter().chain([&flag])).await;
     let program = program.display();
     let output = match output {
         Ok(output) => output,
@@ -60,7 +52,7 @@ pub(crate) async fn check(held: [u16; 2]) -> Checked {
     };
     let (out, err) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let refusal = if output.status.success() && out.contains(expected) {
+    let refusal = if output.status.success() && out.contains(INHERITS) {
         None
     } else if err.trim().is_empty() {
         Some(format!("{program} does not answer like Portolan ({})", output.status))

@@ -16,7 +16,7 @@ pub struct SwitchEncryption {
     /// True to turn it off although nodes are away.
     #[serde(default)]
     pub force: bool,
-    /// True if Docker's overlay networks are meant. Turning them on also turns the overlay on. Agents of 0.2 refuse the field.
+    /// True if Docker's overlay networks are meant. Turning them on also turns the overlay on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
 }

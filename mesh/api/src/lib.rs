@@ -104,8 +104,7 @@ pub struct Status {
     /// The services whose clients another node would serve, but not this one.
     #[serde(default)]
     pub served_elsewhere: Vec<String>,
-    /// All reasons why the node is not ready, as `/readyz` lists them. An agent of 0.2 sends none; it is ready if
-    /// `waiting_for` and `served_elsewhere` are empty.
+    /// All reasons why the node is not ready, as `/readyz` lists them.
     #[serde(default)]
     pub not_ready: Option<Vec<String>>,
     /// The number of members in each state: `alive`, `suspect`, `down`, `left`.
@@ -138,7 +137,7 @@ pub struct Status {
     pub counts: Counts,
     /// The errors among `findings`, each as a line.
     pub problems: Vec<String>,
-    /// All errors and warnings of this node and of the cluster's objects. An agent of 0.2 sends none.
+    /// All errors and warnings of this node and of the cluster's objects.
     #[serde(default)]
     pub findings: Vec<Problem>,
 }

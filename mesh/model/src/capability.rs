@@ -1,10 +1,11 @@
 //! The abilities of agents that not every version has. Code asks for a capability, never for a version.
 
-use crate::{Node, Snapshot};
+use crate::Node;
 
 /// Something that other nodes may rely on only if an agent lists it in its record.
 ///
-/// The numbers are those in the records. Never change or reuse one.
+/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 5,
+/// but agents of 0.3 still look for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     /// With direct server return, the node sends the replies of a flow that has passed a gate back through it.
@@ -32,8 +33,6 @@ impl Capability {
         Self::OwnLabels,
         Self::Rules,
     ];
-    /// The capabilities of 0.2, which lists none.
-    const OF_0_2: [Self; 3] = [Self::RepliesThroughGate, Self::Probes, Self::HeaderInEveryDatagram];
 
     /// Returns this version's value of [`Node::capabilities`].
     pub fn own() -> Vec<u32> {
@@ -44,18 +43,11 @@ impl Capability {
 impl Node {
     /// Returns true if the node's agent has a capability.
     pub fn has(&self, capability: Capability) -> bool {
-        match &self.capabilities {
-            Some(listed) => listed.contains(&(capability as u32)),
-            // The records of 0.1 end before `max_records`.
-            None => self.max_records.is_some() && Capability::OF_0_2.contains(&capability),
-        }
+        self.capabilities.as_ref().is_some_and(|listed| listed.contains(&(capability as u32)))
     }
-}
 
-impl Snapshot {
-    /// Returns true if every member has a capability, also those that are away. It is false until the snapshot is
-    /// [complete](Self::synced), and again when an earlier version joins.
-    pub fn all_have(&self, capability: Capability) -> bool {
-        self.synced && self.all_nodes().all(|(_, node)| node.has(capability))
+    /// Returns false for an agent of 0.1 or 0.2, which lists no capabilities. This version does not work with those.
+    pub const fn is_supported(&self) -> bool {
+        self.capabilities.is_some()
     }
 }

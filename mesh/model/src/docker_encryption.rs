@@ -186,7 +186,7 @@ impl DockerWays {
 }
 
 impl Node {
-    /// Returns the node's part in the encryption of Docker's networks. Agents of 0.2 publish none.
+    /// Returns the node's part in the encryption of Docker's networks.
     pub fn docker_part(&self) -> Option<DockerPart> {
         self.encryption?.docker
     }

@@ -3,7 +3,7 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Capability, PublishedPort, Service, Snapshot, claims::hash};
+use crate::{PublishedPort, Service, claims::hash};
 
 /// The labels of a container that no Swarm has started, as far as other nodes need them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
@@ -63,22 +63,11 @@ impl Labelled {
     }
 }
 
-impl Snapshot {
-    /// Returns true if tasks are served at the ports of their own labels. Unlike [`Self::all_have`], this does not wait for a
-    /// complete snapshot, so that a new agent leads clients where the last one did.
-    pub fn serves_own_ports(&self) -> bool {
-        self.all_nodes().all(|(_, node)| node.has(Capability::OwnLabels))
-    }
-
-    /// Returns a published port of a service with the target that it has in one task.
-    pub fn port_in(
-        &self,
-        service: &Service,
-        task: Option<&Labelled>,
-        port: &PublishedPort,
-    ) -> PublishedPort {
+impl Service {
+    /// Returns a published port with the target that it has in one task.
+    pub fn port_in(&self, task: Option<&Labelled>, port: &PublishedPort) -> PublishedPort {
         let own = task.and_then(|labels| labels.other_target(port));
-        let own = own.filter(|_| service.is_of_labels() && self.serves_own_ports());
+        let own = own.filter(|_| self.is_of_labels());
         PublishedPort { target: own.unwrap_or(port.target), ..*port }
     }
 }

@@ -125,8 +125,7 @@ pub struct Node {
     #[cbor(default, with = "cbor::v4_networks")]
     #[serde(default)]
     pub peers: Vec<Ipv4Network>,
-    /// The number of records of one node that this node can hold. Agents that publish none hold
-    /// [`Self::FORMER_MAX_RECORDS`].
+    /// The number of records of one node that this node can hold.
     #[n(8)]
     #[serde(default)]
     pub max_records: Option<u32>,
@@ -148,20 +147,17 @@ pub struct Node {
     #[n(12)]
     #[serde(default)]
     pub zone: Option<String>,
-    /// The numbers of the agent's capabilities, also of those that only later versions know. 0.1 and 0.2 publish
-    /// none, so ask [`Self::has`].
+    /// The numbers of the agent's capabilities, also of those that only later versions know. See [`Self::has`].
     #[n(13)]
     #[serde(default)]
     pub capabilities: Option<Vec<u32>>,
-    /// A random number that changes when the machine boots. 0.2 publishes none.
+    /// A random number that changes when the machine boots.
     #[n(14)]
     #[serde(default)]
     pub boot: Option<u32>,
 }
 
 impl Node {
-    /// The number of records of one node that an agent of 0.1 can hold.
-    pub const FORMER_MAX_RECORDS: u32 = 4094;
     /// The maximum length of [`Self::unserved`].
     pub const MAX_UNSERVED: usize = 32;
 
@@ -343,12 +339,12 @@ pub struct Task {
     #[n(6)]
     #[cbor(default)]
     pub docker: Vec<DockerAddress>,
-    /// The published TCP ports at which the task does not listen. Agents of 0.2 neither publish nor heed them.
+    /// The published TCP ports at which the task does not listen.
     #[n(7)]
     #[cbor(default)]
     #[serde(default)]
     pub closed: Vec<ClosedPorts>,
-    /// The labels of the task's container, outside a Swarm. Agents of 0.2 neither publish nor heed them.
+    /// The labels of the task's container, outside a Swarm.
     #[n(8)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Labelled>,
@@ -457,13 +453,13 @@ pub enum Record {
     Service(Service),
     /// A task.
     Task(Task),
-    /// A container. Agents of 0.2 ignore it.
+    /// A container.
     Container(Container),
     /// A floating address.
     Floating(Floating),
     /// The settings of a node in its Swarm.
     Placement(Placement),
-    /// A manager's statement that its Swarm has seen another node's task end. Agents of 0.2 ignore it.
+    /// A manager's statement that its Swarm has seen another node's task end.
     Ended(TaskId),
     /// A note that the owner only repeats the declaration with this key, which other nodes have
     /// made.

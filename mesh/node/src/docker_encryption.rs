@@ -60,7 +60,7 @@ impl Node {
             return;
         }
         let (stage, mut part) = (self.snapshot.encryption().stage, self.state.docker_encryption);
-        // An agent of 0.2 can turn the tunnel off without knowing what else it carries.
+        // A command on another node may have turned the tunnel off before it knew of this goal.
         if part.setting.goal == DockerGoal::On && !stage.encrypts() {
             part.setting = part.setting.next(DockerGoal::Off);
         }

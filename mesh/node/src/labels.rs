@@ -6,9 +6,7 @@ use std::{
 };
 
 use portolan_docker::{DesiredState, Origin};
-use portolan_model::{
-    Capability, Exposure, Labelled, ServiceId, ServiceView, Standing, TaskState, TaskView,
-};
+use portolan_model::{Exposure, ServiceId, ServiceView, Standing, TaskState, TaskView};
 
 use super::{Finding, Node};
 
@@ -25,14 +23,8 @@ impl Node {
         self.snapshot.tasks_of(id).filter(move |view| !is_gone(view))
     }
 
-    /// Returns the task whose labels count: the one that was started last. Returns `None` if a node does not tell.
+    /// Returns the task whose labels count: the one that was started last.
     fn deciding(&self, id: &ServiceId) -> Option<&TaskView> {
-        let tells = |view: &TaskView| {
-            self.snapshot.node(&view.node).is_some_and(|node| node.has(Capability::OwnLabels))
-        };
-        if !self.living(id).all(tells) {
-            return None;
-        }
         let declaring = self.living(id).filter(|view| exposure(view).is_some());
         declaring.max_by_key(|view| (view.task.labels.as_ref().map(|it| it.started_ms), view.node))
     }
@@ -87,7 +79,7 @@ impl Node {
             labelled.filter_map(|it| it.service.as_ref()).collect();
         let views = services.into_iter().filter_map(|id| self.snapshot.services.get(id));
         let findings = views.flat_map(|view| {
-            let texts = [self.disagreement(view), self.unserved_port(view), self.shared_slot(view)];
+            let texts = [self.disagreement(view), self.shared_slot(view)];
             let service = Some(view.service.id.clone());
             texts.into_iter().flatten().map(move |text| Finding { service: service.clone(), text })
         });
@@ -116,23 +108,6 @@ impl Node {
                 "{} and {} disagree on {labels}, and the newer container decides for all; give them the same labels, or different names with portolan.service",
                 self.described(other),
                 self.described(newest)
-            )
-        })
-    }
-
-    fn unserved_port(&self, view: &ServiceView) -> Option<String> {
-        let own = |task: &TaskView| {
-            let labels: &Labelled = task.task.labels.as_ref()?;
-            view.ports.iter().find_map(|port| Some((labels.other_target(port)?, port.target)))
-        };
-        let (task, (own, used)) = self.staying(view).find_map(|task| Some((task, own(task)?)))?;
-        let mut nodes = self.snapshot.all_nodes();
-        let (_, older) = nodes.find(|(_, node)| !node.has(Capability::OwnLabels))?;
-        view.service.is_of_labels().then(|| {
-            format!(
-                "{} gets its clients at port {used} instead of {own}, because node {} runs an older version, which knows one port for all tasks; upgrade it",
-                self.described(task),
-                older.name
             )
         })
     }

@@ -459,7 +459,7 @@ impl Node {
         }
         let service = &self.snapshot.services.get(task.service.as_ref()?)?.service;
         let own = task.docker.as_ref().and_then(|docker| docker.health.as_ref());
-        let own = own.filter(|_| service.is_of_labels() && self.snapshot.serves_own_ports());
+        let own = own.filter(|_| service.is_of_labels());
         service.health.as_ref().map(|of_service| own.unwrap_or(of_service))
     }
 
@@ -471,7 +471,7 @@ impl Node {
         let view = task.service.as_ref().and_then(|id| self.snapshot.services.get(id));
         let labels = self.snapshot.tasks.get(&task.id).and_then(|it| it.task.labels.as_ref());
         view.map(|view| &view.service).into_iter().flat_map(move |service| {
-            service.ports.iter().map(move |port| self.snapshot.port_in(service, labels, port))
+            service.ports.iter().map(move |port| service.port_in(labels, port))
         })
     }
 }

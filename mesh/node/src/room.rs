@@ -1,7 +1,5 @@
 //! The limit of this node's records. The member that can hold the fewest sets it, because it would miss the others.
 
-use portolan_model::Node as NodeRecord;
-
 use super::{
     Node,
     declare::DeclareError,
@@ -72,9 +70,7 @@ impl Node {
     /// Returns the limit, and the name of the node that sets it.
     fn room(&self) -> (usize, &str) {
         let nodes = self.snapshot.nodes.values().chain(self.snapshot.away.values());
-        let limits = nodes.map(|node| {
-            (node.max_records.unwrap_or(NodeRecord::FORMER_MAX_RECORDS), node.name.as_str())
-        });
+        let limits = nodes.filter_map(|node| Some((node.max_records?, node.name.as_str())));
         let (most, node) = limits.min().unwrap_or((self.max_records, &self.identity.name));
         (most as usize, node)
     }

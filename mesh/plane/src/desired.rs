@@ -88,7 +88,7 @@ fn published<'a>(
                 let tasks =
                     tasks(snapshot, view).filter(|task| !only_here || task.node == snapshot.me);
                 let target = |task: &TaskView| {
-                    let own = snapshot.port_in(&view.service, task.task.labels.as_ref(), port);
+                    let own = view.service.port_in(task.task.labels.as_ref(), port);
                     own.target.saturating_add(published - port.published)
                 };
                 let backends =

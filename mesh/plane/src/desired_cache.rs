@@ -60,8 +60,7 @@ impl DesiredCache {
             Some(before)
                 if before.me == snapshot.me
                     && before.networks == snapshot.networks
-                    && before.has_zones_of(snapshot)
-                    && before.serves_own_ports() == snapshot.serves_own_ports() =>
+                    && before.has_zones_of(snapshot) =>
             {
                 changed(&before, snapshot)
             }

@@ -177,8 +177,7 @@ impl Parts {
             }
         }
         shared.floating.keep_for_next_agent().await;
-        // Without this, members of 0.1 would declare the node and its tasks dead after
-        // two or three seconds.
+        // Without this, the members would report the node as down after two or three seconds.
         shared.gossip.pause(NEXT).await;
         drop(shared);
         self.end().await;

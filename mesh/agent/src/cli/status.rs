@@ -46,12 +46,10 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         })
         .collect();
     line("Members", members.join(", "));
-    // An agent of an earlier version does not say that it cannot encrypt the overlay.
-    let overlay = Some(status.overlay_encryption.as_str()).filter(|word| !word.is_empty());
     let docker = if status.docker_encryption { ", with Docker's networks" } else { "" };
     line(
         "Encryption",
-        format!("overlay {}{docker}; gossip {}", overlay.unwrap_or("off"), status.encryption),
+        format!("overlay {}{docker}; gossip {}", status.overlay_encryption, status.encryption),
     );
     line("Table", status.table_hash.clone());
     let counts = status.counts;

@@ -25,6 +25,7 @@ mod spec;
 mod ssh;
 mod step;
 mod uninstall;
+mod version;
 
 use anyhow::{Result, anyhow};
 use tokio::signal::unix::{SignalKind, signal};

@@ -116,6 +116,7 @@ codes! {
 
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
+    MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node to 0.3, and then to this version (docs/operate.md)";
     NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";
     NodeSilent = "node_silent", Error, Subject, "`portolan netcheck` tells more";
     AgentSilent = "agent_silent", Error, Subject, "start the agent on that node";

@@ -41,7 +41,7 @@ pub(super) fn merge(
     all
 }
 
-/// An agent of 0.2 repeats a command without its link.
+/// A copy that 0.2 has stored lacks the link.
 fn rank(declaration: &AddressDeclaration) -> (u64, bool) {
     (declaration.version, declaration.options.as_ref().is_some_and(|it| it.link.is_some()))
 }

@@ -9,9 +9,8 @@ use imbl::OrdMap;
 
 use super::{Held, Owner, floating};
 use crate::{
-    Capability, Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach,
-    RecordKey, Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState,
-    TaskView, claims,
+    Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach, RecordKey,
+    Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
 };
 
 /// A task with its node.
@@ -286,7 +285,6 @@ fn merge_services(
                 )));
             }
         }
-        problems.extend(header_only_in_first_datagram(&service, snapshot));
         let mut own = tasks.remove(&id).unwrap_or_default();
         // The sort is stable, so tasks of one slot stay sorted by id.
         own.sort_by_key(|task| task.slot);
@@ -302,19 +300,6 @@ fn merge_services(
         );
     }
     (services, removed)
-}
-
-/// Reports a node that does not know [`Service::proxy_every_datagram`].
-fn header_only_in_first_datagram(service: &Service, snapshot: &Snapshot) -> Option<Problem> {
-    if !service.proxy_every_datagram {
-        return None;
-    }
-    let older =
-        snapshot.nodes.values().find(|node| !node.has(Capability::HeaderInEveryDatagram))?;
-    Some(Problem(format!(
-        "node {} runs an older version, which sends the PROXY header only in the first datagram of a flow; upgrade it",
-        older.name
-    )))
 }
 
 /// The declarations of one object: the one that counts, and the nodes that declare it. Nodes that

@@ -42,8 +42,7 @@ impl Surroundings {
         let labels = task.and_then(|view| view.task.labels.as_ref());
         if let Some(service) = service {
             let ports = service.ports.iter().chain(&service.docker_ports);
-            all.published
-                .extend(ports.map(|it| Ports::targets_of(&snapshot.port_in(service, labels, it))));
+            all.published.extend(ports.map(|it| Ports::targets_of(&service.port_in(labels, it))));
         }
         all.published.sort();
         all.published.dedup();
@@ -158,7 +157,7 @@ impl Guard {
 }
 
 /// Returns the addresses of nodes on Portolan's networks. Health checks come from them, and the calls through a relay, which
-/// has judged them. That of an earlier version has not.
+/// has judged them. The relay of an unsupported agent has not, and must not open a way around the rules.
 fn nodes(snapshot: &Snapshot, around: &Surroundings) -> BTreeSet<IpAddr> {
     let mut all = BTreeSet::new();
     for subnet in &around.subnets {

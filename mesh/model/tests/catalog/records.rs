@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use portolan_model::{
     Capability, Catalog, Endpoint, MAX_RECORD_BYTES, Node, NodeId, NodeState, Protocol,
-    ProxyProtocol, PublishedPort, Record, RecordKey, Service, ServiceNetwork, Task, TaskState,
+    PublishedPort, Record, RecordKey, Service, ServiceNetwork, Task, TaskState,
 };
 use proptest::prelude::*;
 
@@ -105,11 +105,10 @@ fn a_node_of_an_older_version_has_what_it_knew() {
 }
 
 #[test]
-fn a_node_has_the_capabilities_that_it_lists_or_those_of_its_release() {
-    let Record::Node(of_0_1) = node("n1", NodeState::Up) else { unreachable!() };
-    let of_0_2 = Node { max_records: Some(9), ..of_0_1.clone() };
-    let own = Node { capabilities: Some(Capability::own()), ..of_0_2.clone() };
-    let later = Node { capabilities: Some(vec![1, 70_000]), ..of_0_2.clone() };
+fn a_node_has_the_capabilities_that_it_lists() {
+    let Record::Node(unlisted) = node("n1", NodeState::Up) else { unreachable!() };
+    let own = Node { capabilities: Some(Capability::own()), ..unlisted.clone() };
+    let later = Node { capabilities: Some(vec![1, 70_000]), ..unlisted.clone() };
     let received = |node: &Node| {
         let sent = Record::Node(node.clone());
         let bytes = sent.encode().unwrap();
@@ -119,46 +118,11 @@ fn a_node_has_the_capabilities_that_it_lists_or_those_of_its_release() {
         [Capability::RepliesThroughGate, Capability::Probes, Capability::HeaderInEveryDatagram]
             .map(|capability| node.has(capability))
     };
-    assert_eq!(received(&of_0_1), [false; 3]);
-    assert_eq!(received(&of_0_2), [true; 3]);
+    assert_eq!(received(&unlisted), [false; 3]);
+    assert!(own.is_supported() && !unlisted.is_supported());
+    assert!(Capability::own().starts_with(&[0, 1, 2, 3, 4, 5]), "agents of 0.3 read these");
     assert_eq!(received(&own), [true; 3]);
     assert_eq!(received(&later), [false, true, false]);
-}
-
-#[test]
-fn an_earlier_version_skips_the_capabilities() {
-    /// The first and the last field that 0.2 decodes.
-    #[derive(minicbor::Decode)]
-    struct Earlier {
-        #[n(0)]
-        name: String,
-        #[n(12)]
-        zone: Option<String>,
-    }
-    let Record::Node(n1) = node("n1", NodeState::Up) else { unreachable!() };
-    let own = Node { capabilities: Some(Capability::own()), zone: Some("a".into()), ..n1 };
-    let read: Earlier = minicbor::decode(&Record::Node(own).encode().unwrap()).unwrap();
-    assert_eq!((read.name.as_str(), read.zone.as_deref()), ("n1", Some("a")));
-}
-
-#[test]
-fn a_cluster_has_a_capability_once_every_member_is_known_to_have_it() {
-    let with = |name, capabilities| {
-        let Record::Node(node) = node(name, NodeState::Up) else { unreachable!() };
-        [Record::Node(Node { capabilities, ..node })]
-    };
-    let (n1, n2) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
-    let mut catalog = Catalog::new(n1);
-    catalog.set_owner(n1, true, with("n1", Some(Capability::own())));
-    assert!(!catalog.snapshot(false).all_have(Capability::Probes), "others may be unknown");
-    assert!(catalog.snapshot(true).all_have(Capability::Probes));
-    catalog.set_owner(n2, true, with("n2", None));
-    let mut snapshot = catalog.snapshot(true);
-    assert!(!snapshot.all_have(Capability::Probes));
-    snapshot.away.extend(snapshot.nodes.remove_entry(&n2));
-    assert!(!snapshot.all_have(Capability::Probes), "it may come back");
-    catalog.set_owner(n2, true, with("n2", Some(Capability::own())));
-    assert!(catalog.snapshot(true).all_have(Capability::Probes));
 }
 
 #[test]
@@ -180,32 +144,6 @@ fn a_service_of_an_older_version_has_no_ipv6_and_no_operator() {
     assert_eq!(decoded(20), (true, true));
     assert_eq!(decoded(19), (true, false));
     assert_eq!(decoded(18), (false, false));
-}
-
-#[test]
-fn a_header_in_every_datagram_is_v2_for_an_older_node_which_is_reported() {
-    /// The part of a service that an agent without the option decodes.
-    #[derive(minicbor::Decode)]
-    struct Older {
-        #[n(11)]
-        proxy_protocol: Option<ProxyProtocol>,
-    }
-    let v2 = Service { proxy_protocol: Some(ProxyProtocol::V2), ..service("dns", 1, 1, 53) };
-    let every = Record::Service(Service { proxy_every_datagram: true, ..v2.clone() });
-    let bytes = every.encode().unwrap();
-    assert_eq!(Record::decode(&every.key(), &bytes).unwrap(), every);
-    assert_eq!(minicbor::decode::<Older>(&bytes).unwrap().proxy_protocol, v2.proxy_protocol);
-
-    let problems = |service: &Record, max_records| {
-        let Record::Node(n1) = node("n1", NodeState::Up) else { unreachable!() };
-        let mut catalog = Catalog::new(NodeId::of_name("n1"));
-        let records = [Record::Node(Node { max_records, ..n1 }), service.clone()];
-        catalog.set_owner(NodeId::of_name("n1"), true, records);
-        catalog.snapshot(true).find_service("dns").unwrap().problems.clone()
-    };
-    assert!(problems(&every, None)[0].to_string().starts_with("node n1 runs an older version"));
-    assert_eq!(problems(&every, Some(1)), []);
-    assert_eq!(problems(&Record::Service(v2), None), []);
 }
 
 #[test]

@@ -16,22 +16,22 @@ fn many(name: &str, count: usize) -> Stack {
     }
 }
 
-/// Gives a node a member of the release a160b14.
-fn add_former_member(to: &mut Node) {
+/// Gives a node a member with a lower limit.
+fn add_small_member(to: &mut Node) {
     let mut records = node("old").records(NOW);
     let Record::Node(record) = &mut records[0] else { panic!("{records:?}") };
-    record.max_records = None;
+    record.max_records = Some(4094);
     to.catalog().set_owner(NodeId::of_name("old"), true, records);
     to.refresh(NOW);
 }
 
 #[test]
-fn more_records_than_an_earlier_member_holds_are_refused() {
+fn more_records_than_a_member_holds_are_refused() {
     let mut node = node("n1");
     let before = node.needed_records();
     node.apply(&many("a", 4100), false, NOW).unwrap();
     assert!(node.check_room(before).is_ok());
-    add_former_member(&mut node);
+    add_small_member(&mut node);
     let refusal = node.check_room(before).unwrap_err().to_string();
     assert!(
         refusal.contains("node old can hold only 4094") && refusal.contains("upgrade"),

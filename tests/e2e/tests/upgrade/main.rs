@@ -52,10 +52,8 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
     let loads = (0..3).map(start).collect::<Result<Vec<Load>>>()?;
     for node in 0..3 {
         replace_agent(&mut cluster, node, &binary()?)?;
-        if node == 0 && cluster.cli(1, &["--version"])?.contains(" 0.1.") {
-            has_the_limits_of_0_1(&cluster)?;
-        } else if node == 0 {
-            shares_the_features_of_0_2(&cluster)?;
+        if node == 0 {
+            both_versions_answer_each_other(&cluster)?;
         }
     }
     streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;
@@ -94,7 +92,7 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
     let create = "service create -d -q --no-resolve-image";
     cluster.docker(0, &format!("{create} --name web --replicas 2 -p 8080:80 web:blue"))?;
     cluster.docker(0, &format!("{create} --name echo -p 9000:90 web:blue nc -ll -p 90 -e cat"))?;
-    let installed = sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install"))?;
+    sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install"))?;
 
     // The installation puts its own program on the manager.
     let ask = |command: &str| -> Result<Value> {
@@ -141,11 +139,6 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
     let keys = |list: &Value| [0, 1].map(|node| list["nodes"][node]["key"].clone());
     ensure!(now["cluster"] == identities["cluster"] && keys(&now) == keys(&identities), "{now}");
     ensure!(ask("encryption")?["state"] == encryption["state"], "{printed}");
-    // An installation of 0.2 is left as it is. Later ones remember that they should be encrypted, and try again.
-    ensure!(
-        !(installed.contains("version 0.2.") && printed.contains("The overlay is")),
-        "{printed}"
-    );
     for stream in streams {
         stream.goes_on(20)?;
         stream.stop()?;
@@ -155,7 +148,7 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
 
 #[test]
 #[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
-fn containers_get_their_own_ports_once_all_nodes_run_0_3() -> Result<()> {
+fn containers_keep_their_own_ports_during_an_upgrade() -> Result<()> {
     let mut cluster =
         Cluster::prepare("upport", Options::nodes(2).on(Machines::Engines).plane(Plane::Ebpf))?;
     cluster.install(0, &path_in("PORTOLAN_PREVIOUS")?)?;
@@ -174,12 +167,7 @@ fn containers_get_their_own_ports_once_all_nodes_run_0_3() -> Result<()> {
             portolan_e2e::rows(tasks).filter(|task| task["state"] == "healthy").count() >= healthy
         })?;
     }
-    if is_before_0_3(&cluster, 0)? {
-        cluster
-            .wait_problem(1, "at port 80 instead of 81, because node n1 runs an older version")?;
-    } else {
-        all_containers_answer(&cluster)?;
-    }
+    all_containers_answer(&cluster)?;
     cluster.install(0, &binary()?)?;
     cluster.reload(0)?;
     all_containers_answer(&cluster)
@@ -196,61 +184,29 @@ fn all_containers_answer(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn is_before_0_3(cluster: &Cluster, node: usize) -> Result<bool> {
-    let version = cluster.cli(node, &["--version"])?;
-    Ok(version.contains(" 0.1.") || version.contains(" 0.2."))
-}
-
 fn path_in(variable: &str) -> Result<PathBuf> {
     env::var_os(variable).map(PathBuf::from).with_context(|| format!("{variable} is not set"))
 }
 
-/// Checks that n1 refuses what the agents of 0.1 on the other nodes cannot do.
-fn has_the_limits_of_0_1(cluster: &Cluster) -> Result<()> {
-    let many: String = (0..4100)
-        .map(|number| format!("  s{number}: {{deploy: {{endpoint_mode: dnsrr}}}}\n"))
-        .collect();
-    let refusal =
-        cluster.apply(0, &format!("services:\n{many}")).err().context("too many were applied")?;
-    ensure!(refusal.to_string().contains("can hold only 4094"), "{refusal}");
-    let refusal = cluster.try_cli(0, &["encryption", "on"])?.stderr;
-    ensure!(refusal.contains("node n2: its version cannot encrypt"), "{refusal}");
-    // The earlier version is no candidate, and still serves a service that has the new options.
-    cluster.apply(0, "services: {near: {ports: ['8099:80'], x-portolan: {address: 10.77.0.200, zone_first: true}}}")?;
-    ensure!(cluster.wait_holder([10, 77, 0, 200].into())? == 0);
-    cluster.wait_for(1, "the new service", &["services"], |rows| {
-        rows.to_string().contains("8099:80")
-    })?;
-    cluster.ask(([10, 77, 0, 200], 8080).into(), Protocol::Tcp)?;
-    cluster.cli(0, &["rm", "near"])?;
-    let refusal = cluster.try_cli(0, &["identity", "on"])?.stderr;
-    ensure!(
-        ["node n2 ", "node n3 ", "upgrade it"].iter().all(|it| refusal.contains(it)),
-        "{refusal}"
-    );
-    Ok(())
-}
-
-/// Checks that n1 uses the capabilities that the other nodes have from 0.2 on. Agents of 0.2 list none.
-fn shares_the_features_of_0_2(cluster: &Cluster) -> Result<()> {
-    let options = "{proxy_protocol: v2-every-datagram}";
-    cluster.apply(
-        0,
-        &format!("services: {{every: {{ports: ['8099:80/udp'], x-portolan: {options}}}}}"),
-    )?;
-    for node in 0..3 {
-        let rows = cluster.wait_for(node, "the new service", &["services"], |rows| {
-            rows.to_string().contains("8099:80")
-        })?;
-        ensure!(!rows.to_string().contains("older version"), "{rows:#}");
-    }
-    cluster.cli(0, &["rm", "every"])?;
-    if is_before_0_3(cluster, 1)? {
-        let refusal = cluster.try_cli(0, &["encryption", "on", "--docker"])?.stderr;
+/// Sends the diagnostic requests between agents from the new version on n1 to the earlier one, and the other way round.
+fn both_versions_answer_each_other(cluster: &Cluster) -> Result<()> {
+    for node in 0..2 {
+        let ask = |words: &[&str]| -> Result<Value> {
+            let output = cluster.try_cli(node, &[words, &["--format", "json"]].concat())?;
+            serde_json::from_str(&output.stdout).context(output.stderr)
+        };
+        let problems = ask(&["problems"])?;
         ensure!(
-            refusal.contains("node n2: its version cannot encrypt Docker's networks"),
-            "{refusal}"
+            problems.get("answered").and_then(Value::as_array).is_some_and(|all| all.len() == 3),
+            "{problems:#}"
         );
+        ensure!(!problems.to_string().contains("member_unsupported"), "{problems:#}");
+        let commands: [&[&str]; 5] =
+            [&["map"], &["netcheck"], &["verify"], &["verify", "--ports"], &["explain", "web"]];
+        for words in commands {
+            let answer = ask(words)?.to_string();
+            ensure!(!answer.contains("does not understand"), "{words:?}: {answer}");
+        }
     }
     // From here on, the two versions also shake hands and check each other's signatures.
     cluster.cli(0, &["identity", "on"])?;

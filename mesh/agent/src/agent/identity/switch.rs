@@ -139,7 +139,7 @@ fn offers(
             }
             None => {
                 silent.push(format!(
-                    "node {name} does not offer a key, so it runs version 0.1 or its agent hangs; upgrade it"
+                    "node {name} does not offer a key; `portolan problems` shows whether its agent answers"
                 ));
                 continue;
             }

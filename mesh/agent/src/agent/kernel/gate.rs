@@ -14,7 +14,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_ebpf::{EbpfPlane, Intake, Verdicts};
 use portolan_firewall::{Clients, Family, Verdict};
-use portolan_model::{Capability, INGRESS_NETWORK, Protocol, Snapshot};
+use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
 use portolan_netfilter::Table;
 use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
@@ -35,8 +35,6 @@ pub(crate) struct Gate {
     /// The UDP ports whose flows may pass the gate.
     udp: BTreeSet<Frontend>,
     renewed: Option<Instant>,
-    /// True if the nodes use direct server return.
-    direct_return: bool,
     problem: Option<String>,
     /// The reason why the last open flows could not be moved to the gate.
     untracked: Option<String>,
@@ -66,14 +64,13 @@ struct Port<'a> {
 
 impl Gate {
     /// Creates a gate whose rules are not known yet.
-    pub(crate) fn new(direct_return: bool) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             table: Table::new(&TABLES),
             applied: None,
             is_open: None,
             udp: BTreeSet::new(),
             renewed: None,
-            direct_return,
             problem: None,
             untracked: None,
         }
@@ -102,10 +99,7 @@ impl Gate {
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
         let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
-        let mut nodes = snapshot.nodes.values();
-        let is_usable =
-            !self.direct_return || nodes.all(|node| node.has(Capability::RepliesThroughGate));
-        for (frontend, spec) in planes.desired_state().iter().filter(|_| is_usable) {
+        for (frontend, spec) in planes.desired_state() {
             let address = match frontend.address {
                 FrontendAddress::Node => None,
                 FrontendAddress::Ip(ip) => Some(ip),

@@ -95,7 +95,7 @@ impl Ports {
             let view = task.service.as_ref().and_then(|id| snapshot.services.get(id));
             let Some((view, endpoint)) = view.zip(task.endpoint(INGRESS_NETWORK)) else { continue };
             for published in view.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
-                let published = snapshot.port_in(&view.service, task.labels.as_ref(), published);
+                let published = view.service.port_in(task.labels.as_ref(), published);
                 for (_, target) in published.pairs() {
                     let (key, address) = ((task.id.clone(), target), (endpoint.ip, target).into());
                     let known = before.remove(&key).filter(|port| port.address == address);

@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use portolan_gossip::{MemberState, View};
-use portolan_model::{Capability, NodeId, Reach, Snapshot};
+use portolan_model::{NodeId, Reach, Snapshot};
 use portolan_overlay::{PROBE_PORT, probe_socket};
 use tokio::{
     net::TcpSocket,
@@ -95,7 +95,6 @@ fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, Peer> {
             gateway: gateway(snapshot, id),
             underlay: node.underlay,
             agent_answers: view.members.get(id).is_some_and(|it| it.state == MemberState::Alive),
-            expects_probes: node.has(Capability::Probes),
         };
         (*id, peer)
     });

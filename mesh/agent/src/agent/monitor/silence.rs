@@ -41,8 +41,6 @@ pub(super) struct Peer {
     pub underlay: IpAddr,
     /// True if gossip neither suspects the agent nor has given it up.
     pub agent_answers: bool,
-    /// True if the node takes probes as normal. Earlier versions count them as misdirected packets.
-    pub expects_probes: bool,
 }
 
 /// The nodes that do not answer as usual.
@@ -247,8 +245,7 @@ impl Watches {
 
     fn start_round(&mut self) {
         self.round = ROUND;
-        let idle =
-            self.all.iter().filter(|(_, watch)| watch.peer.expects_probes && watch.due.is_none());
+        let idle = self.all.iter().filter(|(_, watch)| watch.due.is_none());
         let (earlier, later): (Vec<NodeId>, Vec<NodeId>) =
             idle.map(|(node, _)| *node).partition(|node| Some(*node) <= self.last_of_round);
         for node in later.into_iter().chain(earlier).take(PER_ROUND) {

@@ -2,19 +2,16 @@
 
 use futures_util::future::join_all;
 use portolan_api::{ClusterMap, NodeMap};
-use portolan_model::Capability;
 
 use super::questions::{self, Question};
 use crate::agent::shared::Shared;
 
 /// Asks all members at once, so that the timeouts of silent ones do not add up.
 pub(super) async fn of_cluster(shared: &Shared) -> ClusterMap {
-    let (view, snapshot) = (shared.view(), shared.snapshot());
+    let view = shared.view();
     let answers = view.remaining().map(async |(id, member)| {
         let answer = if id == view.me {
             Ok(shared.map.rows().await)
-        } else if snapshot.node(&id).is_some_and(|node| !node.has(Capability::Rules)) {
-            Err(format!("node {}: its agent is older than the map; upgrade it", member.name))
         } else {
             let asked = questions::ask::<NodeMap>(
                 &shared.gossip,

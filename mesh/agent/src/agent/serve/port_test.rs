@@ -11,7 +11,7 @@ use futures_util::future::{join, join_all};
 use nix::ifaddrs::getifaddrs;
 use portolan_api::{FailedStep, NodePorts, TestedPort};
 use portolan_gossip::Member;
-use portolan_model::{Capability, NodeId, NodeState};
+use portolan_model::{NodeId, NodeState};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -91,10 +91,6 @@ pub(crate) async fn of_all_nodes(shared: &Shared) -> Vec<NodePorts> {
 async fn of_node(shared: &Shared, id: NodeId, member: &Member) -> NodePorts {
     let (snapshot, name) = (shared.snapshot(), member.name.as_str());
     let mut result = NodePorts { node: name.to_owned(), ports: Vec::new(), untested: None };
-    if snapshot.node(&id).is_some_and(|node| !node.has(Capability::PortTests)) {
-        result.untested = Some(format!("node {name}: its version cannot test ports; upgrade it"));
-        return result;
-    }
     loop {
         let after = result.ports.last().map(|port| port.address);
         let page = if id == snapshot.me {

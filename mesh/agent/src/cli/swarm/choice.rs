@@ -13,6 +13,7 @@ use super::{
     json::{items, text},
     manager::{Manager, is_in_container},
     spec::Spec,
+    version::numbers,
 };
 use crate::agent::VERSION;
 
@@ -98,9 +99,6 @@ impl Image {
 
 /// Returns the image of the installation, unless this program is newer.
 fn default_name(installed: Option<&Spec>) -> String {
-    let numbers = |version: &str| -> Vec<u64> {
-        version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
-    };
     match (installed, OF_RELEASE.filter(|name| !name.is_empty())) {
         (Some(spec), _) if numbers(spec.version()) >= numbers(VERSION) => spec.image_name().into(),
         (_, Some(name)) => name.to_owned(),

@@ -7,7 +7,7 @@ use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    job::{self, Job, NoAnswer, Outcome},
+    job::{self, Job, Outcome},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
@@ -17,7 +17,7 @@ use crate::{
     client::{Client, ClientError},
 };
 
-/// A line in the step's answer if its obstacles may pass. The answer is a list of lines, because 0.2 reads it too.
+/// A line in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.3 reads it too.
 const MAY_PASS: &str = "the cause may pass";
 
 /// The encryption of the overlay, as a node reports it.
@@ -42,8 +42,8 @@ pub(super) enum Attempt {
     Unfinished,
 }
 
-/// Returns true if the nodes are in clear text, and nobody has chosen that. Agents of 0.2 report no state, so they
-/// get an attempt only while their installation is `unfinished`.
+/// Returns true if the nodes are in clear text, and nobody has chosen that. If no agent has told its state,
+/// only an unfinished installation gets an attempt.
 pub(super) fn is_due(
     wanted: Option<bool>,
     is_unfinished: bool,
@@ -160,7 +160,6 @@ fn judge(node: &str, outcome: Outcome<Vec<String>>) -> (Attempt, Vec<String>) {
     let mut lines = match outcome {
         Ok(lines) if lines.is_empty() => return (Attempt::Encrypted, lines),
         Ok(lines) => lines,
-        Err(NoAnswer::OldImage) => vec!["the agents' version cannot encrypt".to_owned()],
         Err(reason) => return (Attempt::Unfinished, vec![format!("node {node}: {reason}")]),
     };
     let may_pass = lines.iter().any(|line| line == MAY_PASS);
@@ -182,7 +181,7 @@ mod tests {
             assert!(!is_due(Some(false), is_unfinished, [Some(Pending); 2]));
             assert!(!is_due(Some(true), is_unfinished, [Some(Pending), Some(TurnedOff)]));
             assert!(!is_due(Some(true), is_unfinished, [Some(On); 2]));
-            // The upgrade of a finished installation of 0.2 changes nothing, and neither does its image.
+            // The upgrade of a finished installation of 0.2 changes nothing.
             assert_eq!(is_due(None, is_unfinished, [Some(Pending); 2]), is_unfinished);
             assert_eq!(is_due(Some(true), is_unfinished, [None; 2]), is_unfinished);
         }

@@ -10,7 +10,7 @@ use portolan_api::{IdentityList, Signed, SwitchToIdentities};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    job::{self, NoAnswer, POLL},
+    job::{self, POLL},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
@@ -44,9 +44,6 @@ pub(super) async fn switch(
                 "Each node has its own key, but `docker node rm` does not remove {} yet; `portolan status` shows there why",
                 unplaced.join(", ")
             )),
-            Err(NoAnswer::OldImage) => {
-                say("The agents keep the shared key, because their version has no identities");
-            }
             Err(reason) => bail!(
                 "the agents run, but still with the shared key: {reason}; run the command again, or `portolan identity on` on a manager"
             ),

@@ -24,7 +24,7 @@ pub(super) async fn show(manager: &Manager, spec: &Spec, node: &Node, timeout: D
     };
     match outcome {
         Some(Ok(table)) => table.lines().for_each(|line| say(&printable(line))),
-        None | Some(Err(NoAnswer::OldImage)) => return,
+        None => return,
         Some(Err(reason)) => {
             say(&format!("The ports are not tested: {reason}; run `portolan verify --ports`"));
         }

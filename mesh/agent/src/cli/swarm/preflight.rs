@@ -13,6 +13,7 @@ use super::{
     spec::Spec,
     ssh,
     step::Checked,
+    version,
 };
 
 /// The end of every refusal.
@@ -69,6 +70,7 @@ pub(super) async fn run<'a>(
         refuse_other_agents(&outcomes)?;
     }
     refuse_missing_image(&lacking_image(&outcomes, image), image, args)?;
+    refuse_unsupported_versions(&outcomes, image)?;
     let plan = sort(outcomes, image, running)?;
     // Managers that keep their agents will do.
     let keeps =
@@ -175,6 +177,26 @@ pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Res
     Ok(())
 }
 
+/// Fails if the image or a running agent is older than 0.3.
+fn refuse_unsupported_versions(
+    outcomes: &[(&Node, Outcome<Checked>)],
+    image: &Image,
+) -> Result<()> {
+    for checked in outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()) {
+        ensure!(
+            !version::is_unsupported(&checked.version),
+            "{} has version {}, and this program installs only 0.3 and later; name a newer image with --image; {UNCHANGED}",
+            image.name,
+            checked.version
+        );
+        if let Some(obstacle) = checked.obstacle.as_ref().filter(|_| checked.has_unsupported_member)
+        {
+            bail!("{obstacle}; {UNCHANGED}");
+        }
+    }
+    Ok(())
+}
+
 /// Sorts the nodes by their outcomes, and prints a line for each one that has failed.
 fn sort<'a>(
     outcomes: Vec<(&'a Node, Outcome<Checked>)>,
@@ -184,7 +206,7 @@ fn sort<'a>(
     let (mut plan, mut endangered, mut silent) = (Plan::default(), Vec::new(), Vec::new());
     for (node, outcome) in outcomes {
         let outcome = outcome.and_then(|checked| {
-            checked.nft_error.clone().map_or(Ok(checked), |error| Err(NoAnswer::Failed(error)))
+            checked.obstacle.clone().map_or(Ok(checked), |error| Err(NoAnswer::Failed(error)))
         });
         match outcome {
             Ok(checked) => {

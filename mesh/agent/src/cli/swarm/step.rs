@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use portolan_api::{IdentityList, PeerRow, PortRow, Status};
+use portolan_api::{IdentityList, NodeRow, PeerRow, PortRow, Status};
 use portolan_config::{Config, ConfigKey, DockerChoice, Flags};
 use portolan_docker::Control;
 use portolan_identity::repair::Survey;
@@ -23,6 +23,7 @@ use super::{
     manager::is_manager,
     port_test, program, repair,
     spec::SERVICE,
+    version,
 };
 use crate::{
     agent::{self, ClosedPorts, NODE_USR},
@@ -54,8 +55,12 @@ pub(super) struct Checked {
     /// True if an agent runs that is not a task of the service.
     pub(super) has_other_agent: bool,
     pub(super) firewall: ClosedPorts,
-    /// The reason why an agent could not program its packet filter.
-    pub(super) nft_error: Option<String>,
+    /// The reason why this version's agent must not start on the node. The installers of earlier versions heed this field too,
+    /// and the program on a manager is an earlier one during an upgrade.
+    #[serde(rename = "nft_error")]
+    pub(super) obstacle: Option<String>,
+    /// True if the obstacle is the version of a running agent.
+    pub(super) has_unsupported_member: bool,
     /// True if the node's agent encrypts Docker's networks.
     pub(super) encrypts_docker: bool,
 }
@@ -72,9 +77,9 @@ pub(super) struct Report {
     pub(super) gossip_port: u16,
     /// True if the agent has a key of its own.
     pub(super) has_identity: bool,
-    /// The agent's identity. An agent of 0.2 gives none, nor does one that is moving to identities.
+    /// The agent's identity. An agent that is moving to identities gives none.
     pub(super) survey: Option<Survey>,
-    /// The encryption of the overlay. The step of 0.2 reports none.
+    /// The encryption of the overlay, or `None` if the agent has not answered.
     pub(super) encryption: Option<encryption::State>,
     /// The ports that are published on all addresses of the node.
     pub(super) ports: Vec<PortRow>,
@@ -97,9 +102,22 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = agent::closed_ports(&config, &peers);
-            let encrypts_docker =
-                runtime.block_on(encryption::covers_docker(&Client::new(&config.socket)));
-            serde_json::to_string(&Checked { firewall, nft_error, encrypts_docker, ..checked })?
+            let client = Client::new(&config.socket);
+            let (encrypts_docker, members) = runtime.block_on(async {
+                tokio::join!(
+                    encryption::covers_docker(&client),
+                    client.get::<Vec<NodeRow>>("/v1/nodes")
+                )
+            });
+            // An upgrade must be able to replace an agent that hangs. The agents on other nodes report its version.
+            let unsupported = version::obstacle(&members.unwrap_or_default());
+            serde_json::to_string(&Checked {
+                firewall,
+                has_unsupported_member: unsupported.is_some(),
+                obstacle: unsupported.or(nft_error),
+                encrypts_docker,
+                ..checked
+            })?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);

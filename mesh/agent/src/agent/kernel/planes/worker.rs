@@ -88,7 +88,7 @@ impl Worker {
             status,
             unanswered,
             firewall: firewall::Watcher::start(rules),
-            gate: Gate::new(config.direct_server_return),
+            gate: Gate::new(),
             looks,
             deadlines: Deadlines {
                 check: Instant::now() + CHECK_INTERVAL,

@@ -5,9 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use portolan_model::{
-    AddressMode, Capability, NodeId, NodeState, Protocol, PublishMode, Snapshot, TaskState,
-};
+use portolan_model::{AddressMode, NodeId, NodeState, Protocol, PublishMode, Snapshot, TaskState};
 use portolan_plane::{
     Backend, BackendState, Frontend, FrontendAddress, FrontendStatus, PlaneKind, Server,
 };
@@ -142,8 +140,7 @@ impl Place {
         let me = snapshot.me;
         let ring = snapshot.nodes.range(me..).skip(1).chain(snapshot.nodes.range(..me));
         let able = ring.filter(|(id, node)| {
-            node.has(Capability::PortTests)
-                && node.state != NodeState::Leaving
+            node.state != NodeState::Leaving
                 && node.underlay.is_ipv4() == dialled.is_ipv4()
                 && may_dial(snapshot, **id, me, dialled)
         });

@@ -26,7 +26,6 @@ impl World {
             gateway: Some(Ipv4Addr::new(10, 208, number, 0)),
             underlay: Ipv4Addr::new(10, 77, 0, number).into(),
             agent_answers: !no_agent.contains(&number),
-            expects_probes: true,
         };
         self.watches.set_peers((0..self.count).map(|number| (id(number), peer(number))).collect());
     }

@@ -175,11 +175,8 @@ async fn obstacle(
             Survey::Unfit => {}
         }
     }
-    let unheard = if silent > 0 {
-        format!("; {silent} nodes did not answer, or run an earlier version")
-    } else {
-        String::new()
-    };
+    let unheard =
+        if silent > 0 { format!("; {silent} nodes did not answer") } else { String::new() };
     stranger.or((!has_candidate).then(|| fault.unwrap_or_else(|| no_candidate(options)) + &unheard))
 }
 

@@ -157,11 +157,7 @@ async fn run_trial(shared: &Shared, setting: Setting, is_hurried: bool) -> Obsta
         let nodes: Vec<_> =
             snapshot.nodes.iter().map(|(id, node)| (*id, Arc::clone(node))).collect();
         let asked = stream::iter(nodes).map(|(id, node)| async move {
-            let mut outcome = ask_node(shared, id, &node.name, setting).await;
-            // An agent of 0.2 does not say that it prepares.
-            let is_behind = node.encryption.is_some_and(|own| own.applied < setting);
-            outcome.is_preparing |= is_behind && !outcome.problems.is_empty();
-            (node.name.clone(), outcome)
+            (node.name.clone(), ask_node(shared, id, &node.name, setting).await)
         });
         let outcomes: Vec<(String, Outcome)> = asked.buffered(AT_ONCE).collect().await;
         match progress.judge(&outcomes, begin.elapsed(), is_hurried) {
@@ -176,7 +172,7 @@ async fn run_trial(shared: &Shared, setting: Setting, is_hurried: bool) -> Obsta
 /// Names the nodes that cannot take part in a trial now.
 async fn absentees(shared: &Shared) -> Obstacles {
     let facts = Facts::gather(shared).await;
-    let are_lasting = facts.snapshot.nodes.values().any(|node| node.encryption.is_none());
+    let are_lasting = facts.snapshot.nodes.values().any(|node| !node.is_supported());
     Obstacles { lines: facts.obstacles_to_encryption(), are_lasting }
 }
 

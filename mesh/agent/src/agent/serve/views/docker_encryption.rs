@@ -31,14 +31,6 @@ impl Facts {
         lines.collect()
     }
 
-    /// Names the nodes that cannot say whether they are able to encrypt.
-    pub(crate) fn obstacles_to_docker_survey(&self) -> Vec<String> {
-        let nodes = self.snapshot.nodes.values();
-        let older = nodes.filter(|node| node.encryption.is_some_and(|own| own.docker.is_none()));
-        let older = older.map(|node| format!("node {}: {}; {}", node.name, OLDER.0, OLDER.1));
-        self.obstacles_to_encryption().into_iter().chain(older).collect()
-    }
-
     /// Names the nodes that have said that they are not. `is_complete` is true if all have answered.
     pub(crate) fn obstacles_to_docker_encryption(&self, is_complete: bool) -> Vec<String> {
         let parts = || self.snapshot.nodes.values().filter_map(|it| Some((it, it.docker_part()?)));
@@ -119,14 +111,13 @@ impl Facts {
 
     /// Returns the cause and the remedy.
     fn why_plain(&self, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
-        let Some(part) = node.docker_part() else { return OLDER };
         if self.snapshot.away.contains_key(id) {
             return (
                 "that node is drained, or its agent has ended",
                 "activate the node, or start its agent",
             );
         }
-        part.unfit.and_then(unfit).unwrap_or((
+        node.docker_part().and_then(|part| unfit(part.unfit?)).unwrap_or((
             "the switch has not finished, as when the tunnel to some node does not answer",
             "`portolan encryption` on both nodes shows the tunnel",
         ))
@@ -160,8 +151,6 @@ impl Facts {
         })
     }
 }
-
-const OLDER: (&str, &str) = ("its version cannot encrypt Docker's networks", "upgrade it");
 
 /// Returns the cause and the remedy, or `None` for a node that has nothing to encrypt.
 const fn unfit(reason: DockerUnfit) -> Option<(&'static str, &'static str)> {

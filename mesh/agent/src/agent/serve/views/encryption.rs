@@ -69,9 +69,9 @@ impl Facts {
         let starting = members.filter(|(id, _)| self.snapshot.node(id).is_none());
         let starting = starting
             .map(|(_, member)| format!("node {}: it is still starting; try again", member.name));
-        let older = self.snapshot.nodes.values().filter(|node| node.encryption.is_none());
-        let older =
-            older.map(|node| format!("node {}: its version cannot encrypt; upgrade it", node.name));
+        let older = self.snapshot.nodes.values().filter(|node| !node.is_supported());
+        let older = older
+            .map(|node| format!("node {}: its version is older than 0.3; upgrade it", node.name));
         away.chain(starting).chain(older).collect()
     }
 
@@ -161,15 +161,13 @@ impl Facts {
 
 /// Describes a node that cannot take part in an encrypted overlay.
 fn unable(node: &Node) -> Option<Problem> {
-    let (reason, remedy) = match node.encryption {
-        None => ("its version cannot encrypt", "upgrade it"),
-        Some(own) if own.key.is_none() => {
-            ("it has no WireGuard link", "run `portolan status` there")
-        }
-        Some(_) => return None,
-    };
-    let observed = format!("node {} is cut off from the overlay, because {reason}", node.name);
-    Some(Problem::new(Code::EncryptionExcludesNode, "encryption", observed).remedy(remedy))
+    node.encryption.filter(|own| own.key.is_none())?;
+    let observed =
+        format!("node {} is cut off from the overlay, because it has no WireGuard link", node.name);
+    Some(
+        Problem::new(Code::EncryptionExcludesNode, "encryption", observed)
+            .remedy("run `portolan status` there"),
+    )
 }
 
 /// Returns true for an address that the internet routes. 100.64.0.0/10 belongs to carriers and VPNs (RFC 6598).

@@ -7,7 +7,7 @@ use std::{
 
 use portolan_api::{Arrived, Code, Problem};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{Capability, NodeId, Protocol, Reach};
+use portolan_model::{NodeId, Protocol, Reach};
 
 use super::{Facts, diagnose};
 use crate::agent::monitor::reach::{Lost, gateway};
@@ -32,7 +32,16 @@ impl Facts {
         problems.extend(others.iter().flat_map(|member| self.gossip_problems(member)));
         problems.extend(self.overlay_problems());
         problems.extend(self.namesake_problems());
+        problems.extend(self.unsupported_members());
         problems
+    }
+
+    /// Names the members whose agents are older than 0.3.
+    fn unsupported_members(&self) -> impl Iterator<Item = Problem> {
+        self.snapshot.nodes.values().filter(|node| !node.is_supported()).map(|node| {
+  let observed = format!("it runs version {}, and this agent works only with 0.3 and later, so ports, rules and encryption may fail there", node.version);
+  Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
+ })
     }
 
     /// Describes a member that is down. Other living members would tell this node if they reached it.
@@ -199,7 +208,7 @@ impl Facts {
     fn overlay_problems(&self) -> impl Iterator<Item = Problem> {
         self.lost_peers.iter().filter_map(|(node, lost)| {
             // The kernel answers probes, and the agent sends the packets that are missed.
-            let is_probed = self.snapshot.node(node).is_some_and(|it| it.has(Capability::Probes));
+            let is_probed = self.snapshot.node(node).is_some();
             let slow = (is_probed && !self.silence.is_silent(node)).then_some(
                 "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
             );

@@ -11,8 +11,6 @@ use portolan_model::{
 use super::Facts;
 use crate::agent::kernel::places::OF_THE_NODE;
 
-const OLD: &str = "has an agent without rules";
-
 impl Facts {
     pub(super) fn rule_problems(&self) -> Vec<Problem> {
         let snapshot = &*self.snapshot;
@@ -35,13 +33,7 @@ impl Facts {
         for view in services.iter().flat_map(|service| snapshot.tasks_of(&service.id)) {
             let name = snapshot.task_name(&view.task);
             let is_process = view.task.endpoints.iter().any(|it| it.mac.is_none());
-            if !enforces(snapshot, view.node) {
-                let why = format!("node {} {OLD}", snapshot.node_name(&view.node));
-                problems.push(open(&name, &why).remedy("upgrade the agent there"));
-            } else if is_process
-                && view.node == snapshot.me
-                && !self.guarded.contains_key(&view.task.id)
-            {
+            if is_process && view.node == snapshot.me && !self.guarded.contains_key(&view.task.id) {
                 problems.push(open(&name, OF_THE_NODE));
             }
         }
@@ -156,8 +148,7 @@ fn enforces(snapshot: &Snapshot, node: NodeId) -> bool {
 
 /// Names the allowed callers that reach a virtual address through a balancer which hides them.
 fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
-    let has_any = !snapshot.all_have(Capability::Rules)
-        || snapshot.containers.values().any(|it| it.has_own_kernel);
+    let has_any = snapshot.containers.values().any(|it| it.has_own_kernel);
     let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
     let services =
         directory.parties().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
@@ -168,14 +159,12 @@ fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
             _ => Vec::new(),
         });
         let hidden = callers.filter_map(|caller| {
-            let node = caller.node()?;
-            let why = if caller.has_own_kernel {
-                "with a kernel of its own"
-            } else {
-                "with an earlier agent"
-            };
-            let place = format!("{} on {} {why}", caller.name(), snapshot.node_name(&node));
-            (caller.has_own_kernel || !enforces(snapshot, node)).then_some(place)
+            let node = caller.node().filter(|_| caller.has_own_kernel)?;
+            Some(format!(
+                "{} on {} with a kernel of its own",
+                caller.name(),
+                snapshot.node_name(&node)
+            ))
         });
         let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
         let observed = format!(

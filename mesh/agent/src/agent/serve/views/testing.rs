@@ -65,7 +65,7 @@ pub(super) fn node(name: &str, state: NodeState) -> Record {
         ranges: Vec::new(),
         peers: Vec::new(),
         max_records: None,
-        capabilities: None,
+        capabilities: Some(portolan_model::Capability::own()),
         boot: None,
         unserved: Vec::new(),
         local: None,

@@ -456,3 +456,14 @@ fn a_service_whose_tasks_all_fail_has_a_problem() {
             .contains(&"service web: its only task takes no new flows".to_owned())
     );
 }
+
+#[test]
+fn a_member_without_capabilities_is_reported() {
+    let mut facts = facts();
+    let reported =
+        |facts: &Facts| facts.problems().into_iter().find(|it| it.code == "member_unsupported");
+    assert_eq!(reported(&facts), None);
+    let nodes = &mut Arc::make_mut(&mut facts.snapshot).nodes;
+    Arc::make_mut(nodes.get_mut(&NodeId::of_name("n2")).unwrap()).capabilities = None;
+    assert_eq!(reported(&facts).unwrap().subject, "node n2");
+}

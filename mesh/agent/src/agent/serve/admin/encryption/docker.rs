@@ -19,7 +19,7 @@ pub(super) async fn turn_on(
 ) -> Result<(), Refusal> {
     let mut setting = shared.snapshot().docker_setting();
     if setting.goal != DockerGoal::On {
-        let obstacles = Facts::gather(shared).await.obstacles_to_docker_survey();
+        let obstacles = Facts::gather(shared).await.obstacles_to_encryption();
         if !obstacles.is_empty() {
             return Err(unchanged(obstacles));
         }
