@@ -30,8 +30,6 @@ use crate::{
 pub(crate) const FROM_OUTSIDE: &str = "from_outside";
 pub(crate) const FROM_MESH: &str = "from_mesh";
 pub(crate) const FROM_TASK: &str = "from_task";
-/// The only program on the way out.
-pub(crate) const TO_OUTSIDE: &str = "to_outside";
 /// The program that is on no link. The agent runs it.
 pub(crate) const FROM_AGENT: &str = "from_agent";
 

@@ -17,7 +17,10 @@ use aya::{
 };
 use portolan_plane::OpError;
 
-use crate::{ABI, error::Doing, hooks, layout::Host, links::TO_OUTSIDE, netdev};
+use crate::{ABI, error::Doing, hooks, layout::Host, netdev};
+
+/// The only program on the way out.
+pub(crate) const TO_OUTSIDE: &str = "to_outside";
 
 /// Returns the pins of this build below `root`. Those that attach programs come first.
 pub fn list(root: &Path) -> Vec<PathBuf> {

@@ -39,24 +39,26 @@ use crate::{
     error::Doing,
     flow_table::{FlowTable, MAPS},
     layout::{Address, BackendValue, address},
-    links::{self, FROM_MESH, FROM_OUTSIDE, FROM_TASK, TO_OUTSIDE},
+    links::{self, FROM_MESH, FROM_OUTSIDE, FROM_TASK},
     maps::Maps,
+    pins::TO_OUTSIDE,
     reset::Resets,
     sockets::{self, Sockets},
 };
 use allow::Lists;
 use bans::Bans;
-pub use bans::{GatedFlow, Verdicts};
 use choice::Choice;
+use proof::Proofs;
+use served::Served;
+use sweep::Sweep;
+use totals::Totals;
+
+pub use bans::{GatedFlow, Verdicts};
 pub use gate::Intake;
 pub use lease::Lease;
 pub use open::{OpenOptions, Predecessor};
 pub use proof::Proof;
-use proof::Proofs;
-use served::Served;
-use sweep::Sweep;
 pub use sweep::Swept;
-use totals::Totals;
 
 /// The eBPF plane.
 pub struct EbpfPlane {

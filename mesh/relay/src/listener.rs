@@ -18,7 +18,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     engine::Engine,
-    served::Served,
+    served::Serves,
     tcp,
     udp::{self, datagram},
 };
@@ -31,26 +31,6 @@ pub(crate) const BACKLOG: i32 = 65_535;
 pub(crate) enum Listener {
     Tcp(Arc<AsyncFd<Socket>>),
     Udp(udp::Listener),
-}
-
-/// The frontend of a listener's clients.
-pub(crate) enum Serves {
-    /// Always the same one.
-    One(Arc<Served>),
-    /// The one at the address that the client has dialled, if there is one.
-    ByAddress(Box<dyn Fn(SocketAddr) -> Option<Arc<Served>> + Send + Sync>),
-}
-
-impl Serves {
-    pub(crate) fn frontend(
-        &self,
-        dialled: impl FnOnce() -> Option<SocketAddr>,
-    ) -> Option<Arc<Served>> {
-        match self {
-            Self::One(served) => Some(Arc::clone(served)),
-            Self::ByAddress(find) => find(dialled()?),
-        }
-    }
 }
 
 impl Listener {

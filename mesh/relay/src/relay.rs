@@ -23,8 +23,8 @@ use crate::{
     detour::{self, Detours, Held},
     engine::Engine,
     handover::Handover,
-    listener::{self, Listener, Serves},
-    served::{Served, lock},
+    listener::{self, Listener},
+    served::{Served, Serves, lock},
     vips::{self, Vips},
 };
 
@@ -43,6 +43,8 @@ pub struct Relay {
     table: Arc<RwLock<Table>>,
     /// The specs of all frontends in the table.
     specs: Frontends,
+    /// The listening sockets of those frontends.
+    listeners: BTreeMap<Frontend, Vec<Listener>>,
     /// The number of frontends in the table that have their own sockets.
     ports: usize,
     vips: Vips,
@@ -145,7 +147,7 @@ impl Relay {
             ((socket, served.frontend.protocol), Serves::One(Arc::clone(served)));
         let listener =
             Listener::start(&self.engine, socket, serves, (&served.closing, &served.tasks))?;
-        lock(&served.listeners).push(listener.clone());
+        self.listeners.entry(served.frontend.clone()).or_default().push(listener.clone());
         Ok(listener)
     }
 
@@ -165,7 +167,7 @@ impl Relay {
         }
         served.ended.cancel();
         served.tasks.close();
-        lock(&served.listeners).clear();
+        self.listeners.remove(&served.frontend);
         let ended =
             self.engine.runtime.block_on(async { timeout(END_WAIT, served.tasks.wait()).await });
         if ended.is_err() {
@@ -177,9 +179,6 @@ impl Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.ended.cancel();
-        for served in read(&self.table).values() {
-            lock(&served.listeners).clear();
-        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     fmt,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -21,7 +21,6 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     balance::schedule,
-    listener::Listener,
     quarantine::{Fault, Quarantine},
 };
 
@@ -41,7 +40,6 @@ pub(crate) struct Served {
     rows: Mutex<BTreeMap<TaskId, Row>>,
     next_row: AtomicU64,
     pub(crate) counters: FrontendCounters,
-    pub(crate) listeners: Mutex<Vec<Listener>>,
     /// Stops the listeners and the TCP connections when it is cancelled.
     pub(crate) closing: CancellationToken,
     /// Ends the listeners and flows when it is cancelled.
@@ -183,7 +181,6 @@ impl Served {
             rows: Mutex::default(),
             next_row: AtomicU64::new(0),
             counters: FrontendCounters::default(),
-            listeners: Mutex::default(),
             closing: ended.child_token(),
             ended,
             tasks: TaskTracker::new(),
@@ -387,4 +384,24 @@ impl Tier {
 /// Locks a mutex. Poisoning is impossible, because no code panics while it holds one of these locks.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The frontend of a listener's clients.
+pub(crate) enum Serves {
+    /// Always the same one.
+    One(Arc<Served>),
+    /// The one at the address that the client has dialled, if there is one.
+    ByAddress(Box<dyn Fn(SocketAddr) -> Option<Arc<Served>> + Send + Sync>),
+}
+
+impl Serves {
+    pub(crate) fn frontend(
+        &self,
+        dialled: impl FnOnce() -> Option<SocketAddr>,
+    ) -> Option<Arc<Served>> {
+        match self {
+            Self::One(served) => Some(Arc::clone(served)),
+            Self::ByAddress(find) => find(dialled()?),
+        }
+    }
 }

@@ -27,10 +27,10 @@ use tokio::{
 
 use crate::{
     engine::Engine,
-    listener::Serves,
-    served::{Refusal, Served},
+    served::{Refusal, Served, Serves},
     workers::Worker,
 };
+
 pub(crate) use connection::resume;
 
 /// The pause after the process has run out of file descriptors or memory.

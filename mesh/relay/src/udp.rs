@@ -13,9 +13,8 @@ use crate::{
     admission::Admitted,
     engine::Engine,
     handover::{Handover, Luggage, ParkedFlow},
-    listener::Serves,
     pool::BUFFER,
-    served::{Refusal, Served},
+    served::{Refusal, Served, Serves},
 };
 use datagram::Received;
 use flow::{Replies, UdpFlow};

@@ -16,8 +16,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     engine::Engine,
-    listener::{self, Listener, Serves},
-    served::Served,
+    listener::{self, Listener},
+    served::{Served, Serves},
     udp::datagram,
 };
 

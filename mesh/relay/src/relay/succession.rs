@@ -1,7 +1,7 @@
 //! The end of a relay at a reload, and the start of the next one.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     io,
     sync::Arc,
     time::Duration,
@@ -54,7 +54,8 @@ impl Relay {
         }
         let mut lists = HashMap::new();
         for (served, spec) in frontends.iter().zip(self.specs.values()) {
-            let listeners = park(std::mem::take(&mut lock(&served.listeners)), &mut handover);
+            let listeners =
+                park(self.listeners.remove(&served.frontend).unwrap_or_default(), &mut handover);
             handover.parked.add(spec, listeners, &mut lists);
         }
         handover
@@ -72,6 +73,7 @@ impl Relay {
             engine: Arc::new(Engine::new(config, runtime)),
             table: Arc::default(),
             specs: Frontends::new(),
+            listeners: BTreeMap::new(),
             ports: 0,
             vips: Vips::new(),
             detours: Detours::new(),
