@@ -24,7 +24,7 @@ use anyhow::Context;
 use portolan_config::Config;
 use portolan_dns::DnsServer;
 use portolan_gossip::{Keyring, Limits, Timing};
-use portolan_model::{NodeId, PlaneChoice, Snapshot, with_causes};
+use portolan_model::{Deployment, NodeId, PlaneChoice, Remedy, Snapshot, with_causes};
 use portolan_netfilter::Watch;
 use portolan_node::{Identity, Node, PortLimit};
 use portolan_overlay::{Looks, VipSockets};
@@ -35,20 +35,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    advice::Deployment,
-    reload::{self, Inheritance},
-};
-pub(crate) use errands::{ERRAND_LABEL, NODE_USR, VERSION_LABEL};
-pub(crate) use floating::NODE_ROOT;
-pub(crate) use identity::has_last_signer;
+use crate::reload::{self, Inheritance};
 use kernel::{
     docker_overlays::{self, DockerOverlays},
     docker_vips, fast_path, firewall, floating, guards, overlay, places, planes,
-};
-pub(crate) use kernel::{
-    guards::remove_rules,
-    installation::{ClosedPorts, closed_ports, release_ports},
 };
 use monitor::{
     history::{self, History},
@@ -65,9 +55,15 @@ use runner::{Reasons, Runner, Wires, state_dir::StateDir};
 use serve::{admin, answers, dns_clients, http, port_test};
 use shared::Shared;
 use sources::{docker, gossip::GossipThread, join, machine, task_ends, used_ranges};
-pub(crate) use start::check_start;
 use start::{dns_config, overlay_config};
 use supervise::{Ending, Parts};
+
+pub(crate) use identity::has_last_signer;
+pub(crate) use kernel::{
+    guards::remove_rules,
+    installation::{ClosedPorts, closed_ports, release_ports},
+};
+pub(crate) use start::check_start;
 pub(crate) use systemd::report_waiting;
 
 /// The maximum number of remembered members that the agent tries to reach at its start.
@@ -104,7 +100,8 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
         tracing::warn!(
             open_files,
             connections = relay_config.tcp_connections,
-            "the limit of open files allows fewer connections than max_connections; raise the limit (LimitNOFILE)"
+            "the limit of open files allows fewer connections than max_connections; {}",
+            Remedy::RaiseFileLimit
         );
     }
     let port_limit = PortLimit { ports: relay_config.ports, open_files };
@@ -296,7 +293,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     );
     if let Some((socket, docker)) = config.docker.socket().zip(shared.docker.clone()) {
         let (socket, members, watched) = (socket.to_owned(), gossip.view(), snapshots.clone());
-        if Deployment::here() == Deployment::Service {
+        if Deployment::current() == Deployment::Service {
             parts.add_endless("the errands", errands::run(socket.clone(), docker.clone()));
         }
         let sources = docker_overlays::Sources {

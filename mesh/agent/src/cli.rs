@@ -33,6 +33,7 @@ mod trace;
 use std::{fs, path::Path, process::ExitCode};
 
 use clap::{CommandFactory, Parser};
+use portolan_config::swarm_service;
 
 use crate::whoami;
 use args::{Cli, Command};
@@ -41,6 +42,7 @@ use output::{complain, print};
 
 /// Runs the command of the command line. Blocks until it is done.
 pub fn main() -> ExitCode {
+    swarm_service::detect_deployment().make_current();
     let Cli { socket, command } = Cli::parse();
     let done = match command {
         Command::Agent(args) => node::agent(socket, args),

@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::{Method, Request, StatusCode, client::conn::http1::SendRequest, header};
 use hyper_util::rt::TokioIo;
 use portolan_api::ErrorBody;
+use portolan_config::swarm_service;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::net::UnixStream;
 
@@ -63,11 +64,11 @@ pub enum ClientError {
 
 fn unreachable_because(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused if crate::advice::is_on_swarm() => {
+        io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused if swarm_service::is_on_swarm() => {
             let fact = if error.kind() == io::ErrorKind::NotFound { "the socket does not exist" } else { "nothing listens on the socket" };
             format!(
                 "{fact}; on a manager of this Swarm, `docker service ps --no-trunc {}` shows why no agent runs here, and `portolan swarm install` deploys the agents",
-                crate::advice::SERVICE
+                swarm_service::SERVICE
             )
         }
         io::ErrorKind::NotFound => "the socket does not exist; start an agent with `portolan agent \

@@ -1,7 +1,6 @@
 //! The parts of the `portolan` binary. They are a library so that its tests can use them. No other crate
 //! depends on it.
 
-mod advice;
 pub mod agent;
 pub mod cli;
 pub mod client;

@@ -17,7 +17,7 @@ use rustix::{
 };
 use tracing_subscriber::EnvFilter;
 
-use crate::{advice, terminal::printable};
+use crate::terminal::printable;
 
 /// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
 /// any client can cause. The `log` key can name its crates to show them.
@@ -76,7 +76,7 @@ pub(crate) fn dropped_lines() -> u64 {
 
 impl Write for Lines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let safe = printable(&advice::fit(String::from_utf8_lossy(line).into_owned()));
+        let safe = printable(&String::from_utf8_lossy(line));
         let mut queue = lock();
         if queue.waiting.len() + safe.len() <= ROOM {
             queue.waiting.extend_from_slice(safe.as_bytes());

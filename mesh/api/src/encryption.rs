@@ -4,8 +4,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// A line of the refusal of a switch whose causes are known and do not pass, such as a kernel without WireGuard.
-pub const LASTING_CAUSES: &str = "another try helps only after these causes are removed";
+/// The reasons why a switch does not happen.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacles {
+    /// The problems, with their nodes and remedies.
+    pub lines: Vec<String>,
+    /// True if a cause is known that does not pass by itself.
+    pub are_lasting: bool,
+}
 
 /// A request to switch the encryption of the overlay in the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

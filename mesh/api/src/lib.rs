@@ -60,7 +60,7 @@ pub use addresses::{AddAddress, AddressMove, AddressRow};
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };
-pub use encryption::{EncryptionReport, LASTING_CAUSES, SwitchEncryption, TunnelRow};
+pub use encryption::{EncryptionReport, Obstacles, SwitchEncryption, TunnelRow};
 pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
     RemoveNode, Revoked, Signed, SwitchToIdentities,
@@ -78,6 +78,9 @@ pub use trace::{
 pub struct ErrorBody {
     /// One line for each error: what is wrong, where, and the remedy.
     pub errors: Vec<String>,
+    /// The causes, if a switch of encryption was refused before anything changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacles: Option<Obstacles>,
 }
 
 /// The header of an answer that confirms a change which the disk has not taken. It has the reason.
@@ -107,6 +110,9 @@ pub struct Status {
     /// All reasons why the node is not ready, as `/readyz` lists them.
     #[serde(default)]
     pub not_ready: Option<Vec<String>>,
+    /// True if the first of these reasons is that the node waits for `waiting_for`. An agent of 0.3 does not say.
+    #[serde(default)]
+    pub is_starting: bool,
     /// The number of members in each state: `alive`, `suspect`, `down`, `left`.
     pub members: Vec<(String, usize)>,
     /// The encryption of gossip, with the key in use.

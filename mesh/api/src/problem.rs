@@ -4,10 +4,12 @@ mod code;
 
 use std::fmt;
 
+use portolan_model::Deployment;
 use serde::{Deserialize, Serialize};
 
-pub use code::Code;
 use code::Sameness;
+
+pub use code::Code;
 
 /// A fault that a node has noticed.
 ///
@@ -79,7 +81,7 @@ impl Problem {
             severity: code.severity(),
             subject: subject.into(),
             observed: observed.into(),
-            remedy: code.remedy().to_owned(),
+            remedy: code.remedy(Deployment::current()).to_owned(),
         }
     }
 
@@ -88,17 +90,9 @@ impl Problem {
         Self::new(code, Self::THIS_NODE, observed)
     }
 
-    /// Creates a problem from a line that may begin with its subject, such as `network back: ...`.
-    pub fn of_line(code: Code, line: &str) -> Self {
-        const KINDS: [&str; 6] = ["overlay", "docker", "network", "service", "container", "task"];
-        let is_subject = |text: &str| {
-            let (kind, name) = text.split_once(' ').unwrap_or((text, ""));
-            KINDS.contains(&kind) && !name.contains(' ')
-        };
-        match line.split_once(": ").filter(|(subject, _)| is_subject(subject)) {
-            Some((subject, observed)) => Self::new(code, subject, observed),
-            None => Self::of_node(code, line),
-        }
+    /// Returns true if the problem has this code.
+    pub fn is(&self, code: Code) -> bool {
+        self.code == code.name()
     }
 
     /// Replaces the general remedy by one for this case, which the line then shows.
@@ -114,7 +108,9 @@ impl Problem {
 
     /// Returns the line without its subject, for the row of an object.
     pub fn without_subject(&self) -> String {
-        if Code::named(&self.code).is_some_and(|code| code.remedy() == self.remedy) {
+        if Code::named(&self.code)
+            .is_some_and(|code| code.remedy(Deployment::Process) == self.remedy)
+        {
             self.observed.clone()
         } else {
             format!("{}; {}", self.observed, self.remedy)
@@ -180,7 +176,7 @@ impl ClusterProblems {
     }
 }
 
-/// Removes lengths of time, such as `5 min`, from a text.
+/// Removes lengths of time, such as `5 min`, from a text. Other agents send their problems only as text.
 fn without_durations(text: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
     for word in text.split(' ') {

@@ -11,6 +11,7 @@ mod key;
 mod layer;
 mod machine;
 mod resolve;
+pub mod swarm_service;
 mod toml;
 mod value;
 

@@ -15,9 +15,11 @@ use std::{
     time::Duration,
 };
 
+use portolan_model::Remedy;
 use serde_json::Value;
 
 use crate::observed::{Engine, Swarm, read};
+
 pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
@@ -132,7 +134,7 @@ fn unreachable_because(error: &io::Error) -> String {
                 .to_owned()
         }
         io::ErrorKind::ConnectionRefused => {
-            "nothing listens on the socket; start Docker (`systemctl start docker`)".to_owned()
+            format!("nothing listens on the socket; {}", Remedy::StartDocker)
         }
         io::ErrorKind::PermissionDenied => {
             "permission denied; run the agent as root, or as a member of the group docker"

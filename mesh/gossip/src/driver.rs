@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use portolan_model::NodeId;
+use portolan_model::{NodeId, Remedy};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::{mpsc, oneshot, watch},
@@ -41,12 +41,13 @@ use crate::{
     view::View,
 };
 use alarm::Alarm;
-pub(crate) use command::{Command, Shared};
 use limiter::Limiter;
 use paths::Paths;
+use streams::{Event, Streams};
+
+pub(crate) use command::{Command, Shared};
 pub use paths::Tunnel;
 pub use streams::StreamError;
-use streams::{Event, Streams};
 pub(crate) use streams::{Visit, ask, visit};
 
 /// An error that keeps gossip from starting. Nothing was sent.
@@ -73,7 +74,7 @@ pub enum StartError {
 pub enum DriverError {
     /// Another living node has this node's name.
     #[error(
-        "the name '{name}' is taken: a node with this name is alive at {theirs}, and this one is at {ours}; give this node another --name, or stop the other one"
+        "the name '{name}' is taken: a node with this name is alive at {theirs}, and this one is at {ours}; {remedy}, or stop the other one", remedy = Remedy::RenameThisNode
     )]
     NameTaken {
         /// The name.

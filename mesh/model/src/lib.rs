@@ -23,6 +23,7 @@ mod placement;
 mod port;
 mod ranges;
 mod record;
+mod remedy;
 mod rules;
 mod service;
 pub mod shares;
@@ -54,6 +55,7 @@ pub use record::{
     DecodeError, DockerAddress, EncodeError, Endpoint, MAX_RECORD_BYTES, MacAddress, Network, Node,
     NodeSlices, NodeState, Record, RecordKey, Slice, Task, TaskState,
 };
+pub use remedy::{Deployment, Remedy};
 pub use rules::{
     Beyond, Directory, Grant, Guard, NOT_INTERNET, Party, Peer, Ports, Rule, RuleError, Rules,
     Side, Subnet, Surroundings, is_internet,

@@ -184,9 +184,9 @@ fn is_intruder(task: &DesiredTask, service: &Service) -> bool {
 
 fn intruder(task: &DesiredTask, service: &Service) -> Finding {
     let text = format!(
-        "container {}: its label portolan.service names service {} of the Swarm, but only the Swarm can start tasks of that service; \
+        "its label portolan.service names service {} of the Swarm, but only the Swarm can start tasks of that service; \
          change the label, or scale the service",
-        task.name, service.name
+        service.name
     );
-    Finding { service: None, text }
+    Finding { service: None, subject: Some(format!("container {}", task.name)), text }
 }

@@ -6,8 +6,8 @@ use ipnetwork::Ipv4Network;
 use portolan_api::{Applied, Removed};
 use portolan_docker::is_of_swarm;
 use portolan_model::{
-    EncodeError, Network, NetworkName, PublishedPort, Record, Service, ServiceId, ServiceNetwork,
-    Snapshot, Standing,
+    EncodeError, Network, NetworkName, PublishedPort, Record, Remedy, Service, ServiceId,
+    ServiceNetwork, Snapshot, Standing,
     claims::{self, Taken},
 };
 use portolan_provider::{Stack, StackNetwork};
@@ -37,7 +37,7 @@ pub enum DeclareError {
     )]
     NameTaken { service: String, holder: String, network: String },
     #[error(
-        "the cluster would publish {wanted} ports, but this node can serve only {most}, because its limit of open files is {open_files}; publish fewer ports, or raise the limit on every node (LimitNOFILE= in the unit, --ulimit nofile= in Docker) and restart the agents", most = limit.ports, open_files = limit.open_files
+        "the cluster would publish {wanted} ports, but this node can serve only {most}, because its limit of open files is {open_files}; publish fewer ports, or {remedy}", remedy = Remedy::RaiseFileLimitEverywhere, most = limit.ports, open_files = limit.open_files
     )]
     TooManyPorts { wanted: usize, limit: PortLimit },
     #[error(

@@ -1,6 +1,6 @@
 //! The services and networks of a Docker engine as declarations of this node. They follow the engine's latest state.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use portolan_docker::{
     DesiredDriverNetwork, DesiredService, DesiredState, Origin, is_of_swarm, is_same_state,
@@ -26,8 +26,19 @@ const NAMED: usize = 3;
 pub struct Finding {
     /// The service with the problem. `None` means the engine, or an object without a service.
     pub service: Option<ServiceId>,
+    /// The object of Docker, such as `container web`, unless the text names it.
+    pub subject: Option<String>,
     /// The problem and its remedy.
     pub text: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(subject) = &self.subject {
+            write!(f, "{subject}: ")?;
+        }
+        f.write_str(&self.text)
+    }
 }
 
 impl Node {
@@ -53,7 +64,8 @@ impl Node {
                 .service
                 .as_ref()
                 .map(|id| self.short_names.get(id).unwrap_or(id).clone()),
-            text: finding.diagnostic.to_string(),
+            subject: Some(finding.diagnostic.source.clone()),
+            text: finding.diagnostic.without_source(),
         });
         said.chain(self.docker_refusals.iter().cloned())
     }
@@ -102,6 +114,7 @@ impl Node {
         if let Err(error) = declared {
             self.docker_refusals.push(Finding {
                 service: service.cloned(),
+                subject: None,
                 text: portolan_model::with_causes(&error),
             });
         }
@@ -127,7 +140,7 @@ impl Node {
                  of container {} count; change the file, or run `portolan rm {name}` to use all labels again",
                 containers.join(", ")
             );
-            self.docker_refusals.push(Finding { service: Some(id.clone()), text });
+            self.docker_refusals.push(Finding { service: Some(id.clone()), subject: None, text });
         }
         true
     }

@@ -81,7 +81,11 @@ impl Node {
         let findings = views.flat_map(|view| {
             let texts = [self.disagreement(view), self.shared_slot(view)];
             let service = Some(view.service.id.clone());
-            texts.into_iter().flatten().map(move |text| Finding { service: service.clone(), text })
+            texts.into_iter().flatten().map(move |text| Finding {
+                service: service.clone(),
+                subject: None,
+                text,
+            })
         });
         let findings: Vec<Finding> = findings.collect();
         self.docker_refusals.extend(findings);

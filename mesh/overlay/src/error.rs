@@ -3,7 +3,7 @@
 use std::{fmt, io, net::Ipv4Addr, path::PathBuf};
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkName, TaskId};
+use portolan_model::{NetworkName, Remedy, TaskId};
 
 use crate::{netlink::NetlinkError, networks::desired::Conflict};
 
@@ -85,7 +85,7 @@ pub enum OverlayError {
     NoVxlan(#[source] NetlinkError),
     /// The VXLAN link could not be set up because its UDP port is in use. The link exists, but is down.
     #[error(
-        "UDP port {port} is in use by another program or another VXLAN link, such as Docker Swarm's; give the mesh another port with --data-path-port, the same on all nodes"
+        "UDP port {port} is in use by another program or another VXLAN link, such as Docker Swarm's; {remedy}, the same on all nodes", remedy = Remedy::ChangeDataPathPort
     )]
     PortInUse {
         /// The port.
@@ -101,7 +101,7 @@ pub enum OverlayError {
     NoWireGuard,
     /// The WireGuard link could not be set up because its UDP port is in use.
     #[error(
-        "UDP port {0} is in use by another program; give WireGuard another port with --wireguard-port"
+        "UDP port {0} is in use by another program; {remedy}", remedy = Remedy::ChangeWireGuardPort
     )]
     TunnelPortInUse(u16),
     /// The kernel gave no random bytes for a key.

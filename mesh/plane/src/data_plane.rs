@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use portolan_model::{ServiceId, TaskId};
+use portolan_model::{Remedy, ServiceId, TaskId};
 use serde::Serialize;
 
 use crate::{Frontend, Frontends, Plan, Remainders};
@@ -50,7 +50,7 @@ pub enum OpError {
     },
     /// The plane serves as many ports as it can.
     #[error(
-        "this node serves {most} ports, the most that its limit of open files allows; raise the limit (LimitNOFILE=), or publish fewer ports"
+        "this node serves {most} ports, the most that its limit of open files allows; {remedy}, or publish fewer ports", remedy = Remedy::RaiseFileLimit
     )]
     TooManyPorts {
         /// The maximum number of ports.

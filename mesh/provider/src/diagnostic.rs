@@ -47,6 +47,13 @@ impl Diagnostic {
             remedy: remedy.map(text),
         }
     }
+
+    /// Returns the path, the message and the remedy as one line.
+    pub fn without_source(&self) -> String {
+        let separator = if self.path.is_empty() { "" } else { ": " };
+        let remedy = self.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+        format!("{}{separator}{}{remedy}", self.path, self.message)
+    }
 }
 
 impl fmt::Display for Diagnostic {
@@ -55,11 +62,7 @@ impl fmt::Display for Diagnostic {
         for number in [self.line, self.column].into_iter().flatten() {
             write!(f, ":{number}")?;
         }
-        if !self.path.is_empty() {
-            write!(f, ": {}", self.path)?;
-        }
-        write!(f, ": {}", self.message)?;
-        self.remedy.as_ref().map_or(Ok(()), |remedy| write!(f, "; {remedy}"))
+        write!(f, ": {}", self.without_source())
     }
 }
 

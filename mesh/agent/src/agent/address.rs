@@ -3,11 +3,11 @@
 
 use std::{
     io::{self, ErrorKind},
-    net::IpAddr,
-    net::UdpSocket,
+    net::{IpAddr, UdpSocket},
     time::Duration,
 };
 
+use portolan_model::Remedy;
 use tokio::time::{sleep, timeout};
 
 use super::{kernel::link_changes::LinkChanges, systemd::report_waiting};
@@ -23,7 +23,7 @@ pub(super) async fn appears(address: IpAddr) {
     if is_here(address) {
         return;
     }
-    tracing::warn!(%address, "no interface has this address yet; waiting for it. If the address is wrong, set another one with --advertise");
+    tracing::warn!(%address, "no interface has this address yet; waiting for it. If the address is wrong, {}", Remedy::ChangeAddress);
     while !is_here(address) {
         report_waiting(&format!("waiting until an interface has the address {address}"));
         sleep(LOOK).await;

@@ -8,18 +8,11 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use portolan_config::swarm_service::{ERRAND_LABEL, NODE_ROOT, NODE_USR, SERVICE, VERSION_LABEL};
 use portolan_docker::{Control, EngineView};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::advice::SERVICE;
-
-/// The path of the node's `/usr` in an errand or a job.
-pub(crate) const NODE_USR: &str = "/host/usr";
-/// The label of the errands' containers.
-pub(crate) const ERRAND_LABEL: &str = "org.portolan.errand";
-/// The label of a service that `portolan swarm install` has deployed, with the version of its agents.
-pub(crate) const VERSION_LABEL: &str = "org.portolan.version";
 /// The places of the program, as the agent sees them.
 const PROGRAMS: [&str; 2] = ["/host/root/usr/local/bin/portolan", "/host/root/usr/bin/portolan"];
 /// The word in whose place an errand gets the id of the agent's task.
@@ -84,7 +77,7 @@ fn container(own: &Value, words: &[&str]) -> Value {
     let is_key = |it: &&Value| it.as_str().is_some_and(|it| it.starts_with("PORTOLAN_KEY_FILE="));
     let usr = json!({"Type": "bind", "Source": "/usr", "Target": NODE_USR});
     let binds = list("/HostConfig/Mounts").filter(|it| it.get("Type") == usr.get("Type"));
-    let binds = binds.filter(|it| it.get("Target").is_none_or(|target| target != super::NODE_ROOT));
+    let binds = binds.filter(|it| it.get("Target").is_none_or(|target| target != NODE_ROOT));
     let task = own.pointer("/Config/Labels/com.docker.swarm.task.id").and_then(Value::as_str);
     let filled = words.iter().map(|word| task.filter(|_| *word == OWN_TASK).unwrap_or(word));
     json!({

@@ -17,7 +17,7 @@ use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
-use portolan_node::{AttachState, DockerSight, Node, state::LocalTask};
+use portolan_node::{AttachState, DockerSight, Finding, Node, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use tokio::{
     sync::{mpsc, watch},
@@ -35,14 +35,15 @@ use super::{
     monitor::{listening::Closed, silence::Silence},
     runner::{gossip_records::GossipRecords, health::HealthChecks},
 };
-pub(super) use attachments::Arrivals;
 use attachments::Attachments;
 use command::Refusal;
-pub(super) use command::{Command, Reply};
 use first_contact::FirstContact;
-pub(super) use saver::Disk;
 use saver::Saver;
 use state_dir::StateDir;
+
+pub(super) use attachments::Arrivals;
+pub(super) use command::{Command, Reply};
+pub(super) use saver::Disk;
 
 /// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
 /// several rounds, for example if nodes contest one another's claims.
@@ -58,7 +59,7 @@ pub(super) struct Reasons {
     /// problems.
     pub containers: BTreeMap<TaskId, String>,
     /// The problems of services as Docker declares them.
-    pub services: BTreeMap<ServiceId, Vec<String>>,
+    pub services: BTreeMap<ServiceId, Vec<Finding>>,
     /// All other problems.
     pub problems: Vec<Problem>,
 }
@@ -450,13 +451,15 @@ impl Runner {
             .chain(states.iter().filter_map(|(code, line)| Some((*code, line.as_ref()?))))
             .chain(self.publish_problems.iter().map(|line| (Code::RecordsNotPublished, line)))
             .chain(stacks.map(|line| (Code::StackNotApplied, line)))
-            .map(|(code, line)| Problem::of_line(code, line));
-        let mut services: BTreeMap<ServiceId, Vec<String>> = BTreeMap::new();
+            .map(|(code, line)| Problem::of_node(code, line));
+        let mut services: BTreeMap<ServiceId, Vec<Finding>> = BTreeMap::new();
         let mut engine = Vec::new();
         for finding in self.node.docker_findings() {
-            match finding.service {
-                Some(id) => services.entry(id).or_default().push(finding.text),
-                None => engine.push(Problem::of_line(Code::DockerObjectInvalid, &finding.text)),
+            if let Some(id) = &finding.service {
+                services.entry(id.clone()).or_default().push(finding);
+            } else {
+                let subject = finding.subject.as_deref().unwrap_or(Problem::THIS_NODE);
+                engine.push(Problem::new(Code::DockerObjectInvalid, subject, finding.text));
             }
         }
         let tasks = self.node.state().tasks.keys();

@@ -10,14 +10,13 @@ use anyhow::Context;
 use portolan_config::Config;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
 use portolan_gossip::Keyring;
-use portolan_model::TaskId;
+use portolan_model::{Deployment, Remedy, TaskId};
 use portolan_node::state::LocalState;
 use portolan_overlay::VipSockets;
 use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
 use super::{identity, runner::state_dir::StateDir, serve::admin};
-use crate::advice::Deployment;
 
 /// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
 /// Call this in the context of a runtime.
@@ -50,7 +49,7 @@ pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
 
 /// Returns true if the agent is a service, and its volume is from a time when the node had another id in a Swarm.
 pub(super) async fn is_of_earlier_swarm(config: &Config) -> bool {
-    let socket = config.docker.socket().filter(|_| Deployment::here() == Deployment::Service);
+    let socket = config.docker.socket().filter(|_| Deployment::current() == Deployment::Service);
     let Some((socket, stored)) =
         socket.and_then(|it| Some((it, identity::stored_swarm_node(config)?)))
     else {
@@ -88,7 +87,7 @@ pub(super) async fn http_listener(
         return Ok(TcpListener::from_std(listener)?);
     }
     TcpListener::bind(config.http).await.with_context(|| {
-        format!("http: cannot listen on {}; choose another address with --http", config.http)
+        format!("http: cannot listen on {}; {}", config.http, Remedy::ChangeHttpAddress)
     })
 }
 
@@ -103,9 +102,18 @@ pub(super) fn state(
         return Ok(Some((state, None)));
     }
     Ok(dir.load()?.or_else(|| {
-        let copy = dir.copy().filter(|copy| copy.tasks.keys().chain(copy.driver.endpoints.keys()).any(is_attached))?;
-        let notice = "the state file was missing while its tasks were attached, so its copy took its place; to start without state, run `portolan leave --clean`";
-        Some((copy, Some(notice.to_owned())))
+        let copy = dir.copy().filter(|copy| {
+            copy.tasks.keys().chain(copy.driver.endpoints.keys()).any(is_attached)
+        })?;
+        let notice =
+            "the state file was missing while its tasks were attached, so its copy took its place";
+        let notice = match Deployment::current() {
+            Deployment::Process => {
+                format!("{notice}; to start without state, run `portolan leave --clean`")
+            }
+            Deployment::Service => notice.to_owned(),
+        };
+        Some((copy, Some(notice)))
     }))
 }
 

@@ -6,7 +6,7 @@ mod outlast;
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use portolan_model::{DockerPhase, Snapshot};
+use portolan_model::{Deployment, DockerPhase, Snapshot};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
@@ -22,10 +22,7 @@ use super::{
     shared::{LeaveRequest, Shared},
     systemd,
 };
-use crate::{
-    advice::Deployment,
-    reload::{self, Checked},
-};
+use crate::reload::{self, Checked};
 
 /// The time that the parts have to end.
 const GRACE: Duration = Duration::from_secs(5);
@@ -161,7 +158,7 @@ impl Parts {
             Ending::Again { .. } => sd_notify::NotifyState::Reloading,
             Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
         }]);
-        let is_service = end == Ending::Stayed && Deployment::here() == Deployment::Service;
+        let is_service = end == Ending::Stayed && Deployment::current() == Deployment::Service;
         if is_service && outlast::is_last_agent(&shared).await {
             tokio::join!(shared.floating.hand_over(), outlast::tasks_end(&shared));
             // A drained node has no agent after a boot, and may still run containers. An engine that stops brings one back.

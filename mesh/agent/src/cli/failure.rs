@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use portolan_config::ConfigProblem;
 use portolan_model::with_causes;
 
-use crate::{advice, client::ClientError};
+use crate::client::ClientError;
 
 /// The reason why a command failed, with the lines to print.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,9 +41,7 @@ impl Failure {
     pub(crate) fn lines(&self) -> Vec<String> {
         match self {
             Self::Input(lines) => lines.clone(),
-            Self::Failed(lines) => {
-                lines.iter().map(|line| advice::fit(format!("portolan: {line}"))).collect()
-            }
+            Self::Failed(lines) => lines.iter().map(|line| format!("portolan: {line}")).collect(),
             Self::Unreachable(line) => vec![format!("portolan: {line}")],
         }
     }

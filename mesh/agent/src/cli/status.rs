@@ -96,7 +96,7 @@ fn ready(status: &Status, paint: Paint) -> String {
     });
     match reasons.as_slice() {
         [] => paint.good("yes"),
-        [first, ..] if first.starts_with("waiting for ") => {
+        _ if status.is_starting => {
             paint.bad(&format!("no, waiting for {}", status.waiting_for.join(", ")))
         }
         [only] => paint.bad(&format!("no, {only}")),
@@ -240,6 +240,7 @@ mod tests {
             state: "up".into(),
             uptime_s: 5,
             waiting_for: vec![],
+            is_starting: false,
             served_elsewhere: vec![],
             not_ready: Some(vec![]),
             members: vec![("alive".into(), 2), ("suspect".into(), 1), ("down".into(), 0)],

@@ -1,5 +1,7 @@
 //! The table of all problem codes. `docs/troubleshooting.md` lists the same ones, and a test compares the two.
 
+use portolan_model::{Deployment, Remedy};
+
 use super::Severity;
 
 /// The parts that are equal if two nodes report the same problem.
@@ -11,8 +13,25 @@ pub(super) enum Sameness {
     Text,
 }
 
+/// A remedy in the table: a [`Remedy`], or a text that fits every deployment.
+trait Wording {
+    fn text_for(self, deployment: Deployment) -> &'static str;
+}
+
+impl Wording for &'static str {
+    fn text_for(self, _: Deployment) -> &'static str {
+        self
+    }
+}
+
+impl Wording for Remedy {
+    fn text_for(self, deployment: Deployment) -> &'static str {
+        self.text_for(deployment)
+    }
+}
+
 macro_rules! codes {
-    ($($code:ident = $name:literal, $severity:ident, $sameness:ident, $remedy:literal;)*) => {
+    ($($code:ident = $name:literal, $severity:ident, $sameness:ident, $remedy:expr;)*) => {
         /// The kind of a problem. Scripts and alerts rely on the names, so these never change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Code {
@@ -23,9 +42,16 @@ macro_rules! codes {
             /// All codes.
             pub const ALL: &[Self] = &[$(Self::$code),*];
 
-            const fn row(self) -> (&'static str, Severity, Sameness, &'static str) {
+            const fn row(self) -> (&'static str, Severity, Sameness) {
                 match self {
-                    $(Self::$code => ($name, Severity::$severity, Sameness::$sameness, $remedy),)*
+                    $(Self::$code => ($name, Severity::$severity, Sameness::$sameness),)*
+                }
+            }
+
+            /// Returns the remedy of a problem that has no better one.
+            pub fn remedy(self, deployment: Deployment) -> &'static str {
+                match self {
+                    $(Self::$code => Wording::text_for($remedy, deployment),)*
                 }
             }
         }
@@ -48,11 +74,6 @@ impl Code {
         self.row().1
     }
 
-    /// Returns the remedy of a problem that has no better one.
-    pub const fn remedy(self) -> &'static str {
-        self.row().3
-    }
-
     pub(super) const fn sameness(self) -> Sameness {
         self.row().2
     }
@@ -71,7 +92,7 @@ codes! {
     // Identities.
     NodeRemoved = "node_removed", Error, Subject, "`portolan identity` on a member lists the admitted nodes";
     AdmissionInvalid = "admission_invalid", Error, Subject, "`portolan identity` on a member lists the admitted nodes";
-    NodeRefused = "node_refused", Error, Subject, "compare `portolan identity` and `portolan keys` with those of a member";
+    NodeRefused = "node_refused", Error, Subject, Remedy::CompareIdentitiesAndKeys;
     SharedKeyRefused = "shared_key_refused", Error, Subject, "`portolan identity` on that node lists the admitted nodes";
     IdentityMoveUnfinished = "identity_move_unfinished", Error, Subject, "`portolan identity` shows who is missing";
     RemovalIncomplete = "removal_incomplete", Error, Subject, "`portolan identity` lists the admitted nodes";
@@ -80,7 +101,7 @@ codes! {
     SecondCluster = "second_cluster", Error, Subject, "`portolan identity` on that node shows its cluster";
     RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
     IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
-    SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, "`portolan status` on a manager tells more";
+    SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, Remedy::CheckManager;
     SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";
 
     // Docker and its Swarm.

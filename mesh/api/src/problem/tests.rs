@@ -19,7 +19,7 @@ fn the_docs_list_exactly_the_codes_with_their_severities() {
     let differing: Vec<_> = listed.symmetric_difference(&defined).collect();
     assert!(differing.is_empty(), "only in docs/troubleshooting.md or the code: {differing:?}");
     assert_eq!(defined.len(), Code::ALL.len(), "a name is defined twice");
-    assert!(Code::ALL.iter().all(|code| !code.remedy().is_empty()));
+    assert!(Code::ALL.iter().all(|code| !code.remedy(Deployment::Process).is_empty()));
 }
 
 #[test]
@@ -27,15 +27,6 @@ fn a_line_shows_only_a_remedy_for_its_own_case() {
     let problem = Problem::new(Code::MemberDown, "member n2", "it is down");
     assert_eq!(problem.to_string(), "member n2: it is down");
     assert_eq!(problem.remedy("start it").to_string(), "member n2: it is down; start it");
-    for (line, subject) in [
-        ("network back: cannot listen: EPERM", "network back"),
-        ("overlay: ingress: EPERM", "overlay"),
-        ("cannot listen: EPERM", Problem::THIS_NODE),
-        ("network back is gone: EPERM", Problem::THIS_NODE),
-    ] {
-        let problem = Problem::of_line(Code::DnsFailed, line);
-        assert_eq!((problem.subject.as_str(), problem.to_string().as_str()), (subject, line));
-    }
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use portolan_model::Remedy;
+
 use super::{MAX_ADMISSIONS, MAX_CHAIN, Member, Roster};
 use crate::{
     key::{Digest, NodeKey, PublicKey},
@@ -23,7 +25,7 @@ pub enum RosterError {
     Unknown(String),
     /// Another key has this name.
     #[error(
-        "the name '{0}' belongs to another key; choose another --name, or if this machine replaces that node, run `portolan node remove {0}` on a signer first"
+        "the name '{0}' belongs to another key; {remedy}, or if this machine replaces that node, run `portolan node remove {0}` on a signer first", remedy = Remedy::ChooseName
     )]
     NameTaken(String),
     /// The key has another name.

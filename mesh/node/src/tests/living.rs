@@ -42,7 +42,7 @@ fn served(node: &Node) -> Option<(u16, Vec<u16>)> {
 }
 
 fn findings(node: &Node) -> String {
-    node.docker_findings().map(|finding| finding.text).collect()
+    node.docker_findings().map(|finding| finding.to_string()).collect()
 }
 
 proptest! {

@@ -5,6 +5,8 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
+use portolan_model::Remedy;
+
 use crate::{
     Config,
     names::{self, Role},
@@ -127,8 +129,9 @@ fn port_taken(links: &[Link], port: u16) -> impl Iterator<Item = String> {
     });
     others.map(move |link| {
         format!(
-            "UDP port {port} is in use by VXLAN link {}: give the mesh another port with --data-path-port, the same on all nodes",
-            link.name
+            "UDP port {port} is in use by VXLAN link {}: {}, the same on all nodes",
+            link.name,
+            Remedy::ChangeDataPathPort
         )
     })
 }

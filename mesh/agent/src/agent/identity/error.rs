@@ -3,6 +3,7 @@
 use std::{io, path::PathBuf};
 
 use portolan_identity::{RosterError, TokenError};
+use portolan_model::Remedy;
 
 /// A reason why a node cannot join, or why a command about identities fails. No message contains a secret.
 #[derive(Debug, thiserror::Error)]
@@ -24,14 +25,14 @@ pub(crate) enum IdentityError {
     #[error("the kernel gave no random bytes")]
     Random(#[source] getrandom::Error),
     #[error(
-        "the identity in the state directory belongs to node '{0}'; start the agent with that --name, or if this machine is a clone, give it a new --join-token"
+        "the identity in the state directory belongs to node '{0}'; {remedy}", remedy = Remedy::RestoreName
     )]
     OtherName(String),
     #[error(
         "this node belongs to another cluster than its join token; remove the token, or leave that cluster with `portolan leave --clean`"
     )]
     OtherCluster,
-    #[error("this node has no admission; give it a --join-token")]
+    #[error("this node has no admission; {remedy}", remedy = Remedy::GiveToken)]
     NoAdmission,
     /// A signer has refused this node. Contains the signer's words.
     #[error("{0}")]

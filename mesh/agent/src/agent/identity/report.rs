@@ -5,7 +5,7 @@ use std::time::Duration;
 use portolan_api::{Code, HiddenSigner, IdentityList, IdentityRow, Problem};
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{MAX_ADMISSIONS, MAX_CHAIN, Member, Role, Roster, message::Stage};
-use portolan_model::NodeId;
+use portolan_model::{NodeId, Remedy};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -77,7 +77,7 @@ impl Identities {
             let problem = refusal.map(|by| {
                 let observed = format!("the node at {} refuses the shared key, because its cluster has moved to identities", by.ip());
                 Problem::of_node(Code::SharedKeyRefused, observed).remedy(
-                    "start this agent with a --join-token, which `portolan join-token` prints on a signer; in a Swarm, a manager's agent admits the node",
+                    Remedy::GetAdmission.text(),
                 )
             });
             Summary { problems: problem.into_iter().collect(), ..Summary::default() }
@@ -123,7 +123,7 @@ impl Identities {
             (!names.is_empty()).then(|| {
                 let observed = format!("this node and {names} reject some of each other's admissions and removals; the signers here: {signers}");
                 Problem::of_node(Code::RostersDiffer, observed).remedy(
-                    "choose a signer whose `portolan identity` is right; on each node that differs from it, start the agent with a new --join-token",
+                    Remedy::ChooseSigner.text(),
                 )
             })
         })?
@@ -186,13 +186,12 @@ fn sorted_names(members: &[(NodeId, &Member)]) -> Vec<String> {
 fn exclusion(own: &Credentials) -> Option<Problem> {
     if own.roster.is_removed(&own.key.public()) {
         let observed = "this node was removed from its cluster, and no member talks to it";
-        let remedy =
-            "clean it with `portolan leave --clean`, or start the agent with a new --join-token";
+        let remedy = Remedy::Rejoin.text();
         return Some(Problem::of_node(Code::NodeRemoved, observed).remedy(remedy));
     }
     (!own.is_member()).then(|| {
         let observed = "this node's admission is not valid any more: its signer was removed, or another key had its name first";
-        Problem::of_node(Code::AdmissionInvalid, observed).remedy("start the agent with a new --join-token")
+        Problem::of_node(Code::AdmissionInvalid, observed).remedy(Remedy::RenewAdmission.text())
     })
 }
 

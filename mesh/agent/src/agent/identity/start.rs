@@ -11,6 +11,7 @@ use portolan_identity::{
     NodeKey, Roster, RosterError, Token,
     message::{Request, Stage},
 };
+use portolan_model::Remedy;
 use tokio::{
     sync::{Mutex, mpsc, watch},
     time::Instant,
@@ -210,11 +211,9 @@ pub(super) fn no_answer(at: SocketAddr, error: &StreamError) -> String {
         ),
         StreamError::Stalled | StreamError::Busy => "check the load of that machine".to_owned(),
         StreamError::Decrypt | StreamError::OurKey(_) => {
-            "give both nodes the same --cluster, and on a Swarm the same key".to_owned()
+            format!("{}, and on a Swarm the same key", Remedy::MatchCluster)
         }
-        StreamError::Refused => {
-            "if this machine was in another cluster, run `portolan leave --clean` here".to_owned()
-        }
+        StreamError::Refused => Remedy::LeaveOtherCluster.to_string(),
         _ => "`portolan identity` shows there whether it is a signer".to_owned(),
     };
     format!("{at}: {error}; {remedy}")

@@ -12,6 +12,7 @@ use portolan_identity::{
     Admission, Role, SwarmNode,
     message::{Request, Stage},
 };
+use portolan_model::Remedy;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -174,7 +175,8 @@ impl Identities {
             }
         }
         if reasons.is_empty() {
-            reasons.push("the Swarm's only manager is no signer; docs/identity.md says how to replace lost signers".to_owned());
+            reasons
+                .push(format!("the Swarm's only manager is no signer; {}", Remedy::ReplaceSigners));
         }
         Err(IdentityError::Later(reasons.join("; ")))
     }
@@ -239,7 +241,7 @@ impl Identities {
             own_place(own).is_some_and(is_manager)
                 && !signers.any(|it| it.swarm.as_ref().is_none_or(is_manager))
         });
-        let reason = "no manager is a signer; docs/identity.md says how to replace lost signers";
-        if has_none == Some(true) { Err(IdentityError::Later(reason.to_owned())) } else { Ok(()) }
+        let reason = format!("no manager is a signer; {}", Remedy::ReplaceSigners);
+        if has_none == Some(true) { Err(IdentityError::Later(reason)) } else { Ok(()) }
     }
 }

@@ -5,10 +5,11 @@ use std::{net::IpAddr, sync::Arc};
 use portolan_docker::{EngineState, EngineView, NodeLookup, observed::Swarm};
 use portolan_gossip::Credentials;
 use portolan_identity::{Admission, PublicKey, Role, RosterError, SwarmNode, message::Stage};
+use portolan_model::{Deployment, Remedy};
 use tokio::sync::watch;
 
 use super::{Identities, IdentityError};
-use crate::{advice::Deployment, agent::now_ms};
+use crate::agent::now_ms;
 
 impl Identities {
     /// Admits a key if the Swarm lists the node at the address from which the request comes, and the node has no other key.
@@ -33,8 +34,9 @@ impl Identities {
         };
         if !listed.addresses.contains(&from.to_canonical()) {
             return refused(format!(
-                "the request comes from {from}, but the Swarm lists the node at {:?}; let the node reach the managers from that address, or admit it with a --join-token",
-                listed.addresses
+                "the request comes from {from}, but the Swarm lists the node at {:?}; {}",
+                listed.addresses,
+                Remedy::UseSwarmAddress
             ));
         }
         if !listed.is_ready {
@@ -88,7 +90,7 @@ impl Identities {
             let mut members = own.roster.members().values();
             let other = members.find(|it| it.swarm.as_ref() == Some(&place) && it.key != key);
             let obstacle = match other {
-                Some(_) if Deployment::here() == Deployment::Service => {
+                Some(_) if Deployment::current() == Deployment::Service => {
                     Some("has another key, so it has probably lost its volume".to_owned())
                 }
                 Some(other) => Some(format!("has another key; {}", readmit(&other.name))),

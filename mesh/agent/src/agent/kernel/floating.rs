@@ -28,7 +28,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use command::NODE_ROOT;
 pub(in crate::agent) use election::answered_by;
 pub(in crate::agent) use survey::Survey;
 

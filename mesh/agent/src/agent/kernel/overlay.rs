@@ -10,6 +10,7 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
+use portolan_api::{Code, Problem};
 use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId};
 use portolan_netfilter::Watch;
 use portolan_overlay::{
@@ -58,6 +59,9 @@ pub(crate) struct OverlayStatus {
     /// True if a snapshot has been programmed and no failure affects the ingress network.
     pub programmed: bool,
     pub mtu: u32,
+    /// The operations that failed in the last pass.
+    pub failures: Vec<OverlayFailure>,
+    /// The faults of the node's own network and packet filter.
     pub problems: Vec<String>,
     /// The number of failed operations since the start.
     pub failed_total: u64,
@@ -79,6 +83,21 @@ pub(crate) struct OverlayStatus {
     /// been programmed.
     pub node_network: Option<NodeNetwork>,
     pub encryption: EncryptionStatus,
+}
+
+/// An operation that the kernel has refused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct OverlayFailure {
+    /// The network or the part of the overlay.
+    pub subject: Subject,
+    /// The error with its causes.
+    pub reason: String,
+}
+
+impl OverlayFailure {
+    pub(crate) fn problem(&self) -> Problem {
+        Problem::new(Code::OverlayFailed, "overlay", format!("{}: {}", self.subject, self.reason))
+    }
 }
 
 /// The status of the node's end of the tunnel of encryption.
@@ -252,8 +271,8 @@ struct Worker {
     /// The cards that those programs know.
     guarded: BTreeSet<String>,
     snapshot: Option<Arc<Snapshot>>,
-    /// The failures of the last pass, worded for the user.
-    failures: Vec<String>,
+    /// The failures of the last pass.
+    failures: Vec<OverlayFailure>,
     last_pass: Instant,
     /// True if a synced snapshot has been programmed. Only then is an object that is not in the
     /// snapshot unwanted.
@@ -350,9 +369,10 @@ impl Worker {
         let failures = self.overlay.reconcile(&snapshot);
         self.all_known |= snapshot.synced;
         let vital = [Subject::All, Subject::Network(NetworkName::ingress())];
-        let worded = failures
-            .iter()
-            .map(|it| format!("overlay: {}: {}", it.subject, with_causes(&it.error)));
+        let worded = failures.iter().map(|it| OverlayFailure {
+            subject: it.subject.clone(),
+            reason: with_causes(&it.error),
+        });
         let before = std::mem::replace(&mut self.failures, worded.collect());
         log_changes(&before, &self.failures);
         let encryption = self.follow_encryption(&snapshot, &failures);
@@ -360,7 +380,7 @@ impl Worker {
             status.encryption = encryption;
             status.programmed = failures.iter().all(|failure| !vital.contains(&failure.subject));
             status.failed_total += failures.len() as u64;
-            status.problems.clone_from(&self.failures);
+            status.failures.clone_from(&self.failures);
         });
         // The planes wait for the result.
         self.look();
@@ -410,7 +430,7 @@ impl Worker {
             (self.overlay.mtu(), self.overlay.problems(), self.overlay.no_ipv6());
         self.status.send_if_modified(|status| {
             let before = status.clone();
-            status.problems = self.failures.iter().cloned().chain(problems).collect();
+            status.problems = problems;
             (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
             if let Some(ranges) = ranges {
                 status.ranges = ranges;
@@ -427,11 +447,15 @@ impl Worker {
 
 /// Logs each failure once when it begins and once when it ends, however often it is tried in
 /// between.
-fn log_changes(before: &[String], now: &[String]) {
-    for problem in now.iter().filter(|problem| !before.contains(problem)) {
+fn log_changes(before: &[OverlayFailure], now: &[OverlayFailure]) {
+    for problem in
+        now.iter().filter(|problem| !before.contains(problem)).map(OverlayFailure::problem)
+    {
         tracing::warn!("{problem}; trying again");
     }
-    for problem in before.iter().filter(|problem| !now.contains(problem)) {
+    for problem in
+        before.iter().filter(|problem| !now.contains(problem)).map(OverlayFailure::problem)
+    {
         tracing::info!("solved: {problem}");
     }
 }

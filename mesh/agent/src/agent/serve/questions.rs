@@ -11,10 +11,7 @@ use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::views::{Facts, SwarmReport, diagnose};
-use crate::{
-    advice,
-    agent::{monitor::half_open::Syn, shared::Shared},
-};
+use crate::agent::{monitor::half_open::Syn, shared::Shared};
 
 /// The time for which a command on a worker waits for a manager.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,7 +120,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
             } else {
                 gossip.last_heard(node).await.is_some_and(|age| age < JUST_HEARD)
             };
-            let reason = advice::fit(no_answer(at.port(), &error, is_heard));
+            let reason = no_answer(at.port(), &error, is_heard);
             Err(format!("member {name} ({}): {reason}", at.ip()))
         }
     }

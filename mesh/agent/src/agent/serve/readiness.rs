@@ -13,8 +13,8 @@ use portolan_model::{
 use crate::agent::{kernel::floating::Readiness, monitor::silence::Silence, shared::Shared};
 
 /// A reason why the node is not ready.
-#[derive(Debug)]
-pub(super) enum Obstacle {
+#[derive(Debug, Clone)]
+pub(crate) enum Obstacle {
     Leaving,
     /// The cluster has removed or refuses the node, so its table gets no updates.
     Excluded(Problem),

@@ -29,29 +29,28 @@ use portolan_config::Config;
 use portolan_docker::EngineView;
 use portolan_gossip::{Failures, KeyId, MemberState, View};
 use portolan_identity::message::Stage;
-use portolan_model::{NodeState, ServiceView, Snapshot};
-
-pub(in crate::agent) use addresses::no_candidate;
-pub(in crate::agent) use evidence::diagnose;
-pub(in crate::agent) use explain::Subject;
-pub(in crate::agent) use rows::task_word;
-pub(in crate::agent) use swarm::SwarmReport;
+use portolan_model::{Deployment, NodeState, ServiceView, Snapshot};
 
 use super::readiness::{self, Obstacle};
-use crate::advice::{self, Deployment};
 use crate::agent::{
     identity,
     kernel::{
         docker_overlays::DockerOverlays,
         docker_vips,
         guards::Guarded,
-        overlay::{OverlayStatus, TunnelPeers},
+        overlay::{OverlayFailure, OverlayStatus, TunnelPeers},
         planes::PlanesStatus,
     },
     monitor::{outcomes::Clients, ports::BrokenPorts, reach::LostPeers, silence::Silence},
     runner::Reasons,
     shared::Shared,
 };
+
+pub(in crate::agent) use addresses::no_candidate;
+pub(in crate::agent) use evidence::diagnose;
+pub(in crate::agent) use explain::Subject;
+pub(in crate::agent) use rows::task_word;
+pub(in crate::agent) use swarm::SwarmReport;
 
 /// A consistent set of everything that the agent knows at one moment.
 #[derive(Debug, Clone)]
@@ -93,7 +92,7 @@ pub(crate) struct Facts {
     /// The steps of the start that are not done.
     pub waiting_for: Vec<String>,
     /// The reasons why the node is not ready.
-    pub not_ready: Vec<String>,
+    pub not_ready: Vec<Obstacle>,
     pub deployment: Deployment,
 }
 
@@ -124,12 +123,8 @@ impl Facts {
             silence: shared.silence(),
             clients: shared.failing_clients(),
             broken_ports: shared.broken_ports(),
-            not_ready: readiness::obstacles(shared)
-                .iter()
-                .map(Obstacle::line)
-                .map(advice::fit)
-                .collect(),
-            deployment: Deployment::here(),
+            not_ready: readiness::obstacles(shared),
+            deployment: Deployment::current(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
             identity: shared.identities.summary(&shared.view()),
             waiting_for: shared.waiting_for().into_iter().map(str::to_owned).collect(),
@@ -149,7 +144,8 @@ impl Facts {
             uptime_s: self.uptime.as_secs(),
             waiting_for: self.waiting_for.clone(),
             served_elsewhere: self.served_only_elsewhere(),
-            not_ready: Some(self.not_ready.clone()),
+            not_ready: Some(self.not_ready.iter().map(Obstacle::line).collect()),
+            is_starting: matches!(self.not_ready.first(), Some(Obstacle::Waiting(_))),
             members: self.members(),
             encryption: self.gossip_encryption(),
             overlay_encryption: self.encryption_word().to_owned(),
@@ -228,11 +224,12 @@ impl Facts {
             has_identity,
         ));
         problems.extend(self.docker_problems());
-        problems.extend(of_lines(Code::OverlayFailed, &self.overlay.problems));
+        problems.extend(self.overlay.failures.iter().map(OverlayFailure::problem));
+        problems.extend(of_node(Code::OverlayFailed, &self.overlay.problems));
         problems.extend(self.plane_problems());
         problems.extend(self.client_problems());
         problems.extend(self.ipv6_problem());
-        problems.extend(of_lines(Code::DnsFailed, &self.dns_problems));
+        problems.extend(of_node(Code::DnsFailed, &self.dns_problems));
         problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {
             let task = self.snapshot.tasks.get(id);
             let name =
@@ -251,12 +248,7 @@ impl Facts {
         problems.extend(self.rule_problems());
         problems
             .extend(self.snapshot.services.values().flat_map(|view| self.service_problems(view)));
-        let fit = |problem: Problem| Problem {
-            observed: self.deployment.fit(problem.observed),
-            remedy: self.deployment.fit(problem.remedy),
-            ..problem
-        };
-        problems.into_iter().map(fit).collect()
+        problems
     }
 }
 
@@ -265,9 +257,9 @@ fn error_lines(problems: &[Problem]) -> Vec<String> {
     problems.iter().filter(|problem| problem.is_error()).map(ToString::to_string).collect()
 }
 
-/// Gives the lines of another part of the agent their code.
-fn of_lines(code: Code, lines: &[String]) -> impl Iterator<Item = Problem> {
-    lines.iter().map(move |line| Problem::of_line(code, line))
+/// Creates a problem of the node as a whole for each reason.
+fn of_node(code: Code, reasons: &[String]) -> impl Iterator<Item = Problem> {
+    reasons.iter().map(move |reason| Problem::of_node(code, reason))
 }
 
 /// Creates a problem whose subject is a service.

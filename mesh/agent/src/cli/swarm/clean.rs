@@ -8,7 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_config::{Config, DEFAULT_SOCKET};
+use portolan_config::{
+    Config, DEFAULT_SOCKET,
+    swarm_service::{ERRAND_LABEL, NODE_USR},
+};
 use portolan_docker::Control;
 use serde_json::Value;
 use tokio::{
@@ -22,7 +25,7 @@ use super::{
     program,
     spec::{SERVICE, VOLUME},
 };
-use crate::agent::{self, ERRAND_LABEL, NODE_USR};
+use crate::agent;
 
 /// The time that Docker has to stop an agent, or to remove its container.
 const REMOVAL: Duration = Duration::from_mins(1);

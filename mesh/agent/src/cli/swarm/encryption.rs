@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
+use portolan_api::{EncryptionReport, ErrorBody, Obstacles, SwitchEncryption};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -17,7 +17,7 @@ use crate::{
     client::{Client, ClientError},
 };
 
-/// A line in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.3 reads it too.
+/// A marker in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.3 reads it too.
 const MAY_PASS: &str = "the cause may pass";
 
 /// The encryption of the overlay, as a node reports it.
@@ -132,7 +132,7 @@ pub(super) async fn step(client: Client) -> Result<Vec<String>> {
     let on = SwitchEncryption { on: true, force: false, docker: false };
     match client.with_timeout(SWITCH_TIMEOUT).post::<EncryptionReport>(PATH, &on).await {
         Ok(_) => Ok(Vec::new()),
-        Err(ClientError::Refused(body)) => Ok(answer(body.errors)),
+        Err(ClientError::Refused(body)) => Ok(answer(body)),
         Err(error) => Err(error.into()),
     }
 }
@@ -148,11 +148,11 @@ pub(super) async fn state(client: &Client) -> Option<State> {
 }
 
 /// Turns the agent's refusal into the step's answer.
-fn answer(mut errors: Vec<String>) -> Vec<String> {
-    let are_lasting = errors.iter().any(|line| line == LASTING_CAUSES);
-    errors.retain(|line| line != LASTING_CAUSES);
-    errors.extend((!are_lasting).then(|| MAY_PASS.to_owned()));
-    errors
+fn answer(refusal: ErrorBody) -> Vec<String> {
+    let Obstacles { mut lines, are_lasting } =
+        refusal.obstacles.unwrap_or(Obstacles { lines: refusal.errors, are_lasting: false });
+    lines.extend((!are_lasting).then(|| MAY_PASS.to_owned()));
+    lines
 }
 
 /// Returns the end of the attempt on a node, and the obstacles to show.
@@ -163,7 +163,7 @@ fn judge(node: &str, outcome: Outcome<Vec<String>>) -> (Attempt, Vec<String>) {
         Err(reason) => return (Attempt::Unfinished, vec![format!("node {node}: {reason}")]),
     };
     let may_pass = lines.iter().any(|line| line == MAY_PASS);
-    lines.retain(|line| line != MAY_PASS && line != "nothing has changed");
+    lines.retain(|line| line != MAY_PASS);
     (if may_pass { Attempt::Unfinished } else { Attempt::Impossible }, lines)
 }
 
@@ -189,16 +189,14 @@ mod tests {
 
     #[test]
     fn only_a_lasting_cause_finishes_an_installation_without_encryption() {
-        let refused = |lines: &[&str]| {
-            judge("n1", Ok(answer(lines.iter().map(|line| (*line).to_owned()).collect())))
-        };
         let cause = vec!["why".to_owned()];
-        assert_eq!(
-            refused(&["why", "nothing has changed", LASTING_CAUSES]),
-            (Attempt::Impossible, cause.clone())
-        );
-        assert_eq!(refused(&["why", "nothing has changed"]), (Attempt::Unfinished, cause));
-        assert_eq!(judge("n1", Err(NoAnswer::Late("running".into()))).0, Attempt::Unfinished);
+        let refused = |are_lasting| {
+            let obstacles = Some(Obstacles { lines: cause.clone(), are_lasting });
+            judge("n1", Ok(answer(ErrorBody { errors: vec!["for people".into()], obstacles })))
+        };
+        assert_eq!(refused(true), (Attempt::Impossible, cause.clone()));
+        assert_eq!(refused(false), (Attempt::Unfinished, cause));
+        assert_eq!(judge("n1", Err(job::NoAnswer::Late("running".into()))).0, Attempt::Unfinished);
         assert_eq!(judge("n1", Ok(Vec::new())).0, Attempt::Encrypted);
     }
 }

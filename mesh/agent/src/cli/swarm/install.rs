@@ -54,7 +54,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     }
     if attempt == Some(Attempt::Encrypted) {
         for report in reports.values_mut() {
-            report.problems.retain(|problem| !problem.ends_with("run `portolan encryption on`"));
+            report.problems.retain(|problem| !report.clear_text_problems.contains(problem));
         }
     }
 

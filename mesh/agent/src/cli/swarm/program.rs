@@ -2,9 +2,8 @@
 
 use std::{fs, io, os::unix::fs::PermissionsExt, path::Path};
 
+use portolan_config::swarm_service::NODE_USR;
 use sha2::{Digest, Sha256};
-
-use crate::agent::NODE_USR;
 
 /// The paths below the node's `/usr`.
 const PROGRAM: &str = "local/bin/portolan";

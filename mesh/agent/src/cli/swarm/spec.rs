@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
+use portolan_config::swarm_service::{NODE_ROOT, NODE_USR, VERSION_LABEL};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -10,13 +11,12 @@ use super::{
     image::Image,
     json::{items, text},
 };
-use crate::agent::{NODE_ROOT, NODE_USR, VERSION_LABEL};
 
 const STACK_FILE: &str = include_str!("../../../../../deploy/portolan-stack.yml");
 
 /// The names that `docker stack deploy -c deploy/portolan-stack.yml portolan` gives.
 const STACK: &str = "portolan";
-pub(super) const SERVICE: &str = crate::advice::SERVICE;
+pub(super) const SERVICE: &str = portolan_config::swarm_service::SERVICE;
 pub(super) const SECRET: &str = "portolan_key";
 pub(super) const VOLUME: &str = "portolan_state";
 

@@ -3,8 +3,8 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use portolan_api::{IdentityList, NodeRow, PeerRow, PortRow, Status};
-use portolan_config::{Config, ConfigKey, DockerChoice, Flags};
+use portolan_api::{Code, IdentityList, NodeRow, PeerRow, PortRow, Problem, Status};
+use portolan_config::{Config, ConfigKey, DockerChoice, Flags, swarm_service::NODE_USR};
 use portolan_docker::Control;
 use portolan_identity::repair::Survey;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ use super::{
     version,
 };
 use crate::{
-    agent::{self, ClosedPorts, NODE_USR},
+    agent::{self, ClosedPorts},
     cli::{
         configuration::{Sources, configuration},
         machine::ThisMachine,
@@ -86,6 +86,8 @@ pub(super) struct Report {
     /// The packets of other agents that do not arrive, with remedies.
     pub(super) losses: Vec<String>,
     pub(super) problems: Vec<String>,
+    /// The problems that end when the overlay is encrypted.
+    pub(super) clear_text_problems: Vec<String>,
 }
 
 /// Does a step on this node.
@@ -209,7 +211,12 @@ async fn report(
     let status = settled(&client, peers.len()).await;
     let losses = losses(&client, peers).await;
     let status = client.get("/v1/status").await.unwrap_or(status);
+    let of_clear_text = status
+        .findings
+        .iter()
+        .filter(|it| it.is(Code::NetworkNotEncrypted) || it.is(Code::OverlayExposed));
     let mut report = Report {
+        clear_text_problems: of_clear_text.map(ToString::to_string).collect(),
         no_fast_path: no_fast_path(&status),
         members: alive(&status),
         gossip_port: config.gossip_port,
@@ -267,8 +274,8 @@ fn no_fast_path(status: &Status) -> Option<String> {
     if !plane.serving {
         return Some(plane.reason.clone());
     }
-    let problem = status.problems.iter().find_map(|problem| problem.strip_prefix("plane ebpf: "));
-    problem.filter(|_| plane.frontends == 0).map(str::to_owned)
+    let problem = status.findings.iter().find(|problem| problem.is(Code::FastPathFailed));
+    problem.filter(|_| plane.frontends == 0).map(Problem::without_subject)
 }
 
 fn is_published(port: &PortRow) -> bool {
@@ -288,11 +295,7 @@ async fn losses(client: &Client, peers: &[IpAddr]) -> Vec<String> {
         let rows =
             rows.into_iter().filter(|row| row.address.parse().is_ok_and(|ip| peers.contains(&ip)));
         // Each node reports its own side.
-        let own = rows.flat_map(|row| {
-            let theirs = format!("{}: ", row.node);
-            row.problems.into_iter().filter(move |problem| !problem.starts_with(&theirs))
-        });
-        losses = own.collect();
+        losses = rows.flat_map(|row| row.local_problems).collect();
         if losses.is_empty() {
             break;
         }

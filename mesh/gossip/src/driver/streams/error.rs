@@ -2,6 +2,8 @@
 
 use std::io;
 
+use portolan_model::Remedy;
+
 use crate::keyring::KeyId;
 
 /// The reason why a stream ended.
@@ -17,7 +19,7 @@ pub enum StreamError {
     #[error("it has no admission to this cluster, or was removed")]
     NotAdmitted,
     /// This node is no member by the peer's roster.
-    #[error("it does not accept this node's admission; compare `portolan identity` on both nodes")]
+    #[error("it does not accept this node's admission; {remedy}", remedy = Remedy::CompareIdentities)]
     Refused,
     /// The peer refuses the shared key.
     #[error(

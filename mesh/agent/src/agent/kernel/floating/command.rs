@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use portolan_config::Config;
+use portolan_config::{Config, swarm_service::NODE_ROOT};
 use rustix::process::{Pid, Signal, chdir, chroot, kill_process_group};
 use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 
@@ -27,9 +27,6 @@ const FAILURES: u32 = 3;
 const STAND_BACK: Duration = Duration::from_mins(5);
 /// The bytes of the command's error output that are kept. The problem shows the last line of them.
 const KEPT: u64 = 4096;
-
-/// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so the command runs there.
-pub(crate) const NODE_ROOT: &str = "/host/node";
 
 /// The runs of the command for one address.
 #[derive(Debug, Default)]

@@ -125,7 +125,7 @@ async fn check(shared: &Shared, wanted: BTreeMap<IpAddr, &AddressOptions>) -> Re
         });
         errors.extend(join_all(found).await.into_iter().flatten());
     }
-    if errors.is_empty() { Ok(()) } else { Err(Refusal { status: StatusCode::CONFLICT, errors }) }
+    if errors.is_empty() { Ok(()) } else { Err(Refusal::all(StatusCode::CONFLICT, errors)) }
 }
 
 /// Returns why the cluster cannot have an address. Nodes that do not answer have no say.
@@ -193,7 +193,7 @@ async fn declare(
     is_settled: impl Fn(&Snapshot) -> bool,
 ) -> Result<(), Refusal> {
     let done = ask(shared, |reply| Command::Address(ip, options, reply)).await?;
-    done.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
+    done.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     // The answer shows how far the nodes have come.
     drop(timeout(SETTLE_TIMEOUT, shared.snapshots.clone().wait_for(|it| is_settled(it))).await);
     Ok(())

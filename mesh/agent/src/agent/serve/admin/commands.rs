@@ -33,14 +33,13 @@ pub(super) async fn apply(
     Body(apply): Body<Apply>,
 ) -> Answer<Applied> {
     let stack = portolan_provider::parse(&apply.text, &apply.source, apply.name.as_deref())
-        .map_err(|wrong| Refusal {
-            status: StatusCode::BAD_REQUEST,
-            errors: wrong.iter().map(ToString::to_string).collect(),
+        .map_err(|wrong| {
+            Refusal::all(StatusCode::BAD_REQUEST, wrong.iter().map(ToString::to_string).collect())
         })?;
     super::addresses::check_services(&shared, &stack.services).await?;
     drop(stack);
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
-    let mut applied = applied.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
+    let mut applied = applied.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     applied.problems.extend(shared.disk.problem());
     Ok(Json(applied))
 }
@@ -54,7 +53,7 @@ pub(super) async fn remove(
         found(has_named(&snapshot, &remove.name))
     };
     let removed = ask(&shared, |reply| Command::Remove(remove.name, reply)).await?;
-    removed.map(Json).map_err(|errors| Refusal { status, errors })
+    removed.map(Json).map_err(|errors| Refusal::all(status, errors))
 }
 
 pub(super) async fn move_network(
@@ -67,7 +66,7 @@ pub(super) async fn move_network(
     let known = |snapshot: &Snapshot| snapshot.networks.keys().any(|n| n.as_str() == name);
     let status = found(known(&shared.snapshot()));
     let moved = ask(&shared, |reply| Command::MoveNetwork(name.clone(), subnet, reply)).await?;
-    let subnet = moved.map_err(|errors| Refusal { status, errors })?;
+    let subnet = moved.map_err(|errors| Refusal::all(status, errors))?;
     shows(&shared, |snapshot| {
         let mut networks = snapshot.networks.values();
         networks.any(|view| view.network.name.as_str() == name && view.network.subnet == subnet)
@@ -94,7 +93,7 @@ pub(super) async fn add_task(
         _ => found(shared.snapshots.borrow().find_service(&add.service).is_some()),
     };
     let id = ask(&shared, |reply| Command::AddTask(add, reply)).await?;
-    added(&shared, id.map_err(|errors| Refusal { status, errors })?).await
+    added(&shared, id.map_err(|errors| Refusal::all(status, errors))?).await
 }
 
 pub(super) async fn attach(
@@ -108,7 +107,7 @@ pub(super) async fn attach(
         found(snapshot.networks.keys().any(|name| name.as_str() == attach.network))
     };
     let id = ask(&shared, |reply| Command::Attach(attach, reply)).await?;
-    added(&shared, id.map_err(|errors| Refusal { status, errors })?).await
+    added(&shared, id.map_err(|errors| Refusal::all(status, errors))?).await
 }
 
 pub(super) async fn remove_task(
@@ -149,7 +148,7 @@ pub(super) async fn activate_node(State(shared): State<Shared>) -> Answer<NodeRo
 
 async fn set_draining(shared: &Shared, draining: bool) -> Answer<NodeRow> {
     let done = ask(shared, |reply| Command::SetDraining(draining, reply)).await?;
-    done.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })?;
+    done.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     let state = |s: &Snapshot| s.nodes.get(&s.me).map(|node| node.state);
     shows(shared, |snapshot| match state(snapshot) {
         Some(NodeState::Up) => !draining,
@@ -169,7 +168,7 @@ pub(super) async fn leave(
     shared.leave.send(LeaveRequest { clean, done }).await.map_err(|_| Refusal::ending())?;
     match left.await {
         Ok(failed) if failed.is_empty() => Ok(Json(serde_json::json!({}))),
-        Ok(errors) => Err(Refusal { status: StatusCode::INTERNAL_SERVER_ERROR, errors }),
+        Ok(errors) => Err(Refusal::all(StatusCode::INTERNAL_SERVER_ERROR, errors)),
         Err(_) => Err(Refusal::ending()),
     }
 }
@@ -265,8 +264,8 @@ fn no_task(snapshot: &Snapshot, name: &str, errors: Vec<String>) -> Refusal {
         named(id, &task_name) || (view.node == snapshot.me && id.as_str().starts_with(name))
     });
     match tasks.next().map(|(_, view)| view.node) {
-        None => Refusal { status: StatusCode::NOT_FOUND, errors },
-        Some(node) if node == snapshot.me => Refusal { status: StatusCode::CONFLICT, errors },
+        None => Refusal::all(StatusCode::NOT_FOUND, errors),
+        Some(node) if node == snapshot.me => Refusal::all(StatusCode::CONFLICT, errors),
         Some(node) => Refusal::new(
             StatusCode::CONFLICT,
             format!(

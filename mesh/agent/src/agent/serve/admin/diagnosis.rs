@@ -12,7 +12,7 @@ use portolan_api::{
     TraceFrontend,
 };
 use portolan_gossip::Member;
-use portolan_model::{NodeId, ServiceId};
+use portolan_model::{NodeId, Remedy, ServiceId};
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -124,9 +124,9 @@ async fn checks(shared: &Shared) -> Vec<Check> {
     let check = |name: &str, differences, remedy: &str| Check {
         name: name.to_owned(),
         differences,
-        remedy: facts.deployment.fit(remedy.to_owned()),
+        remedy: remedy.to_owned(),
     };
-    let reload = "restart the agent in place with `systemctl reload portolan` or SIGHUP, so that it programs the kernel again";
+    let reload = &format!("{}, so that it programs the kernel again", Remedy::Reload);
     vec![
         check("services and planes", facts.unlike_planes(), "each line says what to do"),
         check("overlay and kernel", shared.overlay.differences().await, reload),
@@ -189,17 +189,19 @@ async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> Pe
             .and_then(|peer| peer.endpoint)
             .filter(|_| facts.is_encrypted()),
         problems: Vec::new(),
+        local_problems: Vec::new(),
     };
     match answer {
-        Err(reason) => row.problems.push(reason),
+        Err(reason) => row.local_problems.push(reason),
         Ok(Answer { answer, round_trip }) => {
             row.delay_ms = Some(round_trip.as_secs_f64() * 1000.0);
             row.to = Some(answer.arrived);
-            row.problems = facts.packet_problems(id, from);
+            row.local_problems = facts.packet_problems(id, from);
             let theirs = answer.problems.into_iter();
             row.problems.extend(theirs.map(|problem| format!("{}: {problem}", member.name)));
         }
     }
+    row.problems.splice(..0, row.local_problems.clone());
     row
 }
 
@@ -219,7 +221,8 @@ async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
         from: Arrived::default(),
         to: None,
         tunnel: None,
-        problems: vec![problem],
+        problems: vec![problem.clone()],
+        local_problems: vec![problem],
     }
 }
 

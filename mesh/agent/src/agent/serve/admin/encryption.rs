@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt, stream};
-use portolan_api::{EncryptionReport, LASTING_CAUSES, SwitchEncryption};
+use portolan_api::{EncryptionReport, Obstacles, SwitchEncryption};
 use portolan_model::{DockerGoal, Node, NodeId, Setting, Snapshot, Stage};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -24,7 +24,7 @@ use crate::agent::{
     },
     shared::Shared,
 };
-use progress::{Obstacles, PREPARATION_TIMEOUT, Progress};
+use progress::{PREPARATION_TIMEOUT, Progress};
 
 /// The shortest time between two questions to one node.
 const TRIAL_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,6 +37,8 @@ const UNDO_TIMEOUT: Duration = Duration::from_secs(3);
 /// The refusal of a command whose setting is no longer the latest.
 const OVERTAKEN: &str =
     "another command has switched encryption meanwhile; see `portolan encryption`";
+/// A line of the refusal of a switch whose causes are known and do not pass, such as a kernel without WireGuard.
+const LASTING_CAUSES: &str = "another try helps only after these causes are removed";
 /// The number of problems that a refusal lists.
 const LISTED: usize = 20;
 
@@ -90,12 +92,7 @@ async fn turn_on(shared: &Shared) -> Result<(), Refusal> {
         if !obstacles.lines.is_empty() {
             // The obstacles say more than the names of nodes that do not confirm.
             drop(confirmed(shared, shared.snapshot().encryption(), UNDO_TIMEOUT).await);
-            let mut refusal = unchanged(obstacles.lines);
-            if obstacles.are_lasting {
-                // The last line stays the one that 0.2 prints.
-                refusal.errors.insert(refusal.errors.len() - 1, LASTING_CAUSES.to_owned());
-            }
-            return Err(refusal);
+            return Err(blocked(obstacles));
         }
         // All nodes have just shown that they can, so one that is late and not away is only slow.
         let is_over =
@@ -192,7 +189,7 @@ async fn ask_node(shared: &Shared, id: NodeId, name: &str, setting: Setting) -> 
 
 async fn advance(shared: &Shared, setting: Setting) -> Result<(), Refusal> {
     let done = ask(shared, |reply| Command::Encryption(setting, reply)).await?;
-    done.map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })
+    done.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))
 }
 
 /// Waits until the kernels and disks of all nodes have a setting.
@@ -220,7 +217,7 @@ async fn confirmed(shared: &Shared, wanted: Setting, within: Duration) -> Result
         let first = format!("encryption is {state}, but not on all nodes");
         [first].into_iter().chain(snapshot.behind_in_encryption().map(late).take(LISTED)).collect()
     };
-    Err(Refusal { status: StatusCode::CONFLICT, errors })
+    Err(Refusal::all(StatusCode::CONFLICT, errors))
 }
 
 /// Returns true if all nodes have a setting, or a later one has replaced it.
@@ -229,10 +226,16 @@ fn has_reached(snapshot: &Snapshot, wanted: Setting) -> bool {
     now > wanted || (now == wanted && snapshot.behind_in_encryption().next().is_none())
 }
 
-fn unchanged(mut errors: Vec<String>) -> Refusal {
-    let more = errors.len().saturating_sub(LISTED);
-    errors.truncate(LISTED);
-    errors.extend((more > 0).then(|| format!("and {more} more")));
+fn unchanged(lines: Vec<String>) -> Refusal {
+    blocked(Obstacles { lines, are_lasting: false })
+}
+
+fn blocked(mut obstacles: Obstacles) -> Refusal {
+    let more = obstacles.lines.len().saturating_sub(LISTED);
+    obstacles.lines.truncate(LISTED);
+    obstacles.lines.extend((more > 0).then(|| format!("and {more} more")));
+    let mut errors = obstacles.lines.clone();
+    errors.extend(obstacles.are_lasting.then(|| LASTING_CAUSES.to_owned()));
     errors.push("nothing has changed".to_owned());
-    Refusal { status: StatusCode::CONFLICT, errors }
+    Refusal { status: StatusCode::CONFLICT, errors, obstacles: Some(obstacles) }
 }

@@ -102,6 +102,6 @@ impl From<IdentityError> for Refusal {
             }
             _ => StatusCode::CONFLICT,
         };
-        Self { status, errors: error.describe().lines().map(str::to_owned).collect() }
+        Self::all(status, error.describe().lines().map(str::to_owned).collect())
     }
 }

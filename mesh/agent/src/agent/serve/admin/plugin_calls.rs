@@ -122,7 +122,7 @@ async fn wait_until_joined(
                 let changed = timeout_at(until, snapshots.changed()).await;
                 if !matches!(changed, Ok(Ok(()))) {
                     let status = StatusCode::CONFLICT;
-                    return Err(Refusal { status, errors });
+                    return Err(Refusal::all(status, errors));
                 }
             }
         }
@@ -172,7 +172,7 @@ fn endpoint(snapshot: &Snapshot, joined: &Joined) -> Option<AttachEndpoint> {
 async fn done(shared: &Shared, change: DriverChange) -> Result<Value, Refusal> {
     let done = ask(shared, |reply| Command::Driver(change, reply)).await?;
     let status = StatusCode::CONFLICT;
-    done.map(|()| json!({})).map_err(|errors| Refusal { status, errors })
+    done.map(|()| json!({})).map_err(|errors| Refusal::all(status, errors))
 }
 
 fn failed(error: String) -> Refusal {

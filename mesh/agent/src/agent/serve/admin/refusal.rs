@@ -7,23 +7,29 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use portolan_api::ErrorBody;
+use portolan_api::{ErrorBody, Obstacles};
 use portolan_gossip::KeyError;
 use serde::de::DeserializeOwned;
 
 use super::MAX_BODY;
-use crate::{advice, agent::with_causes};
+use crate::agent::with_causes;
 
 /// An error for the client: a status, and lines that say what is wrong and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub status: StatusCode,
     pub errors: Vec<String>,
+    pub obstacles: Option<Obstacles>,
 }
 
 impl Refusal {
     pub(super) fn new(status: StatusCode, error: impl Into<String>) -> Self {
-        Self { status, errors: vec![error.into()] }
+        Self::all(status, vec![error.into()])
+    }
+
+    /// Creates an answer with several errors.
+    pub(super) const fn all(status: StatusCode, errors: Vec<String>) -> Self {
+        Self { status, errors, obstacles: None }
     }
 
     /// Creates the answer to an invalid request.
@@ -42,8 +48,8 @@ impl Refusal {
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        let errors = self.errors.into_iter().map(advice::fit).collect();
-        (self.status, Json(ErrorBody { errors })).into_response()
+        let Self { status, errors, obstacles } = self;
+        (status, Json(ErrorBody { errors, obstacles })).into_response()
     }
 }
 

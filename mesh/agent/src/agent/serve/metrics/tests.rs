@@ -232,7 +232,7 @@ fn no_series_is_there_twice() {
 #[test]
 fn a_node_that_waits_is_not_ready() {
     let mut counted = counted();
-    counted.facts.not_ready = vec!["waiting for gossip".to_owned()];
+    counted.facts.not_ready = vec![crate::agent::serve::readiness::Obstacle::Waiting("gossip")];
     counted.facts.planes = None;
     let text = TextEncoder::new().encode_to_string(&counted.expose().families()).unwrap();
     assert!(text.contains("\nportolan_node_ready 0\n"));

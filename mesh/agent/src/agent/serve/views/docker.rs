@@ -8,7 +8,8 @@ use std::{
 use portolan_api::{Code, DockerRow, Problem, ServiceRow};
 use portolan_config::{Config, DockerChoice};
 use portolan_docker::{EngineLink, EngineState};
-use portolan_model::{NodeId, ServiceId, ServiceView};
+use portolan_model::{NodeId, Remedy, ServiceId, ServiceView};
+use portolan_node::Finding;
 
 use super::Facts;
 use crate::agent::kernel::docker_vips::VipsStatus;
@@ -230,27 +231,28 @@ impl Facts {
     }
 }
 
-/// Removes the name of the service from its problems, because the caller names it already.
+/// Returns the lines of a service's findings. They name their subject unless it is the service.
 fn without_name<'a>(
     name: &str,
-    problems: impl IntoIterator<Item = &'a String>,
+    problems: impl IntoIterator<Item = &'a Finding>,
 ) -> impl Iterator<Item = String> {
-    let prefix = format!("service {name}: ");
-    let problems = problems.into_iter();
-    problems.map(move |problem| problem.strip_prefix(&prefix).unwrap_or(problem).to_owned())
+    let own = Some(format!("service {name}"));
+    problems
+        .into_iter()
+        .map(move |it| if it.subject == own { it.text.clone() } else { it.to_string() })
 }
 
 /// Returns a problem for each port of the agent that a Swarm needs.
 fn ports_of_swarm(config: &Config) -> impl Iterator<Item = Problem> + use<> {
     let held = [
-        ("gossip", config.gossip_port, 7946, "--gossip-port"),
-        ("the overlay", config.data_path_port, 4789, "--data-path-port"),
+        ("gossip", config.gossip_port, 7946, Remedy::UnsetGossipPort),
+        ("the overlay", config.data_path_port, 4789, Remedy::UnsetDataPathPort),
     ];
     let taken = held.into_iter().filter(|(_, port, swarms, _)| port == swarms);
-    taken.map(|(part, port, _, flag)| {
+    taken.map(|(part, port, _, unset)| {
         let observed =
             format!("{part} uses port {port}, which the Swarm needs on each of its nodes");
         Problem::of_node(Code::SwarmPortTaken, observed)
-            .remedy(format!("leave out {flag} and restart the agent, which then uses another port"))
+            .remedy(format!("{unset} and restart the agent, which then uses another port"))
     })
 }

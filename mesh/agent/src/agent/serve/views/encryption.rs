@@ -4,13 +4,12 @@ use std::{net::IpAddr, time::UNIX_EPOCH};
 
 use portolan_api::{Code, EncryptionReport, Problem, TunnelRow};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{Node, NodeId, Protocol, Stage};
+use portolan_model::{Node, NodeId, Protocol, Remedy, Stage};
 use portolan_overlay::TUNNEL_LINK;
 
 use super::{Facts, members::titled};
 
 const TURN_ON: &str = "run `portolan encryption on`";
-const BEHIND_ROUTERS: &str = "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and set --public-address";
 
 impl Facts {
     /// Returns the state of encryption, and of the way to each other node.
@@ -100,7 +99,7 @@ impl Facts {
                 is_closed = true;
                 self.let_in(from, port)
             } else if !is_plain && self.may_be_behind_routers(member) {
-                BEHIND_ROUTERS.to_owned()
+                behind_routers()
             } else {
                 format!(
                     "no rule of this node closes UDP port {port}; `tcpdump -ni any udp port {port}` on both nodes shows whether the network between them, such as a cloud's, loses the packets"
@@ -115,7 +114,7 @@ impl Facts {
     pub(super) fn tunnel_remedy(&self, member: &Member) -> String {
         let firewall = self.let_in(member.addr.ip(), self.config.wireguard_port);
         if self.may_be_behind_routers(member) {
-            format!("{BEHIND_ROUTERS}; otherwise {firewall}")
+            format!("{}; otherwise {firewall}", behind_routers())
         } else {
             firewall
         }
@@ -129,7 +128,7 @@ impl Facts {
     pub(super) fn encryption_problems(&self) -> Vec<Problem> {
         let others = || self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
         if self.is_encrypted() {
-            let unable = others().filter_map(|(_, node)| unable(node));
+            let unable = others().filter_map(|(_, node)| exclusion(node));
             let unguarded = self.overlay.encryption.no_stamps.iter().map(|reason| {
                 let observed = format!("only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}");
                 Problem::new(Code::EncryptionUnguarded, "encryption", observed)
@@ -160,7 +159,7 @@ impl Facts {
 }
 
 /// Describes a node that cannot take part in an encrypted overlay.
-fn unable(node: &Node) -> Option<Problem> {
+pub(super) fn exclusion(node: &Node) -> Option<Problem> {
     node.encryption.filter(|own| own.key.is_none())?;
     let observed =
         format!("node {} is cut off from the overlay, because it has no WireGuard link", node.name);
@@ -179,6 +178,13 @@ pub(super) fn is_public(ip: IpAddr) -> bool {
         IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
     };
     !is_inside && !ip.is_loopback()
+}
+
+fn behind_routers() -> String {
+    format!(
+        "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and {}",
+        Remedy::SetPublicAddress
+    )
 }
 
 #[cfg(test)]

@@ -7,18 +7,18 @@ use std::{net::IpAddr, sync::Arc, time::SystemTime};
 
 use portolan_firewall::Firewall;
 use portolan_gossip::FailureKind;
-use portolan_model::Protocol;
+use portolan_model::{Protocol, Remedy};
 
 use super::Facts;
 
 /// Returns what a failed connection shows about the other node, and the remedy. Returns `None` if it shows nothing,
 /// because no packet came back.
-pub(in crate::agent) const fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
+pub(in crate::agent) fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         FailureKind::Unreachable => return None,
         FailureKind::NoListener => (
             "its machine refuses connections to the port of gossip, so its agent has stopped or is still starting",
-            "start its agent, or read that agent's log",
+            Remedy::StartPeerAgent.text(),
         ),
         FailureKind::Slow => (
             "its machine accepts connections, but its agent does not answer in time",
@@ -32,17 +32,13 @@ pub(in crate::agent) const fn diagnose(kind: FailureKind) -> Option<(&'static st
             "its agent does not have this node's gossip key",
             "give both nodes the same key (`portolan keys` lists them)",
         ),
-        FailureKind::OtherCluster => {
-            ("it belongs to another cluster", "give both nodes the same --cluster")
+        FailureKind::OtherCluster => ("it belongs to another cluster", Remedy::MatchCluster.text()),
+        FailureKind::Refused => {
+            ("its agent does not accept this node as a member", Remedy::CompareIdentities.text())
         }
-        FailureKind::Refused => (
-            "its agent does not accept this node as a member",
-            "compare `portolan identity` on both nodes",
-        ),
-        FailureKind::NotAdmitted => (
-            "its agent has no admission to this cluster",
-            "`portolan status` on that node says how it gets one",
-        ),
+        FailureKind::NotAdmitted => {
+            ("its agent has no admission to this cluster", Remedy::AdmitPeer.text())
+        }
     })
 }
 

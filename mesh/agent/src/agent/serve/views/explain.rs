@@ -90,17 +90,30 @@ impl Facts {
         let mut problems = Vec::new();
         if let Some(view) = self.snapshot.services.get(id) {
             let name = &view.service.name;
-            let mut own = vec![format!("service {name}: "), format!("task {name}.")];
+            let tasks = self.snapshot.tasks_of(id).map(|it| self.snapshot.task_name(&it.task));
+            let mut subjects: BTreeSet<String> = tasks.map(|task| format!("task {task}")).collect();
+            subjects.insert(format!("service {name}"));
             let failing = self.clients.failing.iter().filter(|(_, it)| it.service == *id);
-            own.extend(failing.map(|(frontend, _)| super::clients::subject(frontend) + ": "));
+            subjects.extend(failing.map(|(frontend, _)| super::clients::subject(frontend)));
             // These name the reason why a task's node gets no clients from this one.
             let nodes = self.snapshot.tasks_of(id).map(|task| task.node);
-            for node in nodes.filter(|node| self.snapshot.silent.contains(node)) {
-                let node = self.snapshot.node_name(&node);
-                own.extend([format!("member {node} ("), format!("encryption: node {node} ")]);
-            }
-            let all = self.problems().into_iter().map(|problem| problem.to_string());
-            problems.extend(all.filter(|problem| own.iter().any(|own| problem.starts_with(own))));
+            let silent: BTreeSet<_> =
+                nodes.filter(|node| self.snapshot.silent.contains(node)).collect();
+            subjects.extend(
+                silent
+                    .iter()
+                    .filter_map(|node| self.view.members.get(node))
+                    .map(super::members::titled),
+            );
+            let excluded: Vec<_> = silent
+                .iter()
+                .filter_map(|node| super::encryption::exclusion(self.snapshot.node(node)?))
+                .collect();
+            let own = self
+                .problems()
+                .into_iter()
+                .filter(|it| subjects.contains(&it.subject) || excluded.contains(it));
+            problems.extend(own.map(|problem| problem.to_string()));
             if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
                 problems.push(format!(
                     "service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager"

@@ -7,7 +7,7 @@ use std::{
 
 use portolan_api::{Arrived, Code, Problem};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{NodeId, Protocol, Reach};
+use portolan_model::{NodeId, Protocol, Reach, Remedy};
 
 use super::{Facts, diagnose};
 use crate::agent::monitor::reach::{Lost, gateway};
@@ -93,7 +93,7 @@ impl Facts {
             Some(match self.silence.reach.get(node) {
                 Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
                 Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent does not answer and its records may be outdated, so new flows avoid its tasks")
-                    .remedy("if this lasts, start the agent, or run `portolan leave --clean` there"),
+                    .remedy(format!("if this lasts, {}", Remedy::StartOrCleanPeer)),
                 _ if self.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows"),
                 _ => return None,
             })
@@ -236,10 +236,10 @@ impl Facts {
                 format!("a second machine, {}, has the same name and cannot join", second.ip());
             let problem =
                 Problem::new(Code::NameTaken, titled(self.view.members.get(node)?), observed);
-            Some(
-                problem
-                    .remedy("if one is a clone of the other, give it a name of its own (--name)"),
-            )
+            Some(problem.remedy(format!(
+                "if one is a clone of the other, {}",
+                Remedy::RenameClone.text_for(self.deployment)
+            )))
         })
     }
 }

@@ -6,7 +6,7 @@ use portolan_api::{Code, PlaneRow, PortRow, Problem};
 use portolan_model::{PlaneChoice, ServiceId};
 use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
 
-use super::{Facts, of_lines};
+use super::{Facts, of_node};
 use crate::agent::kernel::planes::summary;
 
 /// The name that is shown if Docker serves a port instead of a plane.
@@ -54,8 +54,7 @@ impl Facts {
             return Some("the planes have not started yet".to_owned());
         };
         let status = self.frontend_status(frontend);
-        let problem = planes.relay.unreadable.clone().or_else(|| status?.problem.clone());
-        problem.map(|problem| self.deployment.fit(problem))
+        planes.relay.unreadable.clone().or_else(|| status?.problem.clone())
     }
 
     /// Returns the planes, the relay first.
@@ -109,7 +108,7 @@ impl Facts {
             return Vec::new();
         };
         let mut problems = Vec::new();
-        problems.extend(of_lines(Code::NetfilterFailed, &planes.firewall_problems));
+        problems.extend(of_node(Code::NetfilterFailed, &planes.firewall_problems));
         let relay = planes.relay.unreadable.iter();
         problems.extend(relay.map(|error| Problem::new(Code::RelayFailed, "plane relay", error)));
         let fast = &planes.fast;
@@ -172,7 +171,7 @@ impl Facts {
         let mut unserved = BTreeMap::<ServiceId, Vec<String>>::new();
         for (spec, frontends, error) in self.unserved_together() {
             if let Some(spec) = spec {
-                let problem = self.deployment.fit(format!("{frontends} on this node: {error}"));
+                let problem = format!("{frontends} on this node: {error}");
                 unserved.entry(spec.service.clone()).or_default().push(problem);
             }
         }

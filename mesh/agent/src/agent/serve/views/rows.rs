@@ -8,6 +8,7 @@ use portolan_model::{
     EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, PublishMode, ServiceView, Standing, TaskId,
     TaskState, TaskView,
 };
+use portolan_overlay::Subject;
 
 use super::{Facts, docker::Images, member_word, of_service, state_word};
 
@@ -66,14 +67,13 @@ impl Facts {
             (self.snapshot.node_name(node), prefixes.collect())
         });
         let tasks = self.snapshot.tasks.values();
-        let prefixes = [format!("overlay: {name}: "), format!("network {name}: ")];
-        let parts = self.overlay.problems.iter().chain(&self.dns_problems);
-        let here = parts.filter_map(|problem| {
-            prefixes
-                .iter()
-                .find_map(|prefix| problem.strip_prefix(prefix.as_str()))
-                .map(str::to_owned)
-        });
+        let subject = Subject::Network(network.name.clone());
+        let here = self
+            .overlay
+            .failures
+            .iter()
+            .filter(|it| it.subject == subject)
+            .map(|it| it.reason.clone());
         let declared = self.network_problems(view);
         NetworkRow {
             name: name.to_owned(),

@@ -7,13 +7,13 @@ use std::{
 };
 
 use portolan_api::{Code, Problem};
+use portolan_config::swarm_service::SERVICE;
 use portolan_docker::observed::SwarmNode;
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{PublishedPort, ServiceId, ServiceView, TaskState};
+use portolan_model::{Deployment, PublishedPort, ServiceId, ServiceView, TaskState};
 use serde::{Deserialize, Serialize};
 
 use super::{Facts, of_service};
-use crate::advice::{Deployment, SERVICE};
 
 /// The time that a new node of the Swarm has to start its agent, and a changed service to start its tasks.
 const STARTS_WITHIN: Duration = Duration::from_secs(30);
@@ -115,7 +115,7 @@ impl Facts {
         self.managers_without_agent().into_iter().chain(nodes)
     }
 
-    /// Describes a node of the Swarm that is no member. `node` comes from [`titled`].
+    /// Describes a node of the Swarm that is no member. `node` is `NAME (ADDRESS)`, the form in which agents of 0.3 exchange it.
     fn without_agent(&self, node: &str) -> Problem {
         let address = node.rsplit('(').next().and_then(|ip| ip.trim_end_matches(')').parse().ok());
         let cause = address.and_then(|ip| {

@@ -127,8 +127,10 @@ fn first_port(facts: &mut Facts) -> &mut FrontendStatus {
 fn problems_stand_on_the_node_and_on_the_object() {
     let mut facts = facts();
     first_port(&mut facts).problem = Some("port 8080/tcp is held".to_owned());
-    facts.overlay.problems = vec!["overlay: ingress: add route: EPERM".to_owned()];
-    facts.dns_problems = vec!["network ingress: cannot listen".to_owned()];
+    let subject = portolan_overlay::Subject::Network(portolan_model::NetworkName::ingress());
+    facts.overlay.failures =
+        vec![OverlayFailure { subject, reason: "add route: EPERM".to_owned() }];
+    facts.dns_problems = vec!["DNS of network ingress on 10.208.1.1: cannot listen".to_owned()];
     facts.reasons.problems = vec![Problem::of_node(Code::StateNotSaved, "write /state: disk full")];
     facts.reasons.tasks.insert("t1".parse().unwrap(), "no such process".to_owned());
     assert_eq!(
@@ -137,14 +139,14 @@ fn problems_stand_on_the_node_and_on_the_object() {
             "write /state: disk full",
             "overlay: ingress: add route: EPERM",
             "service web: *:8080/tcp: port 8080/tcp is held",
-            "network ingress: cannot listen",
+            "DNS of network ingress on 10.208.1.1: cannot listen",
             "task web.1: no such process",
             "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network",
         ]
     );
     assert_eq!(facts.ports()[0].problem.as_deref(), Some("port 8080/tcp is held"));
     assert_eq!(facts.services()[0].problems, ["*:8080/tcp on this node: port 8080/tcp is held"]);
-    assert_eq!(facts.networks()[0].problems, ["add route: EPERM", "cannot listen"]);
+    assert_eq!(facts.networks()[0].problems, ["add route: EPERM"]);
 }
 
 #[test]

@@ -61,7 +61,7 @@ pub(super) async fn turn_off(shared: &Shared, force: bool) -> Result<(), Refusal
 
 async fn advance(shared: &Shared, setting: DockerSetting) -> Result<DockerSetting, Refusal> {
     let done = ask(shared, |reply| Command::DockerEncryption(setting, reply)).await?;
-    done.map(|()| setting).map_err(|errors| Refusal { status: StatusCode::CONFLICT, errors })
+    done.map(|()| setting).map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))
 }
 
 /// Waits until all present nodes have a setting and are done with it. Returns the names of the others.
@@ -92,7 +92,7 @@ fn finished(state: &str, late: &[String]) -> Result<(), Refusal> {
     }
     errors
         .insert(0, format!("the encryption of Docker's networks is {state}, but not on all nodes"));
-    Err(Refusal { status: StatusCode::CONFLICT, errors })
+    Err(Refusal::all(StatusCode::CONFLICT, errors))
 }
 
 fn lines(nodes: &[String], problem: &str) -> Vec<String> {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use portolan_api::Obstacles;
+
 use crate::agent::serve::encryption_trial::Outcome;
 
 /// The longest wait without progress for a node that prepares. A busy machine takes long to load a kernel module and
@@ -14,15 +16,6 @@ const PACKET_TIMEOUT: Duration = Duration::from_secs(20);
 const ROUNDS: u32 = 15;
 /// The longest trial. The commands wait longer.
 const LONGEST: Duration = Duration::from_mins(10);
-
-/// The reasons why a switch does not happen.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Obstacles {
-    /// The problems, with their nodes and remedies.
-    pub(super) lines: Vec<String>,
-    /// True if a cause is known that does not pass by itself.
-    pub(super) are_lasting: bool,
-}
 
 /// The course of a trial.
 #[derive(Debug, Default)]
