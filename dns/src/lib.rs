@@ -4,7 +4,7 @@
 //! - [`DnsServer`] follows the snapshot. It binds UDP and TCP listeners on this node's gateway
 //!   addresses, and replaces the zones at each change. Queries read the zones without a lock.
 //! - The zones are a pure function of the [`portolan_model::Snapshot`], and an answer is a pure
-//!   function of the zones and the query. Only forwarded queries and those of [`Newcomers`] have to wait.
+//!   function of the zones and the query. Only forwarded queries and those of [`PendingQueries`] have to wait.
 //! - [`hickory_server`] provides messages, the framing on TCP, and the transports to upstreams.
 //!
 //! The server does *not* support recursion, zone transfers, dynamic updates, or DNSSEC signing or
@@ -37,8 +37,8 @@ mod answer;
 mod config;
 mod forward;
 mod lookup;
-mod newcomers;
 mod node_clients;
+mod pending_queries;
 mod ports;
 mod reply;
 mod server;
@@ -54,7 +54,7 @@ pub use config::{DnsConfig, DnsError, Upstreams};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use fuzzing::fuzz_query;
 pub use lookup::look_up;
-pub use newcomers::Newcomers;
 pub use node_clients::NodeClients;
+pub use pending_queries::PendingQueries;
 pub use server::DnsServer;
 pub use stats::{DnsStats, QueryCount};

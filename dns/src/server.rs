@@ -19,10 +19,10 @@ use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    DnsConfig, DnsError, DnsStats, Newcomers, NodeClients,
+    DnsConfig, DnsError, DnsStats, NodeClients, PendingQueries,
     answer::{self, Action},
     forward::Forwarder,
-    newcomers::Held,
+    pending_queries::Held,
     reply::Reply,
     stats::{Counters, Problems},
     zone::{Door, Rotation, Ttls, Zones},
@@ -158,8 +158,8 @@ impl DnsServer {
     }
 
     /// Makes queries wait if their clients may be containers that have just started.
-    pub fn newcomers(&self) -> Newcomers {
-        self.held.newcomers()
+    pub fn pending_queries(&self) -> PendingQueries {
+        self.held.pending_queries()
     }
 
     /// Waits until the answers follow the present snapshot, or a later one.

@@ -203,7 +203,7 @@ pub async fn run(config: Config, inheritance: Inheritance) -> anyhow::Result<End
     let unknown =
         docker.as_ref().map_or_else(DockerOverlays::without_engine, |_| DockerOverlays::default());
     let (overlays_sender, docker_overlays) = watch::channel(unknown);
-    let (places_sender, places) = watch::channel(places::Places::default());
+    let (places_sender, places) = watch::channel(places::Inventory::default());
     let (other_tasks_sender, other_tasks) = watch::channel(places::OtherTasks::new());
     let (guarded_sender, guarded) = watch::channel(guards::Guarded::new());
     let (map_questions, map_inbox) = mpsc::channel(16);

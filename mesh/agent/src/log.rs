@@ -26,7 +26,7 @@ const QUIET: &str =
 /// The size of the queue, in bytes.
 const ROOM: usize = 1 << 20;
 /// The time for which an agent that ends waits for the reader.
-const LAST_WAIT: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue { waiting: Vec::new(), is_writing: false });
 static CHANGED: Condvar = Condvar::new();
@@ -65,7 +65,7 @@ pub(crate) fn start(filter: EnvFilter, format: LogFormat) -> Result<(), String> 
 pub(crate) fn flush() -> bool {
     let is_busy = |queue: &mut Queue| queue.is_writing || !queue.waiting.is_empty();
     CHANGED
-        .wait_timeout_while(lock(), LAST_WAIT, is_busy)
+        .wait_timeout_while(lock(), FLUSH_TIMEOUT, is_busy)
         .is_ok_and(|(_queue, wait)| !wait.timed_out())
 }
 

@@ -24,7 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// The time that requests in progress have to finish after the program was told to stop.
-const GRACE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The arguments of `portolan whoami`.
 #[derive(Debug, Clone, clap::Args)]
@@ -115,7 +115,7 @@ async fn serve(args: &WhoamiArgs) -> anyhow::Result<()> {
     }
     stop.cancel();
     // Do not wait longer, because some clients never finish.
-    let _ = tokio::time::timeout(GRACE, servers.join_all()).await;
+    let _ = tokio::time::timeout(GRACE_PERIOD, servers.join_all()).await;
     Ok(())
 }
 

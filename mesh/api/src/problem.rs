@@ -7,7 +7,7 @@ use std::fmt;
 use portolan_model::Deployment;
 use serde::{Deserialize, Serialize};
 
-use code::Sameness;
+use code::DedupKey;
 
 pub use code::Code;
 
@@ -119,9 +119,9 @@ impl Problem {
 
     /// Returns a value that is equal for the reports of one problem by different nodes.
     fn key(&self) -> (String, String, String) {
-        let observed = match Code::named(&self.code).map(Code::sameness) {
-            Some(Sameness::Subject) => String::new(),
-            Some(Sameness::Text) | None => without_durations(&self.observed),
+        let observed = match Code::named(&self.code).map(Code::dedup_key) {
+            Some(DedupKey::Subject) => String::new(),
+            Some(DedupKey::Text) | None => without_durations(&self.observed),
         };
         (self.code.clone(), self.subject.clone(), observed)
     }

@@ -6,10 +6,10 @@ use portolan_model::Deployment;
 
 /// The name of the agents' service.
 pub const SERVICE: &str = "portolan_agent";
-/// The path of the node's `/usr` in an errand or a job.
+/// The path of the node's `/usr` in a helper container or a job.
 pub const NODE_USR: &str = "/host/usr";
-/// The label of the errands' containers.
-pub const ERRAND_LABEL: &str = "org.portolan.errand";
+/// The label of the helper containers.
+pub const HELPER_LABEL: &str = "org.portolan.errand";
 /// The label of a service that `portolan swarm install` has deployed, with the version of its agents.
 pub const VERSION_LABEL: &str = "org.portolan.version";
 /// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so the command runs there.

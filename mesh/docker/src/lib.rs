@@ -28,7 +28,7 @@ pub use images::KnownImages;
 pub use observed::Observed;
 pub use translate::{
     DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, Finding, LabelPolicy,
-    LabelSource, NamedContainer, Origin, Sandbox, is_of_swarm, is_same_state, next_state,
+    LabelSource, NamedContainer, NetnsLocation, Origin, is_of_swarm, is_same_state, next_state,
     translate,
 };
 pub use watch::{EngineLink, EngineState, EngineView, Watcher, watch};

@@ -140,7 +140,7 @@ pub struct DesiredTask {
     /// The task's share of new flows. `None` means the default share.
     pub weight: Option<u16>,
     /// The location to attach. It changes with every start of the container.
-    pub place: Sandbox,
+    pub place: NetnsLocation,
     /// The start time of the container, in Unix milliseconds.
     pub started_ms: u64,
     /// The task's endpoints on networks of Portolan's driver, with the addresses that Docker
@@ -159,7 +159,7 @@ pub struct DesiredTask {
 
 /// The destination of a task's packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sandbox {
+pub enum NetnsLocation {
     /// The network namespace at this path.
     Netns(PathBuf),
     /// The network namespace of this process.

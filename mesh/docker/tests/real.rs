@@ -9,7 +9,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use portolan_docker::{DesiredService, DesiredTask, EngineLink, EngineView, Sandbox, watch};
+use portolan_docker::{DesiredService, DesiredTask, EngineLink, EngineView, NetnsLocation, watch};
 use portolan_model::TaskState;
 use portolan_testbed::{Engine, Lab, Swarm};
 use tokio::{sync::watch::Receiver, task::JoinSet};
@@ -109,7 +109,7 @@ async fn the_verbs_of_a_swarm_are_followed() -> Result<()> {
     let seen = on_worker.until(SOON, "the worker's task runs", running).await;
     let task = tasks(&seen, "web").next().context("a task")?;
     ensure!(task.service.as_ref().is_some_and(|service| service.as_str() == id));
-    let Sandbox::Netns(sandbox) = &task.place else {
+    let NetnsLocation::Netns(sandbox) = &task.place else {
         anyhow::bail!("no sandbox: {:?}", task.place);
     };
     let mut list = worker.command("nsenter");

@@ -117,7 +117,7 @@ pub enum DockerPhase {
 
 /// The address and UDP port of a node's VXLAN packets in Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
-pub struct DockerEnd {
+pub struct Vtep {
     /// The address of `--data-path-addr`.
     #[n(0)]
     pub address: Ipv4Addr,
@@ -126,7 +126,7 @@ pub struct DockerEnd {
     pub port: u16,
 }
 
-/// The reason why a node has no [`DockerEnd`].
+/// The reason why a node has no [`Vtep`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cbor(index_only)]
@@ -158,7 +158,7 @@ pub struct DockerPart {
     pub phase: DockerPhase,
     /// The node's end, once it has looked.
     #[n(2)]
-    pub end: Option<DockerEnd>,
+    pub end: Option<Vtep>,
     /// The reason why it has found none.
     #[n(3)]
     pub unfit: Option<DockerUnfit>,
@@ -173,7 +173,7 @@ pub struct DockerPart {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerWays {
     /// This node's end.
-    pub own: DockerEnd,
+    pub own: Vtep,
     /// The other nodes' addresses, each with the phase of the pair.
     pub pairs: BTreeMap<Ipv4Addr, DockerPhase>,
 }

@@ -36,7 +36,7 @@ pub use causes::with_causes;
 pub use closed_ports::ClosedPorts;
 pub use container::{Container, Scope};
 pub use docker_encryption::{
-    DockerEnd, DockerGoal, DockerPart, DockerPhase, DockerSetting, DockerUnfit, DockerWays,
+    DockerGoal, DockerPart, DockerPhase, DockerSetting, DockerUnfit, DockerWays, Vtep,
 };
 pub use encryption::{Encryption, Setting, Stage, TUNNEL_RANGE, TunnelAddress, TunnelEnd};
 pub use floating::{
@@ -57,8 +57,8 @@ pub use record::{
 };
 pub use remedy::{Deployment, Remedy};
 pub use rules::{
-    Beyond, Directory, Grant, Guard, NOT_INTERNET, Party, Peer, Ports, Rule, RuleError, Rules,
-    Side, Subnet, Surroundings, is_internet,
+    Beyond, CompiledPolicy, Directory, Grant, NOT_INTERNET, NetworkContext, Peer, Ports, Rule,
+    RuleError, Rules, Side, Subnet, Workload, is_internet,
 };
 pub use service::{
     Balancing, EndpointMode, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service,

@@ -1,7 +1,7 @@
 //! The rules that say who may call a service, and whom it may call.
 
 mod directory;
-mod guard;
+mod policy;
 #[cfg(test)]
 mod tests;
 
@@ -16,8 +16,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{Protocol, PublishedPort, ServiceId};
-pub use directory::{Directory, Party};
-pub use guard::{Beyond, Grant, Guard, Subnet, Surroundings};
+pub use directory::{Directory, Workload};
+pub use policy::{Beyond, CompiledPolicy, Grant, NetworkContext, Subnet};
 
 /// The IPv4 ranges that are not the internet (RFC 6890). `ebpf/bpf/map.bpf.c` has them too.
 pub const NOT_INTERNET: [([u8; 4], u8); 8] = [

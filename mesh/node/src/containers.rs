@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use portolan_api::TaskLocator;
-use portolan_docker::{DesiredState, DesiredTask, Origin, Sandbox, is_of_swarm};
+use portolan_docker::{DesiredState, DesiredTask, NetnsLocation, Origin, is_of_swarm};
 use portolan_model::{NetworkName, Protocol, Service, TaskId, TaskState};
 
 use super::{
@@ -46,10 +46,10 @@ impl Node {
                 }
             };
             let place = match (&task.place, gateway) {
-                (Sandbox::Netns(path), _) => TaskLocator::Netns(path.clone()),
-                (Sandbox::Pid(pid), _) => TaskLocator::Pid(*pid),
-                (Sandbox::Node, Some(gateway)) => TaskLocator::Address(IpAddr::V4(gateway)),
-                (Sandbox::Node, None) => continue,
+                (NetnsLocation::Netns(path), _) => TaskLocator::Netns(path.clone()),
+                (NetnsLocation::Pid(pid), _) => TaskLocator::Pid(*pid),
+                (NetnsLocation::Node, Some(gateway)) => TaskLocator::Address(IpAddr::V4(gateway)),
+                (NetnsLocation::Node, None) => continue,
             };
             here.insert(task.id.clone());
             self.follow_container(task, place, networks);

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use portolan_model::{
-    DockerEnd, DockerGoal, DockerPart,
+    DockerGoal, DockerPart,
     DockerPhase::{self, Plain, Ready, Sealed, Sending},
-    DockerSetting, DockerUnfit, NodeId,
+    DockerSetting, DockerUnfit, NodeId, Vtep,
 };
 
 use super::Node;
@@ -16,9 +16,9 @@ const PHASE_MS: u64 = 1_000;
 
 /// What the agent sees of Docker and of the tunnel.
 #[derive(Debug, Clone, Default)]
-pub struct DockerSight {
+pub struct ObservedOverlay {
     /// The node's end, or `None` while that is not known.
-    pub end: Option<Result<DockerEnd, DockerUnfit>>,
+    pub end: Option<Result<Vtep, DockerUnfit>>,
     /// The phase that the kernel follows.
     pub applied: DockerPhase,
     /// See [`DockerPart::refuses_all`].
@@ -29,8 +29,8 @@ pub struct DockerSight {
 
 /// The parts of the node's progress that are not saved.
 #[derive(Debug, Default)]
-pub(crate) struct Climb {
-    sight: DockerSight,
+pub(crate) struct Transition {
+    observed: ObservedOverlay,
     /// The time of the last step, in Unix milliseconds.
     since_ms: u64,
     /// True if no agent follows this one.
@@ -39,8 +39,8 @@ pub(crate) struct Climb {
 
 impl Node {
     /// Sets what the agent sees of Docker and of the tunnel.
-    pub fn set_docker_sight(&mut self, sight: DockerSight) {
-        self.climb.sight = sight;
+    pub fn set_observed_overlay(&mut self, observed: ObservedOverlay) {
+        self.transition.observed = observed;
     }
 
     /// Sets the cluster's goal for Docker's networks, unless a later one is known.
@@ -51,7 +51,7 @@ impl Node {
 
     /// Returns this node's pairs to clear text, because no agent will look after them.
     pub const fn give_up_docker_encryption(&mut self) {
-        self.climb.is_last = true;
+        self.transition.is_last = true;
     }
 
     pub(crate) fn follow_docker_encryption(&mut self, now_ms: u64) {
@@ -65,7 +65,7 @@ impl Node {
             part.setting = part.setting.next(DockerGoal::Off);
         }
         let is_asked = matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
-        (part.end, part.unfit) = match self.climb.sight.end {
+        (part.end, part.unfit) = match self.transition.observed.end {
             _ if !is_asked && part.phase == Plain => (None, None),
             Some(Ok(end)) => (Some(end), None),
             // A change of the routes must not lead to clear text.
@@ -74,25 +74,25 @@ impl Node {
             }
             _ => (part.end, part.unfit),
         };
-        self.climb.since_ms = self.climb.since_ms.min(now_ms);
+        self.transition.since_ms = self.transition.since_ms.min(now_ms);
         let phase = if part.end.is_none() || !stage.has_tunnel() {
             Plain
-        } else if now_ms - self.climb.since_ms < PHASE_MS {
+        } else if now_ms - self.transition.since_ms < PHASE_MS {
             part.phase
         } else {
             self.next_phase(part)
         };
         if phase != part.phase {
-            self.climb.since_ms = now_ms;
+            self.transition.since_ms = now_ms;
         }
-        let refuses_all = phase == Sealed && self.climb.sight.refuses_all;
+        let refuses_all = phase == Sealed && self.transition.observed.refuses_all;
         self.state.docker_encryption = DockerPart { phase, refuses_all, ..part };
     }
 
     fn next_phase(&self, part: DockerPart) -> DockerPhase {
-        let is_wanted = part.setting.goal == DockerGoal::On && !self.climb.is_last;
+        let is_wanted = part.setting.goal == DockerGoal::On && !self.transition.is_last;
         match (is_wanted, part.phase) {
-            (true, phase) if self.climb.sight.applied != phase => phase,
+            (true, phase) if self.transition.observed.applied != phase => phase,
             (true, Ready) if !self.reaches_docker_peers() => Ready,
             (false, Plain | Ready) => Plain,
             (true, Plain) | (false, Sending) => Ready,
@@ -103,8 +103,9 @@ impl Node {
 
     /// Returns true if the tunnel works to all nodes that wait for this one. Otherwise clear text serves their containers better.
     fn reaches_docker_peers(&self) -> bool {
-        let works =
-            |id| self.climb.sight.contacts.contains(id) && !self.snapshot.silent.contains(id);
+        let works = |id| {
+            self.transition.observed.contacts.contains(id) && !self.snapshot.silent.contains(id)
+        };
         let peers = self.snapshot.docker_peers();
         let mut waiting = peers.iter().filter(|(_, (_, phase))| *phase > Plain);
         waiting.all(|(id, _)| self.snapshot.away.contains_key(id) || works(id))
@@ -112,6 +113,6 @@ impl Node {
 
     /// Returns the time at which the next step may follow.
     pub(crate) const fn docker_phase_deadline_ms(&self) -> u64 {
-        self.climb.since_ms + PHASE_MS
+        self.transition.since_ms + PHASE_MS
     }
 }

@@ -42,7 +42,7 @@ use portolan_model::{
 
 pub use declare::{DeclareError, PortLimit};
 pub use docker::Finding;
-pub use docker_encryption::DockerSight;
+pub use docker_encryption::ObservedOverlay;
 pub use plugin_networks::{DockerDriverError, DriverChange, Joined, check as check_driver_network};
 pub use tasks::{AttachState, TaskError};
 
@@ -93,7 +93,7 @@ pub struct Node {
     /// The published ports at which tasks do not listen.
     closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     own_end: encryption::OwnEnd,
-    climb: docker_encryption::Climb,
+    transition: docker_encryption::Transition,
     zone: Option<String>,
     boot: Option<u32>,
     /// The tasks of other nodes that this node's Swarm reports as ended.
@@ -143,7 +143,7 @@ impl Node {
             unserved: Vec::new(),
             closed: BTreeMap::new(),
             own_end: encryption::OwnEnd::default(),
-            climb: docker_encryption::Climb::default(),
+            transition: docker_encryption::Transition::default(),
             zone: None,
             boot: None,
             ended: BTreeSet::new(),

@@ -47,7 +47,7 @@ pub struct Leases {
 
 /// The link on which a node can hold an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
+pub struct AddressLink {
     /// The link's index.
     pub link: u32,
     /// The node's own addresses on the link. Only [`AddressMode::Arp`] has them.
@@ -125,7 +125,7 @@ impl Leases {
     }
 
     /// Returns the place for an address.
-    pub fn place(&mut self, ip: IpAddr, options: &AddressOptions) -> Result<Place, Misfit> {
+    pub fn place(&mut self, ip: IpAddr, options: &AddressOptions) -> Result<AddressLink, Misfit> {
         if let Some(own) =
             self.fixed.iter().filter(|own| own.ip == ip).find_map(|own| self.link(own.link))
         {
@@ -155,7 +155,7 @@ impl Leases {
         };
         let link = index.and_then(|index| self.link(index)).ok_or(Misfit::NoLink)?;
         let default = self.defaults.iter().find(|(far, _)| far.is_ipv4() == ip.is_ipv4());
-        let bare = Place {
+        let bare = AddressLink {
             link: link.index,
             station: None,
             gateway: None,
@@ -167,7 +167,7 @@ impl Leases {
             AddressMode::Arp => {
                 let gateway =
                     default.and_then(|(_, (by, gateway))| gateway.filter(|_| *by == link.index));
-                Ok(Place { station: Some(self.station(link, ip)?), gateway, ..bare })
+                Ok(AddressLink { station: Some(self.station(link, ip)?), gateway, ..bare })
             }
         }
     }

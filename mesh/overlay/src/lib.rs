@@ -38,7 +38,7 @@ mod tunnel;
 pub use crate::{
     config::{Config, DEFAULT_PORT, VipSockets},
     error::{Failure, OverlayError, Subject},
-    floating::{Echo, Heard, Leases, Misfit, Neighbours, Place, Station},
+    floating::{AddressLink, Echo, Heard, Leases, Misfit, Neighbours, Station},
     host::{
         changes::{Changes, Looks},
         docker_balancers::{IpvsTable, ipvs_tables, is_docker_balancer},
@@ -58,10 +58,10 @@ pub use crate::{
     probe::{PROBE_PORT, probe_socket, vxlan_datagram},
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},
-        guard::Refused,
-        inside::Inside,
+        container::ContainerNetns,
         netns::{NetnsRef, processes},
         plug::Plug,
+        policy::Refused,
     },
     tunnel::{Tunnel, TunnelPeer},
 };

@@ -3,7 +3,7 @@
 pub(crate) mod alias;
 pub(crate) mod attach;
 pub(crate) mod configure;
-pub(crate) mod guard;
-pub(crate) mod inside;
+pub(crate) mod container;
 pub(crate) mod netns;
 pub(crate) mod plug;
+pub(crate) mod policy;

@@ -8,8 +8,8 @@ use std::{
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Party, Peer, Ports, Protocol, PublishMode,
-    Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, claims, ipv6_of,
+    Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol, PublishMode,
+    Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, Workload, claims, ipv6_of,
 };
 
 use crate::{
@@ -64,7 +64,7 @@ fn callers(
     service: &Service,
     network: &str,
 ) -> Vec<(Ports, Clients)> {
-    let party = Party::of_service(service);
+    let party = Workload::of_service(service);
     let rules = service.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
     let allowed = rules.into_iter().map(|rule| match rule.peer {
         Peer::Range(range) => (rule.ports, range.into()),

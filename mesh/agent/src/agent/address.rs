@@ -13,10 +13,10 @@ use tokio::time::{sleep, timeout};
 use super::{kernel::link_changes::LinkChanges, systemd::report_waiting};
 
 /// The interval at which the agent looks for the address until it appears.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which the address may be missing, for example while its interface is configured
 /// again.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Waits until the node has the address.
 pub(super) async fn appears(address: IpAddr) {
@@ -26,7 +26,7 @@ pub(super) async fn appears(address: IpAddr) {
     tracing::warn!(%address, "no interface has this address yet; waiting for it. If the address is wrong, {}", Remedy::ChangeAddress);
     while !is_here(address) {
         report_waiting(&format!("waiting until an interface has the address {address}"));
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     tracing::info!(%address, "an interface has the address now");
 }
@@ -38,13 +38,13 @@ pub(super) async fn vanishes(address: IpAddr) -> io::Result<()> {
         while is_here(address) != wanted {
             changes.next().await?;
             // The kernel reports an address before it changes the route by which `bind` decides.
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         io::Result::Ok(())
     };
     loop {
         wait_until(false).await?;
-        timeout(GRACE, wait_until(true)).await.unwrap_or(Ok(()))?;
+        timeout(GRACE_PERIOD, wait_until(true)).await.unwrap_or(Ok(()))?;
         if !is_here(address) {
             return Ok(());
         }

@@ -8,24 +8,24 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use portolan_config::swarm_service::{ERRAND_LABEL, NODE_ROOT, NODE_USR, SERVICE, VERSION_LABEL};
+use portolan_config::swarm_service::{HELPER_LABEL, NODE_ROOT, NODE_USR, SERVICE, VERSION_LABEL};
 use portolan_docker::{Control, EngineView};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 /// The places of the program, as the agent sees them.
 const PROGRAMS: [&str; 2] = ["/host/root/usr/local/bin/portolan", "/host/root/usr/bin/portolan"];
-/// The word in whose place an errand gets the id of the agent's task.
+/// The word in whose place a helper container gets the id of the agent's task.
 const OWN_TASK: &str = "TASK";
 /// The time within which an installation gives the program to a manager whose agent has started.
-const INSTALLATION: Duration = Duration::from_secs(45);
+const INSTALLATION_WINDOW: Duration = Duration::from_secs(45);
 
-/// Starts the errands when they are due.
+/// Starts the helper containers when they are due.
 pub(super) async fn run(socket: PathBuf, docker: watch::Receiver<EngineView>) {
     tokio::join!(start_cleanup(&socket), keep_program(&socket, docker));
 }
 
-/// Starts the errand that waits for this agent's end, and cleans the node if it leaves the Swarm before the next agent starts.
+/// Starts the container that waits for this agent's end, and cleans the node if it leaves the Swarm before the next agent starts.
 async fn start_cleanup(socket: &Path) {
     for pause in [1, 5, 30].map(Duration::from_secs) {
         tokio::time::sleep(pause).await;
@@ -47,7 +47,7 @@ async fn keep_program(socket: &Path, mut docker: watch::Receiver<EngineView>) {
         services.any(|it| it.name == SERVICE && it.labels.contains_key(VERSION_LABEL))
     };
     if docker.wait_for(|view| view.known.is_some()).await.is_ok_and(|view| is_manager(&view)) {
-        tokio::time::sleep(INSTALLATION).await;
+        tokio::time::sleep(INSTALLATION_WINDOW).await;
     }
     if docker.wait_for(is_manager).await.is_ok()
         && !PROGRAMS.iter().any(|path| Path::new(path).symlink_metadata().is_ok())
@@ -84,7 +84,7 @@ fn container(own: &Value, words: &[&str]) -> Value {
         "Image": own.get("Image"),
         "Cmd": (["swarm", "node"].into_iter().chain(filled).collect::<Vec<_>>()),
         "Env": list("/Config/Env").filter(|it| !is_key(it)).collect::<Vec<_>>(),
-        "Labels": {ERRAND_LABEL: words.first()},
+        "Labels": {HELPER_LABEL: words.first()},
         // The engine must not wait for it when it stops.
         "StopSignal": "SIGKILL",
         "HostConfig": {

@@ -42,7 +42,7 @@ pub(crate) use start::{check, has_last_signer, start, stored_swarm_node};
 use store::{Membership, NextKey, Stored};
 
 /// The wait before another attempt to write to a disk that has refused.
-const SAVE_RETRY: Duration = Duration::from_secs(5);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The identities of the cluster, as this node knows them.
 pub(crate) struct Identities {
@@ -118,7 +118,7 @@ impl Identities {
         let mut changes = self.trust.changes();
         loop {
             if !self.save_changes().await {
-                tokio::time::sleep(SAVE_RETRY).await;
+                tokio::time::sleep(SAVE_RETRY_DELAY).await;
             } else if changes.changed().await.is_err() {
                 return;
             }

@@ -17,7 +17,7 @@ use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{Record, ServiceId, Snapshot, TaskId};
-use portolan_node::{AttachState, DockerSight, Finding, Node, state::LocalTask};
+use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use tokio::{
     sync::{mpsc, watch},
@@ -29,7 +29,7 @@ use super::{
         docker_overlays::DockerOverlays,
         floating::Parts,
         overlay::OverlayHandle,
-        places::{OtherTasks, Places},
+        places::{Inventory, OtherTasks},
         planes::PlaneHandle,
     },
     monitor::{listening::Closed, silence::Silence},
@@ -47,8 +47,8 @@ pub(super) use saver::Disk;
 
 /// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
 /// several rounds, for example if nodes contest one another's claims.
-const SHORTEST_REST: Duration = Duration::from_secs(1);
-const LONGEST_REST: Duration = Duration::from_secs(5);
+const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The explanations that the runner gives to the other parts of the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub(super) struct Wires {
     pub closed: watch::Receiver<Closed>,
     /// The tasks of other nodes that the Swarm has seen end.
     pub ended: watch::Receiver<Vec<TaskId>>,
-    pub places: watch::Receiver<Places>,
+    pub places: watch::Receiver<Inventory>,
     pub other_tasks: watch::Sender<OtherTasks>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
@@ -171,7 +171,7 @@ impl Runner {
             self.first_contact = FirstContact::awaited(overlay.borrow().adopted.clone());
         }
         self.settle();
-        let mut rest = SHORTEST_REST;
+        let mut rest = MIN_IDLE_INTERVAL;
         let mut due = self.next_update(rest);
         loop {
             let mut has_news = true;
@@ -226,7 +226,7 @@ impl Runner {
                 () = sleep_until(due) => has_news = false,
             }
             self.settle();
-            rest = if has_news { SHORTEST_REST } else { LONGEST_REST.min(rest * 2) };
+            rest = if has_news { MIN_IDLE_INTERVAL } else { MAX_IDLE_INTERVAL.min(rest * 2) };
             due = self.next_update(rest);
         }
     }
@@ -353,7 +353,7 @@ impl Runner {
         let overlay = self.overlay.status().borrow().encryption.clone();
         self.node.set_tunnel_key(overlay.key);
         let peers = self.overlay.tunnel_peers().into_iter();
-        self.node.set_docker_sight(DockerSight {
+        self.node.set_observed_overlay(ObservedOverlay {
             end: self.wires.docker_overlays.borrow_and_update().end,
             applied: overlay.docker_applied,
             refuses_all: overlay.docker_refuses_all,

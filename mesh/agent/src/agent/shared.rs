@@ -36,7 +36,7 @@ use super::{
 };
 
 /// The time for which the readiness of the last agent counts after a reload.
-const TAKEOVER: Duration = Duration::from_secs(30);
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(30);
 
 /// Handles to all parts of a running agent. Cheap to clone.
 #[derive(Clone)]
@@ -144,7 +144,7 @@ impl Shared {
 
     /// Returns true while the node serves with what the last agent has left, whatever this one still waits for.
     pub(super) fn is_taking_over(&self) -> bool {
-        self.follows_ready && self.started.elapsed() < TAKEOVER
+        self.follows_ready && self.started.elapsed() < TAKEOVER_WINDOW
     }
 
     /// Returns what keeps the node from serving as configured. The set is empty when the node is

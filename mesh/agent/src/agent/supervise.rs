@@ -25,15 +25,15 @@ use super::{
 use crate::reload::{self, Checked};
 
 /// The time that the parts have to end.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The time for which other members keep this node while it waits for its next agent. Docker takes
 /// some seconds to replace a container, and longer on a slow machine or one with many containers.
-const NEXT: Duration = Duration::from_secs(30);
+const RESTART_WINDOW: Duration = Duration::from_secs(30);
 
 /// The time that a manager's agent needs to report a drain. A Swarm stops the agent of a drained node as it does for an
 /// upgrade, but the node's floating addresses have to move.
-const DRAIN_NEWS: Duration = Duration::from_secs(1);
+const DRAIN_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The way in which the parts ended after the agent was told to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,12 +170,12 @@ impl Parts {
                 // Nothing serves the addresses until the next agent starts.
                 shared.floating.hand_over().await;
             } else if !is_service {
-                tokio::time::sleep(DRAIN_NEWS).await;
+                tokio::time::sleep(DRAIN_REPORT_DELAY).await;
             }
         }
         shared.floating.keep_for_next_agent().await;
         // Without this, the members would report the node as down after two or three seconds.
-        shared.gossip.pause(NEXT).await;
+        shared.gossip.pause(RESTART_WINDOW).await;
         drop(shared);
         self.end().await;
         end
@@ -213,7 +213,7 @@ impl Parts {
     async fn end(&mut self) {
         self.ends.cancel();
         let all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(GRACE, all).await.is_err() {
+        if tokio::time::timeout(GRACE_PERIOD, all).await.is_err() {
             tracing::warn!("some parts of the agent did not end in time");
         }
         self.tasks.shutdown().await;
@@ -271,7 +271,7 @@ async fn open_docker(shared: &Shared) {
     }
     tracing::warn!("no agent follows, so Docker's networks go back to clear text on this node");
     drop(shared.commands.send(Command::GiveUpDockerEncryption).await);
-    drop(tokio::time::timeout(GRACE, shared.snapshots.clone().wait_for(is_plain)).await);
+    drop(tokio::time::timeout(GRACE_PERIOD, shared.snapshots.clone().wait_for(is_plain)).await);
     shared.overlay.looked().await;
 }
 

@@ -9,11 +9,11 @@ use tokio_util::sync::CancellationToken;
 use super::shared::Shared;
 
 /// The time after which systemd gives up unless the agent says again that it waits.
-const START_EXTENSION: Duration = Duration::from_secs(10);
+const EXTENDED_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tells systemd what the agent waits for, and asks for more time.
 pub(crate) fn report_waiting(what: &str) {
-    let extension = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
+    let extension = u32::try_from(EXTENDED_START_TIMEOUT.as_micros()).unwrap_or(u32::MAX);
     send(&[
         NotifyState::Status(what),
         NotifyState::ExtendTimeoutUsec(extension),

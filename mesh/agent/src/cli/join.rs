@@ -21,7 +21,7 @@ const KEY_FILE: &str = "/etc/portolan/key";
 const DEFAULT_CLUSTER: &str = "portolan";
 
 /// The time for which a token can be used, unless the operator gives another.
-const LIFETIME: Duration = Duration::from_hours(1);
+const TOKEN_TTL: Duration = Duration::from_hours(1);
 const ADVERTISE: &str =
     "If the node has several addresses, use --advertise to name the one that other nodes reach.\n";
 
@@ -58,7 +58,7 @@ pub(super) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), Fail
             Format::Json => show(format, &joining, |_| String::new()),
         };
     }
-    let terms = NewToken { expires_in_ms: expires.unwrap_or(LIFETIME).as_millis() as u64, signer };
+    let terms = NewToken { expires_in_ms: expires.unwrap_or(TOKEN_TTL).as_millis() as u64, signer };
     let issued: IssuedToken = client.post("/v1/identity/tokens", &terms).await?;
     let answer = WithToken { joining, issued };
     show(format, &answer, |WithToken { issued, .. }| {

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The time limit for leaving. The agent waits for the drain times of the node's services.
-const LEAVE: Duration = Duration::from_hours(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_hours(1);
 
 const LAST_SIGNER: &str = "this deletes the key of the cluster's only signer; the other nodes go on, but can admit and remove nobody until you run `portolan identity recover NAME` on each of them";
 
@@ -96,7 +96,7 @@ fn wait_for_network() {
 
 /// Leaves the cluster. With `--clean` this also works if no agent runs.
 pub(crate) fn leave(socket: Option<String>, args: LeaveArgs) -> Result<(), Failure> {
-    let client = client(socket.clone()).with_timeout(LEAVE);
+    let client = client(socket.clone()).with_timeout(LEAVE_TIMEOUT);
     let body = Leave { clean: args.clean };
     let left = runtime()?.block_on(async {
         if args.clean && client.get("/v1/identity").await.is_ok_and(|list| is_last_signer(&list)) {

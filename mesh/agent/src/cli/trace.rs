@@ -20,7 +20,7 @@ use crate::client::Client;
 use follow::Follow;
 
 /// The time to wait for the last packets after a flow has ended.
-const LINGER: Duration = Duration::from_millis(300);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Prints the packets that the agent reports, until the flow or the time ends.
 pub(crate) fn trace(socket: Option<String>, args: &TraceArgs) -> Result<(), Failure> {
@@ -46,7 +46,7 @@ async fn listen(client: &Client, args: &TraceArgs) -> Result<(), Failure> {
             return Ok(());
         }
         if shown.follow.is_over() {
-            end = end.min(Instant::now() + LINGER);
+            end = end.min(Instant::now() + LINGER_TIMEOUT);
         }
     }
 }

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 type Surface = BTreeSet<String>;
 
 /// The released names of Rust types, each with its present name. No format contains the name of a type.
-const RENAMED: &[(&str, &str)] = &[];
+const RENAMED: &[(&str, &str)] = &[("DockerEnd", "Vtep")];
 
 #[test]
 fn the_surface_of_each_release_still_exists() -> Result<()> {

@@ -6,7 +6,7 @@ use super::Severity;
 
 /// The parts that are equal if two nodes report the same problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sameness {
+pub(super) enum DedupKey {
     /// The subject, which has at most one such problem. Each node may describe it in other words.
     Subject,
     /// The subject and the observation, apart from lengths of time.
@@ -31,7 +31,7 @@ impl Wording for Remedy {
 }
 
 macro_rules! codes {
-    ($($code:ident = $name:literal, $severity:ident, $sameness:ident, $remedy:expr;)*) => {
+    ($($code:ident = $name:literal, $severity:ident, $dedup_key:ident, $remedy:expr;)*) => {
         /// The kind of a problem. Scripts and alerts rely on the names, so these never change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Code {
@@ -42,9 +42,9 @@ macro_rules! codes {
             /// All codes.
             pub const ALL: &[Self] = &[$(Self::$code),*];
 
-            const fn row(self) -> (&'static str, Severity, Sameness) {
+            const fn row(self) -> (&'static str, Severity, DedupKey) {
                 match self {
-                    $(Self::$code => ($name, Severity::$severity, Sameness::$sameness),)*
+                    $(Self::$code => ($name, Severity::$severity, DedupKey::$dedup_key),)*
                 }
             }
 
@@ -74,7 +74,7 @@ impl Code {
         self.row().1
     }
 
-    pub(super) const fn sameness(self) -> Sameness {
+    pub(super) const fn dedup_key(self) -> DedupKey {
         self.row().2
     }
 }

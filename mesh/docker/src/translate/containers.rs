@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    Container as Record, Ports, Rules, Scope, Service, ServiceId, Subnet, Surroundings,
+    Container as Record, NetworkContext, Ports, Rules, Scope, Service, ServiceId, Subnet,
 };
 use portolan_provider::{Labels, is_rule_label};
 
-use super::{Finding, Sandbox, network::Networks, plain, service::STACK_LABEL, task};
+use super::{Finding, NetnsLocation, network::Networks, plain, service::STACK_LABEL, task};
 use crate::observed::{Container, ContainerState, DockerNetwork};
 
 /// Parts of the names of runtimes whose containers have a kernel of their own.
@@ -19,9 +19,9 @@ pub struct NamedContainer {
     /// The container's record.
     pub record: Record,
     /// The container's network namespace.
-    pub place: Sandbox,
+    pub place: NetnsLocation,
     /// The container's subnets and published ports.
-    pub around: Surroundings,
+    pub network: NetworkContext,
     /// True if it only holds the network namespace of a pod, or of a group in Nomad.
     pub is_placeholder: bool,
 }
@@ -102,7 +102,7 @@ pub(super) fn named(
             has_own_kernel: OWN_KERNELS.iter().any(|it| container.runtime.contains(it)),
         },
         place: task::place(container)?,
-        around: Surroundings { subnets, published: published.collect() },
+        network: NetworkContext { subnets, published: published.collect() },
         is_placeholder: container.name.starts_with("nomad_init_")
             || container.name.ends_with("-infra"),
     })

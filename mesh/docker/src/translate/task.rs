@@ -7,7 +7,7 @@ use portolan_model::{
 };
 use portolan_provider::Labels;
 
-use super::{DesiredTask, Finding, Origin, Sandbox, network::Networks, plain};
+use super::{DesiredTask, Finding, NetnsLocation, Origin, network::Networks, plain};
 use crate::{
     TASK_LABEL,
     observed::{Container, ContainerState, Health, Progress, SwarmTask},
@@ -217,15 +217,16 @@ fn slot(container: &Container) -> Option<u32> {
     slot.parse().ok().filter(|slot| *slot > 0)
 }
 
-pub(super) fn place(container: &Container) -> Option<Sandbox> {
+pub(super) fn place(container: &Container) -> Option<NetnsLocation> {
     if container.on_host_network {
-        return Some(Sandbox::Node);
+        return Some(NetnsLocation::Node);
     }
     // The path of a rootless container exists only in the mount namespace of its user's engine.
     let is_rootless = |path: &PathBuf| path.starts_with("/run/user") || path.starts_with("/tmp");
-    let sandbox = container.sandbox.clone().filter(|path| !is_rootless(path)).map(Sandbox::Netns);
+    let sandbox =
+        container.sandbox.clone().filter(|path| !is_rootless(path)).map(NetnsLocation::Netns);
     // A container that shares the network of another one has no sandbox of its own.
-    sandbox.or_else(|| (container.pid > 0).then_some(Sandbox::Pid(container.pid)))
+    sandbox.or_else(|| (container.pid > 0).then_some(NetnsLocation::Pid(container.pid)))
 }
 
 fn endpoints(container: &Container, networks: &Networks) -> Vec<Endpoint> {

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use portolan_docker::{
-    DesiredState, DesiredTask, LabelPolicy, Observed, Sandbox,
+    DesiredState, DesiredTask, LabelPolicy, NetnsLocation, Observed,
     observed::{Readable, Unreadable, read, read_list},
     translate,
 };
@@ -135,9 +135,9 @@ pub(crate) fn tasks(wanted: &DesiredState) -> String {
         .map(|task| {
             let name: Vec<&str> = task.name.split('.').filter(|part| part.len() < 25).collect();
             let place = match &task.place {
-                Sandbox::Netns(path) => path.parent().unwrap().display().to_string(),
-                Sandbox::Pid(_) => "pid".to_owned(),
-                Sandbox::Node => "node".to_owned(),
+                NetnsLocation::Netns(path) => path.parent().unwrap().display().to_string(),
+                NetnsLocation::Pid(_) => "pid".to_owned(),
+                NetnsLocation::Node => "node".to_owned(),
             };
             let service = task.service.as_ref().map_or("-", |id| id.as_str());
             let service = if service.len() == 25 { "swarm's" } else { service };

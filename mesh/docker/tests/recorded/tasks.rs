@@ -1,6 +1,6 @@
 //! Tests the tasks of a node.
 
-use portolan_docker::{LabelPolicy, Sandbox, translate};
+use portolan_docker::{LabelPolicy, NetnsLocation, translate};
 use portolan_model::TaskState;
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ wrong.1 of swarm's slot Some(1) weight None /run/docker/netns Healthy
     let web = task(&wanted, "web.2");
     assert_eq!(web.id.as_str(), "yjnlaigolu1cfcq6pest5pgrh");
     assert_eq!(web.service.as_ref().unwrap().as_str(), "6yr3oa7kp2kwkz0ypn4g3b2d0");
-    assert!(matches!(&web.place, Sandbox::Netns(path) if path.ends_with("dd1c34feb728")));
+    assert!(matches!(&web.place, NetnsLocation::Netns(path) if path.ends_with("dd1c34feb728")));
 }
 
 #[test]
@@ -178,6 +178,6 @@ fn containers_whose_sandbox_has_no_usable_path_are_found_by_their_process() {
         plain["NetworkSettings"]["SandboxKey"] = json!(sandbox);
         plain["HostConfig"]["NetworkMode"] = json!(mode);
         let wanted = wanted(&engine);
-        assert!(matches!(task(&wanted, "plain").place, Sandbox::Pid(pid) if pid > 0));
+        assert!(matches!(task(&wanted, "plain").place, NetnsLocation::Pid(pid) if pid > 0));
     }
 }

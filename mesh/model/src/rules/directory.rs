@@ -11,18 +11,18 @@ use crate::{
     TaskView, claims,
 };
 
-/// A container or a task. A service's virtual addresses are a party too, without a node.
+/// A container or a task. A service's virtual addresses are a workload too, without a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Party {
+pub struct Workload {
     /// The id of the container or task, and its node.
     pub place: Option<(TaskId, NodeId)>,
     /// The names by which rules may call it. The map shows the first.
     pub names: Vec<String>,
-    /// The party's stack, or its project in Compose.
+    /// The workload's stack, or its project in Compose.
     pub project: Option<String>,
-    /// The party's service, if that is declared.
+    /// The workload's service, if that is declared.
     pub service: Option<ServiceId>,
-    /// The party's addresses.
+    /// The workload's addresses.
     pub addresses: Vec<(Scope, IpAddr)>,
     /// The rules that apply to it.
     pub rules: Option<Rules>,
@@ -31,7 +31,7 @@ pub struct Party {
     started_ms: u64,
 }
 
-impl Party {
+impl Workload {
     /// Returns the name that the map shows.
     pub fn name(&self) -> &str {
         self.names.first().map_or("", String::as_str)
@@ -48,24 +48,24 @@ impl Party {
         let service = task.and_then(|view| view.task.service.as_ref());
         let service = service.or_else(|| container?.service.as_ref());
         let service = service.and_then(|id| snapshot.services.get(id));
-        let mut party = service.map_or_else(Self::default, |view| Self::named(&view.service));
-        party.addresses.extend(task.into_iter().flat_map(addresses_of));
+        let mut workload = service.map_or_else(Self::default, |view| Self::named(&view.service));
+        workload.addresses.extend(task.into_iter().flat_map(addresses_of));
         if let Some(container) = container {
-            party.names.extend(container.names.iter().cloned());
-            party.names.dedup();
-            party.project = party.project.or_else(|| container.project.clone());
-            party.addresses.extend(container.addresses.iter().cloned());
-            party.addresses.sort();
-            party.addresses.dedup();
-            party.rules = container.rules.clone().or(party.rules);
-            (party.started_ms, party.has_own_kernel) =
+            workload.names.extend(container.names.iter().cloned());
+            workload.names.dedup();
+            workload.project = workload.project.or_else(|| container.project.clone());
+            workload.addresses.extend(container.addresses.iter().cloned());
+            workload.addresses.sort();
+            workload.addresses.dedup();
+            workload.rules = container.rules.clone().or(workload.rules);
+            (workload.started_ms, workload.has_own_kernel) =
                 (container.started_ms, container.has_own_kernel);
         }
-        if party.names.is_empty() {
-            party.names.push(place.0.to_string());
+        if workload.names.is_empty() {
+            workload.names.push(place.0.to_string());
         }
-        party.rules.take_if(|rules| !rules.restricts());
-        Self { place: Some(place), ..party }
+        workload.rules.take_if(|rules| !rules.restricts());
+        Self { place: Some(place), ..workload }
     }
 
     fn named(service: &Service) -> Self {
@@ -78,7 +78,7 @@ impl Party {
         }
     }
 
-    /// Returns the party of a service's virtual addresses.
+    /// Returns the workload of a service's virtual addresses.
     pub fn of_service(service: &Service) -> Self {
         let own = service.networks.iter();
         let own = own.filter_map(|it| Some((Scope::Own(it.name.clone()), it.vip?.into())));
@@ -100,11 +100,11 @@ fn addresses_of(view: &TaskView) -> impl Iterator<Item = (Scope, IpAddr)> {
 
 type Key = (IpAddr, Scope, Option<NodeId>);
 
-/// All parties of a cluster.
+/// All workloads of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Directory {
-    parties: Vec<Party>,
-    /// The indices of the parties that have each address. Several processes of a node share its address.
+    workloads: Vec<Workload>,
+    /// The indices of the workloads that have each address. Several processes of a node share its address.
     holders: BTreeMap<Key, Vec<usize>>,
     by_name: BTreeMap<String, Vec<usize>>,
 }
@@ -113,28 +113,31 @@ impl Directory {
     /// Reads all services, tasks and containers.
     pub fn of(snapshot: &Snapshot) -> Self {
         let containers = snapshot.containers.iter();
-        let containers = containers.map(|(at, it)| Party::of(snapshot, at.clone(), Some(it)));
+        let containers = containers.map(|(at, it)| Workload::of(snapshot, at.clone(), Some(it)));
         let tasks = snapshot.tasks.iter().map(|(id, view)| (id.clone(), view.node));
         let tasks = tasks.filter(|at| !snapshot.containers.contains_key(at));
-        let services = snapshot.services.values().map(|view| Party::of_service(&view.service));
-        let tasks = tasks.map(|at| Party::of(snapshot, at, None));
-        let mut all =
-            Self { parties: containers.chain(tasks).chain(services).collect(), ..Self::default() };
+        let services = snapshot.services.values().map(|view| Workload::of_service(&view.service));
+        let tasks = tasks.map(|at| Workload::of(snapshot, at, None));
+        let mut all = Self {
+            workloads: containers.chain(tasks).chain(services).collect(),
+            ..Self::default()
+        };
         let mut starts: BTreeMap<Key, u64> = BTreeMap::new();
-        for (at, party) in all.parties.iter().enumerate() {
-            for name in &party.names {
+        for (at, workload) in all.workloads.iter().enumerate() {
+            for name in &workload.names {
                 all.by_name.entry(name.clone()).or_default().push(at);
             }
-            for (scope, ip) in &party.addresses {
-                let key = party.key(scope, *ip);
+            for (scope, ip) in &workload.addresses {
+                let key = workload.key(scope, *ip);
                 // The end of the address's last holder may not be known yet. Without a start, either may be the later one.
                 let start = starts.entry(key.clone()).or_default();
                 let holders = all.holders.entry(key).or_default();
-                if party.started_ms > *start {
-                    holders.retain(|it| all.parties.get(*it).is_some_and(|it| it.started_ms == 0));
-                    *start = party.started_ms;
+                if workload.started_ms > *start {
+                    holders
+                        .retain(|it| all.workloads.get(*it).is_some_and(|it| it.started_ms == 0));
+                    *start = workload.started_ms;
                 }
-                if party.started_ms == *start || party.started_ms == 0 {
+                if workload.started_ms == *start || workload.started_ms == 0 {
                     holders.push(at);
                 }
             }
@@ -142,17 +145,18 @@ impl Directory {
         all
     }
 
-    /// Returns all parties.
-    pub fn parties(&self) -> &[Party] {
-        &self.parties
+    /// Returns all workloads.
+    pub fn workloads(&self) -> &[Workload] {
+        &self.workloads
     }
 
-    /// Returns the parties that a name or a pattern means within a project.
-    pub fn named<'a>(&'a self, project: Option<&str>, name: &str) -> Vec<&'a Party> {
+    /// Returns the workloads that a name or a pattern means within a project.
+    pub fn named<'a>(&'a self, project: Option<&str>, name: &str) -> Vec<&'a Workload> {
         let own = project.map(|project| format!("{project}_{name}"));
         // The project `shop_old` has names that begin like those of `shop`.
-        let is_own =
-            |at: &&usize| self.parties.get(**at).is_some_and(|it| it.project.as_deref() == project);
+        let is_own = |at: &&usize| {
+            self.workloads.get(**at).is_some_and(|it| it.project.as_deref() == project)
+        };
         let matching = |pattern: &str| -> Vec<&'a usize> {
             let start = pattern.split('*').next().unwrap_or_default();
             let near = self.by_name.range(start.to_owned()..);
@@ -164,22 +168,22 @@ impl Directory {
         if found.is_empty() || name.contains('*') {
             found.extend(matching(name));
         }
-        found.into_iter().filter_map(|at| self.parties.get(*at)).collect()
+        found.into_iter().filter_map(|at| self.workloads.get(*at)).collect()
     }
 
-    /// Returns the party that has an address, as another one sees it.
-    pub fn at(&self, viewer: &Party, ip: IpAddr) -> Option<&Party> {
+    /// Returns the workload that has an address, as another one sees it.
+    pub fn at(&self, viewer: &Workload, ip: IpAddr) -> Option<&Workload> {
         let scopes = viewer.addresses.iter().map(|(scope, _)| scope);
         let mut scopes = scopes.filter(|it| **it != Scope::Node).chain([&Scope::Node, &Scope::Lan]);
         let holders = scopes.find_map(|scope| self.holders.get(&viewer.key(scope, ip)))?;
-        self.parties.get(*holders.last()?)
+        self.workloads.get(*holders.last()?)
     }
 
-    /// Returns the addresses that a party has for another one.
+    /// Returns the addresses that a workload has for another one.
     pub fn addresses<'a>(
         &'a self,
-        of: &'a Party,
-        viewer: &'a Party,
+        of: &'a Workload,
+        viewer: &'a Workload,
     ) -> impl Iterator<Item = IpAddr> + 'a {
         let shared = of.addresses.iter().filter(move |(scope, ip)| {
             let is_shared = match scope {
@@ -188,32 +192,33 @@ impl Directory {
                 _ => viewer.addresses.iter().any(|(own, _)| own == scope),
             };
             let holders = is_shared.then(|| self.holders.get(&of.key(scope, *ip))).flatten();
-            let mut holders = holders.into_iter().flatten().filter_map(|at| self.parties.get(*at));
+            let mut holders =
+                holders.into_iter().flatten().filter_map(|at| self.workloads.get(*at));
             holders.any(|holder| holder.place == of.place)
         });
         shared.map(|(_, ip)| *ip)
     }
 
-    /// Returns the addresses of the parties that one of a party's rules means.
-    pub fn meant(&self, owner: &Party, peer: &Peer) -> BTreeSet<IpAddr> {
-        let of = |party| self.addresses(party, owner);
+    /// Returns the addresses of the workloads that one of a workload's rules means.
+    pub fn meant(&self, owner: &Workload, peer: &Peer) -> BTreeSet<IpAddr> {
+        let of = |workload| self.addresses(workload, owner);
         match peer {
             Peer::Name(name) => {
                 self.named(owner.project.as_deref(), name).into_iter().flat_map(of).collect()
             }
             Peer::Range(range) => {
-                self.parties.iter().flat_map(of).filter(|ip| range.contains(*ip)).collect()
+                self.workloads.iter().flat_map(of).filter(|ip| range.contains(*ip)).collect()
             }
             Peer::Internet => BTreeSet::new(),
         }
     }
 
-    /// Judges a call between two parties by one list of one of them. Returns `None` if `owner` has no such list, and otherwise
+    /// Judges a call between two workloads by one list of one of them. Returns `None` if `owner` has no such list, and otherwise
     /// the rule that allows the call, if there is one.
     pub fn judge(
         &self,
-        (owner, side): (&Party, Side),
-        other: &Party,
+        (owner, side): (&Workload, Side),
+        other: &Workload,
         port: (Protocol, u16),
     ) -> Option<Option<Rule>> {
         let means = |peer: &Peer| match peer {

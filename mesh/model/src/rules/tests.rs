@@ -96,11 +96,11 @@ fn a_range_allows_only_known_addresses_between_nodes() {
     let address = "10.0.1.1/24".parse().unwrap();
     let subnet =
         Subnet { scope: Scope::of_docker("back"), address, gateway: None, is_ingress: false };
-    let around = Surroundings { subnets: vec![subnet], published: Vec::new() };
+    let network = NetworkContext { subnets: vec![subnet], published: Vec::new() };
     let snapshot = crate::Snapshot::empty(NodeId::of_name("n1"));
-    let guard = Guard::of((&snapshot, &all), all.named(None, "db")[0], &around).unwrap();
-    assert_eq!(guard.overlays, ["10.0.1.0/24".parse().unwrap()].into());
-    let known: Vec<_> = guard.from.unwrap().into_iter().flat_map(|it| it.known).collect();
+    let policy = CompiledPolicy::of((&snapshot, &all), all.named(None, "db")[0], &network).unwrap();
+    assert_eq!(policy.overlays, ["10.0.1.0/24".parse().unwrap()].into());
+    let known: Vec<_> = policy.from.unwrap().into_iter().flat_map(|it| it.known).collect();
     assert_eq!(known, [IpAddr::from([10, 0, 1, 1]), [10, 0, 1, 2].into()]);
 }
 

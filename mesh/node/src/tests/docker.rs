@@ -1,8 +1,8 @@
 //! Tests of the tasks and declarations that follow from a Docker engine's state.
 
 use portolan_docker::{
-    DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, EngineState, Observed, Origin,
-    Sandbox,
+    DesiredDriverNetwork, DesiredService, DesiredState, DesiredTask, EngineState, NetnsLocation,
+    Observed, Origin,
     observed::{Engine, Swarm},
 };
 
@@ -41,7 +41,7 @@ pub(super) fn task(id: &str, service: &str) -> DesiredTask {
         health: None,
         joins: Vec::new(),
         weight: None,
-        place: Sandbox::Netns(format!("/var/run/docker/netns/{id}").into()),
+        place: NetnsLocation::Netns(format!("/var/run/docker/netns/{id}").into()),
         started_ms: 700,
         endpoints: Vec::new(),
         docker: Vec::new(),
@@ -188,7 +188,7 @@ fn a_container_that_starts_again_is_attached_anew_at_its_address() {
     node.refresh(NOW);
     let before = local(&node, "t1").clone();
     let again = DesiredTask {
-        place: Sandbox::Netns("/var/run/docker/netns/other".into()),
+        place: NetnsLocation::Netns("/var/run/docker/netns/other".into()),
         started_ms: 900,
         ..unchecked
     };
@@ -400,7 +400,7 @@ fn containers_without_a_namespace_or_without_a_port_of_ours() {
     let mut node = node("n1");
     let mut hosted = service("hosted", 7, 8080);
     hosted.left_to_docker = std::mem::take(&mut hosted.service.ports);
-    let on_node = DesiredTask { place: Sandbox::Node, ..task("t1", "web") };
+    let on_node = DesiredTask { place: NetnsLocation::Node, ..task("t1", "web") };
     let services = [service("web", 7, 8080), hosted];
     hear(&mut node, known(&services, &[on_node, task("t2", "hosted")]));
     node.settle_attachments();

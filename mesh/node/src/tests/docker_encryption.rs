@@ -1,9 +1,9 @@
 //! The phases by which Docker's networks are encrypted.
 
 use portolan_model::{
-    DockerEnd, DockerGoal,
+    DockerGoal,
     DockerPhase::{self, Plain, Ready, Sealed, Sending},
-    DockerUnfit, Setting, Stage,
+    DockerUnfit, Setting, Stage, Vtep,
 };
 
 use super::*;
@@ -13,9 +13,9 @@ fn pass(nodes: &mut [Node], seconds: std::ops::Range<u64>, reached: usize) -> Ve
     let contacts: Vec<_> = nodes.iter().take(reached).map(|node| node.identity.id).collect();
     for second in seconds {
         for (at, node) in nodes.iter_mut().enumerate() {
-            let end = DockerEnd { address: [10, 0, 0, at as u8].into(), port: 4789 };
+            let end = Vtep { address: [10, 0, 0, at as u8].into(), port: 4789 };
             let (applied, contacts) = (phase(node), contacts.iter().copied().collect());
-            node.set_docker_sight(DockerSight {
+            node.set_observed_overlay(ObservedOverlay {
                 end: Some(Ok(end)),
                 applied,
                 refuses_all: false,
@@ -68,7 +68,7 @@ fn only_the_last_agent_of_a_node_returns_its_pairs_to_clear_text() {
     pass(&mut nodes, 0..3, 2);
     assert_eq!(pass(&mut nodes, 3..9, 0), [Sealed; 2], "the tunnel is silent");
     let end = Some(Err(DockerUnfit::SeveralAddresses));
-    nodes[1].set_docker_sight(DockerSight { end, ..DockerSight::default() });
+    nodes[1].set_observed_overlay(ObservedOverlay { end, ..ObservedOverlay::default() });
     exchange(&mut nodes, NOW + 9_000);
     assert_eq!(
         restarted("n2", nodes[1].state().clone()).snapshot().own_docker_part().phase,

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     netlink::{
         Kind, Netlink, NetlinkError,
-        docker::{Place, SizedRoute},
+        docker::{RouteTable, SizedRoute},
     },
     tasks::netns::{Netns, NetnsRef},
 };
@@ -102,7 +102,7 @@ fn limit(
             routes.extend(half.map(|to| SizedRoute { to, link, source: Some(ip), mtu: Some(mtu) }));
         }
     }
-    netlink.set_sized_routes(Place::Container, &routes, true)
+    netlink.set_sized_routes(RouteTable::Container, &routes, true)
 }
 
 /// Returns `None` if the link's own MTU is small enough. A link does not show whether its network has IPsec, but one that has

@@ -23,16 +23,16 @@ use crate::names::{DOCKER_RULE_PRIORITY, DOCKER_TABLE};
 /// `NUD_PERMANENT`.
 const PERMANENT: u16 = 0x80;
 
-/// The place of some routes.
+/// The table of some routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum RouteTable {
     /// The node's table for Docker's packets.
     Node,
     /// The main table of a container.
     Container,
 }
 
-impl Place {
+impl RouteTable {
     const fn table_and_protocol(self) -> (u32, RouteProtocol) {
         match self {
             // systemd-networkd deletes the rules and unreachable routes of all other protocols.
@@ -53,7 +53,7 @@ pub(crate) struct SizedRoute {
 }
 
 impl SizedRoute {
-    fn message(&self, place: Place) -> RouteMessage {
+    fn message(&self, place: RouteTable) -> RouteMessage {
         let (table, protocol) = place.table_and_protocol();
         let mut message = RouteMessage::default();
         let header = &mut message.header;
@@ -75,7 +75,7 @@ impl SizedRoute {
         message
     }
 
-    fn parse(message: &RouteMessage, place: Place) -> Option<Self> {
+    fn parse(message: &RouteMessage, place: RouteTable) -> Option<Self> {
         let (table, protocol) = place.table_and_protocol();
         let (mut to, mut link, mut source, mut mtu) = (None, None, None, None);
         for attribute in &message.attributes {
@@ -126,7 +126,7 @@ impl Netlink {
     /// Lists our routes in a place.
     pub(crate) fn sized_routes(
         &mut self,
-        place: Place,
+        place: RouteTable,
     ) -> Result<BTreeSet<SizedRoute>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
@@ -141,7 +141,7 @@ impl Netlink {
     /// Adds or changes the wanted routes. `is_complete` also removes our other ones. An error does not stop the rest.
     pub(crate) fn set_sized_routes(
         &mut self,
-        place: Place,
+        place: RouteTable,
         wanted: &BTreeSet<SizedRoute>,
         is_complete: bool,
     ) -> Result<(), NetlinkError> {

@@ -1,6 +1,6 @@
 //! The rules for the tunnel of encryption. A node without one has none of them.
 
-use portolan_model::{DockerEnd, DockerPhase, DockerWays, TUNNEL_RANGE};
+use portolan_model::{DockerPhase, DockerWays, TUNNEL_RANGE, Vtep};
 use portolan_netfilter::list;
 
 use crate::names::TUNNEL;
@@ -22,7 +22,7 @@ impl TunnelRules {
     pub(super) fn texts(&self, vxlan_port: u16, refuse: &str) -> [String; 4] {
         let [mut plain_docker, mut encrypted_docker, mut output]: [String; 3] = Default::default();
         if let Some(ways) = &self.docker {
-            let DockerEnd { address, port } = ways.own;
+            let Vtep { address, port } = ways.own;
             if let Some(sealed) = list(ways.at_least(DockerPhase::Sealed)) {
                 plain_docker = format!(
                     "@th,16,16 {port} meta l4proto udp ip saddr {sealed} meta ipsec missing {refuse}"

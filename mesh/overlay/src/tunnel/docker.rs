@@ -11,7 +11,7 @@ use crate::{
     names::TUNNEL,
     netlink::{
         Netlink, NetlinkError,
-        docker::{Place, SizedRoute},
+        docker::{RouteTable, SizedRoute},
     },
 };
 
@@ -41,7 +41,7 @@ impl DockerRoutes {
         let mut set = || {
             let (routes, port) = wanted(netlink, ways)?;
             // If a route into the link fails, the unreachable one still needs the rule.
-            let routed = netlink.set_sized_routes(Place::Node, &routes, is_complete);
+            let routed = netlink.set_sized_routes(RouteTable::Node, &routes, is_complete);
             netlink.set_docker_rule(port, is_complete).and(routed)
         };
         set().doing("set", || "the routes of Docker's packets".into())?;
@@ -57,7 +57,7 @@ pub(crate) fn compare(
 ) -> Result<Option<String>, OverlayError> {
     let mut is_same = || -> Result<bool, NetlinkError> {
         let (routes, port) = wanted(netlink, ways)?;
-        Ok(netlink.sized_routes(Place::Node)? == routes
+        Ok(netlink.sized_routes(RouteTable::Node)? == routes
             && netlink.docker_rules()? == port.as_slice())
     };
     let is_same = is_same().doing("list", || "the routes of Docker's packets".into())?;

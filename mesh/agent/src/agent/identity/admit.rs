@@ -20,7 +20,7 @@ use crate::agent::now_ms;
 /// The maximum number of calls that are answered at a time. It equals the number of streams that gossip accepts.
 const MAX_CALLS: usize = 64;
 /// The time within which members call a node that has started. A new node tries its token for longer.
-const MEMBERS_CALL: Duration = Duration::from_secs(20);
+const FIRST_CONTACT_WINDOW: Duration = Duration::from_secs(20);
 
 /// Answers calls for as long as the agent runs.
 pub(super) async fn answer_calls(
@@ -98,7 +98,9 @@ impl Identities {
         {
             return Err(TokenError::Spent.into());
         }
-        if self.started.elapsed() < MEMBERS_CALL && self.old_tokens.borrow().contains(secret) {
+        if self.started.elapsed() < FIRST_CONTACT_WINDOW
+            && self.old_tokens.borrow().contains(secret)
+        {
             let reason = "its agent has just started, and has not heard the other members yet";
             return Err(IdentityError::Later(reason.to_owned()));
         }

@@ -18,7 +18,7 @@ use crate::agent::now_ms;
 const MANY_STATEMENTS: usize = MAX_ADMISSIONS * 4 / 5;
 pub(super) const LONG_CHAIN: usize = MAX_CHAIN * 4 / 5;
 /// The time for which a packet of another cluster counts. Its nodes try again every 15 s.
-const STRANGER: Duration = Duration::from_secs(40);
+const FOREIGN_PACKET_WINDOW: Duration = Duration::from_secs(40);
 
 /// The state of identities, for `portolan status` and the metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -101,7 +101,8 @@ impl Identities {
 
     /// Returns a problem if the node is alone in the cluster that it has founded, and another cluster takes it for a member.
     pub(crate) fn second_cluster(&self) -> Option<Problem> {
-        let (ip, _) = self.trust.stranger().filter(|(_, at)| at.elapsed() < STRANGER)?;
+        let (ip, _) =
+            self.trust.stranger().filter(|(_, at)| at.elapsed() < FOREIGN_PACKET_WINDOW)?;
         let is_alone =
             |own: &Credentials| own.roster.admissions().all(|it| it.key == own.key.public());
         (self.config.new_cluster && self.trust.read(is_alone)?).then(|| {

@@ -30,17 +30,17 @@ use super::{Identities, encode};
 /// The maximum number of exchanges that this node runs at a time.
 const MAX_EXCHANGES: usize = 16;
 /// The minimum interval between two looks at the notes, which change with every view.
-const REST: Duration = Duration::from_millis(20);
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 /// The first and the longest pause before an exchange is repeated although neither roster has changed.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
 /// The interval between the first exchanges with members that may be ahead. One of them is usually enough.
-const STAGGER: Duration = Duration::from_millis(100);
+const STAGGER_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of this node's earlier digests by which it recognises a member that is behind.
 const HISTORY: usize = 64;
 
 /// The time after which rosters that have been exchanged, and still differ, are a problem.
-const AGREES_WITHIN: Duration = Duration::from_secs(7);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The next exchange with a member.
 struct Attempt {
@@ -77,7 +77,7 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
         }
         let (now, is_signer) = (Instant::now(), own.is_some_and(|(_, is_signer)| is_signer));
         for (node, (addr, digests)) in differing {
-            let turn = STAGGER * attempts.len().min(MAX_EXCHANGES) as u32;
+            let turn = STAGGER_INTERVAL * attempts.len().min(MAX_EXCHANGES) as u32;
             let wait = match (digests.1.is_none_or(|theirs| history.contains(&theirs)), is_signer) {
                 (true, true) => Duration::ZERO,
                 (true, false) => RETRY.0 + turn,
@@ -98,7 +98,7 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
                 });
             }
         }
-        let is_over = |since: Instant| now.saturating_duration_since(since) >= AGREES_WITHIN;
+        let is_over = |since: Instant| now.saturating_duration_since(since) >= CONVERGENCE_TIMEOUT;
         let dissenters = attempts.iter().filter(|(_, last)| {
             matches!(last.digests, (Some(_), Some(_))) && last.exchanged.is_some_and(is_over)
         });
@@ -109,7 +109,7 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
         }
         let due = attempts.values().map(|last| last.next).filter(|next| *next > now).min();
         let news = async {
-            sleep(REST).await;
+            sleep(MIN_SCAN_INTERVAL).await;
             tokio::select! {
                 changed = views.changed() => changed.is_ok(),
                 _ = changes.changed() => true,

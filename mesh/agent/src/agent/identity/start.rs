@@ -25,7 +25,7 @@ use crate::agent::now_ms;
 
 /// The time for which a new node tries to reach the issuer of its token.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-const JOIN_RETRY: Duration = Duration::from_secs(1);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks that an agent with this configuration could use the identity on the disk.
 pub(crate) fn check(config: &Config) -> Result<(), IdentityError> {
@@ -152,7 +152,7 @@ impl Identities {
                         );
                     }
                     waiting("waiting for the issuer of the join token");
-                    tokio::time::sleep(JOIN_RETRY).await;
+                    tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 }
                 done => return done,
             }

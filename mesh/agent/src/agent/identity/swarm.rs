@@ -27,7 +27,7 @@ use crate::agent::now_ms;
 /// The first and the longest pause after a round that has failed.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The minimum interval between two rounds. The engine's state changes with every container.
-const REST: Duration = Duration::from_millis(100);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of failed rounds in a row after which `portolan status` shows the reason.
 /// They take 11 s, in which a Swarm lists a new node as ready and a manager's agent restarts.
 const PATIENT_ROUNDS: u32 = 6;
@@ -89,7 +89,7 @@ async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>
         }
         failures = 0;
         identities.set_trouble(code, None);
-        sleep(REST).await;
+        sleep(MIN_ROUND_INTERVAL).await;
         tokio::select! {
             changed = docker.changed() => if changed.is_err() { return },
             _ = changes.changed() => {}

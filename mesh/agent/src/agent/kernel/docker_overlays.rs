@@ -8,7 +8,7 @@ use std::{
 };
 
 use portolan_docker::{EngineLink, EngineView};
-use portolan_model::{DockerEnd, DockerGoal, DockerPhase, DockerUnfit, Snapshot};
+use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Snapshot, Vtep};
 use portolan_overlay::{DEFAULT_PORT, DockerLinks};
 use tokio::{
     sync::watch,
@@ -20,15 +20,15 @@ use tokio_util::sync::CancellationToken;
 use super::{link_changes::LinkChanges, overlay::OverlayStatus, sandboxes};
 
 /// The wait before a look after links have changed. A container gets its address a moment after its link, so more looks follow.
-const SOON: Duration = Duration::from_millis(20);
+const RESCAN_DELAY: Duration = Duration::from_millis(20);
 /// The interval of the looks while nothing changes.
-const REST: Duration = Duration::from_secs(20);
+const SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The result of the last look.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DockerOverlays {
     /// This node's end, or `None` while that is not known.
-    pub end: Option<Result<DockerEnd, DockerUnfit>>,
+    pub end: Option<Result<Vtep, DockerUnfit>>,
     /// The addresses of the nodes to which Docker sends.
     pub remotes: BTreeSet<IpAddr>,
     /// The reason why a container's packets may be too large for the tunnel.
@@ -56,7 +56,7 @@ pub(crate) async fn follow(
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
-    let (mut look_at, mut pause, mut seen) = (Instant::now(), REST, None);
+    let (mut look_at, mut pause, mut seen) = (Instant::now(), SCAN_INTERVAL, None);
     let mut is_active = false;
     loop {
         tokio::select! {
@@ -66,7 +66,7 @@ pub(crate) async fn follow(
             },
             changed = links.next(), if is_active => {
                 changed?;
-                (look_at, pause) = (look_at.min(Instant::now() + SOON), SOON);
+                (look_at, pause) = (look_at.min(Instant::now() + RESCAN_DELAY), RESCAN_DELAY);
                 continue;
             }
             () = sleep_until(look_at), if is_active => {}
@@ -78,12 +78,12 @@ pub(crate) async fn follow(
         }
         let now = Some((part.setting, part.phase, snapshot.nodes.len()));
         if std::mem::replace(&mut seen, now) != now {
-            (look_at, pause) = (Instant::now(), SOON);
+            (look_at, pause) = (Instant::now(), RESCAN_DELAY);
         }
         if look_at > Instant::now() {
             continue;
         }
-        pause = (pause * 4).min(REST);
+        pause = (pause * 4).min(SCAN_INTERVAL);
         look_at = Instant::now() + pause;
         let mtu = sources.overlay.borrow().encryption.mtu;
         let engine = sources.docker.borrow().clone();
@@ -123,7 +123,7 @@ fn own_end(
     snapshot: &Snapshot,
     engine: &EngineView,
     links: &DockerLinks,
-) -> Option<Result<DockerEnd, DockerUnfit>> {
+) -> Option<Result<Vtep, DockerUnfit>> {
     let saved = snapshot.own_docker_part().end;
     let Some(known) = &engine.known else {
         // After a boot, the engine may start later than the agent.
@@ -142,7 +142,7 @@ fn own_end(
     let port = links.port.or(saved.or(other).map(|end| end.port)).unwrap_or(DEFAULT_PORT);
     Some(match sources.first().copied().or_else(guess).unwrap_or(advertised) {
         _ if sources.len() > 1 => Err(DockerUnfit::SeveralAddresses),
-        IpAddr::V4(address) => Ok(DockerEnd { address, port }),
+        IpAddr::V4(address) => Ok(Vtep { address, port }),
         IpAddr::V6(_) => Err(DockerUnfit::Ipv6),
     })
 }

@@ -33,19 +33,19 @@ use backends::{Balancers, Peers};
 pub(crate) const PART: &str = "Docker's virtual addresses";
 /// The wait before another search for containers after links have changed. A container's link
 /// appears a moment after the notification, and its process about ten milliseconds later.
-const SOON: Duration = Duration::from_millis(5);
+const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// The interval of the search while nothing changes.
-const LOOK: Duration = Duration::from_secs(5);
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The same beside IPVS, which serves the containers that a search has missed.
-const LOOK_BESIDE: Duration = Duration::from_secs(30);
+const IPVS_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval at which the tables of IPVS are read, and the lease is renewed.
-const RENEW: Duration = Duration::from_millis(500);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the programs rely on those tables. A task leaves them two seconds before its stop signal.
-const LEASE: Duration = Duration::from_millis(1500);
+const LEASE_DURATION: Duration = Duration::from_millis(1500);
 /// The interval at which Docker's ways to other nodes are read while a task lacks one.
-const UNREACHED: Duration = Duration::from_millis(200);
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The wait before another attempt to load the programs after the kernel has refused them.
-const RELOAD: Duration = Duration::from_secs(30);
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
 
@@ -77,7 +77,7 @@ pub(crate) async fn follow(
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
     let mut server = Server::new(pins, choice);
-    let (mut look_at, mut pause) = (Instant::now(), LOOK);
+    let (mut look_at, mut pause) = (Instant::now(), SCAN_INTERVAL);
     // The search opens every container's namespace, so it pauses while no service needs it.
     let mut searches = true;
     loop {
@@ -88,12 +88,12 @@ pub(crate) async fn follow(
             },
             changed = links.next() => {
                 changed?;
-                (look_at, pause) = (look_at.min(Instant::now() + SOON), SOON);
+                (look_at, pause) = (look_at.min(Instant::now() + RESCAN_DELAY), RESCAN_DELAY);
                 continue;
             }
             () = sleep_until(look_at), if searches => {}
-            () = sleep(UNREACHED), if server.peers.is_incomplete => {}
-            () = sleep_until(server.read_at + RENEW), if server.has_lease => {
+            () = sleep(PEER_POLL_INTERVAL), if server.peers.is_incomplete => {}
+            () = sleep_until(server.read_at + RENEWAL_INTERVAL), if server.has_lease => {
                 if block_in_place(|| server.renew()) {
                     continue;
                 }
@@ -106,7 +106,8 @@ pub(crate) async fn follow(
         let is_due = before.is_empty() != server.unleased.is_empty() || look_at <= Instant::now();
         let looks = (searches || is_needed) && (server.seen.is_none() || is_due);
         if looks {
-            pause = (pause * 4).min(if server.has_lease { LOOK_BESIDE } else { LOOK });
+            pause =
+                (pause * 4).min(if server.has_lease { IPVS_SCAN_INTERVAL } else { SCAN_INTERVAL });
             look_at = Instant::now() + pause;
         }
         // This enters namespaces, which blocks.
@@ -247,7 +248,7 @@ impl Server {
     /// Renews the lease if the tables of IPVS are as before. Returns false if the programs need more than that.
     fn renew(&mut self) -> bool {
         self.read_ipvs()
-            && self.programs.as_mut().is_some_and(|it| it.set_lease(Some(LEASE)).is_ok())
+            && self.programs.as_mut().is_some_and(|it| it.set_lease(Some(LEASE_DURATION)).is_ok())
     }
 
     fn serve(&mut self, snapshot: &Snapshot) -> VipsStatus {
@@ -294,7 +295,7 @@ impl Server {
         if self.programs.is_none()
             && let Err(reason) = &programmed
         {
-            self.refused = Some((reason.clone(), Instant::now() + RELOAD));
+            self.refused = Some((reason.clone(), Instant::now() + LOAD_RETRY_DELAY));
         }
         programmed
     }
@@ -337,7 +338,8 @@ impl Server {
             vips.retain(|vip, _| self.unleased.contains(vip));
         }
         let wanted = (vips, inside, self.unleased.clone());
-        let lease = self.ipvs.is_some().then(|| LEASE.saturating_sub(self.read_at.elapsed()));
+        let lease =
+            self.ipvs.is_some().then(|| LEASE_DURATION.saturating_sub(self.read_at.elapsed()));
         if self.programmed.as_ref() == Some(&wanted) {
             return programs.set_lease(lease).map_err(failed);
         }

@@ -25,7 +25,7 @@ pub(in crate::agent) use pins::clean;
 use super::cgroup::Cgroup;
 
 /// The shortest wait before another attempt to open a fast path that could not be opened.
-const REOPEN: Duration = Duration::from_secs(30);
+const REOPEN_DELAY: Duration = Duration::from_secs(30);
 /// The wait before the next attempt, as a multiple of the duration of the last one. The kernel can
 /// spend a minute of CPU time on programs that it then refuses.
 const REST: u32 = 100;
@@ -33,17 +33,17 @@ const REST: u32 = 100;
 /// other nodes that its fast path is unreliable. A single one may fail on a link that has just disappeared.
 const FAILURES_UNTIL_UNRELIABLE: u32 = 2;
 /// The wait before another sweep if the last one failed.
-const RESWEEP: Duration = Duration::from_secs(1);
+const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of connections after which direct server return is judged.
 const DIRECT_SAMPLE: u64 = 8;
 /// The time for which the agent tells other nodes nothing while it does not know the fast
 /// path's configuration.
-const UNKNOWN: Duration = Duration::from_secs(5);
+const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time between two renewals of the programs' lease.
-pub(super) const RENEWAL: Duration = Duration::from_secs(4);
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// The lease. It lasts for 30 s after the agent's end, wherever that falls between two renewals.
-pub(super) const LEASE: Duration = Duration::from_secs(35);
+pub(super) const LEASE_DURATION: Duration = Duration::from_secs(35);
 
 /// The status of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -351,7 +351,7 @@ impl FastPath {
                 return None;
             }
             let swept = plane.sweep();
-            let next = swept.as_ref().map_or(RESWEEP, |swept| swept.next);
+            let next = swept.as_ref().map_or(SWEEP_RETRY_DELAY, |swept| swept.next);
             self.unswept = swept.err().map(|error| crate::agent::with_causes(&error));
             self.sweep_at = Instant::now() + next;
         }
@@ -370,8 +370,10 @@ impl FastPath {
         }
         let shared = planes.shared().clone();
         if let Some(plane) = planes.fast_path_mut() {
-            self.renew_at = Instant::now() + RENEWAL;
-            if let Err(error) = plane.renew(Lease { time: LEASE, relay_port, shared: &shared }) {
+            self.renew_at = Instant::now() + RENEWAL_INTERVAL;
+            if let Err(error) =
+                plane.renew(Lease { time: LEASE_DURATION, relay_port, shared: &shared })
+            {
                 self.note(Err(vec![error.into()]));
             }
             self.shared = shared;
@@ -428,7 +430,9 @@ impl FastPath {
             detached: self.detached,
             reliable: match self.state {
                 State::New | State::Loading { reason: None, .. } => None,
-                State::Waiting { .. } if self.waiting.is_none_or(|at| at.elapsed() < UNKNOWN) => {
+                State::Waiting { .. }
+                    if self.waiting.is_none_or(|at| at.elapsed() < CONFIGURATION_TIMEOUT) =>
+                {
                     None
                 }
                 State::Serving { .. } => {
@@ -487,7 +491,10 @@ impl FastPath {
                         "the fast path cannot work on this node; the relay serves instead"
                     );
                 }
-                State::Absent { reason, again: Instant::now() + REOPEN.max(since.elapsed() * REST) }
+                State::Absent {
+                    reason,
+                    again: Instant::now() + REOPEN_DELAY.max(since.elapsed() * REST),
+                }
             }
         };
     }

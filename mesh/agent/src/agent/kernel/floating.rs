@@ -33,18 +33,18 @@ pub(in crate::agent) use survey::Survey;
 
 use super::link_changes::LinkChanges;
 use crate::agent::with_causes;
-use election::{HANDOVER, QUICK};
-use holding::{Holding, IMPAIRED_AFTER, Round};
-use wire::{Pace, Wires};
+use election::{FAST_PROBE_INTERVAL, HANDOVER_TIMEOUT};
+use holding::{Holding, IMPAIRMENT_TIMEOUT, Round};
+use wire::{RateLimiter, Wires};
 
 /// The longest time between two steps.
-const TICK: Duration = Duration::from_secs(1);
+const STEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The lease while the node waits for its next agent, and the time that this agent then has to get ready.
-const RESTART: Duration = Duration::from_secs(30);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time that routers have to withdraw an address before the node stops serving it.
-const WITHDRAWAL: Duration = Duration::from_millis(500);
+const WITHDRAWAL_DELAY: Duration = Duration::from_millis(500);
 /// The longest time between two readings of the links. The kernel does not report a change of `arp_ignore`.
-const REREAD: Duration = Duration::from_secs(10);
+const LINK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// This node's parts in the addresses.
 pub(in crate::agent) type Parts = BTreeMap<IpAddr, AddressPart>;
@@ -72,7 +72,7 @@ pub(in crate::agent) struct Sources {
 #[derive(Debug, Clone)]
 pub(in crate::agent) struct FloatingHandle {
     requests: mpsc::Sender<(Request, oneshot::Sender<()>)>,
-    pace: Pace,
+    limiter: RateLimiter,
     pub parts: watch::Receiver<Parts>,
 }
 
@@ -86,7 +86,7 @@ enum Request {
 impl FloatingHandle {
     /// Gives the node's addresses to other nodes, and waits until they have them. Those that no other node takes stay.
     pub(in crate::agent) async fn hand_over(&self) {
-        drop(timeout(HANDOVER, self.ask(Request::HandOver)).await);
+        drop(timeout(HANDOVER_TIMEOUT, self.ask(Request::HandOver)).await);
     }
 
     /// Removes all addresses from the kernel for good.
@@ -106,7 +106,7 @@ impl FloatingHandle {
         address: (IpAddr, &AddressOptions),
         is_held: bool,
     ) -> Survey {
-        survey::survey((config, &self.pace), address, is_held).await
+        survey::survey((config, &self.limiter), address, is_held).await
     }
 
     /// Returns true if the node holds an address.
@@ -171,8 +171,8 @@ impl Keeper {
             is_leaving: false,
             withdrawn: now,
         };
-        let pace = keeper.wires.pace.clone();
-        Ok((keeper, FloatingHandle { requests, pace, parts }))
+        let limiter = keeper.wires.limiter.clone();
+        Ok((keeper, FloatingHandle { requests, limiter, parts }))
     }
 
     /// Runs the thread until `ends` is cancelled.
@@ -241,7 +241,7 @@ impl Keeper {
         readiness: impl Fn() -> Readiness,
     ) -> Instant {
         let now = Instant::now();
-        let mut next = now + TICK;
+        let mut next = now + STEP_INTERVAL;
         if !snapshot.synced {
             self.holdings
                 .iter_mut()
@@ -288,7 +288,7 @@ impl Keeper {
                 let (part, is_due) =
                     holding.step((&mut self.leases, &mut self.wires), &round, (ip, options, view));
                 if options.mode == AddressMode::Routed && had_it {
-                    self.withdrawn = now + WITHDRAWAL;
+                    self.withdrawn = now + WITHDRAWAL_DELAY;
                 }
                 next = next.min(holding.renewal().unwrap_or(next));
                 is_urgent |= is_due;
@@ -296,7 +296,7 @@ impl Keeper {
             }
         }
         if self.wires.flush(|ip| is_held(&parts, ip)) || is_urgent {
-            next = next.min(now + QUICK);
+            next = next.min(now + FAST_PROBE_INTERVAL);
         }
         self.parts.send_if_modified(|before| std::mem::replace(before, parts) != *before);
         next
@@ -306,7 +306,8 @@ impl Keeper {
     fn read_links(&mut self, now: Instant) {
         let (at, has_changed) = self.read;
         let is_new = self.holdings.is_empty();
-        if is_new || now - at >= if has_changed { QUICK } else { REREAD } {
+        if is_new || now - at >= if has_changed { FAST_PROBE_INTERVAL } else { LINK_POLL_INTERVAL }
+        {
             self.read = (now, false);
             if let Err(error) = self.leases.read() {
                 tracing::warn!(
@@ -335,9 +336,9 @@ impl Keeper {
         }
         let is_drained = state == Some(NodeState::Draining)
             || snapshot.placements.get(&snapshot.me).is_some_and(|it| it.is_drained);
-        let has_lasted = now - self.readiness.1 >= IMPAIRED_AFTER;
+        let has_lasted = now - self.readiness.1 >= IMPAIRMENT_TIMEOUT;
         let is_failing = match readiness {
-            Readiness::Starting => has_lasted && now - self.started >= RESTART,
+            Readiness::Starting => has_lasted && now - self.started >= RESTART_TIMEOUT,
             Readiness::Failing | Readiness::Excluded => has_lasted,
             Readiness::Ready => false,
         };
@@ -371,7 +372,7 @@ impl Keeper {
     fn finish(&mut self, request: Request) {
         for (ip, holding) in &mut self.holdings {
             let link = holding.link().filter(|_| request == Request::KeepForNextAgent);
-            match link.map(|link| self.leases.hold(*ip, link, RESTART)) {
+            match link.map(|link| self.leases.hold(*ip, link, RESTART_TIMEOUT)) {
                 None => holding.release(&mut self.leases, *ip),
                 Some(Err(error)) => {
                     tracing::warn!(error = with_causes(&error), "the address may move");

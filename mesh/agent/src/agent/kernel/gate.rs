@@ -20,7 +20,7 @@ use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
 use socket2::{Domain, Socket, Type};
 
-use super::fast_path::RENEWAL;
+use super::fast_path::RENEWAL_INTERVAL;
 use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
 
 /// The rules of the gate. They belong to the thread that drives the planes.
@@ -189,7 +189,9 @@ impl Gate {
     /// Renews the lease of the rules if that is due. Call this at least every second.
     pub(crate) fn renew(&mut self) {
         let to = self.applied.iter().flat_map(|rules| rules.addresses.values()).next();
-        let Some(to) = to.filter(|_| self.renewed.is_none_or(|at| at.elapsed() >= RENEWAL)) else {
+        let Some(to) =
+            to.filter(|_| self.renewed.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL))
+        else {
             return;
         };
         // A packet renews it, because a change of the rules would make all programs that follow them read them again.

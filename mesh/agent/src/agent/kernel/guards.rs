@@ -10,20 +10,20 @@ use std::{
     time::Duration,
 };
 
-use portolan_model::{Directory, Guard, Snapshot, TaskId};
-use portolan_overlay::{Inside, NetnsRef};
+use portolan_model::{CompiledPolicy, Directory, Snapshot, TaskId};
+use portolan_overlay::{ContainerNetns, NetnsRef};
 use tokio::{
     sync::watch,
     task::block_in_place,
     time::{Instant, sleep_until},
 };
 
-use super::places::{Namespace, Place, Places};
+use super::places::{Inventory, Netns, Sandbox};
 
 /// The name of this part of the agent.
 pub(crate) const PART: &str = "the rules";
 /// The interval at which lost filters are found, and failed ones are tried again.
-const CHECK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The file in the state directory that lists the namespaces with filters, for [`clean`].
 const LIST: &str = "guarded.json";
 const OWN_KERNEL: &str = "its runtime has a kernel of its own";
@@ -33,8 +33,8 @@ pub(crate) type Guarded = BTreeMap<TaskId, (String, Result<(), String>)>;
 
 /// The filter of a namespace, as far as it is known.
 struct Filter {
-    netns: Namespace,
-    guard: Option<Guard>,
+    netns: Netns,
+    guard: Option<CompiledPolicy>,
     result: Result<(), String>,
 }
 
@@ -42,12 +42,12 @@ struct Filter {
 pub(crate) async fn follow(
     state_dir: PathBuf,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
-    mut places: watch::Receiver<Places>,
+    mut places: watch::Receiver<Inventory>,
     status: watch::Sender<Guarded>,
 ) {
     let file = state_dir.join(LIST);
     let (mut filters, mut listed) = (BTreeMap::<TaskId, Filter>::new(), load(&file));
-    let mut check_at = Instant::now() + CHECK;
+    let mut check_at = Instant::now() + CHECK_INTERVAL;
     loop {
         let has_work = filters.values().any(|it| it.guard.is_some() || it.result.is_err());
         let changed = tokio::select! {
@@ -62,7 +62,7 @@ pub(crate) async fn follow(
         let places = places.borrow_and_update().clone();
         let checks = check_at <= Instant::now();
         if checks {
-            check_at = Instant::now() + CHECK;
+            check_at = Instant::now() + CHECK_INTERVAL;
         }
         // An incomplete snapshot would refuse callers that the last agent has allowed.
         if !snapshot.synced {
@@ -90,31 +90,35 @@ pub(crate) async fn follow(
     }
 }
 
-fn is_guarded(netns: &Namespace) -> bool {
-    netns.open().is_some_and(|inside| inside.is_guarded().unwrap_or(false))
+fn is_guarded(netns: &Netns) -> bool {
+    netns.open().is_some_and(|inside| inside.has_policy().unwrap_or(false))
 }
 
 /// Programs the filters that differ.
 fn enforce(
     snapshot: &Snapshot,
-    places: &[Place],
+    places: &[Sandbox],
     filters: &mut BTreeMap<TaskId, Filter>,
 ) -> Guarded {
     let (mut before, mut directory) = (std::mem::take(filters), None);
     let (mut status, mut changed) = (Guarded::new(), Vec::new());
     for place in places {
-        let party = place.party(snapshot);
+        let workload = place.workload(snapshot);
         let netns = place.netns.clone();
-        let netns =
-            netns.and_then(|it| if party.has_own_kernel { Err(OWN_KERNEL.into()) } else { Ok(it) });
-        if party.rules.is_some() {
+        let netns = netns
+            .and_then(|it| if workload.has_own_kernel { Err(OWN_KERNEL.into()) } else { Ok(it) });
+        if workload.rules.is_some() {
             let result = netns.as_ref().map(drop).map_err(Clone::clone);
-            status.insert(place.id.clone(), (party.name().to_owned(), result));
+            status.insert(place.id.clone(), (workload.name().to_owned(), result));
         }
         let Ok(netns) = netns else { continue };
-        let guard = party.rules.as_ref().and_then(|_| {
+        let guard = workload.rules.as_ref().and_then(|_| {
             let directory = directory.get_or_insert_with(|| Directory::of(snapshot));
-            Guard::of((snapshot, directory), &party, &place.around.completed(snapshot, &party))
+            CompiledPolicy::of(
+                (snapshot, directory),
+                &workload,
+                &place.network.completed(snapshot, &workload),
+            )
         });
         match before.remove(&place.id).filter(|it| it.netns == netns && it.guard == guard) {
             Some(same) => drop(filters.insert(place.id.clone(), same)),
@@ -142,8 +146,8 @@ impl Filter {
     fn program(&mut self) {
         // The container may have ended.
         let Some(inside) = self.netns.open() else { return };
-        if self.guard.is_some() || inside.is_guarded().unwrap_or(false) {
-            let done = inside.set_guard(self.guard.as_ref());
+        if self.guard.is_some() || inside.has_policy().unwrap_or(false) {
+            let done = inside.set_policy(self.guard.as_ref());
             self.result =
                 done.map_err(|error| format!("its packet filter cannot be changed ({error})"));
         }
@@ -171,9 +175,9 @@ pub(crate) fn clean(state_dir: &Path) -> Result<(), String> {
 pub(crate) fn remove_rules(namespaces: impl IntoIterator<Item = PathBuf>) -> Result<(), String> {
     let mut done = Ok(());
     for path in namespaces {
-        if let Ok(Some(inside)) = Inside::open(&NetnsRef::Path(path.clone()))
-            && inside.is_guarded().unwrap_or(true)
-            && let Err(error) = inside.set_guard(None)
+        if let Ok(Some(inside)) = ContainerNetns::open(&NetnsRef::Path(path.clone()))
+            && inside.has_policy().unwrap_or(true)
+            && let Err(error) = inside.set_policy(None)
         {
             done = Err(format!("cannot remove the rules in {}: {error}", path.display()));
         }

@@ -1,6 +1,6 @@
 //! The bounded input of a thread that programs the kernel. The thread may hang for a while, for example in `nft`.
 //!
-//! Wishes describe a state, so a later one replaces an earlier one. Requests get an answer, and their senders wait for
+//! A later desired state replaces an earlier one. Requests get an answer, and their senders wait for
 //! room.
 
 use std::{
@@ -15,31 +15,31 @@ const REQUESTS: usize = 64;
 
 /// The end of the senders.
 #[derive(Debug)]
-pub(super) struct Mailbox<Wishes, Request> {
-    wishes: Arc<Mutex<Wishes>>,
+pub(super) struct Mailbox<Desired, Request> {
+    desired: Arc<Mutex<Desired>>,
     requests: mpsc::Sender<Request>,
     wake: wakes::SyncSender<()>,
 }
 
 /// The end of the thread.
-pub(super) struct Inbox<Wishes, Request> {
-    wishes: Arc<Mutex<Wishes>>,
+pub(super) struct Inbox<Desired, Request> {
+    desired: Arc<Mutex<Desired>>,
     requests: mpsc::Receiver<Request>,
     woken: wakes::Receiver<()>,
 }
 
 /// Creates both ends.
 pub(super) fn mailbox<W: Default, R>() -> (Arc<Mailbox<W, R>>, Inbox<W, R>) {
-    let (wishes, (requests, received), (wake, woken)) =
+    let (desired, (requests, received), (wake, woken)) =
         (Arc::default(), mpsc::channel(REQUESTS), wakes::sync_channel(1));
-    let mailbox = Mailbox { wishes: Arc::clone(&wishes), requests, wake };
-    (Arc::new(mailbox), Inbox { wishes, requests: received, woken })
+    let mailbox = Mailbox { desired: Arc::clone(&desired), requests, wake };
+    (Arc::new(mailbox), Inbox { desired, requests: received, woken })
 }
 
 impl<W, R> Mailbox<W, R> {
-    /// Changes the wishes.
-    pub(super) fn wish(&self, change: impl FnOnce(&mut W)) {
-        change(&mut self.wishes.lock().unwrap_or_else(PoisonError::into_inner));
+    /// Changes the desired state.
+    pub(super) fn update(&self, change: impl FnOnce(&mut W)) {
+        change(&mut self.desired.lock().unwrap_or_else(PoisonError::into_inner));
         self.wake();
     }
 
@@ -63,11 +63,11 @@ impl<W: Default, R> Inbox<W, R> {
         self.woken.recv_timeout(time) != Err(wakes::RecvTimeoutError::Disconnected)
     }
 
-    /// Takes the waiting requests, and all wishes that were made before them.
+    /// Takes the waiting requests, and the desired state that was set before them.
     pub(super) fn take(&mut self) -> (W, Vec<R>) {
         let requests =
             std::iter::from_fn(|| self.requests.try_recv().ok()).take(REQUESTS).collect();
-        (std::mem::take(&mut self.wishes.lock().unwrap_or_else(PoisonError::into_inner)), requests)
+        (std::mem::take(&mut self.desired.lock().unwrap_or_else(PoisonError::into_inner)), requests)
     }
 }
 
@@ -81,11 +81,11 @@ mod tests {
     fn input_for_a_thread_that_hangs_does_not_grow() {
         let (mailbox, mut inbox) = mailbox::<Option<usize>, oneshot::Sender<()>>();
         for number in 0..1000 {
-            mailbox.wish(|wish| *wish = Some(number));
+            mailbox.update(|update| *update = Some(number));
             assert_eq!(mailbox.ask(|reply| reply).now_or_never(), None);
         }
-        let (wish, requests) = inbox.take();
-        assert_eq!((wish, requests.len()), (Some(999), REQUESTS));
+        let (update, requests) = inbox.take();
+        assert_eq!((update, requests.len()), (Some(999), REQUESTS));
         assert!(inbox.take().1.is_empty());
     }
 }

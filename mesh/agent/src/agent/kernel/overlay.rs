@@ -26,18 +26,18 @@ use super::{
 use crate::agent::with_causes;
 
 /// The interval at which the thread asks whether the node's network has changed.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The wait before another attempt after a failure.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The interval between two passes if nothing changes. Other programs can remove the overlay's routes and links.
-const RESYNC: Duration = Duration::from_mins(1);
+const RESYNC_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The interval at which the thread looks at the peers of the WireGuard link.
-const TUNNEL_LOOK: Duration = Duration::from_secs(2);
+const TUNNEL_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-struct Wishes {
+struct Desired {
     snapshot: Option<Arc<Snapshot>>,
     has_fast_path: Option<bool>,
 }
@@ -125,7 +125,7 @@ pub(crate) type TunnelPeers = BTreeMap<NodeId, TunnelPeer>;
 /// A handle to the thread.
 #[derive(Debug, Clone)]
 pub(crate) struct OverlayHandle {
-    mailbox: Arc<Mailbox<Wishes, Request>>,
+    mailbox: Arc<Mailbox<Desired, Request>>,
     counted: watch::Receiver<Counters>,
     tunnel_peers: watch::Receiver<TunnelPeers>,
     status: watch::Receiver<OverlayStatus>,
@@ -183,12 +183,12 @@ pub(crate) fn start(
 impl OverlayHandle {
     /// Programs a snapshot. If several wait, only the last one is programmed.
     pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
-        self.mailbox.wish(|wishes| wishes.snapshot = Some(snapshot));
+        self.mailbox.update(|desired| desired.snapshot = Some(snapshot));
     }
 
     /// Does the same as [`Overlay::set_fast_path`], and makes a pass.
     pub(crate) fn set_fast_path(&self, is_complete: bool) {
-        self.mailbox.wish(|wishes| wishes.has_fast_path = Some(is_complete));
+        self.mailbox.update(|desired| desired.has_fast_path = Some(is_complete));
     }
 
     /// Attaches a namespace, after the snapshots that were sent before.
@@ -280,11 +280,13 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, mut inbox: Inbox<Wishes, Request>) {
-        while inbox.wait(if self.failures.is_empty() { LOOK } else { RETRY }) {
-            let (Wishes { snapshot, has_fast_path }, requests) = inbox.take();
+    fn run(mut self, mut inbox: Inbox<Desired, Request>) {
+        while inbox.wait(if self.failures.is_empty() { POLL_INTERVAL } else { RETRY_DELAY }) {
+            let (Desired { snapshot, has_fast_path }, requests) = inbox.take();
             let has_news = snapshot.is_some() || has_fast_path.is_some();
-            let dirty = has_news || !self.failures.is_empty() || self.last_pass.elapsed() >= RESYNC;
+            let dirty = has_news
+                || !self.failures.is_empty()
+                || self.last_pass.elapsed() >= RESYNC_INTERVAL;
             self.snapshot = snapshot.or(self.snapshot);
             if let Some(is_complete) = has_fast_path {
                 self.overlay.set_fast_path(is_complete);
@@ -304,7 +306,7 @@ impl Worker {
             if phase == DockerPhase::Sealed && self.guarded != self.cards() {
                 self.reconcile();
             }
-            if dirty || self.last_peers.elapsed() >= TUNNEL_LOOK {
+            if dirty || self.last_peers.elapsed() >= TUNNEL_POLL_INTERVAL {
                 self.last_peers = Instant::now();
                 // If the link is gone, the next look repairs it.
                 self.peers.send_replace(self.overlay.follow_tunnel().unwrap_or_default());

@@ -30,7 +30,7 @@ pub(in crate::agent) use log::summary;
 use worker::Worker;
 
 #[derive(Debug, Default)]
-struct Wishes {
+struct Desired {
     snapshot: Option<Arc<Snapshot>>,
     configure: bool,
 }
@@ -103,7 +103,7 @@ impl PlanesStatus {
 /// A handle to the thread.
 #[derive(Debug, Clone)]
 pub(crate) struct PlaneHandle {
-    mailbox: Arc<Mailbox<Wishes, Request>>,
+    mailbox: Arc<Mailbox<Desired, Request>>,
     unanswered: watch::Receiver<u64>,
     status: watch::Receiver<Option<PlanesStatus>>,
 }
@@ -136,12 +136,12 @@ pub(crate) fn start(
 impl PlaneHandle {
     /// Serves a snapshot. If several wait, only the last one is served.
     pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
-        self.mailbox.wish(|wishes| wishes.snapshot = Some(snapshot));
+        self.mailbox.update(|desired| desired.snapshot = Some(snapshot));
     }
 
     /// Configures the fast path for the node's current links, addresses and tasks.
     pub(crate) fn configure(&self) {
-        self.mailbox.wish(|wishes| wishes.configure = true);
+        self.mailbox.update(|desired| desired.configure = true);
     }
 
     /// Does the same as [`Self::configure`], and waits until that is done or has failed.

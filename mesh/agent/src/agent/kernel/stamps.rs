@@ -16,7 +16,7 @@ use super::bpf_fs;
 use crate::agent::with_causes;
 
 /// The wait before another attempt to load the programs.
-const RELOAD: Duration = Duration::from_mins(5);
+const LOAD_RETRY_DELAY: Duration = Duration::from_mins(5);
 
 /// The programs of this node.
 pub(super) struct StampPrograms {
@@ -57,7 +57,7 @@ impl StampPrograms {
             let prepared = bpf_fs::prepare(&self.pins).map_err(|error| format!("{error:#}"));
             let opened =
                 prepared.and_then(|()| Stamps::open(&self.pins).map_err(|e| with_causes(&e)));
-            opened.map_err(|reason| (reason, Instant::now() + RELOAD))
+            opened.map_err(|reason| (reason, Instant::now() + LOAD_RETRY_DELAY))
         });
         let stamps = loaded.as_mut().map_err(|(reason, _)| reason.clone())?;
         let (wireguard, vxlan) =

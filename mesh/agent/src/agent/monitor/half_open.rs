@@ -23,10 +23,10 @@ use tokio::{
 /// The maximum number of SYNs to one address and port in a call. Each needs a source port of its own.
 pub(crate) const PER_DESTINATION: usize = 64;
 /// The time after which an unanswered SYN is repeated, and the time for the answer to the repetition.
-const WAITS: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
+const SYN_TIMEOUTS: [Duration; 2] = [Duration::from_millis(400), Duration::from_millis(700)];
 /// The number of SYNs that are sent at once, and the time before the next ones. A burst would overflow queues.
 const BURST: usize = 32;
-const PAUSE: Duration = Duration::from_millis(1);
+const BURST_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A SYN to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,14 +140,14 @@ impl Batch {
     }
 
     async fn run(mut self) -> Vec<(usize, Reply)> {
-        for wait in WAITS {
+        for wait in SYN_TIMEOUTS {
             let due = self.attempts.iter().filter(|(_, attempt)| !attempt.is_answered());
             let due: Vec<_> = due.map(|(key, _)| *key).collect();
             for burst in due.chunks(BURST) {
                 for key in burst {
                     self.send(*key);
                 }
-                self.receive(PAUSE).await;
+                self.receive(BURST_INTERVAL).await;
             }
             self.receive(wait).await;
         }

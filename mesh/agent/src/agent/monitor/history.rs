@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::outcomes::{Clients, Judge};
 use crate::agent::kernel::planes::{PlaneHandle, PlanesStats};
 
-const STEP: Duration = Duration::from_secs(10);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of steps in 15 minutes.
 const STEPS: usize = 90;
 /// The maximum number of lines for services, and for nodes. Both together need 300 kB.
@@ -44,7 +44,7 @@ struct Line {
 
 impl Default for History {
     fn default() -> Self {
-        Self { step_s: STEP.as_secs(), services: Lines::new(), nodes: Lines::new() }
+        Self { step_s: SAMPLE_INTERVAL.as_secs(), services: Lines::new(), nodes: Lines::new() }
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) async fn follow(
     (history, clients): (watch::Sender<History>, watch::Sender<Clients>),
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut step = tokio::time::interval(STEP);
+    let mut step = tokio::time::interval(SAMPLE_INTERVAL);
     step.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut reader, mut judge) = (Reader::default(), Judge::default());
     loop {

@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use super::half_open::{self, Reply, Syn};
 
 /// The time between two rounds over all ports, and the time that each port adds if there are more than 100.
-const ROUND: Duration = Duration::from_secs(5);
-const PER_PORT: Duration = Duration::from_millis(50);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+const PER_PORT_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two looks at a port that is new, or has just opened or closed.
-const AGAIN: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a closed port gets these looks.
-const LATELY: Duration = Duration::from_mins(1);
+const RECHECK_WINDOW: Duration = Duration::from_mins(1);
 /// The time that a new task has to open a port.
-const OPENS_WITHIN: Duration = Duration::from_secs(5);
+const START_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of ports in one look.
 const AT_ONCE: usize = 512;
 
@@ -53,12 +53,12 @@ pub(crate) async fn follow(
             }
             let now = ports.closed();
             closed.send_if_modified(|before| std::mem::replace(before, now) != *before);
-            let next = ports.next().unwrap_or(begun + LATELY);
+            let next = ports.next().unwrap_or(begun + RECHECK_WINDOW);
             tokio::select! {
                 () = sleep_until(next) => {}
                 Ok(()) = snapshots.changed() => {}
             }
-            sleep_until(begun + AGAIN).await;
+            sleep_until(begun + RECHECK_INTERVAL).await;
         }
     };
     ends.run_until_cancelled(looking).await;
@@ -115,7 +115,8 @@ impl Ports {
         }
         self.opened.retain(|(service, _)| snapshot.services.contains_key(service));
         if self.next_round.is_none_or(|at| at <= now) {
-            self.next_round = Some(now + ROUND.max(PER_PORT * self.all.len() as u32));
+            self.next_round =
+                Some(now + ROUND_INTERVAL.max(PER_PORT_INTERVAL * self.all.len() as u32));
         }
     }
 
@@ -139,7 +140,7 @@ impl Ports {
         let is_unsettled = match reply {
             Reply::Accepted => {
                 port.is_closed = false;
-                port.has_listened |= !port.is_of_range || lasted >= AGAIN;
+                port.has_listened |= !port.is_of_range || lasted >= RECHECK_INTERVAL;
                 if port.has_listened {
                     self.opened.insert((port.service.clone(), key.1));
                 }
@@ -148,13 +149,13 @@ impl Ports {
             Reply::Refused => {
                 let is_expected =
                     !port.is_of_range || self.opened.contains(&(port.service.clone(), key.1));
-                let grace = if port.has_listened { AGAIN } else { OPENS_WITHIN };
+                let grace = if port.has_listened { RECHECK_INTERVAL } else { START_PERIOD };
                 port.is_closed |= is_expected && lasted >= grace;
-                is_expected && lasted < LATELY
+                is_expected && lasted < RECHECK_WINDOW
             }
             Reply::Silent | Reply::Unsent => false,
         };
-        port.due = self.next_round.filter(|_| !is_unsettled).unwrap_or(now + AGAIN);
+        port.due = self.next_round.filter(|_| !is_unsettled).unwrap_or(now + RECHECK_INTERVAL);
     }
 
     fn closed(&self) -> Closed {
@@ -188,7 +189,7 @@ mod tests {
         };
         let mut ports = Ports { all: [(key.clone(), port)].into(), ..Ports::default() };
         for (second, reply) in (0..).zip(replies) {
-            ports.take(&key, *reply, begin + AGAIN * second);
+            ports.take(&key, *reply, begin + RECHECK_INTERVAL * second);
         }
         ports.closed().get(&key.0).map(|closed| closed[0].were_open)
     }

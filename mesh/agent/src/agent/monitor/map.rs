@@ -19,19 +19,19 @@ use tokio::{
 use crate::agent::kernel::{
     calls,
     guards::Guarded,
-    places::{Place, Places},
+    places::{Inventory, Sandbox},
 };
 use names::Names;
 use tally::{Reading, Tally};
 
 /// The interval at which the counters are read while nobody asks. They must get their names before Docker reuses an address.
-const READ: Duration = Duration::from_secs(10);
+const READ_INTERVAL: Duration = Duration::from_secs(10);
 /// The same for the open connections, which cost more.
-const LIST: Duration = Duration::from_mins(1);
+const LIST_INTERVAL: Duration = Duration::from_mins(1);
 /// The least interval between two readings.
-const APART: Duration = Duration::from_secs(1);
+const MIN_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a question waits.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const OFF: &str = "it has `map = false`";
 
 /// The way to ask for this node's rows.
@@ -51,13 +51,13 @@ impl MapHandle {
         };
         let busy =
             || NodeMap { rows: Vec::new(), off: Some("its agent is busy; ask again".into()) };
-        timeout(TIMEOUT, asked).await.ok().flatten().unwrap_or_else(busy)
+        timeout(QUERY_TIMEOUT, asked).await.ok().flatten().unwrap_or_else(busy)
     }
 }
 
 pub(crate) struct Sources {
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub places: watch::Receiver<Places>,
+    pub places: watch::Receiver<Inventory>,
     pub guarded: watch::Receiver<Guarded>,
     pub pins: PathBuf,
     pub is_on: bool,
@@ -97,7 +97,8 @@ pub(crate) async fn follow(
             program = Some(block_in_place(|| calls::open(&sources.pins)));
         }
         names.meet(&snapshot, &places, now);
-        let lists = list_at <= now || question.is_some() && list_at + APART / 5 <= now + LIST;
+        let lists = list_at <= now
+            || question.is_some() && list_at + MIN_READ_INTERVAL / 5 <= now + LIST_INTERVAL;
         if snapshot.synced && (lists || read_at <= now) {
             let guarded = sources.guarded.borrow().clone();
             block_in_place(|| {
@@ -113,12 +114,12 @@ pub(crate) async fn follow(
             let unknown = tally.refusing_unknown(now);
             refusing_unknown
                 .send_if_modified(|before| std::mem::replace(before, unknown) != *before);
-            (read_at, free_at) = (now + READ, now + APART);
+            (read_at, free_at) = (now + READ_INTERVAL, now + MIN_READ_INTERVAL);
             if lists {
-                list_at = now + LIST;
+                list_at = now + LIST_INTERVAL;
             }
         } else if read_at <= now {
-            read_at = now + APART;
+            read_at = now + MIN_READ_INTERVAL;
         }
         match question {
             Some(Some(reply)) => {
@@ -137,7 +138,7 @@ pub(crate) async fn follow(
 /// that could not be read, with the reason.
 fn read(
     calls: Option<&Calls>,
-    places: &[Place],
+    places: &[Sandbox],
     guarded: &Guarded,
     lists: bool,
 ) -> (Reading, Option<String>) {

@@ -33,7 +33,7 @@ use crate::agent::kernel::overlay::OverlayStatus;
 /// remembers a flow.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The silence after which packets count as lost: three rounds.
-const SILENCE: Duration = Duration::from_secs(16);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(16);
 /// The size of the IPv4 and UDP headers, in bytes.
 const HEADERS: usize = 28;
 const LARGEST: usize = 65_535;
@@ -281,7 +281,7 @@ impl Arrivals {
     fn lost(&self, now: Instant) -> LostPeers {
         let lost = self.0.iter().filter_map(|(node, last)| {
             let arrived =
-                last.arrived(|at| now.duration_since(at.unwrap_or(last.expected)) <= SILENCE);
+                last.arrived(|at| now.duration_since(at.unwrap_or(last.expected)) <= LOSS_TIMEOUT);
             Some((*node, Lost::of(arrived)?))
         });
         lost.collect()
@@ -298,16 +298,16 @@ mod tests {
         let begin = Instant::now();
         let mut arrivals = Arrivals::default();
         arrivals.expect([n2, n3, n4].into_iter(), begin);
-        assert_eq!(arrivals.lost(begin + SILENCE), LostPeers::new());
-        arrivals.note(n2, SMALL, begin + SILENCE);
-        arrivals.note(n2, 1000, begin + SILENCE);
-        arrivals.note(n3, SMALL, begin + SILENCE);
-        let lost = arrivals.lost(begin + SILENCE + INTERVAL);
+        assert_eq!(arrivals.lost(begin + LOSS_TIMEOUT), LostPeers::new());
+        arrivals.note(n2, SMALL, begin + LOSS_TIMEOUT);
+        arrivals.note(n2, 1000, begin + LOSS_TIMEOUT);
+        arrivals.note(n3, SMALL, begin + LOSS_TIMEOUT);
+        let lost = arrivals.lost(begin + LOSS_TIMEOUT + INTERVAL);
         assert_eq!(lost, [(n3, Lost::Large), (n4, Lost::All)].into());
-        arrivals.expect([n2, n3].into_iter(), begin + SILENCE + INTERVAL);
-        assert_eq!(arrivals.lost(begin + SILENCE + INTERVAL), [(n3, Lost::Large)].into());
-        arrivals.note(n2, UNCHECKED, begin + 3 * SILENCE);
-        arrivals.expect([n2].into_iter(), begin + 3 * SILENCE);
-        assert_eq!(arrivals.lost(begin + 3 * SILENCE), [(n2, Lost::Checked)].into());
+        arrivals.expect([n2, n3].into_iter(), begin + LOSS_TIMEOUT + INTERVAL);
+        assert_eq!(arrivals.lost(begin + LOSS_TIMEOUT + INTERVAL), [(n3, Lost::Large)].into());
+        arrivals.note(n2, UNCHECKED, begin + 3 * LOSS_TIMEOUT);
+        arrivals.expect([n2].into_iter(), begin + 3 * LOSS_TIMEOUT);
+        assert_eq!(arrivals.lost(begin + 3 * LOSS_TIMEOUT), [(n2, Lost::Checked)].into());
     }
 }

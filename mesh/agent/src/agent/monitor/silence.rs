@@ -12,26 +12,26 @@ use std::{
 use portolan_model::{NodeId, Reach};
 
 /// The time between two probes while one is unanswered.
-const QUICK: Duration = Duration::from_millis(200);
-/// The same time for a node whose agent is silent, and for one that has not answered for [`LONG`].
-const WATCHFUL: Duration = Duration::from_secs(1);
-const LONG: Duration = Duration::from_mins(1);
+const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The same time for a node whose agent is silent, and for one that has not answered for [`LONG_SILENCE_DURATION`].
+const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const LONG_SILENCE_DURATION: Duration = Duration::from_mins(1);
 /// The time between two rounds of probes while all is well.
-const ROUND: Duration = Duration::from_secs(5);
+const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of nodes that such a round probes. In a larger cluster, they take turns.
 const PER_ROUND: usize = 32;
 /// The number of unanswered probes after which a node is silent.
 const MISSES: u32 = 6;
 /// Nodes that fall silent within this time do so together.
-const TOGETHER: Duration = Duration::from_secs(10);
+const CORRELATION_WINDOW: Duration = Duration::from_secs(10);
 /// The time within which gossip suspects a node that has died.
-const SUSPICION: Duration = Duration::from_secs(4);
+const SUSPICION_TIMEOUT: Duration = Duration::from_secs(4);
 /// The silence of an agent after which its node's tasks are a last resort.
-const UNATTENDED: Duration = Duration::from_mins(10);
+const UNATTENDED_TIMEOUT: Duration = Duration::from_mins(10);
 /// The time for which the tasks of a node that is back stay a last resort, because some may have ended unheard. Gossip
-/// finds the node's agent within it, and then needs [`EXCHANGE`] for its records.
-const RETURN: Duration = Duration::from_secs(5);
-const EXCHANGE: Duration = Duration::from_millis(300);
+/// finds the node's agent within it, and then needs [`EXCHANGE_DURATION`] for its records.
+const RETURN_WINDOW: Duration = Duration::from_secs(5);
+const EXCHANGE_DURATION: Duration = Duration::from_millis(300);
 
 /// The knowledge about another node that does not come from probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Watch {
             agent_silence: self.agent_silence,
             doubt: self.doubt,
             has_answered: self.has_answered,
-            due: (!self.peer.agent_answers).then_some(WATCHFUL),
+            due: (!self.peer.agent_answers).then_some(SUSPECT_PROBE_INTERVAL),
             ..Self::new(self.peer)
         };
     }
@@ -138,7 +138,7 @@ impl Watches {
             let before = std::mem::replace(&mut watch.peer, peer);
             if peer.agent_answers {
                 watch.agent_silence = Duration::ZERO;
-                watch.doubt = watch.doubt.min(EXCHANGE);
+                watch.doubt = watch.doubt.min(EXCHANGE_DURATION);
             }
             if (before.gateway, before.underlay) != (peer.gateway, peer.underlay) {
                 watch.clear();
@@ -161,7 +161,7 @@ impl Watches {
     pub(super) fn answered(&mut self, node: NodeId) {
         if let Some(watch) = self.all.get_mut(&node) {
             if watch.is_silent() && !watch.peer.agent_answers {
-                watch.doubt = RETURN;
+                watch.doubt = RETURN_WINDOW;
             }
             watch.has_answered = true;
             watch.clear();
@@ -184,7 +184,7 @@ impl Watches {
 
     /// Lets time pass. Time beyond [`Self::rest`] hardly counts, because this agent did not listen then.
     pub(super) fn pass(&mut self, time: Duration) {
-        let time = time.min(self.rest() + QUICK);
+        let time = time.min(self.rest() + FAST_PROBE_INTERVAL);
         let is_isolated = !self.fell_together().is_empty();
         self.round = self.round.saturating_sub(time);
         self.calm = self.calm.saturating_sub(time);
@@ -207,13 +207,17 @@ impl Watches {
         }
         let suspects_all = self.is_suspicious && self.calm.is_zero();
         if suspects_all {
-            (self.is_suspicious, self.calm) = (false, WATCHFUL);
+            (self.is_suspicious, self.calm) = (false, SUSPECT_PROBE_INTERVAL);
         }
         let mut probes = Vec::new();
         for (node, watch) in &mut self.all {
             if watch.due.map_or(suspects_all, |due| due.is_zero()) {
                 watch.unanswered = watch.unanswered.saturating_add(1);
-                watch.due = Some(if watch.waited < LONG { QUICK } else { WATCHFUL });
+                watch.due = Some(if watch.waited < LONG_SILENCE_DURATION {
+                    FAST_PROBE_INTERVAL
+                } else {
+                    SUSPECT_PROBE_INTERVAL
+                });
                 // The others may be silent too, and then the fault is here.
                 self.is_suspicious |= watch.unanswered == MISSES / 2;
                 probes.push((*node, watch.peer.gateway));
@@ -233,10 +237,10 @@ impl Watches {
                 silence
                     .reach
                     .insert(*node, Reach::Silent { counted_ms: counts.then_some(counted_ms) });
-                if together.contains(node) || watch.with_agent >= SUSPICION {
+                if together.contains(node) || watch.with_agent >= SUSPICION_TIMEOUT {
                     silence.cut_off.insert(*node);
                 }
-            } else if watch.agent_silence >= UNATTENDED || !watch.doubt.is_zero() {
+            } else if watch.agent_silence >= UNATTENDED_TIMEOUT || !watch.doubt.is_zero() {
                 silence.reach.insert(*node, Reach::Unattended);
             }
         }
@@ -244,7 +248,7 @@ impl Watches {
     }
 
     fn start_round(&mut self) {
-        self.round = ROUND;
+        self.round = ROUND_INTERVAL;
         let idle = self.all.iter().filter(|(_, watch)| watch.due.is_none());
         let (earlier, later): (Vec<NodeId>, Vec<NodeId>) =
             idle.map(|(node, _)| *node).partition(|node| Some(*node) <= self.last_of_round);
@@ -258,7 +262,7 @@ impl Watches {
     fn fell_together(&self) -> BTreeSet<NodeId> {
         let silent = || self.all.iter().filter(|(_, watch)| watch.is_silent());
         let latest = silent().map(|(_, watch)| watch.waited).min().unwrap_or_default();
-        let together = silent().filter(|(_, watch)| watch.waited <= latest + TOGETHER);
+        let together = silent().filter(|(_, watch)| watch.waited <= latest + CORRELATION_WINDOW);
         let together: BTreeSet<NodeId> = together.map(|(node, _)| *node).collect();
         let answering = self.all.len() - silent().count();
         if together.len() > answering.max(1) { together } else { BTreeSet::new() }

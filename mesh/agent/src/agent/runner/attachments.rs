@@ -17,7 +17,7 @@ use super::Runner;
 use crate::agent::kernel::connections::LostTasks;
 
 /// The wait before another attempt after a failed attachment.
-const ATTACH_RETRY: Duration = Duration::from_millis(500);
+const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The attached tasks with their places and endpoints. `None` marks what is left of a task that has been removed.
 type Attached = BTreeMap<TaskId, Option<(TaskLocator, Vec<AttachEndpoint>)>>;
@@ -195,7 +195,7 @@ impl Runner {
         } else {
             let id = id.clone();
             self.attachments.work.spawn(async move {
-                tokio::time::sleep(ATTACH_RETRY).await;
+                tokio::time::sleep(ATTACH_RETRY_DELAY).await;
                 (id, Done::Rested)
             });
         }

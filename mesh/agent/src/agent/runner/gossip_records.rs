@@ -19,7 +19,7 @@ use super::members::Members;
 use crate::agent::monitor::silence::Silence;
 
 /// The time for which a node stays after gossip has forgotten it, unless it is known to be dead.
-const KEEP_UNATTENDED: Duration = Duration::from_hours(7 * 24);
+const UNATTENDED_TTL: Duration = Duration::from_hours(7 * 24);
 
 /// The last records that were passed to the catalog, by node.
 #[derive(Debug, Default)]
@@ -83,7 +83,7 @@ impl GossipRecords {
         }
         let over = self.unlisted.iter().filter(|(id, since)| match reach(id) {
             Reach::Silent { counted_ms: Some(ms) } if ms > Service::MAX_NODE_TIMEOUT_MS => true,
-            _ => since.elapsed() >= KEEP_UNATTENDED,
+            _ => since.elapsed() >= UNATTENDED_TTL,
         });
         for id in over.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.forget(id, catalog);

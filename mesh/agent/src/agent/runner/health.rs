@@ -23,7 +23,7 @@ use tokio::{
 /// The maximum length of a status line, in bytes.
 const STATUS_LINE: u64 = 512;
 /// The wait before another connection to a task that has not accepted one, and the timeout of each.
-const LISTENS_AGAIN: Duration = Duration::from_millis(50);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const LISTENS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,7 +159,7 @@ async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, bool)>) {
         }
         Question::Listening(ports) => {
             while !accepts(target.address, &ports).await {
-                tokio::time::sleep(LISTENS_AGAIN).await;
+                tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
             }
             // The runner may have ended and then needs no report.
             drop(found.send((id, true)).await);

@@ -20,7 +20,7 @@ use portolan_model::NodeId;
 
 const MAGIC: &[u8] = b"portolan member 1\n";
 /// The time without an agent after which the files are outdated. Gossip remembers for that long who has left.
-const VALID: Duration = Duration::from_mins(10);
+const MAX_AGE: Duration = Duration::from_mins(10);
 
 /// The records of nodes.
 pub(crate) type Members = BTreeMap<NodeId, Arc<Owner>>;
@@ -33,7 +33,7 @@ impl MemberFiles {
     /// Returns the records that the last agent knew. Removes them if it ended long ago.
     pub(crate) fn load(&self) -> Members {
         let changed = fs::metadata(&self.0).and_then(|dir| dir.modified());
-        if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > VALID)) {
+        if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > MAX_AGE)) {
             // A disk that refuses this keeps the old time too.
             drop(fs::remove_dir_all(&self.0));
             return Members::new();
@@ -116,7 +116,7 @@ mod tests {
         files.save(id, None).unwrap();
         assert_eq!(files.load(), Members::new());
         files.save(id, Some(&owner())).unwrap();
-        File::open(&files.0).unwrap().set_modified(SystemTime::now() - 2 * VALID).unwrap();
+        File::open(&files.0).unwrap().set_modified(SystemTime::now() - 2 * MAX_AGE).unwrap();
         assert_eq!(files.load(), Members::new());
     }
 

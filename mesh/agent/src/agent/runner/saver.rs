@@ -16,11 +16,11 @@ use super::state_dir::StateDir;
 use crate::agent::with_causes;
 
 /// The time after which a save counts as stuck.
-const STUCK: Duration = Duration::from_secs(5);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait before another attempt after a failure, and the shortest time between two saves of other nodes' records.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which the thread notes on disk that an agent runs.
-const IDLE: Duration = Duration::from_mins(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The runner's handle to the thread. Dropping it waits for the last save, unless the disk is stuck.
 pub(super) struct Saver {
@@ -58,8 +58,9 @@ impl Disk {
     /// Returns the reason why changes are in memory only.
     pub(crate) fn problem(&self) -> Option<String> {
         let status = self.0.borrow();
-        let is_stuck = status.waits_since.is_some_and(|since| since.elapsed() >= STUCK);
-        let stuck = || in_memory(&format!("the disk has not answered for {} s", STUCK.as_secs()));
+        let is_stuck = status.waits_since.is_some_and(|since| since.elapsed() >= SAVE_TIMEOUT);
+        let stuck =
+            || in_memory(&format!("the disk has not answered for {} s", SAVE_TIMEOUT.as_secs()));
         status.problem.clone().or_else(|| is_stuck.then(stuck))
     }
 
@@ -68,7 +69,7 @@ impl Disk {
         let Some(since) = self.0.borrow().waits_since else { return };
         let (mut status, now) = (self.0.clone(), Instant::now());
         let done = status.wait_for(|status| status.waits_since.is_none_or(|since| since > now));
-        let _stuck = timeout(STUCK.saturating_sub(since.elapsed()), done).await;
+        let _stuck = timeout(SAVE_TIMEOUT.saturating_sub(since.elapsed()), done).await;
     }
 
     /// Returns the state if the disk does not have it.
@@ -136,7 +137,7 @@ impl Drop for Saver {
         drop(self.wake.take());
         let waited =
             self.status.borrow().waits_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let _stuck = lock(&self.ended).recv_timeout(STUCK.saturating_sub(waited));
+        let _stuck = lock(&self.ended).recv_timeout(SAVE_TIMEOUT.saturating_sub(waited));
     }
 }
 
@@ -147,7 +148,7 @@ fn run(
     status: &watch::Sender<Status>,
 ) {
     let files = dir.members();
-    let (mut wait, mut members_at) = (IDLE, Instant::now());
+    let (mut wait, mut members_at) = (HEARTBEAT_INTERVAL, Instant::now());
     loop {
         let ends = woken.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Disconnected);
         let (began, state) = (Instant::now(), lock(unsaved).state.take());
@@ -169,7 +170,8 @@ fn run(
         }
         if ends || members_at <= began {
             let members = std::mem::take(&mut lock(unsaved).members);
-            members_at = began + if members.is_empty() { Duration::ZERO } else { PAUSE };
+            members_at =
+                began + if members.is_empty() { Duration::ZERO } else { MIN_SAVE_INTERVAL };
             for (id, owner) in members {
                 if files.save(id, owner.as_deref()).is_err() {
                     lock(unsaved).members.entry(id).or_insert(owner);
@@ -181,7 +183,11 @@ fn run(
             return;
         }
         let left = lock(unsaved);
-        wait = if left.state.is_none() && left.members.is_empty() { IDLE } else { PAUSE };
+        wait = if left.state.is_none() && left.members.is_empty() {
+            HEARTBEAT_INTERVAL
+        } else {
+            MIN_SAVE_INTERVAL
+        };
     }
 }
 

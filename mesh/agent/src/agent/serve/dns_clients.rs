@@ -21,15 +21,15 @@ use tokio::{
 use crate::agent::{kernel::overlay::OverlayStatus, runner::Arrivals, shared::Shared};
 
 /// The shortest interval between two questions to the engine.
-const APART: Duration = Duration::from_millis(100);
+const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time after which the engine is asked again. A container may end before the agent has heard of it.
-const AGAIN: Duration = Duration::from_millis(300);
+const REQUERY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Follows the node's addresses and tasks, and releases the queries of new containers.
 pub(crate) async fn follow(shared: Shared, arrivals: watch::Receiver<Arrivals>) {
     let releasing = async {
         let Some(socket) = shared.config.docker.socket() else { return };
-        let (mut newcomers, mut arrivals) = (shared.dns.newcomers(), arrivals.clone());
+        let (mut pending_queries, mut arrivals) = (shared.dns.pending_queries(), arrivals.clone());
         loop {
             let mut began = Instant::now();
             let catch_up = async {
@@ -39,8 +39,8 @@ pub(crate) async fn follow(shared: Shared, arrivals: watch::Receiver<Arrivals>) 
                     update(&shared, &arrivals, true).await;
                 }
             };
-            newcomers.release_after(catch_up).await;
-            sleep_until(began + APART).await;
+            pending_queries.release_after(catch_up).await;
+            sleep_until(began + MIN_QUERY_INTERVAL).await;
         }
     };
     let following = async {
@@ -73,7 +73,7 @@ async fn attach_running(socket: &Path, arrivals: &mut watch::Receiver<Arrivals>)
             let known: BTreeSet<&String> = known.map(|container| &container.id).collect();
             now.attaching.is_empty() && running.iter().all(|id| known.contains(id))
         };
-        if timeout(AGAIN, arrivals.wait_for(has_all)).await.is_ok() {
+        if timeout(REQUERY_INTERVAL, arrivals.wait_for(has_all)).await.is_ok() {
             return;
         }
     }

@@ -44,7 +44,7 @@ use connections::Limits;
 
 const PAGE: &str = include_str!("http/page.html");
 /// The time after which the runner counts as stuck. It sends a heartbeat at least every five seconds.
-const STUCK: Duration = Duration::from_secs(15);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The age up to which a map is shown again. A new one asks all members.
 const MAP_AGE: Duration = Duration::from_secs(5);
 const LIMITS: Limits = Limits { connections: 256, lifetime: Some(Duration::from_mins(5)) };
@@ -189,7 +189,7 @@ async fn healthz(State(pages): State<Pages>) -> (StatusCode, String) {
 }
 
 fn health(since_beat: Duration) -> (StatusCode, String) {
-    if since_beat < STUCK {
+    if since_beat < HEARTBEAT_TIMEOUT {
         return (StatusCode::OK, "ok\n".to_owned());
     }
     let seconds = since_beat.as_secs();

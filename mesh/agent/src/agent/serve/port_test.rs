@@ -30,7 +30,7 @@ const PAGE: usize = 600;
 /// The wait for the node that plays the client.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(2200);
 /// The time that the nodes have to serve a change before it is tested.
-const SETTLES: Duration = Duration::from_secs(3);
+const SETTLE_DELAY: Duration = Duration::from_secs(3);
 
 /// A node's results for some of its ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
     let (mut rounds, mut planes) = (Rounds::default(), shared.plane.status());
     let testing = async {
         loop {
-            sleep(SETTLES).await;
+            sleep(SETTLE_DELAY).await;
             planes.mark_unchanged();
             let (begun, clients) = (Instant::now(), shared.failing_clients());
             let all = if is_serving(&shared) { targets(&shared) } else { Vec::new() };
@@ -58,7 +58,7 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
             shared.port_tests.broken.send_replace(rounds.broken());
             let next = rounds.next(begun);
             tokio::select! {
-                () = sleep_until(next.checked_sub(SETTLES).unwrap_or(next)) => {}
+                () = sleep_until(next.checked_sub(SETTLE_DELAY).unwrap_or(next)) => {}
                 Ok(()) = planes.changed() => {}
             }
         }

@@ -19,7 +19,7 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for which a manager waits for its engine. A worker's question must end within [`MANAGER_TIMEOUT`].
 const ENGINE_TIMEOUT: Duration = Duration::from_millis(600);
 /// The age up to which a datagram shows that an agent lived while a connection to it failed.
-const JUST_HEARD: Duration = Duration::from_secs(3);
+const LIVENESS_WINDOW: Duration = Duration::from_secs(3);
 
 /// A question that one agent asks another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +118,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
                     .get(&node)
                     .is_some_and(|it| it.state == MemberState::Alive)
             } else {
-                gossip.last_heard(node).await.is_some_and(|age| age < JUST_HEARD)
+                gossip.last_heard(node).await.is_some_and(|age| age < LIVENESS_WINDOW)
             };
             let reason = no_answer(at.port(), &error, is_heard);
             Err(format!("member {name} ({}): {reason}", at.ip()))

@@ -23,7 +23,7 @@ use crate::agent::{kernel::fast_path, shared::Shared};
 use words::Names;
 
 /// The interval at which the programs are told to continue and the client gets a sign of life.
-const BEAT: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of packets in one piece of an answer.
 const BATCH: usize = 256;
 
@@ -85,7 +85,7 @@ pub(crate) fn start(
     #[expect(unsafe_code, reason = "tokio cannot check who owns a descriptor")]
     let tracer = unsafe { AsyncFd::register_with_interest(tracer, Interest::READABLE) };
     let tracer = tracer.map_err(|error| Untraceable::Wait(error.into()))?;
-    let mut beat = interval(BEAT);
+    let mut beat = interval(KEEPALIVE_INTERVAL);
     beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let listener = Listener {
         begin: Some(begin),

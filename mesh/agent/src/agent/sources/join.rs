@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 /// The timeout of a DNS look-up.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The wait before another attempt to resolve the remaining names.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the addresses of the members to join, and the names that do not resolve yet.
 pub(crate) async fn look_up(seeds: &[Seed]) -> (BTreeSet<SocketAddr>, Vec<(String, u16)>) {
@@ -44,7 +44,7 @@ pub(crate) async fn follow(
     while !missing.is_empty() {
         tokio::select! {
             () = ends.cancelled() => return Ok(()),
-            () = tokio::time::sleep(RETRY) => {}
+            () = tokio::time::sleep(RETRY_DELAY) => {}
         }
         let mut still = Vec::new();
         for (name, port) in missing {

@@ -8,7 +8,7 @@ use portolan_model::{NodeId, Snapshot, TaskId};
 use tokio::sync::watch;
 
 /// The interval between two questions.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The inputs.
 pub(crate) struct Sources {
@@ -35,7 +35,7 @@ pub(crate) async fn follow(mut sources: Sources, ended: watch::Sender<Vec<TaskId
                 );
                 ended.send_replace(found);
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         let changed = tokio::select! {

@@ -13,15 +13,16 @@ use tokio::time::{sleep, timeout};
 use crate::agent::shared::Shared;
 
 /// The time that a manager's agent needs to report a drain, and that the engine has to answer.
-const NEWS: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the tasks. The service's `stop_grace_period` is 30 s.
-const TASKS_END: Duration = Duration::from_secs(22);
+const TASKS_END_TIMEOUT: Duration = Duration::from_secs(22);
 
 /// Returns true if the node is drained, or its engine takes no more requests.
 pub(super) async fn is_last_agent(shared: &Shared) -> bool {
     let mut snapshots = shared.snapshots.clone();
-    let drained = async { timeout(NEWS, snapshots.wait_for(|it| is_drained(it))).await.is_ok() };
-    let (drained, answers) = tokio::join!(drained, timeout(NEWS, engine_answers(shared)));
+    let drained =
+        async { timeout(REPORT_TIMEOUT, snapshots.wait_for(|it| is_drained(it))).await.is_ok() };
+    let (drained, answers) = tokio::join!(drained, timeout(REPORT_TIMEOUT, engine_answers(shared)));
     drained || answers.is_err()
 }
 
@@ -59,6 +60,6 @@ pub(super) async fn tasks_end(shared: &Shared) {
     tokio::select! {
         _ = views.wait_for(|view| have_ended(view)) => {}
         () = engine_answers(shared), if !is_drained(&snapshot) => {}
-        () = sleep(TASKS_END) => tracing::info!("some tasks have not ended in time"),
+        () = sleep(TASKS_END_TIMEOUT) => tracing::info!("some tasks have not ended in time"),
     }
 }

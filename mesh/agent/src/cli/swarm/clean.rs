@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_config::{
     Config, DEFAULT_SOCKET,
-    swarm_service::{ERRAND_LABEL, NODE_USR},
+    swarm_service::{HELPER_LABEL, NODE_USR},
 };
 use portolan_docker::Control;
 use serde_json::Value;
@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    job::POLL,
+    job::POLL_INTERVAL,
     json::text,
     program,
     spec::{SERVICE, VOLUME},
@@ -28,11 +28,11 @@ use super::{
 use crate::agent;
 
 /// The time that Docker has to stop an agent, or to remove its container.
-const REMOVAL: Duration = Duration::from_mins(1);
+const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
 /// The interval of the questions whether the node has left its Swarm.
-const WATCH: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time for which a node without an agent is watched.
-const DRAINED: Duration = Duration::from_hours(30 * 24);
+const WATCH_TIMEOUT: Duration = Duration::from_hours(30 * 24);
 
 /// Waits for the end of the agent, and removes all that it and the installation have left.
 pub(super) fn node(runtime: &Runtime, engine: &Control, config: &Config) -> Result<()> {
@@ -61,20 +61,20 @@ async fn namespaces(engine: &Control) -> Result<Vec<PathBuf>> {
 }
 
 /// Removes the containers that agents have started.
-pub(super) async fn end_errands(engine: &Control) -> Result<()> {
+pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
     let begin = Instant::now();
     loop {
         // An agent that is still ending may start one.
         let has_agent = !agents(engine).await?.is_empty();
-        let errands: Vec<Value> = engine.list("/containers/json", ("label", ERRAND_LABEL)).await?;
-        for errand in &errands {
+        let helpers: Vec<Value> = engine.list("/containers/json", ("label", HELPER_LABEL)).await?;
+        for helper in &helpers {
             // The engine refuses this for a container that it is removing already.
-            drop(engine.remove(&format!("/containers/{}?force=1", text(errand, "/Id"))).await);
+            drop(engine.remove(&format!("/containers/{}?force=1", text(helper, "/Id"))).await);
         }
-        if (!has_agent && errands.is_empty()) || begin.elapsed() > REMOVAL {
+        if (!has_agent && helpers.is_empty()) || begin.elapsed() > REMOVAL_TIMEOUT {
             return Ok(());
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn leaves_swarm(engine: &Control, socket: &Path, last_agent: &s
         Some((text(&info, "/Swarm/LocalNodeState") == "inactive", agents(&engine).await.ok()?))
     };
     let (begin, mut had_left) = (Instant::now(), false);
-    while begin.elapsed() < DRAINED {
+    while begin.elapsed() < WATCH_TIMEOUT {
         let (has_left, agents) = ask().await.unwrap_or_default();
         // An engine that stops also leaves its Swarm, but takes no more connections.
         if has_left && had_left {
@@ -103,7 +103,12 @@ pub(super) async fn leaves_swarm(engine: &Control, socket: &Path, last_agent: &s
             return false;
         }
         had_left = has_left;
-        sleep(if has_left || begin.elapsed() < WATCH { POLL } else { WATCH }).await;
+        sleep(if has_left || begin.elapsed() < WATCH_INTERVAL {
+            POLL_INTERVAL
+        } else {
+            WATCH_INTERVAL
+        })
+        .await;
     }
     false
 }
@@ -126,10 +131,10 @@ pub(super) async fn end_of_agent(engine: &Control, config: &Config) -> Result<()
     let begin = Instant::now();
     while !agents(engine).await?.is_empty() {
         ensure!(
-            begin.elapsed() < REMOVAL,
+            begin.elapsed() < REMOVAL_TIMEOUT,
             "the agent still runs; `docker ps -f name={SERVICE}` shows its container"
         );
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     ensure!(!is_answered(config), "another agent runs here; stop it with `portolan leave --clean`");
     Ok(())
@@ -153,7 +158,7 @@ async fn remove_volume(engine: &Control) -> Result<()> {
     let begin = Instant::now();
     loop {
         match engine.remove(&format!("/volumes/{VOLUME}")).await {
-            Err(_) if begin.elapsed() < REMOVAL => sleep(POLL).await,
+            Err(_) if begin.elapsed() < REMOVAL_TIMEOUT => sleep(POLL_INTERVAL).await,
             done => return Ok(done?),
         }
     }

@@ -10,7 +10,7 @@ use portolan_api::{IdentityList, Signed, SwitchToIdentities};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    job::{self, POLL},
+    job::{self, POLL_INTERVAL},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
@@ -18,7 +18,7 @@ use super::{
 use crate::client::Client;
 
 /// The time that the agents have to tell a manager their ids in the Swarm.
-const PLACING: Duration = Duration::from_secs(20);
+const NODE_ID_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Moves the agents to identities, through the agent of one manager.
 pub(super) async fn switch(
@@ -63,9 +63,9 @@ pub(super) async fn step(client: Client) -> Result<Vec<String>> {
         ensure!(!list.accepts_shared_key, "an agent has stopped during the move to identities");
         let unplaced = list.nodes.into_iter().filter(|row| row.swarm_node.is_none());
         let unplaced: Vec<String> = unplaced.map(|row| row.name).collect();
-        if unplaced.is_empty() || begin.elapsed() > PLACING {
+        if unplaced.is_empty() || begin.elapsed() > NODE_ID_TIMEOUT {
             return Ok(unplaced);
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

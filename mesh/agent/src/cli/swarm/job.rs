@@ -16,11 +16,11 @@ use super::{
 };
 
 /// The time between two questions about something that is awaited.
-pub(super) const POLL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The beginning of the line in which a step prints its answer.
 pub(super) const ANSWER: &str = "answer: ";
 /// The time after the first task within which Swarm has created all others.
-const SCHEDULING: Duration = Duration::from_secs(3);
+const SCHEDULING_WINDOW: Duration = Duration::from_secs(3);
 
 /// The answer of a node, or the reason why there is none.
 pub(super) type Outcome<T> = Result<T, NoAnswer>;
@@ -113,7 +113,7 @@ impl<'a> Job<'a> {
     /// # Errors
     /// Fails if the manager has not answered until the timeout. A new leader's election only delays the job.
     pub(super) async fn poll<T: DeserializeOwned>(&mut self) -> Result<Vec<(String, Outcome<T>)>> {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let allowance = if self.is_running { self.allowance } else { Duration::ZERO };
         let is_late = self.progress_at.elapsed() > self.timeout + allowance;
         let mut tasks = match self.manager.tasks(&self.id).await {
@@ -134,7 +134,7 @@ impl<'a> Job<'a> {
             outcome(self.manager, task).await.map(|outcome| (task.node.clone(), outcome))
         });
         let mut news: BTreeMap<_, _> = join_all(read).await.into_iter().flatten().collect();
-        let is_scheduled = self.scheduled_at.is_some_and(|at| at.elapsed() > SCHEDULING);
+        let is_scheduled = self.scheduled_at.is_some_and(|at| at.elapsed() > SCHEDULING_WINDOW);
         let gives_up = is_late && news.is_empty();
         for (node, state) in &self.awaited {
             if is_scheduled && !tasks.iter().any(|task| task.node == *node) {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    job::{self, POLL},
+    job::{self, POLL_INTERVAL},
     json::text,
     lines::say,
     manager::{Manager, Node, names},
@@ -19,7 +19,7 @@ use super::{
 use crate::client::Client;
 
 /// The time that a node has for its part. It waits for the jobs on other nodes.
-const PART: Duration = Duration::from_secs(45);
+const STEP_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Returns the next step of the repair. There is none unless every agent that has answered has given its survey.
 /// `answered` has these agents' nodes, each with its port of gossip and its survey.
@@ -80,7 +80,7 @@ pub(super) async fn step(engine: &Control, client: &Client, orders: &str) -> Res
     }
     loop {
         match client.post::<Signed>("/v1/identity/repair", &repair).await {
-            Err(_) if begin.elapsed() < PART => sleep(POLL).await,
+            Err(_) if begin.elapsed() < STEP_TIMEOUT => sleep(POLL_INTERVAL).await,
             done => {
                 return done
                     .map(drop)
@@ -93,7 +93,7 @@ pub(super) async fn step(engine: &Control, client: &Client, orders: &str) -> Res
 /// Ends this node's agent and removes its state, if the node is among these. Swarm starts the next agent.
 pub(super) async fn reset(engine: &Control, client: &Client, nodes: &[String]) -> Result<()> {
     if nodes.contains(&own_id(engine).await?) {
-        let client = client.clone().with_timeout(PART);
+        let client = client.clone().with_timeout(STEP_TIMEOUT);
         client.post::<Value>("/v1/leave", &Leave { clean: true }).await?;
     }
     Ok(())

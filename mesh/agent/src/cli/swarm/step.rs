@@ -18,7 +18,7 @@ use super::{
     args::{DEFAULT_ENGINE, Step},
     clean::{self, agents, end_of_agent, is_answered},
     encryption, identities, image,
-    job::{ANSWER, POLL},
+    job::{ANSWER, POLL_INTERVAL},
     json::text,
     manager::is_manager,
     port_test, program, repair,
@@ -36,13 +36,13 @@ use crate::{
 };
 
 /// The time after which a job ends by itself, if the command that started it was killed.
-const LIFETIME: Duration = Duration::from_hours(6);
+const JOB_TIMEOUT: Duration = Duration::from_hours(6);
 /// The time that a ready agent has to meet the others.
-const SETTLING: Duration = Duration::from_secs(20);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for which ports and problems have to stay the same.
-const STEADY: Duration = Duration::from_millis(1500);
+const STEADY_WINDOW: Duration = Duration::from_millis(1500);
 /// The same while something is amiss that may pass, such as a fast path that waits for its test packet.
-const STEADY_AMISS: Duration = Duration::from_secs(8);
+const DEGRADED_STEADY_WINDOW: Duration = Duration::from_secs(8);
 
 /// The answer of the step `check`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -123,7 +123,8 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);
-            let report = runtime.block_on(async { tokio::time::timeout(LIFETIME, report).await });
+            let report =
+                runtime.block_on(async { tokio::time::timeout(JOB_TIMEOUT, report).await });
             serde_json::to_string(&report.context("no agent has started")??)?
         }
         Step::Encrypt => serde_json::to_string(
@@ -144,7 +145,7 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             "true".to_owned()
         }
         Step::Clean => {
-            runtime.block_on(clean::end_errands(&engine))?;
+            runtime.block_on(clean::remove_helpers(&engine))?;
             clean::node(runtime, &engine, &config)?;
             "true".to_owned()
         }
@@ -205,7 +206,7 @@ async fn report(
     peers: &[IpAddr],
 ) -> Result<Report> {
     while agents(engine).await.unwrap_or_default().iter().all(|task| outdated.contains(task)) {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     let client = Client::new(&config.socket);
     let status = settled(&client, peers.len()).await;
@@ -246,7 +247,7 @@ async fn report(
 async fn settled(client: &Client, members: usize) -> Status {
     let (mut ready_at, mut changed_at, mut last) = (None, Instant::now(), None);
     loop {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
         let status = client.get::<Status>("/v1/status").await.ok();
         let is_ready = |status: &Status| {
             status.waiting_for.is_empty() && !status.planes.iter().any(|plane| plane.loading)
@@ -260,9 +261,9 @@ async fn settled(client: &Client, members: usize) -> Status {
         let mut published = status.ports.iter().filter(|port| is_published(port));
         let is_well = status.problems.is_empty()
             && published.all(|port| port.active > 0 && (port.plane == "ebpf" || !is_fast));
-        let steady = if is_well { STEADY } else { STEADY_AMISS };
+        let steady = if is_well { STEADY_WINDOW } else { DEGRADED_STEADY_WINDOW };
         let is_steady = alive(&status) >= members && changed_at.elapsed() > steady;
-        if is_steady || ready_at.get_or_insert_with(Instant::now).elapsed() > SETTLING {
+        if is_steady || ready_at.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT {
             return status;
         }
     }
@@ -289,7 +290,7 @@ fn alive(status: &Status) -> usize {
 /// Tests the connections with the other agents. Tries again after a loss, because one of them may just be restarting.
 async fn losses(client: &Client, peers: &[IpAddr]) -> Vec<String> {
     let mut losses = Vec::new();
-    for pause in [Duration::ZERO, STEADY, STEADY * 2] {
+    for pause in [Duration::ZERO, STEADY_WINDOW, STEADY_WINDOW * 2] {
         sleep(pause).await;
         let rows: Vec<PeerRow> = client.get("/v1/netcheck").await.unwrap_or_default();
         let rows =

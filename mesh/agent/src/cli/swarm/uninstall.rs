@@ -23,7 +23,7 @@ use super::{
 use crate::cli::status::count;
 
 /// The time after which a fast path without an agent leaves new connections to Swarm's mesh by itself.
-const LEASE: Duration = Duration::from_secs(35);
+const LEASE_DURATION: Duration = Duration::from_secs(35);
 
 pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()> {
     let (nodes, installed) = (manager.nodes().await?, manager.service().await?);
@@ -70,8 +70,11 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let holding = nodes.iter().filter(|node| node.obstacle != Some(Obstacle::Down));
     let holding = names(holding.filter(|node| has_agent(node) && !is_released(node)));
     if !holding.is_empty() {
-        say(&format!("Waiting {} s until the fast path gives way on {holding}", LEASE.as_secs()));
-        tokio::time::sleep(LEASE).await;
+        say(&format!(
+            "Waiting {} s until the fast path gives way on {holding}",
+            LEASE_DURATION.as_secs()
+        ));
+        tokio::time::sleep(LEASE_DURATION).await;
     }
     tokio::time::sleep(args.drain).await;
 

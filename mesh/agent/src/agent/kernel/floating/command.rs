@@ -18,13 +18,13 @@ use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 use super::election::CommandState;
 
 /// The time after which a run has failed.
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The wait after the first failure. It doubles up to the second value.
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The number of failures after which another node may try, and the time for which this one then stands back.
 const FAILURES: u32 = 3;
-const STAND_BACK: Duration = Duration::from_mins(5);
+const BACKOFF_PERIOD: Duration = Duration::from_mins(5);
 /// The bytes of the command's error output that are kept. The problem shows the last line of them.
 const KEPT: u64 = 4096;
 
@@ -53,7 +53,7 @@ impl Runs {
 
     /// Ends a run, because the node has given the address up.
     pub(super) fn cancel(&mut self, now: Instant) {
-        let failing_since = self.failing_since.filter(|since| now - *since < STAND_BACK);
+        let failing_since = self.failing_since.filter(|since| now - *since < BACKOFF_PERIOD);
         let problem = self.problem.take().filter(|_| failing_since.is_some());
         *self = Self { problem, failing_since, ..Self::default() };
     }
@@ -65,8 +65,9 @@ impl Runs {
             self.problem = result.err().map(|error| format!("address_command fails: {error}"));
             if let Some(problem) = &self.problem {
                 tracing::warn!(address = %ip, "{problem}; trying again");
-                self.due =
-                    Some(now + LONGEST_RETRY.min(FIRST_RETRY * 2_u32.pow(self.failures.min(8))));
+                self.due = Some(
+                    now + MAX_RETRY_DELAY.min(FIRST_RETRY_DELAY * 2_u32.pow(self.failures.min(8))),
+                );
                 self.failures += 1;
                 if self.failures >= FAILURES && !self.has_succeeded {
                     self.failing_since = Some(now);
@@ -81,9 +82,9 @@ impl Runs {
         {
             let node = config.name.clone();
             self.running.spawn(async move {
-                let result = timeout(TIME_LIMIT, run(&program, ip, &node)).await;
+                let result = timeout(RUN_TIMEOUT, run(&program, ip, &node)).await;
                 let result = result
-                    .map_err(|_| format!("it has not ended within {} s", TIME_LIMIT.as_secs()))?;
+                    .map_err(|_| format!("it has not ended within {} s", RUN_TIMEOUT.as_secs()))?;
                 result.map_err(|error| error.to_string())
             });
         }

@@ -22,28 +22,28 @@ pub(super) use watch::Asker;
 use watch::{Patience, Watch};
 
 /// The time between two probes while one is unanswered, and between two steps while a decision is due.
-pub(super) const QUICK: Duration = Duration::from_millis(100);
+pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two probes otherwise.
-const CALM: Duration = Duration::from_secs(1);
+const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without an answer before a node takes an address whose holder is gone, one that nobody has held yet, and one
 /// whose holder's agent answers.
-const IF_GONE: Duration = Duration::from_millis(270);
-const IF_NEW: Duration = Duration::from_secs(1);
-const IF_ALIVE: Duration = Duration::from_millis(1500);
+const GONE_HOLDER_TIMEOUT: Duration = Duration::from_millis(270);
+const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
+const LIVE_HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Each successor waits this much longer than the one before it.
-const STAGGER: Duration = Duration::from_millis(500);
+const STAGGER_DELAY: Duration = Duration::from_millis(500);
 /// The time for which a better claim has to last. The records of a node that is just back are out of date.
-const CONTEST: Duration = Duration::from_secs(1);
+const CONTEST_WINDOW: Duration = Duration::from_secs(1);
 /// The longest wait for the command of a successor.
-pub(super) const HANDOVER: Duration = Duration::from_secs(20);
+pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wait of a holder that has to give up and knows no successor. The other nodes may not have offered themselves yet.
-const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(2);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two searches for another machine with the address, and between two defences against it (`DEFEND_INTERVAL`
 /// of RFC 5227).
-const DEFENCE: Duration = Duration::from_secs(10);
+const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// The announcements after a move, one each second. Later ones repair a switch that has forgotten the address.
 const BURST: u32 = 4;
-const REMINDER: Duration = Duration::from_mins(1);
+const GRATUITOUS_ARP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The state of the cluster and of this node at one step.
 pub(super) struct Situation<'a> {
@@ -91,7 +91,7 @@ pub(super) struct Decision {
     pub searches: bool,
     /// True if the node has to tell the network that it has the address.
     pub announces: bool,
-    /// True if the next step is due after [`QUICK`].
+    /// True if the next step is due after [`FAST_PROBE_INTERVAL`].
     pub is_urgent: bool,
 }
 
@@ -179,7 +179,7 @@ impl Election {
 
     /// Keeps the address against a machine outside the cluster, as section 2.4 (c) of RFC 5227 has it.
     fn resist_intruder(&mut self, at: &Situation<'_>, decision: &mut Decision) {
-        let is_recent = |time: Instant| at.now - time < DEFENCE;
+        let is_recent = |time: Instant| at.now - time < DEFEND_INTERVAL;
         // A member with two cards on the link answers from both.
         let is_contested = at.others().iter().any(|(node, ..)| at.alive.contains(node));
         let mut others = at.heard.iter().filter(|it| it.ip == at.ip && !is_contested);
@@ -189,7 +189,7 @@ impl Election {
                 (self.defended, decision.announces) = (Some(at.now), true);
             }
         }
-        self.intruder.take_if(|(_, heard)| at.now - *heard > DEFENCE * 5 / 2);
+        self.intruder.take_if(|(_, heard)| at.now - *heard > DEFEND_INTERVAL * 5 / 2);
         if !is_recent(*self.searched.get_or_insert(at.now)) {
             (self.searched, decision.searches) = (Some(at.now), true);
         }
@@ -248,13 +248,13 @@ impl Election {
         } else if let Some((_, part, claim)) =
             rivals.iter().find(|(node, part, _)| part.precedence(*node) < own.precedence(me))
         {
-            let wait = if is_fitter(part) { Duration::ZERO } else { CONTEST };
-            Some(if claim.is_pending { HANDOVER } else { wait })
+            let wait = if is_fitter(part) { Duration::ZERO } else { CONTEST_WINDOW };
+            Some(if claim.is_pending { HANDOVER_TIMEOUT } else { wait })
         } else {
             at.fitness.is_none().then_some(if at.successors.is_empty() {
-                WAIT_FOR_SUCCESSOR
+                SUCCESSOR_TIMEOUT
             } else {
-                HANDOVER
+                HANDOVER_TIMEOUT
             })
         };
         decision.is_urgent = wait.is_some();
@@ -289,8 +289,8 @@ impl Election {
             others.iter().find(|(node, ..)| at.alive.contains(node)).map(|(_, part, _)| *part);
         let rank = at.successors.iter().position(|node| *node == at.snapshot.me);
         let rank = rank.unwrap_or(at.successors.len()) as u32;
-        let delay = STAGGER * rank;
-        let first = if self.previous.is_some() { Duration::ZERO } else { IF_NEW };
+        let delay = STAGGER_DELAY * rank;
+        let first = if self.previous.is_some() { Duration::ZERO } else { NEW_ADDRESS_TIMEOUT };
         let is_better = |holder: &AddressPart| {
             let has_failed = at.mode == AddressMode::Command && holder.is_doubtful();
             !own.is_doubtful() && (own.fitness() < holder.fitness() || has_failed)
@@ -314,9 +314,9 @@ impl Election {
             self.watch.rest(at.now);
         } else if let Some(asker) = asker.filter(|_| !is_due) {
             let time = match (has_holder, self.previous) {
-                (true, _) => IF_ALIVE,
-                (false, Some(_)) => IF_GONE,
-                (false, None) => IF_NEW,
+                (true, _) => LIVE_HOLDER_TIMEOUT,
+                (false, Some(_)) => GONE_HOLDER_TIMEOUT,
+                (false, None) => NEW_ADDRESS_TIMEOUT,
             };
             let patience =
                 Patience { time: time + delay, has_holder, is_new: self.previous.is_none(), rank };
@@ -362,7 +362,7 @@ impl Election {
             (self.announced, self.burst) = (None, if is_arp { BURST } else { 0 });
         }
         let is_beaten = claims.into_iter().any(|claim| Some(claim) < own.precedence(me));
-        let interval = if self.burst > 0 { CALM } else { REMINDER };
+        let interval = if self.burst > 0 { SLOW_PROBE_INTERVAL } else { GRATUITOUS_ARP_INTERVAL };
         let is_due = self
             .announced
             .is_none_or(|last| at.now - last >= interval && (is_arp || at.has_majority()));

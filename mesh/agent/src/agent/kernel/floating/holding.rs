@@ -12,7 +12,7 @@ use portolan_model::{
     AddressMode, AddressOptions, AddressPart, AddressView, Claim, Fitness, HostServices, NodeId,
     Shortfall, Snapshot,
 };
-use portolan_overlay::{Leases, Misfit, OverlayError, Place};
+use portolan_overlay::{AddressLink, Leases, Misfit, OverlayError};
 
 use super::{
     command::Runs,
@@ -23,13 +23,13 @@ use super::{
 use crate::agent::{now_ms, with_causes};
 
 /// The time after which the kernel removes an address that the agent has not renewed.
-pub(super) const LEASE: Duration = Duration::from_secs(3);
+pub(super) const LEASE_DURATION: Duration = Duration::from_secs(3);
 /// The shortest time between two renewals. Steps come at least every second.
-const RENEWAL: Duration = Duration::from_millis(900);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(900);
 /// The wait after the kernel has refused the address, so that another node takes it.
-const REFUSED: Duration = Duration::from_secs(30);
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The time for which the node has to fail clients before its addresses move.
-pub(super) const IMPAIRED_AFTER: Duration = Duration::from_secs(2);
+pub(super) const IMPAIRMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum length of a problem in a record, in bytes.
 const PROBLEM_LENGTH: usize = 250;
 
@@ -72,7 +72,7 @@ impl Holding {
     /// Takes over an address that an earlier agent has left on a link.
     pub(super) fn adopt(link: u32, claim: Claim, now: Instant) -> Self {
         let runs = if claim.is_pending { Runs::default() } else { Runs::succeeded() };
-        let renewed = now.checked_sub(RENEWAL).unwrap_or(now);
+        let renewed = now.checked_sub(RENEWAL_INTERVAL).unwrap_or(now);
         Self {
             election: Election::resume(claim),
             lease: Some((link, renewed)),
@@ -175,7 +175,7 @@ impl Holding {
             // The tasks of a new service do not start at the same moment on all nodes.
             let may_catch_up = own <= before && Shortfall { others: own.others, ..best } == own;
             if may_catch_up && self.election.holds() {
-                due.unwrap_or(round.now + IMPAIRED_AFTER)
+                due.unwrap_or(round.now + IMPAIRMENT_TIMEOUT)
             } else {
                 round.now
             }
@@ -221,8 +221,10 @@ impl Holding {
         leases: &mut Leases,
         (ip, options): (IpAddr, &AddressOptions),
         now: Instant,
-    ) -> Result<Place, Box<AddressPart>> {
-        if let Some((error, _)) = self.refusal.as_ref().filter(|(_, at)| now - *at < REFUSED) {
+    ) -> Result<AddressLink, Box<AddressPart>> {
+        if let Some((error, _)) =
+            self.refusal.as_ref().filter(|(_, at)| now - *at < REFUSAL_RETRY_DELAY)
+        {
             return Err(unfit(error.clone()).into());
         }
         let mode = options.mode;
@@ -233,7 +235,7 @@ impl Holding {
         })?;
         // After a hang, another node may have the address.
         let has_ended =
-            self.lease.is_some_and(|(link, at)| link != place.link || now - at >= LEASE);
+            self.lease.is_some_and(|(link, at)| link != place.link || now - at >= LEASE_DURATION);
         if has_ended || self.mode.replace(mode).is_some_and(|before| before != mode) {
             self.release(leases, ip);
             (self.election, self.mode) = (Election::default(), Some(mode));
@@ -248,8 +250,8 @@ impl Holding {
         now: Instant,
         is_early: bool,
     ) -> Result<(), OverlayError> {
-        if is_early || self.lease.is_none_or(|(_, at)| now - at >= RENEWAL) {
-            leases.hold(ip, link, LEASE)?;
+        if is_early || self.lease.is_none_or(|(_, at)| now - at >= RENEWAL_INTERVAL) {
+            leases.hold(ip, link, LEASE_DURATION)?;
             self.lease = Some((link, now));
         }
         Ok(())
@@ -257,7 +259,7 @@ impl Holding {
 
     /// Returns the time of the next renewal.
     pub(super) fn renewal(&self) -> Option<Instant> {
-        self.lease.map(|(_, at)| at + RENEWAL)
+        self.lease.map(|(_, at)| at + RENEWAL_INTERVAL)
     }
 }
 

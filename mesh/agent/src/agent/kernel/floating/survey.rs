@@ -8,8 +8,8 @@ use portolan_overlay::{Leases, Misfit, Neighbours};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    election::QUICK,
-    wire::{Pace, Urgency},
+    election::FAST_PROBE_INTERVAL,
+    wire::{RateLimiter, Urgency},
 };
 use crate::agent::with_causes;
 
@@ -34,7 +34,7 @@ pub(crate) enum Survey {
 
 /// Looks at the node's links, and asks the machines on the address's subnet unless a member holds it.
 pub(super) async fn survey(
-    (config, pace): (&Config, &Pace),
+    (config, limiter): (&Config, &RateLimiter),
     (ip, options): (IpAddr, &AddressOptions),
     is_held: bool,
 ) -> Survey {
@@ -47,7 +47,7 @@ pub(super) async fn survey(
     };
     if let Some(station) = place.station.filter(|_| !is_held) {
         // A node may be giving the address up just now.
-        tokio::time::sleep(3 * QUICK).await;
+        tokio::time::sleep(3 * FAST_PROBE_INTERVAL).await;
         let neighbours = match Neighbours::open(station) {
             Ok(neighbours) => neighbours,
             Err(error) => return Survey::Failed(no_socket(&error)),
@@ -55,12 +55,12 @@ pub(super) async fn survey(
         let mut sent = 0;
         // The node that has asked waits for 3 s.
         for _ in 0..20 {
-            if pace.admits(Urgency::Probe) {
+            if limiter.admits(Urgency::Probe) {
                 // A probe that cannot be sent stays unanswered.
                 drop(neighbours.ask(ip));
                 sent += 1;
             }
-            tokio::time::sleep(QUICK).await;
+            tokio::time::sleep(FAST_PROBE_INTERVAL).await;
             if let Some(heard) = neighbours.heard().into_iter().find(|heard| heard.ip == ip) {
                 return Survey::Answered(heard.mac);
             }

@@ -9,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_overlay::{Echo, Heard, Neighbours, Place, Station};
+use portolan_overlay::{AddressLink, Echo, Heard, Neighbours, Station};
 
-use super::election::{Asker, QUICK};
+use super::election::{Asker, FAST_PROBE_INTERVAL};
 
 /// The time for which a frame counts. It exceeds a second, because a frame leaves a little after it is counted.
-const WINDOW: Duration = Duration::from_millis(1020);
+const RATE_WINDOW: Duration = Duration::from_millis(1020);
 /// The time for which the socket of echoes stays open. It gets all ICMP of the node.
-const ECHOING: Duration = Duration::from_secs(3);
+const ECHO_SOCKET_TTL: Duration = Duration::from_secs(3);
 
 /// The number of frames in the last second below which a frame of some kind may leave. The kernel's own answers need room too.
 #[derive(Debug, Clone, Copy)]
@@ -28,14 +28,14 @@ pub(super) enum Urgency {
 
 /// The times of the node's latest frames.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Pace(Arc<Mutex<VecDeque<Instant>>>);
+pub(super) struct RateLimiter(Arc<Mutex<VecDeque<Instant>>>);
 
-impl Pace {
+impl RateLimiter {
     /// Returns true if a frame may leave now, and counts it.
     pub(super) fn admits(&self, urgency: Urgency) -> bool {
         let (mut sent, now) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        sent.retain(|at| now - *at < WINDOW);
+        sent.retain(|at| now - *at < RATE_WINDOW);
         let has_room = sent.len() < urgency as usize;
         sent.extend(has_room.then_some(now));
         has_room
@@ -51,7 +51,7 @@ enum Frame {
     ToGateway,
     /// Some routers heed only this form.
     Reply,
-    Reminder,
+    GratuitousArp,
     /// A question for the address itself, which only another machine with it answers.
     Search,
 }
@@ -61,7 +61,7 @@ enum Frame {
 pub(super) struct Wire {
     neighbours: Neighbours,
     echo: Option<(Echo, Instant)>,
-    pace: Pace,
+    limiter: RateLimiter,
     /// The last probe for each group of addresses, by the group's first one, and the number of its probes.
     asked: BTreeMap<IpAddr, (Instant, usize)>,
     waiting: BTreeSet<(Frame, IpAddr)>,
@@ -76,7 +76,7 @@ pub(super) struct Wire {
 #[derive(Debug, Default)]
 pub(super) struct Wires {
     all: BTreeMap<Station, Wire>,
-    pub pace: Pace,
+    pub limiter: RateLimiter,
 }
 
 impl Wires {
@@ -84,18 +84,18 @@ impl Wires {
     pub(super) fn read(&mut self) {
         for wire in self.all.values_mut() {
             wire.heard = wire.neighbours.heard();
-            wire.echo.take_if(|(_, used)| used.elapsed() > ECHOING);
+            wire.echo.take_if(|(_, used)| used.elapsed() > ECHO_SOCKET_TTL);
             wire.echoes = wire.echo.iter().flat_map(|(echo, _)| echo.answers()).collect();
         }
     }
 
     /// Returns the wire of a place, or `None` if its address needs none.
-    pub(super) fn at(&mut self, place: &Place) -> io::Result<Option<&mut Wire>> {
+    pub(super) fn at(&mut self, place: &AddressLink) -> io::Result<Option<&mut Wire>> {
         let Some(station) = place.station else { return Ok(None) };
         let wire = match self.all.entry(station) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                new.insert(Wire::new(Neighbours::open(station)?, self.pace.clone()))
+                new.insert(Wire::new(Neighbours::open(station)?, self.limiter.clone()))
             }
         };
         (wire.gateway, wire.is_used) = (place.gateway, true);
@@ -107,7 +107,7 @@ impl Wires {
         self.all.retain(|_, wire| std::mem::take(&mut wire.is_used));
         for wire in self.all.values_mut() {
             wire.waiting.retain(|(_, ip)| holds(ip));
-            wire.asked.retain(|_, (at, _)| at.elapsed() < ECHOING);
+            wire.asked.retain(|_, (at, _)| at.elapsed() < ECHO_SOCKET_TTL);
             wire.flush();
         }
         self.all.values().any(|wire| !wire.waiting.is_empty())
@@ -115,11 +115,11 @@ impl Wires {
 }
 
 impl Wire {
-    const fn new(neighbours: Neighbours, pace: Pace) -> Self {
+    const fn new(neighbours: Neighbours, limiter: RateLimiter) -> Self {
         Self {
             neighbours,
             echo: None,
-            pace,
+            limiter,
             asked: BTreeMap::new(),
             waiting: BTreeSet::new(),
             gateway: None,
@@ -136,7 +136,7 @@ impl Wire {
 
     /// Tells the link that this node has an address.
     pub(super) fn announce(&mut self, ip: IpAddr, is_first: bool) {
-        let first = if is_first { Frame::Move } else { Frame::Reminder };
+        let first = if is_first { Frame::Move } else { Frame::GratuitousArp };
         let frames = [
             Some(first),
             self.gateway.map(|_| Frame::ToGateway),
@@ -152,7 +152,11 @@ impl Wire {
 
     fn flush(&mut self) {
         while let Some(&(frame, ip)) = self.waiting.first()
-            && self.pace.admits(if frame == Frame::Move { Urgency::Move } else { Urgency::Later })
+            && self.limiter.admits(if frame == Frame::Move {
+                Urgency::Move
+            } else {
+                Urgency::Later
+            })
         {
             self.waiting.pop_first();
             // A packet that cannot be sent is like one that gets lost.
@@ -170,10 +174,10 @@ impl Asker for Wire {
     fn ask(&mut self, group: &[IpAddr]) -> bool {
         let Some(first) = group.first() else { return false };
         let last = self.asked.get(first).copied();
-        if last.is_some_and(|(at, _)| at.elapsed() < QUICK / 2) {
+        if last.is_some_and(|(at, _)| at.elapsed() < FAST_PROBE_INTERVAL / 2) {
             return true;
         }
-        if !self.pace.admits(Urgency::Probe) {
+        if !self.limiter.admits(Urgency::Probe) {
             return false;
         }
         let turn = last.map_or(0, |(_, count)| count);

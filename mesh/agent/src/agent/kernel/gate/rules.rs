@@ -15,7 +15,7 @@ use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
 use portolan_netfilter::{list, map};
 
-use crate::agent::kernel::fast_path::LEASE;
+use crate::agent::kernel::fast_path::LEASE_DURATION;
 
 pub(super) const TABLE: &str = "inet portolan_gate";
 const NAME: &str = "portolan_gate";
@@ -97,7 +97,7 @@ impl Entrance {
 impl Rules {
     /// Returns the definition of the tables.
     pub(super) fn script(&self) -> String {
-        let (gate, seconds) = (&self.links.near_end, LEASE.as_secs());
+        let (gate, seconds) = (&self.links.near_end, LEASE_DURATION.as_secs());
         let [mut arriving, mut leaving, mut own, mut chains, mut tables] =
             [const { String::new() }; 5];
         // Writing to a string does not fail.

@@ -16,7 +16,7 @@ use portolan_plane::{DataPlane, FrontendSpec, PlaneKind, Planes};
 use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
-use super::{FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, Wishes, log};
+use super::{Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log};
 use crate::agent::kernel::{
     fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
 };
@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same interval while another thread loads the fast path or reads the firewall.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
-const SLACK: Duration = Duration::from_millis(250);
+const COALESCING_WINDOW: Duration = Duration::from_millis(250);
 
 /// The work that the frontends need. Each kind includes the ones before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,9 +99,9 @@ impl Worker {
         }
     }
 
-    pub(super) fn run(mut self, mut inbox: Inbox<Wishes, Request>) -> Relay {
+    pub(super) fn run(mut self, mut inbox: Inbox<Desired, Request>) -> Relay {
         while inbox.wait(self.time_until_due()) {
-            let (Wishes { snapshot, configure }, requests) = inbox.take();
+            let (Desired { snapshot, configure }, requests) = inbox.take();
             let mut pass = Pass { configures: configure, ..Pass::default() };
             for request in requests {
                 self.answer(request, &mut pass);
@@ -189,14 +189,14 @@ impl Worker {
             pass.work = pass.work.max(Work::Retry);
         }
         pass.configures |= self.firewall.reader.finish();
-        if self.deadlines.check > now + SLACK {
+        if self.deadlines.check > now + COALESCING_WINDOW {
             return Duration::ZERO;
         }
         self.deadlines.check = now + CHECK_INTERVAL;
         pass.configures |= self.looks.are_due() || !self.fast.is_settled();
         self.firewall.reader.check();
         self.count_unanswered();
-        SLACK
+        COALESCING_WINDOW
     }
 
     /// Gives the planes the node's firewall, links and tasks. Returns the work that the frontends need afterwards.

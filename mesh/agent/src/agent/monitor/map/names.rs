@@ -5,15 +5,15 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use portolan_api::MapRow;
 use portolan_ebpf::Call;
 use portolan_model::{
-    Directory, Party, Protocol, Scope, Side, Snapshot, Surroundings, TaskId, is_internet,
+    Directory, NetworkContext, Protocol, Scope, Side, Snapshot, TaskId, Workload, is_internet,
 };
 use portolan_overlay::Refused;
 use tokio::time::Instant;
 
-use crate::agent::kernel::places::Place;
+use crate::agent::kernel::places::Sandbox;
 
 /// The time for which a container that has ended keeps its name.
-const REMEMBERED: Duration = Duration::from_mins(3);
+const NAME_TTL: Duration = Duration::from_mins(3);
 
 /// The row to which a call belongs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,15 +38,15 @@ pub(super) enum Named {
 }
 
 struct Local {
-    party: Party,
-    around: Surroundings,
+    workload: Workload,
+    network: NetworkContext,
     seen: Instant,
 }
 
 /// The containers of this node and of the cluster.
 #[derive(Default)]
 pub(super) struct Names {
-    input: Option<(Arc<Snapshot>, Arc<Vec<Place>>)>,
+    input: Option<(Arc<Snapshot>, Arc<Vec<Sandbox>>)>,
     /// It is made when the first call needs it.
     directory: Option<Directory>,
     locals: BTreeMap<TaskId, Local>,
@@ -58,7 +58,7 @@ impl Names {
     pub(super) fn meet(
         &mut self,
         snapshot: &Arc<Snapshot>,
-        places: &Arc<Vec<Place>>,
+        places: &Arc<Vec<Sandbox>>,
         now: Instant,
     ) {
         let before = self.input.replace((Arc::clone(snapshot), Arc::clone(places)));
@@ -67,12 +67,12 @@ impl Names {
         }
         for place in places.iter() {
             let Ok(netns) = &place.netns else { continue };
-            let party = place.party(snapshot);
-            let around = place.around.completed(snapshot, &party);
-            self.locals.insert(place.id.clone(), Local { party, around, seen: now });
+            let workload = place.workload(snapshot);
+            let network = place.network.completed(snapshot, &workload);
+            self.locals.insert(place.id.clone(), Local { workload, network, seen: now });
             self.cookies.extend(netns.cookie.map(|it| (it, place.id.clone())));
         }
-        self.locals.retain(|_, local| now - local.seen < REMEMBERED);
+        self.locals.retain(|_, local| now - local.seen < NAME_TTL);
         self.cookies.retain(|_, id| self.locals.contains_key(id));
     }
 
@@ -82,7 +82,7 @@ impl Names {
         let side = if call.is_incoming { Side::From } else { Side::To };
         let port = (Protocol::Tcp, call.port);
         let Some(view) = self.view(&id) else { return Named::Not };
-        let other = call.peer.and_then(|ip| view.directory.at(&view.local.party, ip));
+        let other = call.peer.and_then(|ip| view.directory.at(&view.local.workload, ip));
         match (side, other) {
             (Side::From, Some(_)) => Named::Not,
             (Side::To, Some(other)) => {
@@ -100,7 +100,7 @@ impl Names {
     /// Names a call that a filter has refused, and returns true if that only audits.
     pub(super) fn of_refusal(&mut self, id: &TaskId, refused: &Refused) -> (Named, bool) {
         let Some(view) = self.view(id) else { return (Named::Not, false) };
-        let (own, Refused { side, peer, port }) = (&view.local.party, *refused);
+        let (own, Refused { side, peer, port }) = (&view.local.workload, *refused);
         let named = match view.directory.at(own, peer) {
             // Its first packet came before its record.
             Some(other) if view.directory.judge((own, side), other, port) != Some(None) => {
@@ -128,18 +128,18 @@ struct View<'a> {
 
 impl View<'_> {
     fn pair(&self, side: Side, other: &str, port: (Protocol, u16)) -> Pair {
-        let (own, other) = (self.local.party.name().to_owned(), other.to_owned());
+        let (own, other) = (self.local.workload.name().to_owned(), other.to_owned());
         let (from, to) = if side == Side::From { (other, own) } else { (own, other) };
         Pair { from, to, port, outside: None, refused_by_relay: None }
     }
 
     /// Names an end that no record has. `None` is the internet.
     fn stranger(&self, side: Side, peer: Option<IpAddr>, port: (Protocol, u16)) -> Named {
-        let around = &self.local.around;
+        let network = &self.local.network;
         let is_published =
-            side == Side::From && around.published.iter().any(|it| it.contains(port));
-        let subnet = peer.and_then(|ip| around.subnets.iter().find(|it| it.address.contains(ip)));
-        let neighbour = peer.and_then(|ip| around.of_neighbour(ip));
+            side == Side::From && network.published.iter().any(|it| it.contains(port));
+        let subnet = peer.and_then(|ip| network.subnets.iter().find(|it| it.address.contains(ip)));
+        let neighbour = peer.and_then(|ip| network.of_neighbour(ip));
         let is_free = neighbour.is_none() && (is_published || side == Side::To && port.1 == 53);
         let rule = peer.map_or_else(|| "internet".to_owned(), |ip| ip.to_string());
         let outside = self.pair(side, MapRow::OUTSIDE, port);
@@ -160,7 +160,7 @@ impl View<'_> {
     }
 
     /// Returns [`Pair::refused_by_relay`] for an outgoing call.
-    fn by_relay(&self, to: &Party, call: &Call) -> Option<bool> {
+    fn by_relay(&self, to: &Workload, call: &Call) -> Option<bool> {
         let is_vip = |(scope, ip): &(Scope, IpAddr)| {
             matches!(scope, Scope::Own(_)) && Some(*ip) == call.peer
         };
@@ -169,7 +169,8 @@ impl View<'_> {
             .as_ref()
             .filter(|_| to.place.is_none() && to.addresses.iter().any(is_vip))?
             .audit;
-        let own = self.directory.parties().iter().find(|it| it.place == self.local.party.place)?;
+        let own =
+            self.directory.workloads().iter().find(|it| it.place == self.local.workload.place)?;
         let is_refused =
             self.directory.judge((to, Side::From), own, (Protocol::Tcp, call.port))?.is_none();
         // Under `audit`, the task's filter counts what the fast path brings.

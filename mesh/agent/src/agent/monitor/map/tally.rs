@@ -20,13 +20,13 @@ pub(super) const MAX_PORTS: usize = 32;
 /// The number of addresses outside that a row lists.
 const MAX_OUTSIDE: usize = 8;
 /// The time for which a call waits for the record of one of its ends.
-const AWAITED: Duration = Duration::from_secs(5);
+const NAMING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a failure marks its row.
-const RECENT: Duration = Duration::from_mins(5);
+const FAILURE_WINDOW: Duration = Duration::from_mins(5);
 /// The time after which an idle row gives way to a new one.
-const IDLE_ROW: Duration = Duration::from_hours(1);
+const ROW_IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 /// The time after which idle counters leave the kernel.
-const IDLE_CALL: Duration = Duration::from_secs(50);
+const CALL_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// All that was read at one moment.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl Naming {
     #[expect(clippy::option_option, reason = "three results")]
     fn decide(&mut self, named: Named, now: Instant) -> Option<Option<Pair>> {
         match named {
-            Named::Later(_) if now - *self.awaited_since.get_or_insert(now) < AWAITED => {
+            Named::Later(_) if now - *self.awaited_since.get_or_insert(now) < NAMING_TIMEOUT => {
                 return None;
             }
             // The other end may have ended since.
@@ -116,7 +116,7 @@ impl Tally {
             let sockets = has_list.then(|| open.get(call).map_or(&[][..], Vec::as_slice));
             let is_quiet = counts == Some(taken.counts) && sockets.is_none_or(<[_]>::is_empty);
             if is_quiet && (!has_list || taken.open.is_empty()) {
-                if has_list && taken.changed.is_none_or(|at| now - at > IDLE_CALL) {
+                if has_list && taken.changed.is_none_or(|at| now - at > CALL_IDLE_TIMEOUT) {
                     idle.push(*call);
                 }
                 continue;
@@ -160,7 +160,7 @@ impl Tally {
     }
 
     pub(super) fn rows(&self, now: Instant) -> Vec<MapRow> {
-        let failing = |row: &Row| row.failed.is_some_and(|at| now - at < RECENT);
+        let failing = |row: &Row| row.failed.is_some_and(|at| now - at < FAILURE_WINDOW);
         self.rows
             .0
             .values()
@@ -170,8 +170,11 @@ impl Tally {
 
     /// Returns the services that have lately refused a caller whom no agent reports.
     pub(super) fn refusing_unknown(&self, now: Instant) -> BTreeSet<String> {
-        let rows =
-            self.rows.0.values().filter(|row| row.refused.is_some_and(|at| now - at < RECENT));
+        let rows = self
+            .rows
+            .0
+            .values()
+            .filter(|row| row.refused.is_some_and(|at| now - at < FAILURE_WINDOW));
         rows.filter(|row| row.shown.from == MapRow::UNKNOWN)
             .map(|row| row.shown.to.clone())
             .collect()
@@ -239,7 +242,7 @@ impl Rows {
             own.3 = 0;
         }
         if !self.0.contains_key(&own) && self.0.len() >= MAX_ROWS {
-            self.0.retain(|_, row| now - row.changed < IDLE_ROW);
+            self.0.retain(|_, row| now - row.changed < ROW_IDLE_TIMEOUT);
             if self.0.len() >= MAX_ROWS {
                 own = (MapRow::OTHER.into(), MapRow::OTHER.into(), Protocol::Tcp, 0);
             }

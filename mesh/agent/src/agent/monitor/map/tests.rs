@@ -5,15 +5,15 @@ use super::{
     tally::{MAX_PORTS, MAX_ROWS},
     *,
 };
-use crate::agent::kernel::places::Namespace;
+use crate::agent::kernel::places::Netns;
 
 /// Counts one connection to the internet from each of some containers to each of some ports.
 fn rows(containers: u64, ports: u16) -> Vec<MapRow> {
-    let places = (0..containers).map(|cookie| Place {
+    let places = (0..containers).map(|cookie| Sandbox {
         id: format!("c{cookie}").parse().unwrap(),
         record: None,
-        netns: Ok(Namespace::with_cookie(cookie)),
-        around: portolan_model::Surroundings::default(),
+        netns: Ok(Netns::with_cookie(cookie)),
+        network: portolan_model::NetworkContext::default(),
     });
     let (mut names, mut tally, now) = (Names::default(), Tally::default(), Instant::now());
     let snapshot = Arc::new(Snapshot::empty(portolan_model::NodeId::of_name("n1")));

@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use super::{Obstacle, Target, Tested, Weight};
 
 /// The time between two rounds, and the number of ports of each address that take their turn in one.
-const ROUND: Duration = Duration::from_secs(15);
+const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const TURNS: usize = 100;
 /// The time between two tests of a port that has failed.
-const AGAIN: Duration = Duration::from_secs(4);
+const RETEST_INTERVAL: Duration = Duration::from_secs(4);
 /// The number of tests in a row that a port has to fail. They take longer than the cluster needs to avoid a dead node.
 const FAILURES: u32 = 3;
 /// The time for which no other node dials a port after a rule has kept it out. The rule may log it as a scanner.
-const KEPT_OUT: Duration = Duration::from_mins(30);
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_mins(30);
 
 /// The ports that keep failing, each with its proven faults.
 pub(crate) type BrokenPorts = Vec<Tested>;
@@ -49,10 +49,10 @@ impl Rounds {
         let known: BTreeSet<SocketAddr> = all.iter().map(|target| target.dialled).collect();
         self.turns.retain(|address, _| known.contains(address));
         self.failing.retain(|address, _| known.contains(address));
-        self.kept_out.retain(|_, since| now - *since < KEPT_OUT);
+        self.kept_out.retain(|_, since| now - *since < BLOCKED_RETRY_DELAY);
         let is_round = self.next_round.is_none_or(|at| at <= now);
         if is_round {
-            (self.next_round, self.number) = (Some(now + ROUND), self.number + 1);
+            (self.next_round, self.number) = (Some(now + ROUND_INTERVAL), self.number + 1);
         }
         let (mut suspects, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(|target| {
             self.failing.contains_key(&target.dialled)
@@ -102,7 +102,7 @@ impl Rounds {
     /// Returns the time of the next test, unless new ports appear.
     pub(crate) fn next(&self, now: Instant) -> Instant {
         let round = self.next_round.unwrap_or(now);
-        if self.failing.is_empty() { round } else { now + AGAIN }
+        if self.failing.is_empty() { round } else { now + RETEST_INTERVAL }
     }
 
     /// Returns the ports that keep failing.

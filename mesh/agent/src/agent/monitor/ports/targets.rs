@@ -86,11 +86,12 @@ pub(crate) fn targets(
         has_address(*ip) && snapshot.holders(view).iter().any(|(node, _)| *node == snapshot.me)
     });
     let held: Vec<_> = held.collect();
-    let own = Place::new(snapshot, me.underlay, me.local.unwrap_or(me.underlay));
-    let floating: Vec<_> = held.iter().map(|(ip, ..)| Place::new(snapshot, *ip, *ip)).collect();
+    let own = NodeAddress::new(snapshot, me.underlay, me.local.unwrap_or(me.underlay));
+    let floating: Vec<_> =
+        held.iter().map(|(ip, ..)| NodeAddress::new(snapshot, *ip, *ip)).collect();
     let mut all = Vec::new();
     for (frontend, status) in planes.frontends.iter().filter(|it| it.0.protocol == Protocol::Tcp) {
-        let mut add = |place: &Place| all.extend(place.target(snapshot, planes, status));
+        let mut add = |place: &NodeAddress| all.extend(place.target(snapshot, planes, status));
         match frontend.address {
             FrontendAddress::Node => {
                 add(&own);
@@ -99,7 +100,7 @@ pub(crate) fn targets(
                 shared.for_each(|(_, place)| add(place));
             }
             FrontendAddress::Ip(ip) if ip == own.own => add(&own),
-            FrontendAddress::Ip(ip) if has_address(ip) => add(&Place::new(snapshot, ip, ip)),
+            FrontendAddress::Ip(ip) if has_address(ip) => add(&NodeAddress::new(snapshot, ip, ip)),
             FrontendAddress::Ip(_) | FrontendAddress::Vip(..) => {}
         }
     }
@@ -126,7 +127,7 @@ pub(crate) fn may_dial(snapshot: &Snapshot, client: NodeId, of: NodeId, ip: IpAd
 }
 
 /// An address of this node.
-struct Place {
+struct NodeAddress {
     dialled: IpAddr,
     own: IpAddr,
     is_floating: bool,
@@ -135,7 +136,7 @@ struct Place {
     clients: Vec<(NodeId, IpAddr)>,
 }
 
-impl Place {
+impl NodeAddress {
     fn new(snapshot: &Snapshot, dialled: IpAddr, own: IpAddr) -> Self {
         let me = snapshot.me;
         let ring = snapshot.nodes.range(me..).skip(1).chain(snapshot.nodes.range(..me));

@@ -24,7 +24,7 @@ use crate::agent::{
 
 /// The time that a change has to show in the snapshot. After that the answer is sent anyway, and
 /// may be slightly out of date.
-const SHOWS: Duration = Duration::from_secs(1);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Answer<T> = Result<Json<T>, Refusal>;
 
@@ -226,7 +226,7 @@ pub(super) async fn ask<T>(
 async fn shows(shared: &Shared, change: impl Fn(&Snapshot) -> bool) {
     let mut snapshots = shared.snapshots.clone();
     // The change has been made, even if the snapshot is late or the agent ends.
-    drop(timeout(SHOWS, snapshots.wait_for(|snapshot| change(snapshot))).await);
+    drop(timeout(SNAPSHOT_TIMEOUT, snapshots.wait_for(|snapshot| change(snapshot))).await);
 }
 
 /// Returns the row of a task that was just added and attached.

@@ -99,8 +99,8 @@ async fn service(
 
 /// The time for which a difference is checked again, because changes take some time to spread
 /// through the cluster and into the kernel.
-const SETTLES: Duration = Duration::from_secs(3);
-const AGAIN: Duration = Duration::from_millis(200);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
     // The first checks may wait long for a busy thread.
@@ -108,10 +108,10 @@ pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
     loop {
         let checks = checks(&shared).await;
         let agree = checks.iter().all(|check| check.differences.is_empty());
-        if agree || first_end.get_or_insert_with(Instant::now).elapsed() > SETTLES {
+        if agree || first_end.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT {
             return Json(checks);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RECHECK_INTERVAL).await;
     }
 }
 

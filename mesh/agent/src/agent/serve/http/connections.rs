@@ -26,9 +26,9 @@ const MAX_HEADERS: usize = 64;
 /// The maximum size of a request's head, in bytes.
 const MAX_HEAD: usize = 16 * 1024;
 /// The time that running requests have to finish once the agent ends.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The time that a client which has just connected has for its request then.
-const FIRST_REQUEST: Duration = Duration::from_millis(250);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The limits of a server.
 #[derive(Debug, Clone, Copy)]
@@ -98,9 +98,9 @@ async fn connection(
         () = expired => {}
         () = async {
             cancel.cancelled().await;
-            drop(timeout(FIRST_REQUEST, asked.cancelled()).await);
+            drop(timeout(FIRST_REQUEST_TIMEOUT, asked.cancelled()).await);
         } => {}
     }
     connection.as_mut().graceful_shutdown();
-    drop(timeout(GRACE, connection).await);
+    drop(timeout(GRACE_PERIOD, connection).await);
 }

@@ -13,9 +13,9 @@ use super::{Facts, diagnose};
 use crate::agent::monitor::reach::{Lost, gateway};
 
 /// The time before a member counts as down in which a failed connection already tells the cause.
-const SUSPICION: Duration = Duration::from_secs(10);
+const SUSPICION_WINDOW: Duration = Duration::from_secs(10);
 /// The time for which a failed connection to a living member counts. Gossip repeats it within a minute.
-const RECENT: Duration = Duration::from_secs(90);
+const FAILURE_WINDOW: Duration = Duration::from_secs(90);
 const TEST_BOTH_WAYS: &str = "run `portolan netcheck` on both nodes";
 
 impl Facts {
@@ -55,7 +55,7 @@ impl Facts {
         if let Some((seen, remedy)) = self.start_error(ip) {
             return problem(&seen, &remedy);
         }
-        let since = member.since.checked_sub(SUSPICION).unwrap_or(UNIX_EPOCH);
+        let since = member.since.checked_sub(SUSPICION_WINDOW).unwrap_or(UNIX_EPOCH);
         if let Some((seen, remedy)) = self.diagnosis(ip, since) {
             return problem(seen, remedy);
         }
@@ -140,7 +140,7 @@ impl Facts {
     /// Describes a living member to which this node's connections fail.
     fn failing_streams(&self, member: &Member) -> Problem {
         let problem = |observed| Problem::new(Code::GossipTcpLost, titled(member), observed);
-        let since = self.now.checked_sub(RECENT).unwrap_or(UNIX_EPOCH);
+        let since = self.now.checked_sub(FAILURE_WINDOW).unwrap_or(UNIX_EPOCH);
         if let Some((seen, remedy)) = self.diagnosis(member.addr.ip(), since) {
             return problem(seen.to_owned()).remedy(remedy);
         }

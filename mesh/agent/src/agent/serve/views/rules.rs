@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{CallVerdict, Code, Problem};
 use portolan_model::{
-    Capability, Directory, NodeId, Party, Peer, Ports, Protocol, Rule, Rules, Side, Snapshot,
+    Capability, Directory, NodeId, Peer, Ports, Protocol, Rule, Rules, Side, Snapshot, Workload,
     is_internet,
 };
 
@@ -70,7 +70,7 @@ impl Facts {
         let directory = Directory::of(&self.snapshot);
         let mut all = Vec::new();
         for caller in ends(&directory, None, &from)? {
-            let project = caller.party().and_then(|it| it.project.as_deref());
+            let project = caller.workload().and_then(|it| it.project.as_deref());
             for destination in ends(&directory, project, &to)? {
                 let verdict = self.verdict(&directory, [&caller, &destination], ports);
                 if !all.contains(&verdict) {
@@ -85,11 +85,11 @@ impl Facts {
         let port = (ports.protocol.unwrap_or(Protocol::Tcp), ports.first);
         let (mut allowed, mut reasons) = (true, Vec::new());
         for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
-            let Some(owner) = own.party() else { continue };
+            let Some(owner) = own.workload() else { continue };
             let (name, key) = (owner.name(), side.key());
             let rules = owner.rules.as_ref().and_then(|it| it.of(side));
             let judged = match other {
-                End::Party(other) => directory.judge((owner, side), other, port),
+                End::Workload(other) => directory.judge((owner, side), other, port),
                 End::Outside(peer) => rules.clone().map(|all| {
                     all.into_iter()
                         .find(|rule| rule.ports.contains(port) && covers(&rule.peer, peer))
@@ -99,7 +99,7 @@ impl Facts {
             let mut published = service
                 .iter()
                 .flat_map(|it| it.service.ports.iter().chain(&it.service.docker_ports));
-            let is_free = other.party().is_none()
+            let is_free = other.workload().is_none()
                 && if side == Side::To {
                     port.1 == 53
                 } else {
@@ -151,7 +151,7 @@ fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
     let has_any = snapshot.containers.values().any(|it| it.has_own_kernel);
     let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
     let services =
-        directory.parties().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
+        directory.workloads().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
     let problems = services.filter_map(|service| {
         let rules = service.rules.as_ref().filter(|it| !it.audit)?.of(Side::From)?;
         let callers = rules.iter().flat_map(|rule| match &rule.peer {
@@ -179,18 +179,18 @@ fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
 }
 
 enum End<'a> {
-    Party(&'a Party),
+    Workload(&'a Workload),
     Outside(Peer),
 }
 
 impl End<'_> {
-    const fn party(&self) -> Option<&Party> {
-        if let Self::Party(party) = self { Some(party) } else { None }
+    const fn workload(&self) -> Option<&Workload> {
+        if let Self::Workload(workload) = self { Some(workload) } else { None }
     }
 
     fn name(&self) -> String {
         match self {
-            Self::Party(party) => party.name().to_owned(),
+            Self::Workload(workload) => workload.name().to_owned(),
             Self::Outside(peer) => Rule { peer: peer.clone(), ports: Ports::ALL }.to_string(),
         }
     }
@@ -202,16 +202,19 @@ fn ends<'a>(
     project: Option<&str>,
     peer: &Peer,
 ) -> Result<Vec<End<'a>>, String> {
-    let has = |party: &&Party, ip: IpAddr| party.addresses.iter().any(|(_, own)| *own == ip);
+    let has =
+        |workload: &&Workload, ip: IpAddr| workload.addresses.iter().any(|(_, own)| *own == ip);
     let mut found = match peer {
         Peer::Name(name) => directory.named(project, name),
-        Peer::Range(range) => directory.parties().iter().filter(|it| has(it, range.ip())).collect(),
+        Peer::Range(range) => {
+            directory.workloads().iter().filter(|it| has(it, range.ip())).collect()
+        }
         Peer::Internet => Vec::new(),
     };
     if found.is_empty() {
         let Peer::Name(name) = peer else { return Ok(vec![End::Outside(peer.clone())]) };
         let projects: BTreeSet<_> =
-            directory.parties().iter().filter_map(|it| it.project.as_deref()).collect();
+            directory.workloads().iter().filter_map(|it| it.project.as_deref()).collect();
         found = projects.into_iter().flat_map(|it| directory.named(Some(it), name)).collect();
         if found.is_empty() {
             return Err(format!(
@@ -224,7 +227,7 @@ fn ends<'a>(
     found.retain(|it| it.place.is_some() || !running.contains(it.name()));
     // Tasks differ only in their rules, in their nodes and in their addresses.
     found.truncate(100);
-    Ok(found.into_iter().map(End::Party).collect())
+    Ok(found.into_iter().map(End::Workload).collect())
 }
 
 /// Returns true if a rule means all addresses of an end outside.

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use super::{Facts, of_service};
 
 /// The time that a new node of the Swarm has to start its agent, and a changed service to start its tasks.
-const STARTS_WITHIN: Duration = Duration::from_secs(30);
+const START_PERIOD: Duration = Duration::from_secs(30);
 /// The time that an agent has to find the others, or to come back after it has left.
-const JOINS_WITHIN: Duration = Duration::from_secs(10);
+const JOIN_PERIOD: Duration = Duration::from_secs(10);
 
 /// The facts that only the engine of a manager knows. Agents on workers ask a manager's agent for them, so later
 /// versions must read the serialised form.
@@ -68,7 +68,7 @@ impl Facts {
             }
         }
         let nodes = self.nodes_without_agent().into_iter();
-        let overdue = nodes.filter(|node| self.uptime >= JOINS_WITHIN && !self.is_expected(node));
+        let overdue = nodes.filter(|node| self.uptime >= JOIN_PERIOD && !self.is_expected(node));
         let without_agent = overdue.map(|node| titled(&node)).collect();
         SwarmReport { without_agent, services, start_errors: BTreeMap::new() }
     }
@@ -152,7 +152,7 @@ impl Facts {
                 && !self.is_expected(node)
         };
         let is_due =
-            self.uptime >= JOINS_WITHIN && !managers.is_empty() && managers.iter().all(lacks_agent);
+            self.uptime >= JOIN_PERIOD && !managers.is_empty() && managers.iter().all(lacks_agent);
         is_due.then(|| {
             let observed = "no manager has an agent in this cluster, so new services and changes of services are not served";
             Problem::new(Code::SwarmManagersWithoutAgent, "Swarm", observed).remedy(
@@ -250,7 +250,7 @@ impl Facts {
     /// Returns true if a node has just joined the Swarm, or its agent has just left the cluster.
     fn is_expected(&self, node: &SwarmNode) -> bool {
         let just_left = |member: &Member| {
-            self.now.duration_since(member.since).unwrap_or_default() < JOINS_WITHIN
+            self.now.duration_since(member.since).unwrap_or_default() < JOIN_PERIOD
         };
         self.is_recent(node.created_ms)
             || self.others().any(|member| runs_on(member, node) && just_left(member))
@@ -259,7 +259,7 @@ impl Facts {
     /// Returns true if a time of the Swarm's clock is close to now. That clock may be ahead of this node's.
     fn is_recent(&self, unix_ms: u64) -> bool {
         let now = self.now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        now.abs_diff(Duration::from_millis(unix_ms)) < STARTS_WITHIN
+        now.abs_diff(Duration::from_millis(unix_ms)) < START_PERIOD
     }
 
     fn others(&self) -> impl Iterator<Item = &Member> {

@@ -116,7 +116,7 @@ impl World {
             },
             asker,
         );
-        self.now += QUICK;
+        self.now += FAST_PROBE_INTERVAL;
         self.view.parts.insert(id(1), decision.part.clone());
         decision
     }

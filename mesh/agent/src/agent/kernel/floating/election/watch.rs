@@ -9,14 +9,14 @@ use std::{
 use portolan_model::{Candidate, MacAddress, NodeId};
 use portolan_overlay::Heard;
 
-use super::{CALM, QUICK, Situation};
+use super::{FAST_PROBE_INTERVAL, SLOW_PROBE_INTERVAL, Situation};
 
 /// The number of unanswered probes before a node takes an address (`PROBE_NUM` of RFC 5227).
 const MISSES: u32 = 3;
 /// The time between two probes that are neither urgent nor routine.
-const STEADY: Duration = Duration::from_millis(300);
+const STEADY_PROBE_INTERVAL: Duration = Duration::from_millis(300);
 /// The time for which a holder stays doubtful after its link is back. Gossip finds the other holder within it.
-const DOUBT: Duration = Duration::from_secs(10);
+const LINK_RECOVERY_WINDOW: Duration = Duration::from_secs(10);
 /// The number of other candidates that a node asks to test its link.
 const WITNESSES: usize = 3;
 
@@ -84,14 +84,14 @@ impl Watch {
         }
         if !holds && (answer.is_some() || at.echoes.iter().any(|ip| at.group.contains(ip))) {
             // All addresses of a group get the same time, and so share their next probe.
-            (self.misses, self.asked) = (None, at.now.checked_sub(QUICK));
+            (self.misses, self.asked) = (None, at.now.checked_sub(FAST_PROBE_INTERVAL));
         }
         self.answerer.take_if(|_| !at.view.claims().is_empty());
         if at.heard.is_empty() {
             return;
         }
         self.has_heard = true;
-        let doubt = if holds { DOUBT } else { Duration::ZERO };
+        let doubt = if holds { LINK_RECOVERY_WINDOW } else { Duration::ZERO };
         // Probes on a dead link prove nothing.
         if self.doubted.take_if(|since| at.now - *since >= doubt).is_some() {
             self.misses = None;
@@ -100,7 +100,7 @@ impl Watch {
 
     /// Tests the link of a doubtful holder.
     pub(super) fn test_link(&mut self, at: &Situation<'_>, asker: &mut dyn Asker) {
-        if self.is_doubtful() && self.is_due(at, CALM) {
+        if self.is_doubtful() && self.is_due(at, SLOW_PROBE_INTERVAL) {
             self.asked = Some(at.now);
             if !std::mem::take(&mut self.has_heard) {
                 self.doubted = Some(at.now);
@@ -120,7 +120,7 @@ impl Watch {
         let (misses, since) = self.misses.unwrap_or((0, at.now));
         let is_next = patience.rank == 0 && !patience.is_new;
         let is_over = misses >= MISSES && at.now - since >= patience.time;
-        if misses >= MISSES && self.is_due(at, QUICK) {
+        if misses >= MISSES && self.is_due(at, FAST_PROBE_INTERVAL) {
             self.answerer = None;
             self.doubted = (!self.has_heard && !witnesses(at).is_empty()).then_some(at.now);
             if is_over && (self.has_heard || !patience.has_holder) {
@@ -130,16 +130,16 @@ impl Watch {
         let interval = match misses {
             // The kernel of a dead agent answers until the lease ends, and the first successor has to notice that at once.
             0 if is_next && !patience.has_holder && !at.view.claims().is_empty() => {
-                QUICK * (watchers(at) + 1).max(2)
+                FAST_PROBE_INTERVAL * (watchers(at) + 1).max(2)
             }
             // All other candidates ask too, and the holder's kernel has to answer them all.
-            0 => CALM * patience.rank.max(1),
-            1..MISSES if is_next => QUICK,
-            _ if is_over && self.is_doubtful() => CALM,
-            _ => STEADY,
+            0 => SLOW_PROBE_INTERVAL * patience.rank.max(1),
+            1..MISSES if is_next => FAST_PROBE_INTERVAL,
+            _ if is_over && self.is_doubtful() => SLOW_PROBE_INTERVAL,
+            _ => STEADY_PROBE_INTERVAL,
         };
         if !self.is_due(at, interval) {
-            return (false, interval < CALM);
+            return (false, interval < SLOW_PROBE_INTERVAL);
         }
         if asker.ask(at.group) {
             (self.asked, self.misses) = (Some(at.now), Some((misses.saturating_add(1), since)));

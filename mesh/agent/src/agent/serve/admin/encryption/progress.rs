@@ -15,7 +15,7 @@ const PACKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// The rounds without progress after which packets count as lost. Each sends them once, and slow nodes take long for one.
 const ROUNDS: u32 = 15;
 /// The longest trial. The commands wait longer.
-const LONGEST: Duration = Duration::from_mins(10);
+const TRIAL_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The course of a trial.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ impl Progress {
         }
         let stalled = now.saturating_sub(self.best_at);
         let are_lost = preparing == 0 && stalled >= PACKET_TIMEOUT && self.rounds_since >= ROUNDS;
-        let limit = if is_hurried { PACKET_TIMEOUT } else { LONGEST };
+        let limit = if is_hurried { PACKET_TIMEOUT } else { TRIAL_TIMEOUT };
         if !(state.1 == 0 || is_final || are_lost || stalled >= PREPARATION_TIMEOUT || now >= limit)
         {
             return None;

@@ -6,7 +6,7 @@
 use std::{fmt::Write as _, net::IpAddr};
 
 use ipnetwork::IpNetwork;
-use portolan_model::{Beyond, Grant, Guard, NOT_INTERNET, Ports, Protocol, Side};
+use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side};
 use portolan_netfilter::list;
 
 pub(super) const TABLE: &str = "inet portolan_rules";
@@ -44,9 +44,9 @@ pub(super) fn set(side: Side, family: &str) -> String {
 }
 
 /// Returns the script that creates the table, or replaces its rules and keeps its counters.
-pub(super) fn script(guard: &Guard) -> String {
+pub(super) fn script(policy: &CompiledPolicy) -> String {
     let mut script = format!("add table {TABLE}\n");
-    for (side, grants) in [(Side::From, &guard.from), (Side::To, &guard.to)] {
+    for (side, grants) in [(Side::From, &policy.from), (Side::To, &policy.to)] {
         let (hook, link, end) =
             if side == Side::From { ("input", "iif", "saddr") } else { ("output", "oif", "daddr") };
         let _ = writeln!(
@@ -66,7 +66,7 @@ pub(super) fn script(guard: &Guard) -> String {
             );
         }
         // The verdict has a rule of its own, because a full set ends the one above.
-        let verdict = if guard.audit { "accept" } else { "drop" };
+        let verdict = if policy.audit { "accept" } else { "drop" };
         let _ = writeln!(script, "add rule {TABLE} {hook}_refused {verdict}");
         let mut rules = vec![
             "tcp flags & (syn | ack) != syn accept".to_owned(),
@@ -74,11 +74,11 @@ pub(super) fn script(guard: &Guard) -> String {
             "meta l4proto != { tcp, udp } accept".to_owned(),
             "meta l4proto udp ct state established accept".to_owned(),
         ];
-        let ingress = guard.ingress.iter().filter(|_| side == Side::From);
+        let ingress = policy.ingress.iter().filter(|_| side == Side::From);
         rules.extend(
             ingress.map(|(to, at)| format!("{} {} accept", within("daddr", to), ports(*at))),
         );
-        rules.extend(judge(guard, grants, end, &format!("goto {hook}_refused")));
+        rules.extend(judge(policy, grants, end, &format!("goto {hook}_refused")));
         for rule in rules {
             let _ = writeln!(script, "add rule {TABLE} {hook} {rule}");
         }
@@ -87,7 +87,7 @@ pub(super) fn script(guard: &Guard) -> String {
 }
 
 /// Returns the rules that judge one `end` of a packet, from the nearest addresses to the farthest.
-fn judge(guard: &Guard, grants: &[Grant], end: &str, refuse: &str) -> Vec<String> {
+fn judge(policy: &CompiledPolicy, grants: &[Grant], end: &str, refuse: &str) -> Vec<String> {
     let mut rules = Vec::new();
     let accept = |grant: &Grant, peers: String| format!("{peers} {} accept", ports(grant.ports));
     for grant in grants {
@@ -96,12 +96,12 @@ fn judge(guard: &Guard, grants: &[Grant], end: &str, refuse: &str) -> Vec<String
             rules.extend(known.map(|known| accept(grant, format!("{family} {end} {known}"))));
         }
     }
-    rules.extend(guard.overlays.iter().map(|it| format!("{} {refuse}", within(end, it))));
+    rules.extend(policy.overlays.iter().map(|it| format!("{} {refuse}", within(end, it))));
     rules.extend(grants.iter().filter_map(|grant| match &grant.beyond {
         Beyond::Range(range) => Some(accept(grant, within(end, range))),
         _ => None,
     }));
-    let others = guard.subnets.difference(&guard.overlays);
+    let others = policy.subnets.difference(&policy.overlays);
     rules.extend(others.map(|it| format!("{} {refuse}", within(end, it))));
     for grant in grants {
         let peers = match grant.beyond {

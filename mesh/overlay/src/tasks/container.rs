@@ -4,20 +4,20 @@ use std::io;
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
-use portolan_model::{Guard, Side};
+use portolan_model::{CompiledPolicy, Side};
 use rustix::fs::fstat;
 
 use super::{
-    guard::{self, FAMILIES, Refused, TABLE},
     netns::{Netns, NetnsRef},
+    policy::{self, FAMILIES, Refused, TABLE},
 };
 use crate::netlink::sock_diag::{self, TcpSocket};
 
 /// An open network namespace that is not the node's. All methods block.
 #[derive(Debug)]
-pub struct Inside(Netns);
+pub struct ContainerNetns(Netns);
 
-impl Inside {
+impl ContainerNetns {
     /// Returns `None` for the namespace of the calling thread.
     ///
     /// # Errors
@@ -71,8 +71,8 @@ impl Inside {
     ///
     /// # Errors
     /// Nothing has changed.
-    pub fn set_guard(&self, guard: Option<&Guard>) -> io::Result<()> {
-        let script = guard.map_or_else(|| portolan_netfilter::removal(TABLE), guard::script);
+    pub fn set_policy(&self, policy: Option<&CompiledPolicy>) -> io::Result<()> {
+        let script = policy.map_or_else(|| portolan_netfilter::removal(TABLE), policy::script);
         self.run(|| portolan_netfilter::apply(&script).map_err(io::Error::other))
     }
 
@@ -80,7 +80,7 @@ impl Inside {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn is_guarded(&self) -> io::Result<bool> {
+    pub fn has_policy(&self) -> io::Result<bool> {
         self.run(|| portolan_netfilter::has_rules(TABLE))
     }
 
@@ -93,7 +93,7 @@ impl Inside {
             let mut all = Vec::new();
             for side in Side::ALL {
                 for (family, _) in FAMILIES {
-                    let counted = portolan_netfilter::counters(TABLE, &guard::set(side, family))?;
+                    let counted = portolan_netfilter::counters(TABLE, &policy::set(side, family))?;
                     all.extend(
                         counted
                             .iter()

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 
-use super::{Directory, Party, Peer, Ports, Side};
+use super::{Directory, Peer, Ports, Side, Workload};
 use crate::{Capability, INGRESS_NETWORK, Scope, Snapshot};
 
 const DNS: Ports = Ports { first: 53, last: 53, protocol: None };
@@ -24,21 +24,21 @@ pub struct Subnet {
 
 /// What only a container's own node knows of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Surroundings {
+pub struct NetworkContext {
     /// The container's subnets.
     pub subnets: Vec<Subnet>,
     /// The container's ports to which published ones lead.
     pub published: Vec<Ports>,
 }
 
-impl Surroundings {
-    /// Adds what the snapshot knows: Portolan's networks, and the ports of the party's service.
+impl NetworkContext {
+    /// Adds what the snapshot knows: Portolan's networks, and the ports of the workload's service.
     #[must_use]
-    pub fn completed(&self, snapshot: &Snapshot, party: &Party) -> Self {
+    pub fn completed(&self, snapshot: &Snapshot, workload: &Workload) -> Self {
         let mut all = self.clone();
-        let service = party.service.as_ref().and_then(|id| snapshot.services.get(id));
+        let service = workload.service.as_ref().and_then(|id| snapshot.services.get(id));
         let service = service.map(|view| &view.service);
-        let task = party.place.as_ref().and_then(|(id, _)| snapshot.tasks.get(id));
+        let task = workload.place.as_ref().and_then(|(id, _)| snapshot.tasks.get(id));
         let labels = task.and_then(|view| view.task.labels.as_ref());
         if let Some(service) = service {
             let ports = service.ports.iter().chain(&service.docker_ports);
@@ -46,7 +46,7 @@ impl Surroundings {
         }
         all.published.sort();
         all.published.dedup();
-        for (scope, _) in &party.addresses {
+        for (scope, _) in &workload.addresses {
             let Scope::Own(name) = scope else { continue };
             let Some(view) = snapshot.networks.get(name) else { continue };
             all.subnets.extend(view.network.ranges().map(|range| Subnet {
@@ -70,7 +70,7 @@ impl Surroundings {
 pub enum Beyond {
     /// None.
     Nothing,
-    /// The addresses in a range. It also counts within the subnets, except for [`Guard::overlays`].
+    /// The addresses in a range. It also counts within the subnets, except for [`CompiledPolicy::overlays`].
     Range(IpNetwork),
     /// The public ones.
     Internet,
@@ -91,7 +91,7 @@ pub struct Grant {
 
 /// All that a packet filter in a container needs to enforce its rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Guard {
+pub struct CompiledPolicy {
     /// The allowed callers. With `None`, all are.
     pub from: Option<Vec<Grant>>,
     /// The allowed destinations. With `None`, all are.
@@ -107,18 +107,18 @@ pub struct Guard {
     pub ingress: BTreeSet<(IpNetwork, Ports)>,
 }
 
-impl Guard {
-    /// Returns `None` if a party of this node has no rules. `around` must be [completed](Surroundings::completed).
+impl CompiledPolicy {
+    /// Returns `None` if a workload of this node has no rules. `network` must be [completed](NetworkContext::completed).
     pub fn of(
         (snapshot, directory): (&Snapshot, &Directory),
-        party: &Party,
-        around: &Surroundings,
+        workload: &Workload,
+        network: &NetworkContext,
     ) -> Option<Self> {
-        let rules = party.rules.as_ref()?;
+        let rules = workload.rules.as_ref()?;
         let [mut from, mut to] = Side::ALL.map(|side| {
             let grants = rules.of(side)?.into_iter().map(|rule| Grant {
                 ports: rule.ports,
-                known: directory.meant(party, &rule.peer),
+                known: directory.meant(workload, &rule.peer),
                 beyond: match rule.peer {
                     Peer::Name(_) => Beyond::Nothing,
                     Peer::Range(range) => Beyond::Range(range),
@@ -128,11 +128,11 @@ impl Guard {
             Some(grants.collect::<Vec<_>>())
         });
         let gateways: BTreeSet<IpAddr> =
-            around.subnets.iter().filter_map(|it| it.gateway).collect();
+            network.subnets.iter().filter_map(|it| it.gateway).collect();
         let outside = |ports| Grant { ports, known: gateways.clone(), beyond: Beyond::All };
         if let Some(from) = &mut from {
-            from.extend(around.published.iter().copied().map(outside));
-            let known = nodes(snapshot, around);
+            from.extend(network.published.iter().copied().map(outside));
+            let known = nodes(snapshot, network);
             from.push(Grant { ports: Ports::ALL, known, beyond: Beyond::Nothing });
         }
         // Docker's resolver asks the next one from within the container.
@@ -141,16 +141,16 @@ impl Guard {
         }
         let range = |it: &Subnet| IpNetwork::new(it.address.network(), it.address.prefix()).ok();
         let overlays =
-            around.subnets.iter().filter(|it| !matches!(it.scope, Scope::Node | Scope::Lan));
-        let ingress = around.subnets.iter().filter(|it| it.is_ingress).filter_map(range);
+            network.subnets.iter().filter(|it| !matches!(it.scope, Scope::Node | Scope::Lan));
+        let ingress = network.subnets.iter().filter(|it| it.is_ingress).filter_map(range);
         Some(Self {
             from,
             to,
             audit: rules.audit,
-            subnets: around.subnets.iter().filter_map(range).collect(),
+            subnets: network.subnets.iter().filter_map(range).collect(),
             overlays: overlays.filter_map(range).collect(),
             ingress: ingress
-                .flat_map(|it| around.published.iter().map(move |to| (it, *to)))
+                .flat_map(|it| network.published.iter().map(move |to| (it, *to)))
                 .collect(),
         })
     }
@@ -158,13 +158,13 @@ impl Guard {
 
 /// Returns the addresses of nodes on Portolan's networks. Health checks come from them, and the calls through a relay, which
 /// has judged them. The relay of an unsupported agent has not, and must not open a way around the rules.
-fn nodes(snapshot: &Snapshot, around: &Surroundings) -> BTreeSet<IpAddr> {
+fn nodes(snapshot: &Snapshot, network: &NetworkContext) -> BTreeSet<IpAddr> {
     let mut all = BTreeSet::new();
-    for subnet in &around.subnets {
-        let Scope::Own(network) = &subnet.scope else { continue };
+    for subnet in &network.subnets {
+        let Scope::Own(name) = &subnet.scope else { continue };
         for (id, node) in snapshot.all_nodes() {
             if *id == snapshot.me || !subnet.is_ingress && node.has(Capability::Rules) {
-                all.extend(snapshot.addresses_of_node(network.as_str(), id));
+                all.extend(snapshot.addresses_of_node(name.as_str(), id));
             }
         }
     }

@@ -21,7 +21,7 @@ pub(crate) struct Held {
 
 /// The means to release waiting queries. Queries wait only while it exists.
 #[derive(Debug)]
-pub struct Newcomers {
+pub struct PendingQueries {
     asked: watch::Receiver<u64>,
     released: watch::Sender<u64>,
 }
@@ -32,8 +32,8 @@ impl Held {
         Self { asked, released, places: Shares::new(MAX_HELD, 1) }
     }
 
-    pub(crate) fn newcomers(&self) -> Newcomers {
-        Newcomers { asked: self.asked.subscribe(), released: self.released.clone() }
+    pub(crate) fn pending_queries(&self) -> PendingQueries {
+        PendingQueries { asked: self.asked.subscribe(), released: self.released.clone() }
     }
 
     /// Waits until the agent knows every container that ran at the time of the call.
@@ -51,7 +51,7 @@ impl Held {
     }
 }
 
-impl Newcomers {
+impl PendingQueries {
     /// Waits for a query. Then runs `catch_up` for as long as queries may wait, and releases those that came before it began.
     pub async fn release_after(&mut self, catch_up: impl Future<Output = ()>) {
         if self.asked.changed().await.is_err() {
@@ -78,24 +78,24 @@ mod tests {
     async fn a_query_waits_for_a_round_that_began_after_it() {
         let held = Held::new();
         assert!(held.wait(CLIENT).now_or_never().is_some(), "nobody would release it");
-        let mut newcomers = held.newcomers();
+        let mut pending_queries = held.pending_queries();
         let (mut early, mut late) = (Box::pin(held.wait(CLIENT)), Box::pin(held.wait(CLIENT)));
         let (end, ended) = oneshot::channel::<()>();
-        let mut round = Box::pin(newcomers.release_after(ended.map(drop)));
+        let mut round = Box::pin(pending_queries.release_after(ended.map(drop)));
         assert!((&mut early).now_or_never().is_none());
         assert!((&mut round).now_or_never().is_none());
         assert!((&mut late).now_or_never().is_none());
         drop(end);
         round.await;
         assert!(early.now_or_never().is_some() && (&mut late).now_or_never().is_none());
-        newcomers.release_after(async {}).await;
+        pending_queries.release_after(async {}).await;
         assert!(late.now_or_never().is_some());
     }
 
     #[tokio::test]
     async fn a_silent_engine_holds_few_queries_and_none_for_ever() {
         let held = Held::new();
-        let _silent = held.newcomers();
+        let _silent = held.pending_queries();
         let mut waits: Vec<_> = (0..MAX_HELD)
             .map(|_| Box::pin(tokio::task::unconstrained(held.wait(CLIENT))))
             .collect();
