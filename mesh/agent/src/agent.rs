@@ -4,18 +4,31 @@
 //! the runner, the only part that writes the catalog. The planes, the overlay, DNS and the web
 //! pages follow its snapshots. If a part ends, the agent ends and reports the reason.
 
+#[path = "address.rs"]
 mod address;
+#[path = "helper_containers.rs"]
 mod errands;
+#[path = "../../components/admission/src/lib.rs"]
 mod identity;
+#[path = "../../components/forwarding/src/lib.rs"]
 mod kernel;
+#[path = "../../components/probes/src/lib.rs"]
 mod monitor;
+#[path = "../../components/base/src/process.rs"]
 mod process;
+#[path = "runner.rs"]
 mod runner;
+#[path = "serve.rs"]
 mod serve;
+#[path = "shared.rs"]
 mod shared;
+#[path = "sources.rs"]
 mod sources;
+#[path = "start.rs"]
 mod start;
+#[path = "supervise.rs"]
 mod supervise;
+#[path = "systemd.rs"]
 mod systemd;
 
 use std::{net::SocketAddr, os::fd::AsFd, sync::Arc, time::Instant};

@@ -3,6 +3,7 @@
 //!
 //! First the new program checks the configuration in a process of its own. Then it inherits the open sockets.
 
+#[path = "reload/inheritance.rs"]
 mod inheritance;
 
 use std::{

@@ -1,9 +1,9 @@
 //! The file systems that the agent mounts. These tests need root, so they are not among the unit tests.
 #![cfg(test)]
 
-#[path = "../src/agent/kernel/bpf_fs.rs"]
+#[path = "../../components/base/src/bpf_fs.rs"]
 mod bpf_fs;
-#[path = "../src/agent/kernel/cgroup.rs"]
+#[path = "../../components/base/src/cgroup.rs"]
 #[expect(dead_code, reason = "the agent uses the rest")]
 mod cgroup;
 

@@ -1,0 +1,500 @@
+//! The runner, the only part of the agent that writes the catalog. It collects input from gossip, health checks,
+//! namespaces and users, lets [`Node`] derive the new state, and passes that on.
+
+#[path = "runner/attachments.rs"]
+mod attachments;
+#[path = "runner/command.rs"]
+mod command;
+#[path = "runner/first_contact.rs"]
+mod first_contact;
+#[path = "runner/gossip_records.rs"]
+mod gossip_records;
+#[path = "../../components/probes/src/health.rs"]
+mod health;
+#[path = "runner/members.rs"]
+mod members;
+#[path = "runner/saver.rs"]
+mod saver;
+#[path = "runner/state_dir.rs"]
+pub(super) mod state_dir;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use portolan_api::{Apply, Code, Problem, TaskLocator};
+use portolan_docker::{EngineState, EngineView};
+use portolan_gossip::{Gossip, View};
+use portolan_model::{Record, ServiceId, Snapshot, TaskId};
+use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
+use portolan_plane::{FrontendAddress, PlaneKind, Server};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until},
+};
+
+use super::{
+    kernel::{
+        docker_overlays::DockerOverlays,
+        floating::Parts,
+        overlay::OverlayHandle,
+        places::{Inventory, OtherTasks},
+        planes::PlaneHandle,
+    },
+    monitor::{listening::Closed, silence::Silence},
+    runner::{gossip_records::GossipRecords, health::HealthChecks},
+};
+use attachments::Attachments;
+use command::Refusal;
+use first_contact::FirstContact;
+use saver::Saver;
+use state_dir::StateDir;
+
+pub(super) use attachments::Arrivals;
+pub(super) use command::{Command, Reply};
+pub(super) use saver::Disk;
+
+/// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
+/// several rounds, for example if nodes contest one another's claims.
+const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The explanations that the runner gives to the other parts of the agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Reasons {
+    /// The problems of this node's tasks. Some of these tasks still serve.
+    pub tasks: BTreeMap<TaskId, String>,
+    /// The reasons why tasks of this node's Docker engine are not in rotation. They need not be
+    /// problems.
+    pub containers: BTreeMap<TaskId, String>,
+    /// The problems of services as Docker declares them.
+    pub services: BTreeMap<ServiceId, Vec<Finding>>,
+    /// All other problems.
+    pub problems: Vec<Problem>,
+}
+
+/// The ends of the runner's channels.
+pub(super) struct Wires {
+    pub commands: mpsc::Receiver<Command>,
+    /// The observations of the Docker engine, or `None` if the agent does not follow one.
+    pub docker: Option<watch::Receiver<EngineView>>,
+    pub docker_overlays: watch::Receiver<DockerOverlays>,
+    pub silence: watch::Receiver<Silence>,
+    pub closed: watch::Receiver<Closed>,
+    /// The tasks of other nodes that the Swarm has seen end.
+    pub ended: watch::Receiver<Vec<TaskId>>,
+    pub places: watch::Receiver<Inventory>,
+    pub other_tasks: watch::Sender<OtherTasks>,
+    pub address_parts: watch::Receiver<Parts>,
+    pub snapshots: watch::Sender<Arc<Snapshot>>,
+    pub reasons: watch::Sender<Reasons>,
+    pub arrivals: watch::Sender<Arrivals>,
+    pub beat: watch::Sender<()>,
+}
+
+pub(super) struct Runner {
+    pub(super) node: Node,
+    saver: Saver,
+    gossip: Gossip,
+    overlay: OverlayHandle,
+    plane: PlaneHandle,
+    wires: Wires,
+    gossip_records: GossipRecords,
+    /// True if an earlier agent left its fast path at work. This counts until the current status is
+    /// known.
+    left_at_work: bool,
+    published: Option<Vec<Record>>,
+    health: HealthChecks,
+    attachments: Attachments,
+    first_contact: FirstContact,
+    /// The users that wait until a task is attached or fails.
+    waiting: BTreeMap<TaskId, Reply<TaskId>>,
+    /// The confirmations of changes. They are sent once the saver has the changes.
+    answers: Vec<Box<dyn FnOnce() + Send + Sync>>,
+    /// Notices for the operator about this start.
+    notices: Vec<String>,
+    /// The reasons why some records of this node are not published.
+    publish_problems: Vec<String>,
+    /// The configured stack files that are not applied yet.
+    pub(super) pending_stacks: Vec<PendingStack>,
+}
+
+/// A configured stack file that is not applied yet.
+pub(super) struct PendingStack {
+    pub apply: Apply,
+    pub hash: String,
+    pub problems: Vec<String>,
+}
+
+impl Runner {
+    pub(super) fn new(
+        node: Node,
+        state_dir: StateDir,
+        gossip: Gossip,
+        overlay: OverlayHandle,
+        plane: PlaneHandle,
+        left_at_work: bool,
+        wires: Wires,
+    ) -> Self {
+        Self {
+            node,
+            gossip_records: GossipRecords::new(state_dir.members().load()),
+            saver: Saver::start(state_dir),
+            gossip,
+            overlay,
+            plane,
+            wires,
+            left_at_work,
+            published: None,
+            health: HealthChecks::new(),
+            attachments: Attachments::default(),
+            first_contact: FirstContact::default(),
+            answers: Vec::new(),
+            waiting: BTreeMap::new(),
+            notices: Vec::new(),
+            publish_problems: Vec::new(),
+            pending_stacks: Vec::new(),
+        }
+    }
+
+    /// Returns the progress of the saving.
+    pub(super) fn disk(&self) -> Disk {
+        self.saver.disk()
+    }
+
+    /// Shows a notice in `status` for as long as this agent runs.
+    pub(super) fn notice(&mut self, notice: String) {
+        tracing::warn!("{notice}");
+        self.notices.push(notice);
+    }
+
+    /// Runs until all senders of commands are gone, or until another part of the agent ends.
+    pub(super) async fn run(mut self) -> anyhow::Result<()> {
+        let mut views = self.gossip.view();
+        let mut overlay = self.overlay.status();
+        let mut planes = self.plane.status();
+        views.mark_changed();
+        self.forget_ended_processes();
+        self.find_orphans();
+        if self.node.state().addresses.is_empty() {
+            self.first_contact = FirstContact::awaited(overlay.borrow().adopted.clone());
+        }
+        self.settle();
+        let mut rest = MIN_IDLE_INTERVAL;
+        let mut due = self.next_update(rest);
+        loop {
+            let mut has_news = true;
+            tokio::select! {
+                changed = views.changed() => {
+                    changed.map_err(|_| anyhow::anyhow!("gossip has ended"))?;
+                    let view = Arc::clone(&views.borrow_and_update());
+                    self.take_view(&view);
+                }
+                command = self.wires.commands.recv() => match command {
+                    Some(command) => self.command(command),
+                    None => return Ok(()),
+                },
+                known = news(&mut self.wires.docker) => self.node.set_docker(known),
+                changed = overlay.changed() => {
+                    changed.map_err(|_| anyhow::anyhow!("the overlay's thread has ended"))?;
+                }
+                changed = planes.changed() => {
+                    changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
+                }
+                Ok(()) = self.wires.silence.changed() => {
+                    if !self.take_silence() {
+                        continue;
+                    }
+                }
+                Ok(()) = self.wires.closed.changed() => {
+                    self.node.set_closed(self.wires.closed.borrow_and_update().clone());
+                }
+                Ok(()) = self.wires.ended.changed() => {
+                    self.node.set_ended(self.wires.ended.borrow_and_update().clone());
+                }
+                Ok(()) = self.wires.places.changed() => {
+                    let places = self.wires.places.borrow_and_update();
+                    if places.is_complete {
+                        self.node.set_containers(places.all.iter().filter_map(|it| it.record.as_ref()));
+                    }
+                }
+                Ok(()) = self.wires.address_parts.changed() => {}
+                Ok(()) = self.wires.docker_overlays.changed() => {}
+                Some(done) = self.attachments.work.join_next() => {
+                    let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
+                    self.done(id, done);
+                }
+                (id, healthy) = self.health.next() => {
+                    if !self.node.set_health(&id, healthy) {
+                        continue;
+                    }
+                    tracing::info!(task = %id, healthy, "health changed");
+                }
+                () = self.first_contact.made() => {}
+                () = self.saver.changed() => {}
+                () = sleep_until(due) => has_news = false,
+            }
+            self.settle();
+            rest = if has_news { MIN_IDLE_INTERVAL } else { MAX_IDLE_INTERVAL.min(rest * 2) };
+            due = self.next_update(rest);
+        }
+    }
+
+    fn next_update(&self, rest: Duration) -> Instant {
+        let deadline = self.node.next_deadline_ms();
+        let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(super::now_ms())));
+        Instant::now() + left.map_or(rest, |left| left.min(rest))
+    }
+
+    /// Removes the tasks of processes that ended while no agent ran. Their PIDs may belong to other
+    /// processes now.
+    fn forget_ended_processes(&mut self) {
+        let tasks: Vec<_> = self.node.state().tasks.values().cloned().collect();
+        // Skip containers, because Docker reports when their processes end, and tasks of stack files, which wait for a
+        // new process.
+        let others = |task: &&LocalTask| task.file.is_none() && task.docker.is_none();
+        for task in tasks.iter().filter(others) {
+            if matches!(task.place, TaskLocator::Pid(_))
+                && command::pid_started(&task.place) != task.pid_started
+            {
+                tracing::info!(task = %task.id, "removing the task, because its process has ended");
+                self.node.remove_task(&task.id);
+            }
+        }
+    }
+
+    /// Updates everything that depends on the latest input.
+    pub(super) fn settle(&mut self) {
+        self.let_go_of_vanished();
+        let fast_path = self.fast_path();
+        self.node.set_fast_path(fast_path.unwrap_or(self.left_at_work));
+        let (no_ipv6, ranges) = {
+            let status = self.overlay.status();
+            let status = status.borrow();
+            (status.no_ipv6.is_some(), status.ranges.clone())
+        };
+        self.node.set_ipv6(!no_ipv6);
+        self.node.set_ranges(ranges);
+        self.report_unserved();
+        self.report_encryption();
+        self.node.set_address_parts(self.wires.address_parts.borrow_and_update().clone());
+        self.take_silence();
+        self.node.settle_attachments();
+        self.node.refresh(super::now_ms());
+        self.node.store_original_bytes(|record| self.gossip_records.original_bytes(record));
+        self.apply_pending_stacks();
+        self.answer_waiting();
+        self.saver.save(self.node.state());
+        self.saver.save_members(self.gossip_records.take_changes());
+        self.publish();
+        self.answers.drain(..).for_each(|answer| answer());
+        self.attach_and_detach();
+        self.publish_arrivals();
+        self.publish_other_tasks();
+        self.health.set(&self.node);
+        self.publish_reasons();
+        self.wires.beat.send_replace(());
+    }
+
+    /// Answers a user. A confirmation waits for the next [`Self::settle`].
+    fn answer<T: Send + Sync + 'static>(&mut self, reply: Reply<T>, result: Result<T, Refusal>) {
+        // The user may have gone and then needs no answer.
+        if result.is_err() {
+            drop(reply.send(result));
+        } else {
+            self.answers.push(Box::new(|| drop(reply.send(result))));
+        }
+    }
+
+    /// Answers the users whose task is attached by now, was removed, or cannot get an address.
+    /// Removes a task that cannot get an address. [`Self::done`] answers the other users.
+    fn answer_waiting(&mut self) {
+        let waiting: Vec<TaskId> = self.waiting.keys().cloned().collect();
+        for id in waiting {
+            let attached = self.node.attach_states().get(&id) == Some(&AttachState::Attached);
+            let answer = match self.node.state().tasks.get(&id) {
+                None => Err(format!("task {id} was removed before it was attached")),
+                Some(_) if attached => Ok(id.clone()),
+                Some(_) if !self.node.snapshot().synced => continue,
+                Some(task) => match self.node.lacks_address(task) {
+                    Some(reason) => Err(reason),
+                    None => continue,
+                },
+            };
+            if answer.is_err() {
+                self.node.remove_task(&id);
+            }
+            if let Some(reply) = self.waiting.remove(&id) {
+                self.answer(reply, answer.map_err(|reason| vec![reason]));
+            }
+        }
+    }
+
+    fn take_view(&mut self, view: &View) {
+        if view.synced {
+            self.node.set_synced(super::now_ms());
+        }
+        self.node.remember_only(|node| view.admitted.contains(node));
+        self.gossip_records.apply_to(view, self.node.catalog());
+    }
+
+    /// Returns true if the snapshot changes.
+    fn take_silence(&mut self) -> bool {
+        let silence = self.wires.silence.borrow_and_update();
+        self.gossip_records.apply_silence(&silence, self.node.catalog())
+    }
+
+    /// Tells the node at which published ports clients cannot connect.
+    fn report_unserved(&mut self) {
+        let status = self.plane.status();
+        let status = status.borrow();
+        let frontends = status.iter().flat_map(|status| &status.frontends);
+        let unserved = frontends.filter(|(frontend, status)| {
+            frontend.address == FrontendAddress::Node
+                && status.problem.is_some()
+                && status.server != Server::Plane(PlaneKind::Ebpf)
+        });
+        self.node.set_unserved(unserved.map(|(frontend, _)| (frontend.protocol, frontend.port)));
+    }
+
+    /// Tells the node the key of its link, and the setting of encryption once all parts and the disk have it.
+    fn report_encryption(&mut self) {
+        let overlay = self.overlay.status().borrow().encryption.clone();
+        self.node.set_tunnel_key(overlay.key);
+        let peers = self.overlay.tunnel_peers().into_iter();
+        self.node.set_observed_overlay(ObservedOverlay {
+            end: self.wires.docker_overlays.borrow_and_update().end,
+            applied: overlay.docker_applied,
+            refuses_all: overlay.docker_refuses_all,
+            contacts: peers.filter_map(|(id, peer)| peer.handshake_s.map(|_| id)).collect(),
+        });
+        let planes = self.plane.status();
+        let fast_path = planes.borrow().as_ref().map(|planes| planes.fast.encryption);
+        if fast_path.is_some_and(|setting| setting.is_none_or(|setting| setting == overlay.applied))
+            && self.disk().unsaved().is_none()
+        {
+            self.node.set_encryption_applied(overlay.applied);
+        }
+    }
+
+    /// Returns true if other nodes may rely on this node's fast path, or `None` until that is
+    /// known.
+    fn fast_path(&self) -> Option<bool> {
+        let status = self.plane.status();
+        let status = status.borrow();
+        status.as_ref()?.fast.reliable
+    }
+
+    fn publish(&mut self) {
+        let snapshot = self.node.snapshot();
+        if !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot) {
+            let before = self.wires.snapshots.send_replace(Arc::clone(snapshot));
+            self.overlay.reconcile(Arc::clone(snapshot));
+            self.plane.reconcile(Arc::clone(snapshot));
+            self.abort_lost(&before);
+        }
+        if !self.node.is_synced() {
+            return;
+        }
+        if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
+            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
+            self.first_contact.begin(async move {
+                overlay.looked().await;
+                plane.configured().await;
+            });
+        }
+        let mut records = self.node.records(super::now_ms());
+        self.first_contact.hold_back(&mut records);
+        if self.published.as_ref() == Some(&records) {
+            return;
+        }
+        let mut encoded: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+        let mut problems = Vec::new();
+        for record in &records {
+            let came = self.node.original_bytes(record).map(<[u8]>::to_vec);
+            match came.map_or_else(|| record.encode(), Ok) {
+                Ok(value) => drop(encoded.insert(record.key().encode().into(), value.into())),
+                Err(error) => problems.push(super::with_causes(&error)),
+            }
+        }
+        if let Err(error) = self.gossip.set_records(encoded) {
+            problems.push(super::with_causes(&error));
+        }
+        if problems != self.publish_problems {
+            if problems.is_empty() {
+                tracing::info!("all records of this node are published again");
+            } else {
+                tracing::error!(?problems, "cannot publish some records of this node");
+            }
+        }
+        (self.published, self.publish_problems) = (Some(records), problems);
+    }
+
+    fn publish_reasons(&mut self) {
+        let tasks = &self.node.state().tasks;
+        self.attachments.incomplete.retain(|id, _| tasks.contains_key(id));
+        let snapshot = self.node.snapshot();
+        let tasks = self.node.state().tasks.values();
+        let tasks = tasks.filter(|_| snapshot.synced);
+        let lacking = tasks.filter_map(|task| {
+            let twin = snapshot.tasks.get(&task.id);
+            let twin = twin.filter(|twin| twin.node != snapshot.me);
+            let reason = twin.map(|twin| {
+                let other = snapshot.node_name(&twin.node);
+                format!("node {other} has a task with the same ID, and only that one is served; if one machine is a clone of the other, create this task again")
+            });
+            Some((task.id.clone(), reason.or_else(|| self.node.lacks_address(task))?))
+        });
+        let states = self.node.attach_states().iter();
+        let pending = states.filter_map(|(id, state)| match state {
+            AttachState::Pending(reason) => Some((id.clone(), reason.clone())),
+            AttachState::Attached => None,
+        });
+        let stacks = self.pending_stacks.iter().flat_map(|stack| &stack.problems);
+        let states = [
+            (Code::StateNotSaved, self.disk().problem()),
+            (Code::TooManyRecords, self.node.lacks_room()),
+            (Code::StateLost, self.node.recovery_notice()),
+        ];
+        let own = (self.notices.iter().map(|line| (Code::StateRestored, line)))
+            .chain(states.iter().filter_map(|(code, line)| Some((*code, line.as_ref()?))))
+            .chain(self.publish_problems.iter().map(|line| (Code::RecordsNotPublished, line)))
+            .chain(stacks.map(|line| (Code::StackNotApplied, line)))
+            .map(|(code, line)| Problem::of_node(code, line));
+        let mut services: BTreeMap<ServiceId, Vec<Finding>> = BTreeMap::new();
+        let mut engine = Vec::new();
+        for finding in self.node.docker_findings() {
+            if let Some(id) = &finding.service {
+                services.entry(id.clone()).or_default().push(finding);
+            } else {
+                let subject = finding.subject.as_deref().unwrap_or(Problem::THIS_NODE);
+                engine.push(Problem::new(Code::DockerObjectInvalid, subject, finding.text));
+            }
+        }
+        let tasks = self.node.state().tasks.keys();
+        let containers = tasks.filter_map(|id| Some((id.clone(), self.node.why_waiting(id)?)));
+        let reasons = Reasons {
+            tasks: lacking.chain(self.attachments.incomplete.clone()).chain(pending).collect(),
+            containers: containers.collect(),
+            services,
+            problems: own.chain(engine).collect(),
+        };
+        self.wires.reasons.send_if_modified(|present| {
+            let changed = *present != reasons;
+            *present = reasons;
+            changed
+        });
+    }
+}
+
+/// Returns the next state of the Docker engine. Never returns if the agent does not follow an
+/// engine, or has stopped following it.
+async fn news(docker: &mut Option<watch::Receiver<EngineView>>) -> Arc<EngineState> {
+    if let Some(docker) = docker {
+        while docker.changed().await.is_ok() {
+            if let Some(known) = docker.borrow_and_update().known.clone() {
+                return known;
+            }
+        }
+    }
+    std::future::pending().await
+}

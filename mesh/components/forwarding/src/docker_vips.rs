@@ -1,0 +1,378 @@
+//! Docker's own virtual addresses. This part serves them for the node's containers if the kernel has no IPVS, or with
+//! `docker_vips = "always"` beside it. There it uses only tasks that IPVS uses too, and renews a lease. A service with
+//! a list of callers is always served, and without a lease, because IPVS hides them.
+
+#[path = "docker_vips/backends.rs"]
+mod backends;
+#[path = "docker_vips/connected.rs"]
+mod connected;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use portolan_config::VipChoice;
+use portolan_docker::EngineView;
+use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
+use portolan_model::Snapshot;
+use portolan_overlay::{ipvs_tables, is_docker_balancer};
+use tokio::{
+    sync::watch,
+    task::block_in_place,
+    time::{Instant, sleep, sleep_until},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{bpf_fs, cgroup::Cgroup, ipvs::has_ipvs, link_changes::LinkChanges, sandboxes};
+use backends::{Balancers, Peers};
+
+/// The name of this part of the agent.
+pub(crate) const PART: &str = "Docker's virtual addresses";
+/// The wait before another search for containers after links have changed. A container's link
+/// appears a moment after the notification, and its process about ten milliseconds later.
+const RESCAN_DELAY: Duration = Duration::from_millis(5);
+/// The interval of the search while nothing changes.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// The same beside IPVS, which serves the containers that a search has missed.
+const IPVS_SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which the tables of IPVS are read, and the lease is renewed.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which the programs rely on those tables. A task leaves them two seconds before its stop signal.
+const LEASE_DURATION: Duration = Duration::from_millis(1500);
+/// The interval at which Docker's ways to other nodes are read while a task lacks one.
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The wait before another attempt to load the programs after the kernel has refused them.
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
+
+/// The status of Docker's virtual addresses on this node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum VipsStatus {
+    /// There are no virtual addresses, or there is no Docker on this node.
+    #[default]
+    Unused,
+    /// Docker serves them.
+    Docker,
+    /// This agent serves them.
+    Served,
+    /// This agent serves these for TCP, and Docker serves the rest.
+    Beside(Vips),
+    /// Docker serves them although this agent should, for this reason.
+    Failed(String),
+    /// Nobody serves them, for this reason.
+    Lost(String),
+}
+
+/// Serves the virtual addresses until the agent ends. The programs stay at work afterwards.
+pub(crate) async fn follow(
+    (pins, choice): (PathBuf, VipChoice),
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    docker: Option<watch::Receiver<EngineView>>,
+    status: watch::Sender<VipsStatus>,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let links = LinkChanges::listen()?;
+    let mut server = Server::new(pins, choice);
+    let (mut look_at, mut pause) = (Instant::now(), SCAN_INTERVAL);
+    // The search opens every container's namespace, so it pauses while no service needs it.
+    let mut searches = true;
+    loop {
+        tokio::select! {
+            () = ends.cancelled() => return Ok(()),
+            changed = snapshots.changed() => if changed.is_err() {
+                return Ok(());
+            },
+            changed = links.next() => {
+                changed?;
+                (look_at, pause) = (look_at.min(Instant::now() + RESCAN_DELAY), RESCAN_DELAY);
+                continue;
+            }
+            () = sleep_until(look_at), if searches => {}
+            () = sleep(PEER_POLL_INTERVAL), if server.peers.is_incomplete => {}
+            () = sleep_until(server.read_at + RENEWAL_INTERVAL), if server.has_lease => {
+                if block_in_place(|| server.renew()) {
+                    continue;
+                }
+            }
+        }
+        let known = docker.as_ref().and_then(|engine| engine.borrow().known.clone());
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        let is_needed = has_docker_vips(&snapshot);
+        let before = std::mem::replace(&mut server.unleased, unleased(&snapshot));
+        let is_due = before.is_empty() != server.unleased.is_empty() || look_at <= Instant::now();
+        let looks = (searches || is_needed) && (server.seen.is_none() || is_due);
+        if looks {
+            pause =
+                (pause * 4).min(if server.has_lease { IPVS_SCAN_INTERVAL } else { SCAN_INTERVAL });
+            look_at = Instant::now() + pause;
+        }
+        // This enters namespaces, which blocks.
+        let now = block_in_place(|| {
+            if looks {
+                server.look(&sandboxes::directory(known.as_deref()));
+            }
+            server.serve(&snapshot)
+        });
+        // A removal that failed needs another attempt.
+        searches = is_needed || matches!(now, VipsStatus::Lost(_) | VipsStatus::Failed(_));
+        status.send_if_modified(|before| {
+            if let VipsStatus::Lost(reason) = &now
+                && *before != now
+            {
+                tracing::warn!(reason, "containers cannot reach Docker's services by name");
+            }
+            let changed = *before != now;
+            *before = now;
+            changed
+        });
+    }
+}
+
+fn has_docker_vips(snapshot: &Snapshot) -> bool {
+    snapshot.services.values().any(|view| !view.service.docker_vips.is_empty())
+}
+
+/// Returns the virtual addresses of the services that list their callers.
+fn unleased(snapshot: &Snapshot) -> Vips {
+    let services = snapshot.services.values().filter(|view| view.service.lists_callers());
+    let vips = services.flat_map(|view| &view.service.docker_vips);
+    vips.filter_map(|vip| Some((DockerOverlay::of_id(&vip.network)?, vip.ip))).collect()
+}
+
+/// Removes the programs. Call this after [`follow`] has ended.
+///
+/// # Errors
+/// Returns what could not be removed.
+pub(crate) fn clean(pins: &Path) -> Result<(), String> {
+    DockerVips::clean(pins).map_err(|error| crate::agent::with_causes(&error))
+}
+
+struct Server {
+    pins: PathBuf,
+    choice: VipChoice,
+    cgroup: Cgroup,
+    /// The result of the last search, or `None` before the first.
+    seen: Option<Seen>,
+    programs: Option<DockerVips>,
+    /// True if the programs have been attached since the last search.
+    attached: bool,
+    /// The reason why the programs could not be loaded, and the time of the next attempt.
+    refused: Option<(String, Instant)>,
+    /// The cookies of the containers' namespaces.
+    cookies: BTreeMap<PathBuf, u64>,
+    /// The last contents of the programs' maps.
+    programmed: Option<Programmed>,
+    peers: Peers,
+    unleased: Vips,
+    /// The tables of IPVS, or `None` if the kernel has no IPVS.
+    ipvs: Option<Balancers>,
+    /// The time at which they were read.
+    read_at: Instant,
+    /// True if the programs work beside IPVS, and follow those tables.
+    has_lease: bool,
+}
+
+/// The state of Docker on this node.
+enum Seen {
+    /// The directory of the containers' namespaces does not exist.
+    Absent,
+    /// Docker serves its virtual addresses itself.
+    Ipvs,
+    /// The containers on Docker's overlay networks.
+    Containers(Containers),
+    /// The containers cannot be listed, for this reason.
+    Hidden(String),
+}
+
+type Containers = BTreeMap<PathBuf, BTreeSet<DockerOverlay>>;
+type Vips = BTreeSet<(DockerOverlay, Ipv4Addr)>;
+type Programmed = (VipTasks, BTreeMap<u64, BTreeSet<DockerOverlay>>, Vips);
+
+impl Server {
+    fn new(pins: PathBuf, choice: VipChoice) -> Self {
+        Self {
+            pins,
+            choice,
+            cgroup: Cgroup::default(),
+            seen: None,
+            programs: None,
+            attached: false,
+            refused: None,
+            cookies: BTreeMap::new(),
+            programmed: None,
+            peers: Peers::default(),
+            unleased: Vips::new(),
+            ipvs: None,
+            read_at: Instant::now(),
+            has_lease: false,
+        }
+    }
+
+    /// Reads the current state of Docker on this node.
+    fn look(&mut self, sandboxes: &Path) {
+        self.attached = false;
+        self.peers = Peers::below(sandboxes);
+        self.ipvs = has_ipvs().then(Balancers::new);
+        self.seen = Some(
+            if self.ipvs.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty() {
+                Seen::Ipvs
+            } else if sandboxes.exists() {
+                match containers(sandboxes) {
+                    Ok(containers) => Seen::Containers(containers),
+                    Err(error) => Seen::Hidden(format!("{}: {error}", sandboxes.display())),
+                }
+            } else {
+                Seen::Absent
+            },
+        );
+        self.read_ipvs();
+    }
+
+    /// Reads the tables of IPVS. Returns true if they are as before.
+    fn read_ipvs(&mut self) -> bool {
+        self.read_at = Instant::now();
+        let (Some(tables), Some(Seen::Containers(containers))) = (&mut self.ipvs, &self.seen)
+        else {
+            return true;
+        };
+        let balancers = containers.iter().filter(|(netns, _)| is_docker_balancer(netns));
+        let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.as_path())));
+        let now: Balancers = ipvs_tables(balancers.collect()).into_iter().collect();
+        std::mem::replace(tables, now) == *tables
+    }
+
+    /// Renews the lease if the tables of IPVS are as before. Returns false if the programs need more than that.
+    fn renew(&mut self) -> bool {
+        self.read_ipvs()
+            && self.programs.as_mut().is_some_and(|it| it.set_lease(Some(LEASE_DURATION)).is_ok())
+    }
+
+    fn serve(&mut self, snapshot: &Snapshot) -> VipsStatus {
+        self.peers.is_incomplete = false;
+        if !std::mem::take(&mut self.has_lease) {
+            self.read_ipvs();
+        }
+        // Until the snapshot is complete, the programs of an earlier agent stay.
+        let Some(seen) = self.seen.as_ref().filter(|_| snapshot.synced) else {
+            return VipsStatus::Unused;
+        };
+        let wanted = has_docker_vips(snapshot);
+        let failed = if self.ipvs.is_some() { VipsStatus::Failed } else { VipsStatus::Lost };
+        let status = match seen {
+            // Load the programs before the first container exists, because its first connection
+            // needs them.
+            Seen::Containers(containers) if wanted => {
+                let containers = containers.clone();
+                return match self.program(snapshot, &containers) {
+                    Ok(()) if self.ipvs.is_some() => {
+                        self.has_lease = true;
+                        let served = self.programmed.iter().flat_map(|(vips, ..)| vips.keys());
+                        VipsStatus::Beside(served.copied().collect())
+                    }
+                    Ok(()) => VipsStatus::Served,
+                    Err(reason) => failed(reason),
+                };
+            }
+            Seen::Hidden(reason) if wanted => return failed(reason.clone()),
+            Seen::Ipvs if wanted => VipsStatus::Docker,
+            _ => VipsStatus::Unused,
+        };
+        self.programs = None;
+        clean(&self.pins).err().map_or(status, failed)
+    }
+
+    fn program(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {
+        if let Some((reason, until)) = &self.refused
+            && Instant::now() < *until
+        {
+            return Err(reason.clone());
+        }
+        let programmed = self.try_to_program(snapshot, containers);
+        if self.programs.is_none()
+            && let Err(reason) = &programmed
+        {
+            self.refused = Some((reason.clone(), Instant::now() + LOAD_RETRY_DELAY));
+        }
+        programmed
+    }
+
+    fn try_to_program(
+        &mut self,
+        snapshot: &Snapshot,
+        containers: &Containers,
+    ) -> Result<(), String> {
+        let failed = |error: EbpfError| crate::agent::with_causes(&error);
+        let programs = if let Some(programs) = &mut self.programs {
+            programs
+        } else {
+            bpf_fs::prepare(&self.pins).map_err(|error| format!("{error:#}"))?;
+            (self.programmed, self.attached) = (None, false);
+            self.programs.insert(DockerVips::open(&self.pins).map_err(failed)?)
+        };
+        // Another program may have detached them.
+        if !self.attached {
+            let root = self.cgroup.root().ok_or(NO_CGROUP)?;
+            programs.attach(&root).map_err(failed)?;
+            self.attached = true;
+        }
+        self.cookies.retain(|netns, _| containers.contains_key(netns));
+        let mut inside = BTreeMap::new();
+        for (netns, overlays) in containers {
+            let cookie = match self.cookies.get(netns) {
+                Some(cookie) => *cookie,
+                // A container that has just ended has no cookie.
+                None => match programs.cookie(netns) {
+                    Ok(cookie) => *self.cookies.entry(netns.clone()).or_insert(cookie),
+                    Err(_) => continue,
+                },
+            };
+            inside.insert(cookie, overlays.clone());
+        }
+        let overlays = inside.values().flatten().copied().collect();
+        let mut vips = self.peers.vips(snapshot, &overlays, self.ipvs.as_ref());
+        if self.ipvs.is_some() && self.choice == VipChoice::Auto {
+            vips.retain(|vip, _| self.unleased.contains(vip));
+        }
+        let wanted = (vips, inside, self.unleased.clone());
+        let lease =
+            self.ipvs.is_some().then(|| LEASE_DURATION.saturating_sub(self.read_at.elapsed()));
+        if self.programmed.as_ref() == Some(&wanted) {
+            return programs.set_lease(lease).map_err(failed);
+        }
+        let before = self.programmed.take();
+        if before.is_none() && lease.is_some() {
+            // New maps have no lease, and those of an earlier agent have old tasks.
+            programs.set_lease(Some(Duration::ZERO)).map_err(failed)?;
+        }
+        programs.serve(&wanted.0).map_err(failed)?;
+        programs.set_unleased(&wanted.2).map_err(failed)?;
+        programs.set_containers(&wanted.1).map_err(failed)?;
+        programs.set_lease(lease).map_err(failed)?;
+        let with_udp = |vips: &VipTasks| -> VipTasks {
+            let vips = vips.iter().filter(|(vip, _)| lease.is_none() || wanted.2.contains(vip));
+            vips.map(|(vip, tasks)| (*vip, tasks.clone())).collect()
+        };
+        let now = with_udp(&wanted.0);
+        if before.map(|(vips, ..)| with_udp(&vips)).unwrap_or_default() != now {
+            connected::renew(containers.keys(), &now);
+        }
+        self.programmed = Some(wanted);
+        Ok(())
+    }
+}
+
+/// Returns the node's containers on overlay networks of Docker, by namespace.
+fn containers(sandboxes: &Path) -> io::Result<Containers> {
+    let found = portolan_overlay::on_docker_overlays(sandboxes)?;
+    let containers = found.into_iter().map(|(netns, networks)| {
+        let overlays = networks.iter().filter_map(|id| DockerOverlay::of_id(id));
+        (netns, overlays.collect())
+    });
+    Ok(containers.collect())
+}

@@ -1,0 +1,290 @@
+//! The node's firewall, which the planes obey. The agent reads its rules and never changes them.
+//!
+//! The planes cannot apply all rules themselves. In that case the kernel sends the relay's packets
+//! through Docker's chain for users ([`UserChain`]). If Docker serves a port, the kernel applies
+//! the service's list of clients, which Docker does not know ([`docker_ports`]). If the port is a Swarm's and
+//! Docker does not serve a client, the kernel leads it to the relay ([`detours`]).
+
+#[path = "firewall/detours.rs"]
+mod detours;
+#[path = "firewall/docker_ports.rs"]
+mod docker_ports;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use ipnetwork::IpNetwork;
+use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
+use portolan_firewall::{Clients, Family, Firewall, Link, Node};
+use portolan_model::{Protocol, Snapshot};
+use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
+use portolan_overlay::NodeNetwork;
+use portolan_plane::{Frontend, FrontendAddress, Frontends};
+use portolan_relay::Detours;
+
+use docker_ports::DockerPorts;
+
+use super::ipvs::has_ipvs;
+
+/// The bridge of containers to which Docker forwards a Swarm's published ports.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+/// A port as firewall rules identify it.
+type Port = (Protocol, u16);
+
+/// The firewall as the thread of the planes sees it.
+pub(crate) struct Watcher {
+    pub(crate) reader: Reader,
+    /// The rules and the node from which the current firewall was made.
+    known: Option<(Arc<Reading>, Node)>,
+    user_chain: UserChain,
+    user_chain_error: Option<Error>,
+    docker_ports: DockerPorts,
+    detours: detours::Tables,
+}
+
+impl Watcher {
+    /// Reads the rules of the calling thread's network namespace.
+    pub(crate) fn start(watch: Watch) -> Self {
+        Self {
+            reader: Reader::start(watch),
+            known: None,
+            user_chain: UserChain::default(),
+            user_chain_error: None,
+            docker_ports: DockerPorts::new(),
+            detours: detours::Tables::new(),
+        }
+    }
+
+    /// Returns the firewall if its rules or the node's links have changed since the last call.
+    pub(crate) fn changed(&mut self, node_network: Option<&NodeNetwork>) -> Option<Arc<Firewall>> {
+        let node = node(node_network, &subnets());
+        if self
+            .known
+            .as_ref()
+            .is_some_and(|known| Arc::ptr_eq(&known.0, self.reader.reading()) && known.1 == node)
+        {
+            return None;
+        }
+        let reading = Arc::clone(self.reader.reading());
+        let firewall = Firewall::new(reading.rules.clone(), node.clone());
+        self.known = Some((reading, node));
+        Some(Arc::new(firewall))
+    }
+
+    /// Returns the ports that Docker leads to Swarm's own mesh.
+    pub(crate) fn dockers_ports(&self) -> BTreeSet<Port> {
+        let Some((reading, node)) = &self.known else {
+            return BTreeSet::new();
+        };
+        let gateway = node.containers.iter().filter(|link| link.name == GATEWAY_BRIDGE);
+        let gateway = gateway.map(|link| link.clients.clone()).collect();
+        let of_mesh = reading.translations.iter().filter(|one| one.leads_to_mesh(&gateway));
+        of_mesh.map(|one| one.port).collect()
+    }
+
+    /// Returns the published frontends that Swarm's own mesh serves for the same services.
+    pub(crate) fn shared(&self, desired: &Frontends) -> BTreeSet<Frontend> {
+        let ports = self.dockers_ports().into_iter();
+        let frontends = ports.map(|(protocol, port)| Frontend {
+            address: FrontendAddress::Node,
+            port,
+            protocol,
+        });
+        frontends.filter(|one| desired.get(one).is_some_and(|spec| spec.policy.is_swarms)).collect()
+    }
+
+    /// Leads clients to the relay's sockets for the ports of a Swarm's services.
+    pub(crate) fn lead_to(&mut self, detours: &Detours, node_network: Option<&NodeNetwork>) {
+        let resolvers = node_network.into_iter().flat_map(|node| {
+            node.networks.values().map(|network| network.gateway).chain(node.resolver)
+        });
+        self.detours.program(detours, &self.dockers_ports(), &resolvers.collect());
+    }
+
+    /// Sends packets through the rules that only the kernel can apply, and restricts the clients of
+    /// the ports that Docker serves. Returns the relay's ports whose packets pass `DOCKER-USER`.
+    pub(crate) fn enforce(
+        &mut self,
+        firewall: &Firewall,
+        desired: &Frontends,
+        shared: &BTreeSet<Frontend>,
+        snapshot: &Snapshot,
+    ) -> BTreeSet<Port> {
+        let Some((reading, _)) = &self.known else {
+            return BTreeSet::new();
+        };
+        let (mut via_docker_user, mut lists) = (BTreeSet::new(), BTreeMap::new());
+        // Docker's mesh may take a port of its services at any moment.
+        let has_ipvs = has_ipvs();
+        let published = desired
+            .values()
+            .filter(|spec| !matches!(spec.frontend.address, FrontendAddress::Vip(..)));
+        for spec in published {
+            let port = (spec.frontend.protocol, spec.frontend.port);
+            let verdict = firewall.verdict(port.0, port.1);
+            let is_shared = shared.contains(&spec.frontend);
+            // Swarm's mesh leaves IPv6 clients to the relay.
+            if verdict.relay_can_ask
+                && (!is_shared || verdict.by_docker_user.meets(&Family::V6.clients()))
+            {
+                via_docker_user.insert(port);
+            }
+            if !(is_shared || has_ipvs && spec.policy.is_swarms) {
+                continue;
+            }
+            let service = snapshot.services.get(&spec.service);
+            let allow = service.map_or(&[][..], |view| &view.service.allow);
+            // The kernel applies all other rules to Docker's packets anyway.
+            let mut clients = Clients::all().less(&verdict.closed_beside_docker);
+            if !allow.is_empty() {
+                clients = clients.and(&allow.iter().copied().collect());
+            }
+            lists.insert(port, clients);
+        }
+        lists.retain(|_, list| *list != Clients::all());
+        self.docker_ports.limit(&lists);
+        self.user_chain_error = self.user_chain.install(&via_docker_user, reading).err();
+        if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
+    }
+
+    /// Returns the reasons why some rules are not obeyed.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let user_chain = self.user_chain_error.as_ref().map(|error| {
+            format!("cannot apply the rules in DOCKER-USER to packets for the relay: {error}")
+        });
+        let tables = self.docker_ports.problem.iter().chain(&self.detours.problem).cloned();
+        self.reader.reading().problems().chain(user_chain).chain(tables).collect()
+    }
+}
+
+/// Removes the rules that [`Watcher`] created in the kernel.
+///
+/// # Errors
+/// Returns what could not be removed.
+pub(crate) fn clean() -> Result<(), String> {
+    let reader = Reader::start(Watch::default());
+    let chain = UserChain::default().install(&BTreeSet::new(), reader.reading());
+    let tables = DockerPorts::new().table.remove().and(detours::Tables::new().table.remove());
+    chain.and(tables).map_err(|error| error.to_string())
+}
+
+/// The subnets of the node's links, by name.
+type Subnets = BTreeMap<String, BTreeSet<IpNetwork>>;
+
+/// Reads the subnets of all links from the kernel.
+fn subnets() -> Subnets {
+    let ip = |address: Option<SockaddrStorage>| {
+        let address = address?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())))
+    };
+    let mut subnets = Subnets::new();
+    for interface in getifaddrs().into_iter().flatten() {
+        let of_link = subnets.entry(interface.interface_name).or_default();
+        let network = ip(interface.address)
+            .zip(ip(interface.netmask))
+            .and_then(|(ip, mask)| IpNetwork::with_netmask(ip, mask).ok());
+        // All links have the same `fe80::/64`.
+        let apart = |network: &IpNetwork| !matches!(network.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+        of_link.extend(network.filter(apart));
+    }
+    subnets
+}
+
+/// Returns the links and addresses for which the rules are evaluated. Until the overlay has read
+/// the node's links, clients may use any of them.
+fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
+    let link = |name: &String| Link {
+        name: name.clone(),
+        clients: subnets.get(name).into_iter().flatten().copied().collect(),
+    };
+    // Docker forwards a Swarm's published ports to this bridge.
+    let gateway = subnets.keys().filter(|name| *name == GATEWAY_BRIDGE).map(link);
+    let mut containers: Vec<Link> = gateway.collect();
+    let Some(node_network) = node_network else {
+        let links = subnets.keys().filter(|name| *name != "lo");
+        let links = links.map(|name| Link { name: name.clone(), clients: Clients::all() });
+        let own = subnets.iter().filter(|(name, _)| *name != "lo").flat_map(|(_, all)| all);
+        let own = own.map(IpNetwork::ip).collect();
+        return Node { links: links.collect(), own, containers, ..Node::default() };
+    };
+    let near = node_network.containers.iter().copied().map(IpNetwork::V4);
+    let near: Clients = near.collect();
+    if containers.is_empty() {
+        let bridges = node_network.outside.iter().map(link);
+        containers.extend(bridges.filter(|bridge| bridge.clients.meets(&near)));
+    }
+    let links = node_network.outside.iter().chain(&node_network.without_ethernet);
+    let links = links.map(|name| {
+        let own = subnets.get(name).into_iter().flatten();
+        let own: Clients = own.copied().collect();
+        Link {
+            name: name.clone(),
+            // Only containers use a bridge of containers. All other clients use the other links.
+            clients: if own.meets(&near) { own } else { Clients::all().less(&near) },
+        }
+    });
+    // Clients outside the node cannot reach the DNS server's address.
+    let own = node_network.own.iter().copied();
+    let own = own.filter(|ip| node_network.resolver.is_none_or(|resolver| *ip != resolver));
+    let gate = node_network.gate.as_ref().map(|gate| Link {
+        name: gate.near_end.clone(),
+        clients: gate.ranges.iter().copied().collect(),
+    });
+    let forwarding = node_network.cards.iter().map(|(name, card)| {
+        let versions = [(card.forwards_ipv4, Family::V4), (card.forwards_ipv6, Family::V6)];
+        let versions = versions.into_iter().filter(|(forwards, _)| *forwards);
+        (name.clone(), versions.map(|(_, family)| family.clients()).collect())
+    });
+    let (own, forwarding) = (own.collect(), forwarding.collect());
+    Node { links: links.collect(), own, containers, gate, forwarding }
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_firewall::Rules;
+
+    use super::*;
+
+    #[test]
+    fn the_node_has_its_addresses_before_the_overlay_has_read_them() {
+        let subnets = [("eth0", "192.0.2.7/24"), ("lo", "127.0.0.1/8")];
+        let subnets =
+            subnets.map(|(name, subnet)| (name.to_owned(), [subnet.parse().unwrap()].into()));
+        assert_eq!(node(None, &subnets.into()).own, "192.0.2.7".parse().unwrap());
+    }
+
+    #[test]
+    fn containers_come_by_their_bridge_and_all_others_by_the_card() {
+        let subnets =
+            [("eth0", "192.0.2.0/24"), ("docker0", "172.17.0.0/16"), ("lo", "127.0.0.0/8")];
+        let subnets =
+            subnets.map(|(name, subnet)| (name.to_owned(), [subnet.parse().unwrap()].into()));
+        let subnets = Subnets::from(subnets);
+        let node_network = NodeNetwork {
+            outside: ["eth0", "docker0"].map(str::to_owned).into(),
+            containers: ["172.17.0.0/16".parse().unwrap()].into(),
+            own: ["192.0.2.7".parse().unwrap()].into(),
+            ..NodeNetwork::default()
+        };
+        let node = node(Some(&node_network), &subnets);
+        let near: Clients = "172.17.0.0/16".parse().unwrap();
+        let link = |name: &str, clients| Link { name: name.to_owned(), clients };
+        let others = Clients::all().less(&near);
+        assert_eq!(node.links, [link("docker0", near), link("eth0", others)]);
+        assert_eq!(node.own, "192.0.2.7".parse().unwrap());
+        // So a rule for the network card applies to all clients from outside and to no containers.
+        let mut rules = Rules::default();
+        let example = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\n-A FORWARD -j DOCKER-USER\n\
+                       -A DOCKER-USER ! -s 192.0.2.0/24 -i eth0 -j DROP\nCOMMIT\n";
+        rules.add_legacy(Family::V4, example);
+        let verdict = Firewall::new(rules, node).verdict(Protocol::Tcp, 80);
+        assert!(verdict.deciding.is_empty(), "{verdict:?}");
+        let [inside, outside] = ["172.17.0.9", "203.0.113.9"].map(|ip| ip.parse().unwrap());
+        assert!(verdict.open.contains(inside) && !verdict.open.contains(outside));
+    }
+}

@@ -1,0 +1,316 @@
+//! The gate: the way for clients whose packets have to pass the kernel before the fast path gets them. The overlay makes its
+//! links, and the fast path takes the packets at the far end (`ebpf/bpf/gate.h`). This module decides which packets go there,
+//! and programs the rules that send them.
+
+#[path = "gate/rules.rs"]
+mod rules;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use ipnetwork::IpNetwork;
+use portolan_ebpf::{EbpfPlane, Intake, Verdicts};
+use portolan_firewall::{Clients, Family, Verdict};
+use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
+use portolan_netfilter::Table;
+use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
+use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
+use socket2::{Domain, Socket, Type};
+
+use super::fast_path::RENEWAL_INTERVAL;
+use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
+
+/// The rules of the gate. They belong to the thread that drives the planes.
+#[derive(Debug)]
+pub(crate) struct Gate {
+    table: Table,
+    /// The rules that this agent has programmed, unless another program has removed them.
+    applied: Option<Rules>,
+    /// True if the table has existed, or `None` until the agent has looked. It stays even if no port needs it, because open
+    /// flows need the kernel's translation.
+    is_open: Option<bool>,
+    /// The UDP ports whose flows may pass the gate.
+    udp: BTreeSet<Frontend>,
+    renewed: Option<Instant>,
+    problem: Option<String>,
+    /// The reason why the last open flows could not be moved to the gate.
+    untracked: Option<String>,
+}
+
+/// The clients of a port that take the gate if the fast path leaves their packets to the kernel.
+#[derive(Debug)]
+struct Admitted {
+    clients: Arc<Clients>,
+    /// Further clients, whose first packet has to pass `input` too.
+    screened: Arc<Clients>,
+    /// True if the fast path does not take all of them by itself.
+    is_needed: bool,
+}
+
+/// All that decides on the clients of a port, apart from the firewall.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Port<'a> {
+    /// The list of its service.
+    allow: &'a [IpNetwork],
+    /// See [`Intake::NewFlows`].
+    ipv6: bool,
+    is_partial: bool,
+    /// True if Docker listens on the port.
+    is_shared: bool,
+}
+
+impl Gate {
+    /// Creates a gate whose rules are not known yet.
+    pub(crate) fn new() -> Self {
+        Self {
+            table: Table::new(&TABLES),
+            applied: None,
+            is_open: None,
+            udp: BTreeSet::new(),
+            renewed: None,
+            problem: None,
+            untracked: None,
+        }
+    }
+
+    /// Makes the rules fit the planes' last step. Returns the frontends whose outside clients can take the gate.
+    pub(crate) fn update<R: DataPlane>(
+        &mut self,
+        planes: &mut Planes<R, EbpfPlane>,
+        snapshot: &Snapshot,
+        node: &NodeNetwork,
+    ) -> BTreeSet<Frontend> {
+        let verdicts = verdicts(planes);
+        if verdicts.is_empty() {
+            self.untracked = None;
+        }
+        if let Some(plane) = planes.fast_path_mut() {
+            plane.set_verdicts(verdicts);
+        }
+        let (Some(links), Some(plane)) = (&node.gate, planes.fast_path()) else {
+            // The rules must not lead to links that are gone.
+            if self.applied.is_some() {
+                self.close(Some(node));
+            }
+            return BTreeSet::new();
+        };
+        let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
+        let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
+        for (frontend, spec) in planes.desired_state() {
+            let address = match frontend.address {
+                FrontendAddress::Node => None,
+                FrontendAddress::Ip(ip) => Some(ip),
+                FrontendAddress::Vip(..) => continue,
+            };
+            let Intake::NewFlows { ipv6, is_partial } = plane.intake(frontend) else { continue };
+            let verdict = planes.firewall().verdict(frontend.protocol, frontend.port);
+            let service = snapshot.services.get(&spec.service);
+            let allow = service.map_or(&[][..], |view| &view.service.allow);
+            let port =
+                Port { allow, ipv6, is_partial, is_shared: planes.shared().contains(frontend) };
+            // A list of bans can be long, and most ports have the same clients.
+            let admitted = known.entry((Arc::as_ptr(&verdict), port));
+            let Admitted { clients, screened, is_needed } =
+                admitted.or_insert_with(|| admit(&verdict, port, node));
+            // The kernel puts fragments together if they arrive out of order, and the relay would not get them.
+            let has_fragments = frontend.protocol == Protocol::Udp && verdict.relay_is_shut;
+            let is_needed = *is_needed || is_always_needed || has_fragments;
+            let groups = [(clients, false)]
+                .into_iter()
+                .filter(|_| is_needed)
+                .chain([(&mut *screened, true)]);
+            for (clients, is_screened) in groups.filter(|(clients, _)| !clients.is_empty()) {
+                let of_clients = entrances.entry((Arc::as_ptr(clients), address));
+                let entrance =
+                    of_clients.or_insert_with(|| Entrance::new(address, clients, is_screened));
+                entrance.ports.insert((frontend.protocol, frontend.port));
+                frontends.insert(frontend.clone());
+            }
+        }
+        let was_open = *self.is_open.get_or_insert_with(|| self.table.exists());
+        if !was_open && frontends.is_empty() {
+            return frontends;
+        }
+        let (stay, gone): (BTreeSet<Frontend>, _) = std::mem::take(&mut self.udp)
+            .into_iter()
+            .partition(|frontend| plane.intake(frontend) != Intake::Nothing);
+        let udp = frontends.iter().filter(|frontend| frontend.protocol == Protocol::Udp);
+        self.udp = udp.cloned().chain(stay).collect();
+        let shared = planes.shared().iter().map(|one| (one.protocol, one.port)).collect();
+        let own = dialled(node);
+        let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
+        let done = addresses.map_err(|error| crate::agent::with_causes(&error)).and_then(|pairs| {
+            let mut entrances: Vec<Entrance> = entrances.into_values().collect();
+            entrances.sort_by(|a, b| a.order().cmp(&b.order()));
+            self.apply(Rules {
+                links: links.clone(),
+                cards: node.cards.clone(),
+                underlay: snapshot.node(&snapshot.me).map(|me| me.own_address()),
+                addresses: pairs.unwrap_or_default(),
+                shared,
+                entrances,
+            })
+        });
+        if !gone.is_empty() {
+            let ports: BTreeSet<u16> = gone.iter().map(|frontend| frontend.port).collect();
+            forget(&links.ranges, |port| ports.contains(&port));
+        }
+        self.problem = done.err().map(|error| {
+            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4")
+        });
+        let mut cards = node.cards.values();
+        let has_clients = cards.any(|card| card.forwards_ipv4 && !card.has_containers);
+        if self.applied.is_some() && has_clients { frontends } else { BTreeSet::new() }
+    }
+
+    /// Takes over the open flows that the last sweep has found, whose clients the kernel has to judge now. Returns true if
+    /// [`Self::problem`] has changed.
+    pub(crate) fn take_over(&mut self, plane: &mut EbpfPlane) -> bool {
+        let (mut tracker, mut has_flows) = (Tracker::default(), false);
+        let done = plane.gate_flows(|flow| {
+            has_flows = self.applied.is_some();
+            self.applied.as_ref().ok_or_else(|| std::io::Error::other("the gate has no rules"))?;
+            tracker.translate(flow.protocol, flow.client, flow.dialled, flow.behind.ip())
+        });
+        let untracked = done.err().map(|error| {
+            format!("new rules of the firewall do not reach some open connections, which cannot take the gate: {error}; check that the kernel has the module nf_conntrack_netlink, or restart the service's tasks")
+        });
+        has_flows && std::mem::replace(&mut self.untracked, untracked) != self.untracked
+    }
+
+    /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
+    pub(crate) fn check(&mut self) {
+        self.applied.take_if(|_| self.table.is_lost());
+    }
+
+    /// Renews the lease of the rules if that is due. Call this at least every second.
+    pub(crate) fn renew(&mut self) {
+        let to = self.applied.iter().flat_map(|rules| rules.addresses.values()).next();
+        let Some(to) =
+            to.filter(|_| self.renewed.is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL))
+        else {
+            return;
+        };
+        // A packet renews it, because a change of the rules would make all programs that follow them read them again.
+        let to = SocketAddr::new(*to, 9);
+        let socket = Socket::new(Domain::for_address(to), Type::DGRAM.nonblocking(), None);
+        // The rule drops the packet, so the call fails.
+        drop(socket.and_then(|socket| {
+            socket.set_mark(RENEWAL_MARK)?;
+            socket.send_to(&[], &to.into())
+        }));
+        self.renewed = Some(Instant::now());
+    }
+
+    /// Removes the rules, because the node has no fast path or no gate. Does nothing if they are known to be gone.
+    pub(crate) fn close(&mut self, node: Option<&NodeNetwork>) {
+        let Some(node) = node.filter(|_| self.is_open != Some(false)) else { return };
+        self.problem = self.table.remove().err().map(|error| error.to_string());
+        if let Some(links) = &node.gate {
+            forget(&links.ranges, |_| true);
+        }
+        (self.applied, self.is_open) = (None, Some(false));
+    }
+
+    /// Returns the reason why the gate does not work.
+    pub(crate) fn problem(&self) -> Option<&String> {
+        self.problem.as_ref().or(self.untracked.as_ref())
+    }
+
+    fn apply(&mut self, rules: Rules) -> Result<(), String> {
+        if self.applied.as_ref() == Some(&rules) {
+            return Ok(());
+        }
+        if let Err(error) = self.table.replace(&rules.script()) {
+            // Screening needs more modules, and the other clients must not depend on them.
+            rules.without_screening().map(|rest| self.apply(rest)).transpose()?;
+            return Err(error.to_string());
+        }
+        (self.applied, self.is_open) = (Some(rules), Some(true));
+        Ok(())
+    }
+}
+
+/// Removes the rules of the gate.
+///
+/// # Errors
+/// Returns why they stay.
+pub(crate) fn clean() -> Result<(), String> {
+    Table::new(&TABLES).remove().map_err(|error| error.to_string())
+}
+
+/// Ends the lease of the rules, so that Swarm's mesh and other listeners get new flows.
+pub(crate) fn end_lease() -> Result<(), String> {
+    let mut table = Table::new(&[TABLE]);
+    if !table.exists() {
+        return Ok(());
+    }
+    let ended = table.change(&format!("flush set {TABLE} lease\n"));
+    ended.map_err(|error| format!("cannot change the table {TABLE}: {error}"))
+}
+
+/// Returns the verdicts that concern open flows.
+fn verdicts<R: DataPlane>(planes: &Planes<R, EbpfPlane>) -> Verdicts {
+    let ports =
+        planes.desired_state().keys().filter(|it| !matches!(it.address, FrontendAddress::Vip(..)));
+    let all =
+        ports.map(|it| ((it.protocol, it.port), planes.firewall().verdict(it.protocol, it.port)));
+    all.filter(|(_, it)| !it.judged.is_empty() || !it.cut_off.is_empty()).collect()
+}
+
+/// Lets the UDP flows to some ports leave the gate, so that the relay or Docker gets their next datagram.
+fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
+    let is_behind = |ip| gate.iter().any(|range| range.contains(ip));
+    if let Err(error) = forget_udp_flows(|to| is_behind(to.ip()) && is_gone(to.port())) {
+        tracing::warn!(%error, "UDP flows through the gate get no answer until their clients pause");
+    }
+}
+
+/// Returns true if the fast path leaves all clients of some link to the kernel, which forwards their packets.
+fn has_links_for_the_kernel(node: &NodeNetwork) -> bool {
+    let mut forwarding = node.cards.iter().filter(|(_, card)| card.forwards());
+    forwarding.any(|(name, card)| card.has_containers || node.without_ethernet.contains(name))
+}
+
+/// Returns the node's addresses that clients can dial.
+fn dialled(node: &NodeNetwork) -> BTreeSet<IpAddr> {
+    let inner = node.networks.values().map(|network| network.gateway).chain(node.resolver);
+    &node.own - &inner.map(IpAddr::V4).collect()
+}
+
+/// Returns the clients of a port that may take the gate.
+fn admit(verdict: &Verdict, port: Port<'_>, node: &NodeNetwork) -> Admitted {
+    // The fast path refuses addresses that belong to tasks, and cannot pass a packet from the gate on to the relay.
+    let ingress = node.networks.iter().filter(|(name, _)| name.as_str() == INGRESS_NETWORK);
+    let tasks = ingress.flat_map(|(_, network)| &network.ranges);
+    let mut possible = Clients::all().less(&tasks.copied().map(IpNetwork::V4).collect());
+    if !port.allow.is_empty() {
+        possible = possible.and(&port.allow.iter().copied().collect());
+    }
+    if !port.ipv6 {
+        possible = possible.and(&Family::V4.clients());
+    }
+    let (mut clients, mut screened) =
+        (verdict.gated.and(&possible), verdict.screened.and(&possible));
+    if port.is_shared {
+        // Docker would serve these clients, and its packets do not pass `input`.
+        clients = clients.or(&std::mem::take(&mut screened));
+    } else if verdict.is_metered {
+        screened = Clients::none();
+    }
+    let uncertain = clients.less(&verdict.open);
+    // The kernel cannot tell the flows that the fast path leaves to the relay from others of the same clients.
+    if port.is_partial {
+        let containers = node.containers.iter().copied().map(IpNetwork::V4).collect();
+        clients = uncertain.or(&clients.and(&containers));
+    }
+    Admitted {
+        clients: Arc::new(clients),
+        screened: Arc::new(screened),
+        is_needed: !uncertain.is_empty(),
+    }
+}

@@ -1,0 +1,230 @@
+//! The thread that drives the planes. It is a thread of its own because programming the kernel
+//! blocks and applies to the thread's namespace.
+
+#[path = "planes/log.rs"]
+mod log;
+#[path = "planes/worker.rs"]
+mod worker;
+
+use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle, time::Instant};
+
+use portolan_config::Config;
+use portolan_ebpf::Counter;
+use portolan_firewall::Firewall;
+use portolan_model::Snapshot;
+use portolan_netfilter::Watch;
+use portolan_overlay::Looks;
+use portolan_plane::{
+    FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus, Server,
+    port_test::Passages,
+};
+use portolan_relay::Relay;
+use serde::Serialize;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    fast_path::FastPathStatus,
+    mailbox::{Mailbox, mailbox},
+    overlay::{OverlayHandle, OverlayStatus},
+};
+pub(in crate::agent) use log::summary;
+use worker::Worker;
+
+#[derive(Debug, Default)]
+struct Desired {
+    snapshot: Option<Arc<Snapshot>>,
+    configure: bool,
+}
+
+#[derive(Debug)]
+enum Request {
+    Configure(oneshot::Sender<()>),
+    Stats(oneshot::Sender<PlanesStats>),
+    Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
+    Compare(oneshot::Sender<Vec<String>>),
+    Passages(Instant, oneshot::Sender<Passages>),
+    TakeDown(oneshot::Sender<Result<(), String>>),
+}
+
+/// A selection of flows.
+#[derive(Debug, Clone)]
+pub(crate) struct FlowFilter {
+    /// The maximum number of flows of each plane.
+    pub limit: usize,
+    /// The name or ID of the only service whose flows are wanted.
+    pub service: Option<String>,
+}
+
+impl FlowFilter {
+    /// Selects flows of all services.
+    pub(crate) const fn any(limit: usize) -> Self {
+        Self { limit, service: None }
+    }
+}
+
+/// A flow with the name of its service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct ServiceFlow {
+    pub service: String,
+    #[serde(flatten)]
+    pub flow: FlowView,
+}
+
+/// The counters of all planes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PlanesStats {
+    pub planes: Vec<(PlaneKind, PlaneStats)>,
+    /// The counters of the fast path's programs, by reason.
+    pub packets: Vec<(Counter, u64)>,
+    /// The same as [`portolan_ebpf::EbpfPlane::flow_table`].
+    pub flow_table: Vec<(&'static str, usize, u32)>,
+}
+
+/// The status of the planes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PlanesStatus {
+    /// The status of every frontend that the planes were told to serve. The newest snapshot may contain more.
+    pub frontends: BTreeMap<Frontend, FrontendStatus>,
+    pub relay: PlaneStatus,
+    pub fast: FastPathStatus,
+    /// The node's firewall, which both planes obey.
+    pub firewall: Arc<Firewall>,
+    /// The reasons why some firewall rules are not obeyed.
+    pub firewall_problems: Vec<String>,
+}
+
+impl PlanesStatus {
+    /// Returns the number of frontends that the fast path carries.
+    pub(crate) fn on_fast_path(&self) -> usize {
+        let fast = Server::Plane(PlaneKind::Ebpf);
+        self.frontends.values().filter(|status| status.server == fast).count()
+    }
+}
+
+/// A handle to the thread.
+#[derive(Debug, Clone)]
+pub(crate) struct PlaneHandle {
+    mailbox: Arc<Mailbox<Desired, Request>>,
+    unanswered: watch::Receiver<u64>,
+    status: watch::Receiver<Option<PlanesStatus>>,
+}
+
+/// Starts the thread. It ends when the last handle is dropped, and returns the relay. The fast
+/// path's programs stay at work unless they were removed.
+pub(crate) fn start(
+    config: Arc<Config>,
+    relay: Relay,
+    snapshot: Arc<Snapshot>,
+    overlay: watch::Receiver<OverlayStatus>,
+    (looks, rules): (Looks, Watch),
+) -> (PlaneHandle, JoinHandle<Relay>) {
+    let (mailbox, inbox) = mailbox();
+    let (unanswered_sender, unanswered) = watch::channel(0);
+    let (status, watcher) = watch::channel(None);
+    let thread = crate::agent::spawn(c"planes", move || {
+        Worker::new(
+            &config,
+            (relay, snapshot),
+            (overlay, looks, rules),
+            (status, unanswered_sender),
+        )
+        .run(inbox)
+    });
+    let handle = PlaneHandle { mailbox, unanswered, status: watcher };
+    (handle, thread)
+}
+
+impl PlaneHandle {
+    /// Serves a snapshot. If several wait, only the last one is served.
+    pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
+        self.mailbox.update(|desired| desired.snapshot = Some(snapshot));
+    }
+
+    /// Configures the fast path for the node's current links, addresses and tasks.
+    pub(crate) fn configure(&self) {
+        self.mailbox.update(|desired| desired.configure = true);
+    }
+
+    /// Does the same as [`Self::configure`], and waits until that is done or has failed.
+    pub(crate) async fn configured(&self) {
+        self.mailbox.ask(Request::Configure).await;
+    }
+
+    /// Waits until this agent's fast path has replaced that of an earlier one, or cannot.
+    pub(crate) async fn loaded(&self) {
+        let mut status = self.status();
+        drop(status.wait_for(|it| it.as_ref().is_some_and(|it| it.fast.reliable.is_some())).await);
+    }
+
+    /// Returns the planes' counters.
+    pub(crate) async fn stats(&self) -> PlanesStats {
+        let answer = self.mailbox.ask(Request::Stats).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Returns the planes' live flows.
+    pub(crate) async fn flows(&self, filter: FlowFilter) -> Vec<ServiceFlow> {
+        let answer = self.mailbox.ask(|reply| Request::Flows(filter, reply)).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Returns the differences between the eBPF maps and what the fast path was told.
+    pub(crate) async fn differences(&self) -> Vec<String> {
+        let answer = self.mailbox.ask(Request::Compare).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Returns how far the tests of ports since then have come on the fast path.
+    pub(crate) async fn passages(&self, since: Instant) -> Passages {
+        let answer = self.mailbox.ask(|reply| Request::Passages(since, reply)).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Removes the fast path for good.
+    pub(crate) async fn take_down(&self) -> Result<(), String> {
+        let answer = self.mailbox.ask(Request::TakeDown).await;
+        answer.unwrap_or_else(|| Err("the planes' thread has ended".to_owned()))
+    }
+
+    /// Returns a receiver of the planes' status, which is `None` until they have a snapshot.
+    pub(crate) fn status(&self) -> watch::Receiver<Option<PlanesStatus>> {
+        self.status.clone()
+    }
+
+    /// Returns a receiver of a number that changes within a second after a task has not answered a new flow.
+    pub(crate) fn unanswered(&self) -> watch::Receiver<u64> {
+        self.unanswered.clone()
+    }
+}
+
+/// Configures the fast path when the node's network changes, and tells the overlay whether the fast path is complete.
+pub(crate) async fn follow_overlay(
+    plane: PlaneHandle,
+    overlay: OverlayHandle,
+    ends: CancellationToken,
+) -> anyhow::Result<()> {
+    let (mut status, mut overlay_status) = (plane.status(), overlay.status());
+    let (mut node_network, mut is_complete) = (None, false);
+    loop {
+        tokio::select! {
+            () = ends.cancelled() => return Ok(()),
+            changed = overlay_status.changed() => {
+                changed.map_err(|_| anyhow::anyhow!("the overlay's thread has ended"))?;
+                let now = overlay_status.borrow_and_update().node_network.clone();
+                if now != node_network {
+                    node_network = now;
+                    plane.configure();
+                }
+            }
+            changed = status.changed() => {
+                changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
+                let now = status.borrow_and_update().as_ref().is_some_and(|now| now.fast.is_complete);
+                if now != is_complete {
+                    is_complete = now;
+                    overlay.set_fast_path(now);
+                }
+            }
+        }
+    }
+}
