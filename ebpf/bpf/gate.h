@@ -52,7 +52,7 @@ __noinline int leave_gate(struct __sk_buff *skb)
 }
 
 /* Lets a packet arrive once more on its link, if the kernel has sent it here from the end of `input`. This time the kernel
- * forwards it to the gate (mesh/agent/src/agent/kernel/gate/rules.rs). */
+ * forwards it to the gate (mesh/components/forwarding/src/gate/rules.rs). */
 static __always_inline int return_to_link(struct __sk_buff *skb)
 {
 	__u32 link = skb->mark & 0xffffff;

@@ -7,10 +7,11 @@ use std::{
     time::Duration,
 };
 
+use base::LinkChanges;
 use portolan_model::Remedy;
 use tokio::time::{sleep, timeout};
 
-use super::{kernel::link_changes::LinkChanges, systemd::report_waiting};
+use crate::systemd::report_waiting;
 
 /// The interval at which the agent looks for the address until it appears.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

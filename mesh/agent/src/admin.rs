@@ -3,25 +3,16 @@
 //! Read requests are answered from [`Facts`]. Changes go to the runner, and are answered when later
 //! reads show them.
 
-#[path = "admin/addresses.rs"]
 mod addresses;
-#[path = "admin/commands.rs"]
 mod commands;
-#[path = "admin/diagnosis.rs"]
 mod diagnosis;
-#[path = "../../components/encryption/src/switch.rs"]
 mod encryption;
-#[path = "admin/identity.rs"]
 mod identity;
-#[path = "admin/plugin_calls.rs"]
 mod plugin_calls;
-#[path = "admin/problems.rs"]
+mod plugin_protocol;
 mod problems;
-#[path = "admin/refusal.rs"]
 mod refusal;
-#[path = "admin/socket.rs"]
 mod socket;
-#[path = "admin/trace.rs"]
 mod trace;
 
 use axum::{
@@ -32,26 +23,23 @@ use axum::{
     response::Response,
     routing::{delete, get, post},
 };
+use forwarding::planes::{FlowFilter, ServiceFlow};
 use portolan_api::{Joining, NetworkRow, NodeRow, ServiceRow, Status, TaskRow, WARNING};
+use portolan_command::VERSION;
 use serde::Deserialize;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 
-pub(in crate::agent) use socket::{bind, remove};
-
-use super::{
+use crate::{
     http::connections::{self, Limits},
+    requests,
+    shared::Shared,
     views::Facts,
 };
-use crate::agent::{
-    kernel::planes::{FlowFilter, ServiceFlow},
-    shared::Shared,
-};
-use refusal::Refusal;
+use refusal::{MAX_BODY, Refusal};
 
-/// The maximum size of a request body, in bytes. It fits the largest stack file, which has 4 MiB,
-/// with its characters escaped.
-const MAX_BODY: usize = 8 << 20;
+pub(crate) use socket::{bind, remove};
+
 /// The default and the maximum number of flows in an answer of `/v1/flows`.
 const FLOWS: (usize, usize) = (100, 100_000);
 /// Requests have no time limit, because some wait for a drain.
@@ -101,7 +89,9 @@ fn router(shared: Shared) -> Router {
         .route("/v1/explain/call", get(diagnosis::explain_call))
         .route(
             "/v1/map",
-            get(async |State(it): State<Shared>| Json(super::map::of_cluster(&it).await)),
+            get(async |State(it): State<Shared>| {
+                Json(it.components.service_map.of_cluster().await)
+            }),
         )
         .route("/v1/problems", get(problems::of_cluster))
         .route("/v1/verify", get(diagnosis::verify))
@@ -129,7 +119,7 @@ async fn warn_if_unsaved(State(shared): State<Shared>, request: Request, next: N
 }
 
 async fn status(State(shared): State<Shared>) -> Json<Status> {
-    Json(super::questions::facts_with_swarm(&shared).await.status())
+    Json(requests::facts_with_swarm(&shared).await.status())
 }
 
 async fn nodes(State(shared): State<Shared>) -> Json<Vec<NodeRow>> {
@@ -141,7 +131,7 @@ async fn networks(State(shared): State<Shared>) -> Json<Vec<NetworkRow>> {
 }
 
 async fn services(State(shared): State<Shared>) -> Json<Vec<ServiceRow>> {
-    Json(super::questions::facts_with_swarm(&shared).await.services())
+    Json(requests::facts_with_swarm(&shared).await.services())
 }
 
 async fn tasks(State(shared): State<Shared>) -> Json<Vec<TaskRow>> {
@@ -172,7 +162,7 @@ async fn flows(
     let (usual, most) = FLOWS;
     let limit = limit.unwrap_or(usual).min(most);
     let filter = FlowFilter { limit, service };
-    Ok(Json(shared.plane.flows(filter).await))
+    Ok(Json(shared.components.forwarding.plane.flows(filter).await))
 }
 
 async fn join(State(shared): State<Shared>) -> Json<Joining> {
@@ -181,18 +171,18 @@ async fn join(State(shared): State<Shared>) -> Json<Joining> {
 
 async fn config(State(shared): State<Shared>) -> Json<serde_json::Value> {
     // The configuration names the key file, and shows neither a key nor the secret of a token.
-    let lines = format!("{:#?}", shared.config);
+    let lines = format!("{:#?}", shared.inputs.config);
     Json(lines.lines().collect())
 }
 
 async fn version() -> Json<serde_json::Value> {
-    Json(serde_json::json!({ "version": crate::agent::VERSION }))
+    Json(serde_json::json!({ "version": VERSION }))
 }
 
 async fn unknown(uri: Uri) -> Refusal {
     Refusal::new(
         StatusCode::NOT_FOUND,
-        format!("there is no {} in the admin API of version {}", uri.path(), crate::agent::VERSION),
+        format!("there is no {} in the admin API of version {}", uri.path(), VERSION),
     )
 }
 

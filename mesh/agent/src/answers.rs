@@ -1,19 +1,46 @@
-//! Answers the [questions](super::questions) of other agents.
+//! Answers the requests of other agents.
 
+use encryption::TrialRequest;
+use floating::AddressRequest;
+use peers::Request;
 use portolan_model::NodeId;
+use probes::{
+    path_test::{self, PacketsRequest, Reached},
+    port_test::{self, DialRequest, PortsRequest},
+};
+use serde::Deserialize;
+use service_map::MapRequest;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    encryption_trial, path_test, port_test,
-    questions::{Question, Reached, facts_with_start_errors},
+use crate::{
+    components::Components,
     record_diff,
+    requests::{
+        ProblemsRequest, RecordsRequest, ServiceRequest, SwarmRequest, facts_with_start_errors,
+    },
+    shared::Shared,
     views::Facts,
 };
-use crate::agent::shared::Shared;
 
 /// The maximum number of problems in an answer, which has to fit into one message.
 const MAX_PROBLEMS: usize = 1000;
+
+/// A request as it arrives. Each variant has the [`Request::NAME`] of its type.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Question {
+    Service(ServiceRequest),
+    Records(RecordsRequest),
+    Packets(PacketsRequest),
+    Swarm,
+    Problems(ProblemsRequest),
+    Map,
+    Trial(TrialRequest),
+    Address(AddressRequest),
+    Ports(PortsRequest),
+    Dial(DialRequest),
+}
 
 /// Answers the questions of other agents until it is told to end.
 pub(crate) async fn follow(
@@ -46,41 +73,77 @@ pub(crate) async fn follow(
 }
 
 async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
+    let Components { encryption, floating, forwarding, probes, service_map, .. } =
+        &shared.components;
     let answer = match serde_json::from_slice(question).ok()? {
-        Question::Service { id, port } => {
-            let (facts, stats) = (Facts::gather(shared).await, shared.plane.stats().await);
-            serde_json::to_vec(&facts.node_service(&id, port, &stats))
+        Question::Service(request) => {
+            let (facts, stats) = (Facts::gather(shared).await, forwarding.plane.stats().await);
+            request.respond(&facts.node_service(&request.id, request.port, &stats))
         }
-        Question::Swarm => serde_json::to_vec(&facts_with_start_errors(shared).await.swarm),
-        Question::Problems { swarm } => {
+        Question::Swarm => SwarmRequest.respond(&facts_with_start_errors(shared).await.swarm),
+        Question::Problems(request) => {
             let mut facts = facts_with_start_errors(shared).await;
             if facts.manager_to_ask().is_some() {
-                facts.swarm = swarm;
+                facts.swarm.clone_from(&request.swarm);
             }
             let mut problems = facts.problems();
             problems.sort_by_key(|problem| problem.severity);
             problems.truncate(MAX_PROBLEMS);
-            serde_json::to_vec(&problems)
+            request.respond(&problems)
         }
-        Question::Map => serde_json::to_vec(&shared.map.rows().await),
-        Question::Trial { setting } => {
-            serde_json::to_vec(&encryption_trial::take_part(shared, setting).await)
+        Question::Map => MapRequest.respond(&service_map.of_node().await),
+        Question::Trial(request) => request.respond(&encryption.take_part(request.setting).await),
+        Question::Address(request) => {
+            request.respond(&floating.survey(&shared.inputs.config, &request).await)
         }
-        Question::Address { ip, options, is_held } => serde_json::to_vec(
-            &shared.floating.survey(&shared.config, (ip, &options), is_held).await,
-        ),
-        Question::Ports { after } => serde_json::to_vec(&port_test::page(shared, after).await),
-        Question::Dial { from, syns } => {
-            serde_json::to_vec(&port_test::dial(shared, &from, &syns).await)
+        Question::Ports(request) => request.respond(&port_test::page(probes, &request).await),
+        Question::Dial(request) => request.respond(&port_test::dial(probes, &request).await),
+        Question::Records(request) => {
+            request.respond(&record_diff::table(&shared.view(), request.hash))
         }
-        Question::Records { hash } => serde_json::to_vec(&record_diff::table(&shared.view(), hash)),
-        Question::Packets { from } => {
-            let from = NodeId::of_name(&from);
-            let begin = Instant::now();
-            let arrived = path_test::exchange(shared, from, begin, std::future::ready(())).await.0;
+        Question::Packets(request) => {
+            let (from, begin) = (NodeId::of_name(&request.from), Instant::now());
+            let arrived = path_test::exchange(probes, from, begin, std::future::ready(())).await.0;
             let problems = Facts::gather(shared).await.packet_problems(from, arrived);
-            serde_json::to_vec(&Reached { arrived, problems })
+            request.respond(&Reached { arrived, problems })
         }
     };
     answer.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, from_slice, from_value, json};
+
+    use super::*;
+
+    /// Checks that a request is written and read as this message.
+    fn check<R: Request + DeserializeOwned>(message: Value) {
+        let request: R = from_value(message.get(R::NAME).cloned().unwrap_or_default()).unwrap();
+        assert_eq!(from_slice::<Value>(&request.encode().unwrap()).unwrap(), message);
+        from_value::<Question>(message).unwrap();
+    }
+
+    #[test]
+    fn requests_have_the_form_of_0_3() {
+        let (swarm, options) =
+            (crate::views::SwarmReport::default(), portolan_model::AddressOptions::default());
+        check::<SwarmRequest>(json!("swarm"));
+        check::<MapRequest>(json!("map"));
+        check::<ServiceRequest>(json!({"service": {"id": "web", "port": null}}));
+        check::<RecordsRequest>(json!({"records": {"hash": u64::MAX}}));
+        check::<PacketsRequest>(json!({"packets": {"from": "n1"}}));
+        check::<ProblemsRequest>(json!({"problems": {"swarm": swarm}}));
+        check::<TrialRequest>(
+            json!({"trial": {"setting": {"round": 1, "trial": 2, "stage": "trial"}}}),
+        );
+        check::<AddressRequest>(
+            json!({"address": {"ip": "10.0.0.9", "options": options, "is_held": false}}),
+        );
+        check::<PortsRequest>(json!({"ports": {"after": null}}));
+        check::<DialRequest>(
+            json!({"dial": {"from": "n1", "syns": [{"to": "10.0.0.1:80", "task": null}]}}),
+        );
+    }
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use forwarding::overlay::OverlayStatus;
 use ipnetwork::IpNetwork;
 use portolan_dns::NodeClients;
 use portolan_docker::observed::ContainerState;
@@ -18,7 +19,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use crate::agent::{kernel::overlay::OverlayStatus, runner::Arrivals, shared::Shared};
+use crate::{runner::Arrivals, shared::Shared};
 
 /// The shortest interval between two questions to the engine.
 const MIN_QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,7 +29,7 @@ const REQUERY_INTERVAL: Duration = Duration::from_millis(300);
 /// Follows the node's addresses and tasks, and releases the queries of new containers.
 pub(crate) async fn follow(shared: Shared, arrivals: watch::Receiver<Arrivals>) {
     let releasing = async {
-        let Some(socket) = shared.config.docker.socket() else { return };
+        let Some(socket) = shared.inputs.config.docker.socket() else { return };
         let (mut pending_queries, mut arrivals) = (shared.dns.pending_queries(), arrivals.clone());
         loop {
             let mut began = Instant::now();
@@ -44,7 +45,8 @@ pub(crate) async fn follow(shared: Shared, arrivals: watch::Receiver<Arrivals>) 
         }
     };
     let following = async {
-        let (mut overlay, mut changes) = (shared.overlay.status(), arrivals.clone());
+        let (mut overlay, mut changes) =
+            (shared.components.forwarding.overlay.status(), arrivals.clone());
         let mut were_attaching = BTreeSet::new();
         loop {
             let attaching = changes.borrow_and_update().attaching.clone();
@@ -82,11 +84,14 @@ async fn attach_running(socket: &Path, arrivals: &mut watch::Receiver<Arrivals>)
 /// Tells the server its clients. If there are new ones, their names and their first connections have to work before that.
 async fn update(shared: &Shared, arrivals: &watch::Receiver<Arrivals>, has_new: bool) {
     if has_new {
-        shared.overlay.looked().await;
-        shared.plane.configured().await;
-        shared.dns.catch_up(&shared.snapshots).await;
+        shared.components.forwarding.overlay.looked().await;
+        shared.components.forwarding.plane.configured().await;
+        shared.dns.catch_up(&shared.inputs.snapshots).await;
     }
-    let known = clients(&shared.overlay.status().borrow(), &arrivals.borrow().attaching);
+    let known = clients(
+        &shared.components.forwarding.overlay.status().borrow(),
+        &arrivals.borrow().attaching,
+    );
     shared.dns.set_node_clients(known);
 }
 

@@ -7,11 +7,10 @@
 //! | `/healthz` | 200 while the runner sends heartbeats |
 //! | `/readyz` | 200 when the node is ready, otherwise 503 and the reasons |
 //! | `/api/all.json` | [`All`] |
-//! | `/api/history.json` | [`crate::agent::monitor::history::History`] |
+//! | `/api/history.json` | [`probes::history::History`] |
 //! | `/api/map.json` | [`ClusterMap`], at most five seconds old |
 //! | `/api/status.json`, `/api/nodes.json`, ... | the same as GET of that name in the admin API |
 
-#[path = "http/connections.rs"]
 pub(crate) mod connections;
 
 use std::{
@@ -39,8 +38,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{map, metrics, readiness, views::Facts};
-use crate::agent::shared::Shared;
+use crate::{metrics, readiness, shared::Shared, views::Facts};
 use connections::Limits;
 
 const PAGE: &str = include_str!("http/page.html");
@@ -173,14 +171,14 @@ async fn all(state: State<Pages>) -> Json<All> {
 }
 
 async fn history(State(pages): State<Pages>) -> Response {
-    Json(&*pages.shared.history.borrow()).into_response()
+    Json(&*pages.shared.components.probes.history.borrow()).into_response()
 }
 
 async fn map(State(pages): State<Pages>) -> Response {
     let mut last = pages.map.lock().await;
     let map = match last.take().filter(|(at, _)| at.elapsed() < MAP_AGE) {
         Some(fresh) => fresh,
-        None => (Instant::now(), map::of_cluster(&pages.shared).await),
+        None => (Instant::now(), pages.shared.components.service_map.of_cluster().await),
     };
     Json(&last.insert(map).1).into_response()
 }

@@ -1,17 +1,45 @@
-//! The parts of the `portolan` binary. They are a library so that its tests can use them. No other crate
-//! depends on it.
+//! The `portolan` program. It joins the command line to the agent, and the agent composes the components.
+//!
+//! `agent.rs` starts and ends the agent, and `components.rs` lists its components. The runner writes the catalog. The admin API,
+//! HTTP and the views answer what concerns the node as a whole.
 
-#[path = "agent.rs"]
-pub mod agent;
-#[path = "../../cli/src/lib.rs"]
-pub mod cli;
-#[path = "../../command/src/client.rs"]
-pub mod client;
-#[path = "log.rs"]
+mod address;
+mod admin;
+mod agent;
+mod answers;
+mod clean;
+mod components;
+mod dns_clients;
+mod helper_containers;
+mod http;
+mod launch;
 mod log;
-#[path = "reload.rs"]
-pub mod reload;
-#[path = "../../command/src/terminal.rs"]
-mod terminal;
-#[path = "../../cli/src/whoami.rs"]
-pub mod whoami;
+mod metrics;
+mod readiness;
+mod record_diff;
+mod reload;
+mod requests;
+mod runner;
+mod shared;
+mod sources;
+mod start;
+mod supervise;
+mod systemd;
+mod views;
+
+use std::process::ExitCode;
+
+use forwarding::installation;
+use portolan_command::Host;
+
+/// Runs the command of the command line. Blocks until it is done.
+pub fn main() -> ExitCode {
+    let host = Host {
+        clean: clean::node,
+        has_last_signer: admission::has_last_signer,
+        closed_ports: installation::closed_ports,
+        release_ports: installation::release_ports,
+        remove_rules: clean::rules_of_engine,
+    };
+    portolan_cli::main(launch::agent, &host)
+}

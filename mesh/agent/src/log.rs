@@ -10,14 +10,13 @@ use std::{
     time::Duration,
 };
 
+use portolan_command::terminal::printable;
 use portolan_config::{Config, LogFormat};
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
 use tracing_subscriber::EnvFilter;
-
-use crate::terminal::printable;
 
 /// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
 /// any client can cause. The `log` key can name its crates to show them.

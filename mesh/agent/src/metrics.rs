@@ -1,39 +1,28 @@
 //! The metrics in Prometheus' text format. The parts of the agent count with plain numbers. Each
 //! scrape reads these and names them. `docs/metrics.md` describes each metric.
 
-#[path = "metrics/definitions.rs"]
 mod definitions;
-#[path = "../../components/base/src/metrics.rs"]
-mod exposition;
-#[path = "metrics/process.rs"]
 mod process;
 #[cfg(test)]
-#[path = "metrics/tests.rs"]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use anyhow::Context;
-use portolan_api::MapRow;
+use base::metrics::Exposition;
+use portolan_command::VERSION;
 use portolan_dns::DnsStats;
-use portolan_identity::message::Stage;
-use portolan_model::{Snapshot, TaskState};
-use portolan_overlay::Counters;
-use portolan_plane::{
-    ConnectTimes, Frontend, FrontendAddress, FrontendStats, PlaneKind, PlaneStatus,
-};
-use prometheus::TextEncoder;
-use tokio::time::timeout;
-
-use super::views::{Facts, member_word, task_word};
-use crate::agent::{kernel::planes::PlanesStats, shared::Shared};
-use definitions as d;
-use exposition::Exposition;
 use portolan_gossip::{MemberState, Stats};
-use process::Process;
+use portolan_model::{Snapshot, TaskState};
+use prometheus::TextEncoder;
 
-/// The time for which a scrape waits for a thread that programs the kernel.
-const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
+use crate::{
+    components::Readings,
+    shared::Shared,
+    views::{Facts, member_word, task_word},
+};
+use definitions as d;
+use process::Process;
 
 /// Returns all metrics of this moment.
 ///
@@ -42,11 +31,9 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) async fn text(shared: &Shared) -> anyhow::Result<String> {
     let counted = Counted {
         facts: Facts::gather(shared).await,
-        dropped: shared.overlay.counters(THREAD_TIMEOUT).await,
-        plane: timeout(THREAD_TIMEOUT, shared.plane.stats()).await.unwrap_or_default(),
+        readings: shared.components.readings().await,
         gossip: shared.gossip.stats().await,
         dns: shared.dns.stats(),
-        calls: shared.map.rows().await.rows,
         process: Process::read(),
     };
     let families = counted.expose().families();
@@ -57,12 +44,9 @@ pub(crate) async fn text(shared: &Shared) -> anyhow::Result<String> {
 #[derive(Debug, Clone)]
 struct Counted {
     facts: Facts,
-    /// The packets that the overlay's packet filter has dropped.
-    dropped: Counters,
-    plane: PlanesStats,
+    readings: Readings,
     gossip: Stats,
     dns: DnsStats,
-    calls: Vec<MapRow>,
     /// The statistics of the process, or `None` if `/proc` is not available.
     process: Option<Process>,
 }
@@ -70,12 +54,9 @@ struct Counted {
 impl Counted {
     fn expose(&self) -> Exposition {
         let mut to = Exposition::default();
-        to.add(&d::BUILD_INFO, &[crate::agent::VERSION, env!("PORTOLAN_RUSTC_VERSION")], 1_u8);
+        to.add(&d::BUILD_INFO, &[VERSION, env!("PORTOLAN_RUSTC_VERSION")], 1_u8);
         self.expose_cluster(&mut to);
-        self.expose_planes(&mut to);
-        self.expose_overlay(&mut to);
-        self.expose_addresses(&mut to);
-        self.expose_calls(&mut to);
+        self.facts.components.expose(&self.facts.cx, &self.readings, &mut to);
         self.expose_dns(&mut to);
         self.expose_gossip(&mut to);
         if let Some(process) = &self.process {
@@ -84,31 +65,10 @@ impl Counted {
         to
     }
 
-    fn expose_calls(&self, to: &mut Exposition) {
-        for row in &self.calls {
-            let port = row.port.to_string();
-            let pair = [&*row.from, &row.to, &port, &row.protocol];
-            let with = |last| [&pair[..], &[last]].concat();
-            to.add(&d::CALL_CONNECTIONS, &pair, row.connections);
-            to.add(&d::CALL_FAILURES, &pair, row.failures);
-            to.add(&d::CALL_BYTES, &with("sent"), row.bytes_sent);
-            to.add(&d::CALL_BYTES, &with("received"), row.bytes_received);
-            to.add(&d::CALL_RETRANSMISSIONS, &pair, row.retransmissions);
-            if let Some(rtt_us) = row.rtt_us {
-                to.add(&d::CALL_RTT, &pair, Duration::from_micros(rtt_us).as_secs_f64());
-            }
-            for (policy, packets) in [("enforce", row.refused), ("audit", row.would_refuse)] {
-                if packets > 0 || policy == "enforce" {
-                    to.add(&d::CALL_REFUSALS, &with(policy), packets);
-                }
-            }
-        }
-    }
-
     fn expose_cluster(&self, to: &mut Exposition) {
-        let (facts, snapshot) = (&self.facts, &self.facts.snapshot);
+        let (facts, snapshot) = (&self.facts, &self.facts.cx.snapshot);
         to.add(&d::NODE_READY, &[], facts.not_ready.is_empty());
-        to.add(&d::NODE_ISOLATED, &[], facts.silence.isolated);
+        to.add(&d::NODE_ISOLATED, &[], facts.components.probes.silence.isolated);
         to.add(&d::LOG_DROPPED, &[], crate::log::dropped_lines());
         to.add(&d::CLUSTER_SILENT_NODES, &["agent"], snapshot.away.len());
         to.add(&d::CLUSTER_SILENT_NODES, &["data_path"], snapshot.silent.len());
@@ -129,65 +89,6 @@ impl Counted {
             to.add(&d::SERVICE_TASKS, &[name], view.tasks.len());
             let healthy = facts.count(view, TaskState::Healthy);
             to.add(&d::SERVICE_HEALTHY_TASKS, &[name], healthy);
-        }
-    }
-
-    fn expose_planes(&self, to: &mut Exposition) {
-        let planes = self.facts.planes.clone().unwrap_or_default();
-        let relay = self.facts.planes.is_some() && planes.relay.unreadable.is_none();
-        let fast = &planes.fast;
-        expose_status(to, PlaneKind::Relay, relay, planes.relay.served, &planes.relay);
-        expose_status(to, PlaneKind::Ebpf, fast.serves, planes.on_fast_path(), &fast.status);
-        for status in planes.frontends.values().filter(|status| self.facts.hidden(status).is_some())
-        {
-            let (spec, frontend) = (&status.spec, &status.spec.frontend);
-            let labels = [&spec.service_name, &port(frontend), &frontend.protocol.to_string()];
-            to.add(&d::HIDDEN_CLIENTS, &labels.map(String::as_str), true);
-        }
-        for (kind, stats) in &self.plane.planes {
-            for frontend in &stats.frontends {
-                expose_frontend(to, &kind.to_string(), frontend);
-            }
-            let times = &stats.connect_times;
-            let within = ConnectTimes::BOUNDS.into_iter().zip(times.within);
-            let total = (times.sum, times.count);
-            to.add_times(&d::PLANE_CONNECT, &[&kind.to_string()], total, within);
-        }
-        to.add(&d::FAST_PATH_LOST_PINS, &[], fast.lost_pins);
-        to.add(&d::FAST_PATH_DETACHED, &[], fast.detached);
-        for (table, entries, size) in &self.plane.flow_table {
-            to.add(&d::FAST_PATH_FLOW_TABLE, &[table], *entries);
-            to.add(&d::FAST_PATH_FLOW_TABLE_SIZE, &[table], *size);
-        }
-        for (counter, packets) in &self.plane.packets {
-            to.add(&d::FAST_PATH_PACKETS, &[counter.name], *packets);
-        }
-    }
-
-    fn expose_overlay(&self, to: &mut Exposition) {
-        let overlay = &self.facts.overlay;
-        to.add(&d::OVERLAY_ERRORS, &[], overlay.failed_total);
-        to.add(&d::OVERLAY_MTU, &[], overlay.mtu);
-        to.add(&d::OVERLAY_ENCRYPTED, &[], self.facts.is_encrypted());
-        let peers = self.facts.encryption().nodes;
-        let connected = peers.iter().filter(|peer| peer.connected).count();
-        to.add(&d::TUNNEL_PEERS, &["connected"], connected);
-        to.add(&d::TUNNEL_PEERS, &["unreachable"], peers.len() - connected);
-        let dropped = &self.dropped;
-        to.add(&d::OVERLAY_DROPPED, &["non_member"], dropped.non_member_packets);
-        to.add(&d::OVERLAY_DROPPED, &["misdirected"], dropped.misdirected_packets);
-        to.add(&d::OVERLAY_DROPPED, &["forged_source"], dropped.forged_source_packets);
-    }
-
-    fn expose_addresses(&self, to: &mut Exposition) {
-        for row in self.facts.addresses() {
-            let (address, mode) = (row.address.to_string(), row.options.mode.to_string());
-            to.add(&d::ADDRESS_HOLDERS, &[&address, &mode], row.holders.len());
-            to.add(&d::ADDRESS_HELD, &[&address], row.holders.contains(&self.facts.config.name));
-            to.add(&d::ADDRESS_PROBLEMS, &[&address], row.problems.len());
-            if let (Some(moved), [holder]) = (&row.moved, row.holders.as_slice()) {
-                to.add(&d::ADDRESS_MOVED, &[&address, holder, &moved.reason], moved.at_ms / 1000);
-            }
         }
     }
 
@@ -213,7 +114,7 @@ impl Counted {
             to.add(&d::GOSSIP_MEMBERS, &[member_word(state)], count);
         }
         for (node, pings) in &gossip.pings {
-            if let Some(member) = self.facts.view.members.get(node) {
+            if let Some(member) = self.facts.cx.view.members.get(node) {
                 let total = (pings.round_trips, pings.answered);
                 to.add_times(&d::GOSSIP_ROUND_TRIP, &[&member.name], total, []);
                 to.add(&d::GOSSIP_LOST_PINGS, &[&member.name], pings.lost);
@@ -265,55 +166,6 @@ impl Counted {
         to.add(&d::GOSSIP_JOINS, &[], gossip.joins);
         to.add(&d::GOSSIP_DOWNS, &[], gossip.downs);
         to.add(&d::GOSSIP_PROTOCOL_ERRORS, &[], gossip.protocol_errors);
-        let identity = &self.facts.identity;
-        to.add(&d::IDENTITY_REQUIRED, &[], identity.stage == Some(Stage::Required));
-        to.add(&d::IDENTITY_NODES, &["signer"], identity.signers);
-        to.add(&d::IDENTITY_NODES, &["member"], identity.members - identity.signers);
-        to.add(&d::IDENTITY_UNCONFIRMED, &[], identity.unconfirmed);
-    }
-}
-
-fn expose_status(
-    to: &mut Exposition,
-    plane: PlaneKind,
-    serves: bool,
-    served: usize,
-    status: &PlaneStatus,
-) {
-    let plane = plane.to_string();
-    let failed = status.failures.len();
-    to.add(&d::PLANE_SERVING, &[&plane], serves);
-    to.add(&d::PLANE_FRONTENDS, &[&plane, "served"], served);
-    to.add(&d::PLANE_FRONTENDS, &[&plane, "failed"], failed);
-    let (applied, failed) = (status.applied_total, status.failed_total);
-    to.add(&d::PLANE_OPERATIONS, &[&plane, "applied"], applied);
-    to.add(&d::PLANE_OPERATIONS, &[&plane, "failed"], failed);
-}
-
-fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats) {
-    let (port, protocol) = (port(&stats.frontend), stats.frontend.protocol.to_string());
-    let service = [plane, stats.service_name.as_str(), port.as_str(), protocol.as_str()];
-    let and = |last| [service.as_slice(), &[last]].concat();
-    for (_, task, backend) in &stats.backends {
-        let labels = and(task.as_str());
-        to.add(&d::PLANE_FLOWS, &labels, backend.flows);
-        to.add(&d::PLANE_FLOWS_ACTIVE, &labels, backend.active);
-        to.add(&d::PLANE_BYTES, &[labels.as_slice(), &["in"]].concat(), backend.bytes_in);
-        to.add(&d::PLANE_BYTES, &[labels.as_slice(), &["out"]].concat(), backend.bytes_out);
-        to.add(&d::PLANE_CONNECT_FAILURES, &labels, backend.connect_failures);
-    }
-    to.add(&d::PLANE_RETRIES, &service, stats.retries);
-    to.add(&d::PLANE_IDLE_TIMEOUTS, &service, stats.idle_timeouts);
-    for (reason, count) in &stats.refused {
-        to.add(&d::PLANE_REFUSED, &and(reason), *count);
-    }
-}
-
-/// Returns the published port, or `vip` for a virtual address, which has all ports.
-fn port(frontend: &Frontend) -> String {
-    match frontend.address {
-        FrontendAddress::Vip(..) => "vip".to_owned(),
-        FrontendAddress::Node | FrontendAddress::Ip(_) => frontend.port.to_string(),
     }
 }
 

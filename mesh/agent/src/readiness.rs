@@ -4,13 +4,15 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use floating::Readiness;
 use portolan_api::{Code, Problem};
 use portolan_gossip::{Failures, MemberState, View};
 use portolan_model::{
     NodeState, PublishMode, PublishedPort, ServiceView, Snapshot, TaskState, TaskView,
 };
+use probes::silence::Silence;
 
-use crate::agent::{kernel::floating::Readiness, monitor::silence::Silence, shared::Shared};
+use crate::shared::Shared;
 
 /// A reason why the node is not ready.
 #[derive(Debug, Clone)]
@@ -41,14 +43,17 @@ pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
         return vec![Obstacle::Leaving];
     }
     // Anybody can forge the evidence for a second cluster, so it counts only while the node has nothing to serve.
-    let second = || shared.identities.second_cluster().filter(|_| snapshot.tasks.is_empty());
+    let second =
+        || shared.components.identities.second_cluster().filter(|_| snapshot.tasks.is_empty());
     let is_alone = |_: &Problem| snapshot.nodes.len() == 1;
-    let unadmitted = || shared.identities.missing_admission().filter(is_alone);
+    let unadmitted = || shared.components.identities.missing_admission().filter(is_alone);
     let excluded =
-        shared.identities.exclusion().or_else(second).or_else(unadmitted).or_else(|| {
-            let has_identity = shared.identities.has_identity();
-            refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
-        });
+        shared.components.identities.exclusion().or_else(second).or_else(unadmitted).or_else(
+            || {
+                let has_identity = shared.components.identities.has_identity();
+                refusal(&snapshot, &shared.view(), &shared.gossip.failures(), has_identity)
+            },
+        );
     let waits = shared.waiting_for().into_iter().filter(|_| !shared.is_taking_over());
     let elsewhere = served_only_elsewhere(&snapshot, &shared.silence());
     (excluded.into_iter().map(Obstacle::Excluded))
@@ -58,10 +63,16 @@ pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
 }
 
 /// Returns the node's state as a holder of floating addresses. Without its fast path, it would reset the connections that move.
-pub(in crate::agent) fn readiness(shared: &Shared) -> Readiness {
+pub(crate) fn readiness(shared: &Shared) -> Readiness {
     let obstacles = obstacles(shared);
-    let is_loading =
-        shared.plane.status().borrow().as_ref().is_none_or(|planes| planes.fast.loading);
+    let is_loading = shared
+        .components
+        .forwarding
+        .plane
+        .status()
+        .borrow()
+        .as_ref()
+        .is_none_or(|planes| planes.fast.loading);
     if obstacles.iter().any(|obstacle| matches!(obstacle, Obstacle::Excluded(_))) {
         Readiness::Excluded
     } else if is_loading || !shared.starting().is_empty() {

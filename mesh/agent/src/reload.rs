@@ -3,7 +3,6 @@
 //!
 //! First the new program checks the configuration in a process of its own. Then it inherits the open sockets.
 
-#[path = "reload/inheritance.rs"]
 mod inheritance;
 
 use std::{
@@ -16,7 +15,7 @@ use std::{
 
 use nix::sys::signal::{SigSet, Signal};
 
-pub use inheritance::Inheritance;
+pub(crate) use inheritance::Inheritance;
 use inheritance::VARIABLE;
 
 /// The line by which a program says that it reads this version's [`Inheritance`]. A later format gets another line, and

@@ -1,51 +1,39 @@
 //! The runner, the only part of the agent that writes the catalog. It collects input from gossip, health checks,
 //! namespaces and users, lets [`Node`] derive the new state, and passes that on.
 
-#[path = "runner/attachments.rs"]
 mod attachments;
-#[path = "runner/command.rs"]
 mod command;
-#[path = "runner/first_contact.rs"]
 mod first_contact;
-#[path = "runner/gossip_records.rs"]
 mod gossip_records;
-#[path = "../../components/probes/src/health.rs"]
-mod health;
-#[path = "runner/members.rs"]
 mod members;
-#[path = "runner/saver.rs"]
 mod saver;
-#[path = "runner/state_dir.rs"]
 pub(super) mod state_dir;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use base::Inputs;
 use bytes::Bytes;
+use encryption::DockerOverlays;
+use floating::Parts;
+use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
-use portolan_model::{Record, ServiceId, Snapshot, TaskId};
+use portolan_model::{Record, ServiceId, Snapshot, TaskId, with_causes};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
+use probes::{health::HealthChecks, listening::Closed, silence::Silence};
+use sandboxes::{Inventory, Sandboxes};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep_until},
 };
 
-use super::{
-    kernel::{
-        docker_overlays::DockerOverlays,
-        floating::Parts,
-        overlay::OverlayHandle,
-        places::{Inventory, OtherTasks},
-        planes::PlaneHandle,
-    },
-    monitor::{listening::Closed, silence::Silence},
-    runner::{gossip_records::GossipRecords, health::HealthChecks},
-};
+use crate::components::Components;
 use attachments::Attachments;
 use command::Refusal;
 use first_contact::FirstContact;
+use gossip_records::GossipRecords;
 use saver::Saver;
 use state_dir::StateDir;
 
@@ -53,6 +41,8 @@ pub(super) use attachments::Arrivals;
 pub(super) use command::{Command, Reply};
 pub(super) use saver::Disk;
 
+/// The name of the runner's task.
+pub(super) const TASK: &str = "the runner";
 /// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
 /// several rounds, for example if nodes contest one another's claims.
 const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,13 +72,39 @@ pub(super) struct Wires {
     pub closed: watch::Receiver<Closed>,
     /// The tasks of other nodes that the Swarm has seen end.
     pub ended: watch::Receiver<Vec<TaskId>>,
-    pub places: watch::Receiver<Inventory>,
-    pub other_tasks: watch::Sender<OtherTasks>,
+    pub inventory: watch::Receiver<Inventory>,
+    pub sandboxes: Sandboxes,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
     pub arrivals: watch::Sender<Arrivals>,
     pub beat: watch::Sender<()>,
+}
+
+impl Wires {
+    pub(super) fn new(
+        inputs: &Inputs,
+        components: &Components,
+        commands: mpsc::Receiver<Command>,
+        ended: watch::Receiver<Vec<TaskId>>,
+        snapshots: watch::Sender<Arc<Snapshot>>,
+    ) -> Self {
+        Self {
+            commands,
+            docker: inputs.docker.clone(),
+            docker_overlays: components.encryption.docker_overlays.clone(),
+            silence: components.probes.silence.clone(),
+            closed: components.probes.closed.clone(),
+            ended,
+            inventory: components.sandboxes.inventory.clone(),
+            sandboxes: components.sandboxes.clone(),
+            address_parts: components.floating.parts.clone(),
+            snapshots,
+            reasons: watch::Sender::default(),
+            arrivals: watch::Sender::default(),
+            beat: watch::Sender::default(),
+        }
+    }
 }
 
 pub(super) struct Runner {
@@ -130,8 +146,7 @@ impl Runner {
         node: Node,
         state_dir: StateDir,
         gossip: Gossip,
-        overlay: OverlayHandle,
-        plane: PlaneHandle,
+        forwarding: &Forwarding,
         left_at_work: bool,
         wires: Wires,
     ) -> Self {
@@ -140,12 +155,12 @@ impl Runner {
             gossip_records: GossipRecords::new(state_dir.members().load()),
             saver: Saver::start(state_dir),
             gossip,
-            overlay,
-            plane,
+            overlay: forwarding.overlay.clone(),
+            plane: forwarding.plane.clone(),
             wires,
             left_at_work,
             published: None,
-            health: HealthChecks::new(),
+            health: HealthChecks::default(),
             attachments: Attachments::default(),
             first_contact: FirstContact::default(),
             answers: Vec::new(),
@@ -211,10 +226,10 @@ impl Runner {
                 Ok(()) = self.wires.ended.changed() => {
                     self.node.set_ended(self.wires.ended.borrow_and_update().clone());
                 }
-                Ok(()) = self.wires.places.changed() => {
-                    let places = self.wires.places.borrow_and_update();
-                    if places.is_complete {
-                        self.node.set_containers(places.all.iter().filter_map(|it| it.record.as_ref()));
+                Ok(()) = self.wires.inventory.changed() => {
+                    let inventory = self.wires.inventory.borrow_and_update();
+                    if inventory.is_complete {
+                        self.node.set_containers(inventory.all.iter().filter_map(|it| it.record.as_ref()));
                     }
                 }
                 Ok(()) = self.wires.address_parts.changed() => {}
@@ -241,7 +256,7 @@ impl Runner {
 
     fn next_update(&self, rest: Duration) -> Instant {
         let deadline = self.node.next_deadline_ms();
-        let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(super::now_ms())));
+        let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(base::now_ms())));
         Instant::now() + left.map_or(rest, |left| left.min(rest))
     }
 
@@ -279,7 +294,7 @@ impl Runner {
         self.node.set_address_parts(self.wires.address_parts.borrow_and_update().clone());
         self.take_silence();
         self.node.settle_attachments();
-        self.node.refresh(super::now_ms());
+        self.node.refresh(base::now_ms());
         self.node.store_original_bytes(|record| self.gossip_records.original_bytes(record));
         self.apply_pending_stacks();
         self.answer_waiting();
@@ -331,7 +346,7 @@ impl Runner {
 
     fn take_view(&mut self, view: &View) {
         if view.synced {
-            self.node.set_synced(super::now_ms());
+            self.node.set_synced(base::now_ms());
         }
         self.node.remember_only(|node| view.admitted.contains(node));
         self.gossip_records.apply_to(view, self.node.catalog());
@@ -402,7 +417,7 @@ impl Runner {
                 plane.configured().await;
             });
         }
-        let mut records = self.node.records(super::now_ms());
+        let mut records = self.node.records(base::now_ms());
         self.first_contact.hold_back(&mut records);
         if self.published.as_ref() == Some(&records) {
             return;
@@ -413,11 +428,11 @@ impl Runner {
             let came = self.node.original_bytes(record).map(<[u8]>::to_vec);
             match came.map_or_else(|| record.encode(), Ok) {
                 Ok(value) => drop(encoded.insert(record.key().encode().into(), value.into())),
-                Err(error) => problems.push(super::with_causes(&error)),
+                Err(error) => problems.push(with_causes(&error)),
             }
         }
         if let Err(error) = self.gossip.set_records(encoded) {
-            problems.push(super::with_causes(&error));
+            problems.push(with_causes(&error));
         }
         if problems != self.publish_problems {
             if problems.is_empty() {

@@ -1,22 +1,33 @@
 //! The things that an agent needs before its parts can run, and the check whether it would get them.
 
 use std::{
+    collections::BTreeSet,
     io::ErrorKind,
     net::SocketAddr,
     os::{fd::OwnedFd, unix::fs::FileTypeExt},
 };
 
+use admission::Identities;
 use anyhow::Context;
+use portolan_command::VERSION;
 use portolan_config::Config;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
-use portolan_gossip::Keyring;
-use portolan_model::{Deployment, Remedy, TaskId};
-use portolan_node::state::LocalState;
+use portolan_gossip::{Keyring, Limits, Timing};
+use portolan_model::{Deployment, NodeId, Remedy, TaskId};
+use portolan_node::{Identity, Node, PortLimit, state::LocalState};
 use portolan_overlay::VipSockets;
+use portolan_relay::{Handover, Relay, RelayConfig};
 use socket2::SockRef;
 use tokio::net::{TcpListener, UnixListener};
 
-use super::{identity, runner::state_dir::StateDir, serve::admin};
+use crate::{
+    admin,
+    runner::state_dir::StateDir,
+    sources::{machine, used_ranges},
+};
+
+/// The maximum number of remembered members that the agent tries to reach at its start.
+const SEEDS: usize = 50;
 
 /// Checks that an agent with this configuration would start in place of a running one, which holds the ports in `held`.
 /// Call this in the context of a runtime.
@@ -25,7 +36,7 @@ use super::{identity, runner::state_dir::StateDir, serve::admin};
 /// Returns the first obstacle.
 pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
     StateDir::new(&config.state_dir).load()?;
-    identity::check(config)?;
+    admission::check(config)?;
     config.key_file.as_deref().map(Keyring::load).transpose()?;
     DnsServer::new(dns_config(config))?;
     let gossip = SocketAddr::new(config.advertise, config.gossip_port);
@@ -51,7 +62,7 @@ pub(crate) fn check_start(config: &Config, held: &[u16]) -> anyhow::Result<()> {
 pub(super) async fn is_of_earlier_swarm(config: &Config) -> bool {
     let socket = config.docker.socket().filter(|_| Deployment::current() == Deployment::Service);
     let Some((socket, stored)) =
-        socket.and_then(|it| Some((it, identity::stored_swarm_node(config)?)))
+        socket.and_then(|it| Some((it, admission::stored_swarm_node(config)?)))
     else {
         return false;
     };
@@ -153,4 +164,63 @@ pub(super) fn dns_config(config: &Config) -> DnsConfig {
         upstreams,
         ..DnsConfig::default()
     }
+}
+
+/// Starts the relay with the sockets of the last agent. Also returns the number of ports that it can serve.
+pub(super) fn relay(config: &Config, inherited: Handover) -> (std::io::Result<Relay>, PortLimit) {
+    let open_files = portolan_relay::raise_open_files();
+    let relay_config = RelayConfig::with_max_connections(config.max_connections).within(open_files);
+    if relay_config.tcp_connections < config.max_connections {
+        tracing::warn!(
+            open_files,
+            connections = relay_config.tcp_connections,
+            "the limit of open files allows fewer connections than max_connections; {}",
+            Remedy::RaiseFileLimit
+        );
+    }
+    let port_limit = PortLimit { ports: relay_config.ports, open_files };
+    (Relay::resume(relay_config, tokio::runtime::Handle::current(), inherited), port_limit)
+}
+
+/// Returns the configuration of gossip. It joins `seeds`, and the members that the state remembers.
+pub(super) fn gossip_config(
+    config: &Config,
+    state: &LocalState,
+    mut seeds: BTreeSet<SocketAddr>,
+    keyring: Option<Keyring>,
+    identities: &Identities,
+) -> portolan_gossip::Config {
+    let known = state.addresses.values().take(SEEDS);
+    seeds.extend(known.map(|ip| SocketAddr::new(*ip, config.gossip_port)));
+    portolan_gossip::Config {
+        node: NodeId::of_name(&config.name),
+        name: config.name.clone(),
+        bind: SocketAddr::new(config.advertise, config.gossip_port),
+        advertise: SocketAddr::new(config.announced(), config.gossip_port),
+        cluster: config.cluster.clone(),
+        join: seeds.into_iter().collect(),
+        keyring,
+        trust: identities.trust(),
+        state_dir: config.state_dir.join("gossip"),
+        limits: Limits::default(),
+        timing: Timing::default(),
+    }
+}
+
+/// Returns the node with its stored state and the facts of its machine.
+pub(super) fn node(config: &Config, state: LocalState, port_limit: PortLimit) -> Node {
+    let identity = Identity {
+        id: NodeId::of_name(&config.name),
+        name: config.name.clone(),
+        underlay: config.announced(),
+        version: VERSION.to_owned(),
+    };
+    Node::new(identity, state)
+        .with_zone(config.zone.clone())
+        .with_boot(machine::boot())
+        .with_port_limit(port_limit)
+        .with_max_records(Limits::default().own_records())
+        .with_used_ranges(used_ranges::read())
+        .with_own_end(config.public_address.map(|_| config.advertise), config.wireguard_port)
+        .with_ingress_subnet(config.ingress_subnet)
 }

@@ -1,32 +1,30 @@
 //! Runs the parts of the agent. When one part ends, or the agent is told to stop, all others end
 //! too.
 
-#[path = "supervise/outlast.rs"]
 mod outlast;
 
-use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
-use portolan_model::{Deployment, DockerPhase, Snapshot};
+use base::Tasks;
+use forwarding::planes::FlowFilter;
+use portolan_model::{Deployment, DockerPhase, Snapshot, with_causes};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot},
-    task::{AbortHandle, Id, JoinSet},
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
 
-use super::{
-    address,
-    kernel::{calls, docker_vips, fast_path, firewall, guards, planes::FlowFilter},
-    runner::{Command, state_dir::StateDir},
+use crate::{
+    address, components,
+    reload::{self, Checked},
+    runner::{self, Command, state_dir::StateDir},
     shared::{LeaveRequest, Shared},
     systemd,
 };
-use crate::reload::{self, Checked};
 
-/// The time that the parts have to end.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The time that Docker's networks have to return to clear text.
+const CLEAR_TEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time for which other members keep this node while it waits for its next agent. Docker takes
 /// some seconds to replace a container, and longer on a slow machine or one with many containers.
@@ -47,178 +45,96 @@ pub(super) enum Ending {
     Again { inherits: bool, was_ready: bool },
 }
 
-/// The running parts, by name.
-pub(super) struct Parts {
-    tasks: JoinSet<anyhow::Result<()>>,
-    names: HashMap<Id, (&'static str, AbortHandle)>,
-    ends: CancellationToken,
+/// Runs until a signal, a request to leave, or the end of a part. Then leaves the cluster if it
+/// was told to, and ends the other parts.
+pub(super) async fn run_until_stopped(
+    mut tasks: Tasks,
+    shared: Shared,
+    mut leave: mpsc::Receiver<LeaveRequest>,
+    mut hang_up: Signal,
+) -> anyhow::Result<Ending> {
+    tasks.start();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut quit = signal(SignalKind::quit())?;
+    let request = tokio::select! {
+        () = stop_signal(&mut terminate, &mut interrupt) => None,
+        request = leave.recv() => request,
+        _ = quit.recv() => return Ok(stay(tasks, shared, Ending::Stayed).await),
+        inherits = approved_reload(&shared, &mut hang_up) => {
+            let was_ready = shared.is_taking_over() || shared.waiting_for().is_empty();
+            return Ok(stay(tasks, shared, Ending::Again { inherits, was_ready }).await);
+        }
+        vanished = address::vanishes(shared.inputs.config.advertise) => {
+            vanished.context("cannot follow the node's addresses")?;
+            let address = shared.inputs.config.advertise;
+            tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
+            let inherits = check_reload(&shared).await.inherits;
+            return Ok(stay(tasks, shared, Ending::Again { inherits, was_ready: false }).await);
+        }
+        ended = tasks.next() => return Err(ended),
+    };
+    tracing::info!("leaving the cluster");
+    // Tell systemd before the drain, so that it gives the agent time.
+    systemd::send(&[sd_notify::NotifyState::Stopping]);
+    tokio::select! {
+        _ = async { tokio::join!(drain(&shared), shared.components.floating.hand_over(), open_docker(&shared)) } => {}
+        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
+        ended = tasks.next() => return Err(ended),
+    }
+    shared.components.floating.release().await;
+    tokio::select! {
+        () = shared.gossip.leave() => {}
+        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
+    }
+    let mut failed = shared.components.take_down(&shared.inputs.config, &mut tasks).await;
+    // The runner would create again what is removed here.
+    tasks.stop(runner::TASK).await;
+    shared.components.forwarding.overlay.part_from_others(&shared.snapshot()).await;
+    if let Some(request) = request {
+        if request.clean {
+            failed.extend(clean(&shared).await);
+        }
+        // The requester may have gone.
+        drop(request.done.send(failed.clone()));
+    }
+    for error in &failed {
+        tracing::warn!(error, "cannot remove everything");
+    }
+    drop(shared);
+    tasks.end().await;
+    Ok(Ending::Left)
 }
 
-impl Parts {
-    /// Creates the set without any parts. `ends` tells the added parts to end.
-    pub(super) fn new(ends: CancellationToken) -> Self {
-        Self { tasks: JoinSet::new(), names: HashMap::new(), ends }
-    }
-
-    /// Starts a part.
-    pub(super) fn add(
-        &mut self,
-        name: &'static str,
-        part: impl Future<Output = anyhow::Result<()>> + Send + 'static,
-    ) {
-        let handle = self.tasks.spawn(part);
-        self.names.insert(handle.id(), (name, handle));
-    }
-
-    /// Starts a part that needs no notice of the agent's end, and whose own end is harmless.
-    pub(super) fn add_endless(
-        &mut self,
-        name: &'static str,
-        part: impl Future<Output = ()> + Send + 'static,
-    ) {
-        let ends = self.ends.clone();
-        self.add(name, async move {
-            ends.run_until_cancelled(part).await;
-            ends.cancelled().await;
-            Ok(())
-        });
-    }
-
-    /// Runs until a signal, a request to leave, or the end of a part. Then leaves the cluster if it
-    /// was told to, and ends the other parts.
-    pub(super) async fn run_until_stopped(
-        mut self,
-        shared: Shared,
-        mut leave: mpsc::Receiver<LeaveRequest>,
-        mut hang_up: Signal,
-    ) -> anyhow::Result<Ending> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut quit = signal(SignalKind::quit())?;
-        let request = tokio::select! {
-            () = stop_signal(&mut terminate, &mut interrupt) => None,
-            request = leave.recv() => request,
-            _ = quit.recv() => return Ok(self.stay(shared, Ending::Stayed).await),
-            inherits = approved_reload(&shared, &mut hang_up) => {
-                let was_ready = shared.is_taking_over() || shared.waiting_for().is_empty();
-                return Ok(self.stay(shared, Ending::Again { inherits, was_ready }).await);
-            }
-            vanished = address::vanishes(shared.config.advertise) => {
-                vanished.context("cannot follow the node's addresses")?;
-                let address = shared.config.advertise;
-                tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
-                let inherits = check_reload(&shared).await.inherits;
-                return Ok(self.stay(shared, Ending::Again { inherits, was_ready: false }).await);
-            }
-            ended = self.next() => return Err(ended),
-        };
-        tracing::info!("leaving the cluster");
-        // Tell systemd before the drain, so that it gives the agent time.
-        systemd::send(&[sd_notify::NotifyState::Stopping]);
-        tokio::select! {
-            _ = async { tokio::join!(drain(&shared), shared.floating.hand_over(), open_docker(&shared)) } => {}
-            () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
-            ended = self.next() => return Err(ended),
+/// Ends all parts. Leaves the cluster, the overlay and the fast path as they are for the next
+/// agent.
+async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
+    tracing::info!("stopping without leaving the cluster; the fast path keeps running");
+    systemd::send(&[match end {
+        Ending::Again { .. } => sd_notify::NotifyState::Reloading,
+        Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
+    }]);
+    let is_service = end == Ending::Stayed && Deployment::current() == Deployment::Service;
+    if is_service && outlast::is_last_agent(&shared).await {
+        tokio::join!(shared.components.floating.hand_over(), outlast::tasks_end(&shared));
+        // A drained node has no agent after a boot, and may still run containers. An engine that stops brings one back.
+        if outlast::is_drained(&shared.snapshot()) {
+            open_docker(&shared).await;
         }
-        shared.floating.release().await;
-        tokio::select! {
-            () = shared.gossip.leave() => {}
-            () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
-        }
-        // Without an agent, nobody would tell these programs about new and removed tasks.
-        self.stop(docker_vips::PART).await;
-        let mut failed: Vec<String> =
-            docker_vips::clean(&shared.config.bpf_dir).err().into_iter().collect();
-        self.stop(calls::PART).await;
-        failed.extend(calls::clean(&shared.config.bpf_dir).err());
-        failed.extend(shared.plane.take_down().await.err());
-        // The runner would create again what is removed here.
-        self.stop("the runner").await;
-        self.stop(guards::PART).await;
-        shared.overlay.part_from_others(&shared.snapshot()).await;
-        if let Some(request) = request {
-            if request.clean {
-                failed.extend(clean(&shared).await);
-            }
-            // The requester may have gone.
-            drop(request.done.send(failed.clone()));
-        }
-        for error in &failed {
-            tracing::warn!(error, "cannot remove everything");
-        }
-        drop(shared);
-        self.end().await;
-        Ok(Ending::Left)
-    }
-
-    /// Ends all parts. Leaves the cluster, the overlay and the fast path as they are for the next
-    /// agent.
-    async fn stay(mut self, shared: Shared, end: Ending) -> Ending {
-        tracing::info!("stopping without leaving the cluster; the fast path keeps running");
-        systemd::send(&[match end {
-            Ending::Again { .. } => sd_notify::NotifyState::Reloading,
-            Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
-        }]);
-        let is_service = end == Ending::Stayed && Deployment::current() == Deployment::Service;
-        if is_service && outlast::is_last_agent(&shared).await {
-            tokio::join!(shared.floating.hand_over(), outlast::tasks_end(&shared));
-            // A drained node has no agent after a boot, and may still run containers. An engine that stops brings one back.
-            if outlast::is_drained(&shared.snapshot()) {
-                open_docker(&shared).await;
-            }
-        } else if end == Ending::Stayed && shared.floating.holds_any() {
-            if !shared.has_fast_path() {
-                // Nothing serves the addresses until the next agent starts.
-                shared.floating.hand_over().await;
-            } else if !is_service {
-                tokio::time::sleep(DRAIN_REPORT_DELAY).await;
-            }
-        }
-        shared.floating.keep_for_next_agent().await;
-        // Without this, the members would report the node as down after two or three seconds.
-        shared.gossip.pause(RESTART_WINDOW).await;
-        drop(shared);
-        self.end().await;
-        end
-    }
-
-    /// Waits for the end of a part. Returns it as an error that names the part.
-    async fn next(&mut self) -> anyhow::Error {
-        let Some(ended) = self.tasks.join_next_with_id().await else {
-            return anyhow::anyhow!("the agent has no parts to run");
-        };
-        let (id, result) = match ended {
-            Ok((id, result)) => (id, result),
-            Err(error) => (error.id(), Err(anyhow::anyhow!("it crashed: {error}"))),
-        };
-        let name = self.names.get(&id).map_or("a part of the agent", |(name, _)| *name);
-        self.end().await;
-        match result {
-            Ok(()) => anyhow::anyhow!("{name} ended"),
-            Err(error) => error.context(format!("{name} ended")),
+    } else if end == Ending::Stayed && shared.components.floating.holds_any() {
+        if !shared.components.forwarding.has_fast_path() {
+            // Nothing serves the addresses until the next agent starts.
+            shared.components.floating.hand_over().await;
+        } else if !is_service {
+            tokio::time::sleep(DRAIN_REPORT_DELAY).await;
         }
     }
-
-    /// Ends one part at once, whatever it is doing. Other parts may end meanwhile, because they
-    /// were told to.
-    async fn stop(&mut self, part: &str) {
-        let handles = self.names.values();
-        let Some((_, handle)) = handles.into_iter().find(|(name, _)| *name == part) else {
-            return;
-        };
-        let handle = handle.clone();
-        handle.abort();
-        while !handle.is_finished() && self.tasks.join_next().await.is_some() {}
-    }
-
-    async fn end(&mut self) {
-        self.ends.cancel();
-        let all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(GRACE_PERIOD, all).await.is_err() {
-            tracing::warn!("some parts of the agent did not end in time");
-        }
-        self.tasks.shutdown().await;
-    }
+    shared.components.floating.keep_for_next_agent().await;
+    // Without this, the members would report the node as down after two or three seconds.
+    shared.gossip.pause(RESTART_WINDOW).await;
+    drop(shared);
+    tasks.end().await;
+    end
 }
 
 /// Waits for a SIGHUP after which the program file would start. Returns true if that program inherits the sockets.
@@ -236,7 +152,7 @@ async fn approved_reload(shared: &Shared, hang_up: &mut Signal) -> bool {
 }
 
 async fn check_reload(shared: &Shared) -> Checked {
-    reload::check([shared.config.http.port(), shared.config.gossip_port]).await
+    reload::check([shared.inputs.config.http.port(), shared.inputs.config.gossip_port]).await
 }
 
 /// Waits for SIGTERM or SIGINT.
@@ -258,7 +174,8 @@ async fn drain(shared: &Shared) {
     let others = stats.members_alive + stats.members_suspect > 1;
     while Instant::now() < until {
         look.tick().await;
-        if !others && shared.plane.flows(FlowFilter::any(1)).await.is_empty() {
+        if !others && shared.components.forwarding.plane.flows(FlowFilter::any(1)).await.is_empty()
+        {
             return;
         }
     }
@@ -272,28 +189,23 @@ async fn open_docker(shared: &Shared) {
     }
     tracing::warn!("no agent follows, so Docker's networks go back to clear text on this node");
     drop(shared.commands.send(Command::GiveUpDockerEncryption).await);
-    drop(tokio::time::timeout(GRACE_PERIOD, shared.snapshots.clone().wait_for(is_plain)).await);
-    shared.overlay.looked().await;
+    drop(
+        tokio::time::timeout(
+            CLEAR_TEXT_TIMEOUT,
+            shared.inputs.snapshots.clone().wait_for(is_plain),
+        )
+        .await,
+    );
+    shared.components.forwarding.overlay.looked().await;
 }
 
 async fn clean(shared: &Shared) -> Vec<String> {
-    let mut failed = shared.overlay.clean().await.err().unwrap_or_default();
-    let dir = shared.config.bpf_dir.clone();
-    match tokio::task::spawn_blocking(move || fast_path::clean(&dir)).await {
-        Ok(done) => failed.extend(done.err()),
-        Err(error) => failed.push(super::with_causes(&error)),
-    }
-    match tokio::task::spawn_blocking(firewall::clean).await {
-        Ok(done) => failed.extend(done.err()),
-        Err(error) => failed.push(super::with_causes(&error)),
-    }
-    let dir = shared.config.state_dir.clone();
-    match tokio::task::spawn_blocking(move || guards::clean(&dir)).await {
-        Ok(done) => failed.extend(done.err()),
-        Err(error) => failed.push(super::with_causes(&error)),
-    }
-    if let Err(error) = StateDir::remove(&shared.config.state_dir) {
-        failed.push(super::with_causes(&error));
+    let mut failed = shared.components.forwarding.overlay.clean().await.err().unwrap_or_default();
+    let config = Arc::clone(&shared.inputs.config);
+    let cleaned = tokio::task::spawn_blocking(move || components::clean(&config)).await;
+    failed.extend(cleaned.unwrap_or_else(|error| vec![with_causes(&error)]));
+    if let Err(error) = StateDir::remove(&shared.inputs.config.state_dir) {
+        failed.push(with_causes(&error));
     }
     failed
 }

@@ -6,7 +6,7 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::shared::Shared;
+use crate::shared::Shared;
 
 /// The time after which systemd gives up unless the agent says again that it waits.
 const EXTENDED_START_TIMEOUT: Duration = Duration::from_secs(10);

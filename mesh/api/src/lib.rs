@@ -66,7 +66,7 @@ pub use identity::{
     RemoveNode, Revoked, Signed, SwitchToIdentities,
 };
 pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
-pub use ports::{FailedStep, NodePorts, TestedPort};
+pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort};
 pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,

@@ -40,3 +40,13 @@ pub struct FailedStep {
     /// The observation.
     pub observed: String,
 }
+
+/// The ports of the agent that the node's firewall closes to other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClosedPorts {
+    /// The commands that open the ports.
+    pub commands: Vec<String>,
+    /// The commands for ports that may be open already: the rules leave the same doubt about Swarm's own port.
+    pub doubtful: Vec<String>,
+}

@@ -7,15 +7,14 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser},
 };
 use portolan_api::{AddAddress, AddressRow};
-use portolan_model::{AddressMode, AddressOptions, parse_floating, parse_link};
-
-use super::{
+use portolan_command::{
+    client::Client,
     failure::Failure,
     options::Listing,
     output::show,
     table::{Table, duration, shorten},
 };
-use crate::client::Client;
+use portolan_model::{AddressMode, AddressOptions, parse_floating, parse_link};
 
 const PATH: &str = "/v1/addresses";
 /// The longest wait for all nodes of a large cluster to look at an address.

@@ -5,18 +5,20 @@ use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use portolan_api::{TraceClient, TraceFrontend};
-use portolan_demo::DemoArgs;
-
-use super::{
-    addresses::AddressCommand,
+use portolan_command::{
     configuration::Sources,
+    options::{Listing, duration},
+};
+use portolan_demo::DemoArgs;
+use portolan_installer::SwarmCommand;
+
+use crate::{
+    addresses::AddressCommand,
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
-    options::{Listing, duration},
-    swarm::SwarmCommand,
+    whoami::WhoamiArgs,
 };
-use crate::whoami::WhoamiArgs;
 
 /// An ingress routing mesh: a published port answers on every node, wherever its tasks run.
 #[derive(Debug, Parser)]
@@ -174,12 +176,13 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AgentArgs {
+#[expect(missing_docs, reason = "clap would show a doc comment as help")]
+pub struct AgentArgs {
     /// Only checks whether the agent would start in place of one that holds these ports.
     #[arg(long, hide = true, value_delimiter = ',')]
-    pub(crate) check_reload: Option<Vec<u16>>,
+    pub check_reload: Option<Vec<u16>>,
     #[command(flatten)]
-    pub(crate) sources: Sources,
+    pub sources: Sources,
 }
 
 #[derive(Debug, Args)]

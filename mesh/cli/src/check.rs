@@ -6,10 +6,11 @@ use std::{
     path::Path,
 };
 
-use super::{
-    args::CheckArgs, configuration::configuration, failure::Failure, machine::ThisMachine,
-    output::print,
+use portolan_command::{
+    configuration::configuration, failure::Failure, machine::ThisMachine, output::print,
 };
+
+use crate::args::CheckArgs;
 
 /// Checks stack files, and the configuration if one is given or there are no stack files.
 pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failure> {
@@ -40,7 +41,7 @@ pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failu
 }
 
 /// Checks a stack file. Returns a line that counts its services, networks and tasks.
-pub(crate) fn stack_file(file: &Path) -> Result<String, Failure> {
+pub fn stack_file(file: &Path) -> Result<String, Failure> {
     let (text, source) = read_stack(file)?;
     let stack = portolan_provider::parse(&text, &source, None)
         .map_err(|wrong| Failure::Input(wrong.iter().map(ToString::to_string).collect()))?;

@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 
 use portolan_api::{Arrived, Check, ExplainedService, Explanation, PeerRow};
-
-use super::{
+use portolan_command::{
     failure::Failure,
-    status,
-    table::{Paint, Table, shorten},
+    table::{Paint, Table, count, shorten},
 };
+
+use crate::status;
 
 /// The highest number of ports for each node, and of differences for each check, to show.
 const SHOWN: usize = 15;
@@ -20,7 +20,7 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
         service(&mut text, explained, paint);
     }
     if let Some(client) = &explanation.client {
-        let open = status::count(client.open, "published port");
+        let open = count(client.open, "published port");
         let _ = writeln!(text, "client {what} can reach {open} on this node");
         for (ports, way) in [
             (&client.by_gate, "through the firewall and the gate; tasks see its address"),

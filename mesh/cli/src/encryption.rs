@@ -1,21 +1,18 @@
 //! The command that shows and switches the encryption of the overlay.
 
-use std::{fmt::Write as _, time::Duration};
+use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 use portolan_api::{EncryptionReport, SwitchEncryption};
-
-use super::{
+use portolan_command::{
+    client::{Client, SWITCH_TIMEOUT},
     failure::Failure,
     options::Listing,
     output::show,
     table::{Paint, Table, duration},
 };
-use crate::client::Client;
 
-/// The longest wait for a switch: a trial, and the confirmations of all nodes. The agent ends both earlier.
-pub(super) const SWITCH_TIMEOUT: Duration = Duration::from_mins(15);
-pub(super) const PATH: &str = "/v1/encryption";
+const PATH: &str = "/v1/encryption";
 
 #[derive(Debug, Args)]
 pub(crate) struct EncryptionArgs {

@@ -6,14 +6,13 @@ use clap::{Args, Subcommand};
 use portolan_api::{
     DemoteNode, HiddenSigner, IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities,
 };
-
-use super::{
+use portolan_command::{
+    client::Client,
     failure::Failure,
     options::Listing,
     output::show,
     table::{Table, shorten},
 };
-use crate::client::Client;
 
 /// The highest number of nodes to name in a line.
 const SHOWN: usize = 20;

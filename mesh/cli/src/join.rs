@@ -4,16 +4,15 @@ use std::{fmt::Write as _, path::Path, time::Duration};
 
 use clap::Args;
 use portolan_api::{IssuedToken, Joining, NewToken, Revoked};
-use portolan_gossip::Keyring;
-use portolan_model::with_causes;
-
-use super::{
+use portolan_command::{
+    client::Client,
     failure::Failure,
     options::{Format, Listing, duration},
     output::{print, show},
     table,
 };
-use crate::client::Client;
+use portolan_gossip::Keyring;
+use portolan_model::with_causes;
 
 /// The path of the key file on the new node.
 const KEY_FILE: &str = "/etc/portolan/key";

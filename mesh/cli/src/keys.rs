@@ -7,10 +7,9 @@ use std::{
     path::Path,
 };
 
+use portolan_command::{failure::Failure, output::print};
 use portolan_gossip::{Key, Keyring};
 use portolan_model::with_causes;
-
-use super::{failure::Failure, output::print};
 
 /// Creates a key. Writes it to a new file that only its owner can read, or to standard output.
 /// Creates the file's directory if necessary.

@@ -2,78 +2,49 @@
 //!
 //! Exit codes: 0 success, 1 failure or refusal, 2 wrong input, 3 no agent at the socket.
 
-#[path = "addresses.rs"]
 mod addresses;
-#[path = "args.rs"]
 mod args;
-#[path = "check.rs"]
 mod check;
-#[path = "../../command/src/configuration.rs"]
-mod configuration;
-#[path = "../../command/src/connection.rs"]
-mod connection;
-#[path = "diagnosis.rs"]
 mod diagnosis;
-#[path = "encryption.rs"]
 mod encryption;
-#[path = "../../command/src/failure.rs"]
-mod failure;
-#[path = "identity.rs"]
 mod identity;
-#[path = "join.rs"]
 mod join;
-#[path = "keys.rs"]
 mod keys;
-#[path = "lists.rs"]
+mod leave;
 mod lists;
-#[path = "../../command/src/machine.rs"]
-mod machine;
-#[path = "map.rs"]
 mod map;
-#[path = "node.rs"]
-mod node;
-#[path = "../../command/src/options.rs"]
-mod options;
-#[path = "../../command/src/output.rs"]
-mod output;
-#[path = "../../command/src/ports.rs"]
-mod ports;
-#[path = "problems.rs"]
 mod problems;
 #[cfg(test)]
-#[path = "reference.rs"]
 mod reference;
-#[path = "requests.rs"]
 mod requests;
-#[path = "status.rs"]
 mod status;
-#[path = "support.rs"]
 mod support;
-#[path = "../../installer/src/lib.rs"]
-mod swarm;
-#[path = "../../command/src/table.rs"]
-mod table;
-#[path = "trace.rs"]
 mod trace;
+mod whoami;
 
 use std::{fs, path::Path, process::ExitCode};
 
 use clap::{CommandFactory, Parser};
+use portolan_command::{
+    Host,
+    failure::Failure,
+    output::{complain, print},
+};
 use portolan_config::swarm_service;
 
-use crate::whoami;
 use args::{Cli, Command};
-use failure::Failure;
-use output::{complain, print};
 
-/// Runs the command of the command line. Blocks until it is done.
-pub fn main() -> ExitCode {
+pub use args::AgentArgs;
+pub use check::stack_file;
+
+/// Runs the command of the command line. Blocks until it is done. `agent` runs `portolan agent`, with the value of `--socket`.
+pub fn main(agent: fn(Option<String>, AgentArgs) -> Result<(), Failure>, host: &Host) -> ExitCode {
     swarm_service::detect_deployment().make_current();
     let Cli { socket, command } = Cli::parse();
     let done = match command {
-        Command::Agent(args) => node::agent(socket, args),
-        Command::Leave(args) => node::leave(socket, args),
-        Command::Swarm(command) => swarm::run(command),
+        Command::Agent(args) => agent(socket, args),
+        Command::Leave(args) => leave::leave(host, socket, args),
+        Command::Swarm(command) => portolan_installer::run(host, command),
         Command::Check(args) => check::check(socket, args),
         Command::Keygen(args) => keys::keygen(args.file.as_deref()),
         Command::Completion(args) => completion(args.shell),

@@ -1,10 +1,9 @@
 //! Formats lists as tables.
 
 use portolan_api::{Keys, NetworkRow, NodeRow, ServiceRow, TaskRow};
+use portolan_command::table::{Table, bytes, duration, shorten};
 use serde::Deserialize;
 use serde_json::Value;
-
-use super::table::{Table, bytes, duration, shorten};
 
 /// The highest number of list entries in a cell. [`shorten`] shows one more rather than "+1 more".
 const SHOWN: usize = 3;

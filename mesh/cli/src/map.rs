@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use portolan_api::{CallVerdict, ClusterMap, MapRow};
-
-use super::table::{Paint, Table, bytes};
+use portolan_command::table::{Paint, Table, bytes};
 
 pub(super) fn table(map: &ClusterMap) -> String {
     if map.rows.is_empty() {

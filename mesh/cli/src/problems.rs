@@ -3,11 +3,9 @@
 use std::fmt::Write as _;
 
 use portolan_api::ClusterProblems;
-
-use super::{
+use portolan_command::{
     failure::Failure,
-    status::count,
-    table::{Paint, shorten},
+    table::{Paint, count, shorten},
 };
 
 /// The highest number of nodes to name for one problem.

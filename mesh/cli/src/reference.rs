@@ -4,7 +4,7 @@ use std::{env, fs, path::Path};
 
 use clap::{Command, CommandFactory};
 
-use super::args::Cli;
+use crate::args::Cli;
 
 const INTRODUCTION: &str = "\
 # Commands

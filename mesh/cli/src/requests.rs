@@ -7,24 +7,25 @@ use portolan_api::{
     GossipKey, Keys, Move, NetworkRow, NodePorts, NodeRow, PeerRow, Remove, Removed, ServiceRow,
     Status, TaskLocator, TaskRow,
 };
+use portolan_command::{
+    client::Client,
+    connection::{client, runtime},
+    failure::Failure,
+    options::Listing,
+    output::{complain, show},
+    ports,
+    table::Paint,
+};
 
-use super::{
+use crate::{
     addresses,
     args::{
         ApplyArgs, Command, ExplainArgs, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs,
         NetworkCommand, NodeCommand, TaskCommand, VerifyArgs,
     },
     check::read_stack,
-    connection::{client, runtime},
-    diagnosis, encryption,
-    failure::Failure,
-    identity, join, keys, lists, map,
-    options::Listing,
-    output::{complain, show},
-    ports, problems, status, support,
-    table::Paint,
+    diagnosis, encryption, identity, join, keys, lists, map, problems, status, support,
 };
-use crate::client::Client;
 
 /// The time for the test of all ports. Thousands of tasks that do not answer take minutes.
 const PORTS_TIMEOUT: Duration = Duration::from_mins(10);

@@ -1,14 +1,11 @@
 //! Formats the status of a node.
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use portolan_api::{DockerRow, PortRow, Problem, Status};
+use portolan_command::table::{Paint, Table, count, duration, shorten};
 
-use super::{
-    encryption,
-    table::{Paint, Table, duration, shorten},
-};
+use crate::encryption;
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
@@ -205,11 +202,6 @@ fn list(text: &mut String, problems: &[String]) {
         let _ =
             writeln!(text, "  and {} more: portolan status --format json", problems.len() - SHOWN);
     }
-}
-
-pub(crate) fn count(number: usize, noun: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{plural}")
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Collects the facts for a bug report in a tar file.
 
-#[path = "support/redact.rs"]
 mod redact;
 
 use std::{
@@ -13,11 +12,11 @@ use std::{
 };
 
 use portolan_api::Joining;
+use portolan_command::{client::Client, failure::Failure, output::print};
 use portolan_gossip::Keyring;
 use serde_json::Value;
 
-use super::{args::SupportArgs, failure::Failure, output::print};
-use crate::client::Client;
+use crate::args::SupportArgs;
 use redact::Redactor;
 
 /// The answers of the admin API, by file name.

@@ -1,24 +1,22 @@
 //! `portolan trace`: shows the packets of a flow on their way through a node's fast path.
 
-#[path = "trace/follow.rs"]
 mod follow;
-#[path = "trace/words.rs"]
 mod words;
 
 use std::time::Duration;
 
 use portolan_api::{TraceClient, TraceFrontend, TraceLine, TraceSide, TraceStart};
-use serde::Serialize;
-use tokio::time::{Instant, timeout_at};
-
-use super::{
-    args::TraceArgs,
+use portolan_command::{
+    client::Client,
     connection,
     failure::Failure,
     options::Format,
     output::{complain, print},
 };
-use crate::client::Client;
+use serde::Serialize;
+use tokio::time::{Instant, timeout_at};
+
+use crate::args::TraceArgs;
 use follow::Follow;
 
 /// The time to wait for the last packets after a flow has ended.

@@ -5,9 +5,7 @@
 //! the request arrived) and `client: 192.0.2.7:40000` (its source, as the server sees it). Clients
 //! that accept JSON get an object with these keys.
 
-#[path = "whoami/datagram.rs"]
 mod datagram;
-#[path = "whoami/http.rs"]
 mod http;
 
 use std::{
@@ -31,7 +29,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The arguments of `portolan whoami`.
 #[derive(Debug, Clone, clap::Args)]
 #[command(group = clap::ArgGroup::new("protocols").required(true).multiple(true).args(["http", "udp"]))]
-pub struct WhoamiArgs {
+pub(crate) struct WhoamiArgs {
     /// Answer HTTP on this port, on any path. /health, /wait?ms=N and /bytes/N are special
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
@@ -72,7 +70,7 @@ impl<'a> Answer<'a> {
 ///
 /// # Errors
 /// A port cannot be bound.
-pub fn run(args: &WhoamiArgs) -> anyhow::Result<()> {
+pub(crate) fn run(args: &WhoamiArgs) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(serve(args))

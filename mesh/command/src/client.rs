@@ -1,6 +1,5 @@
 //! A client for the admin API. It uses HTTP over the agent's unix socket.
 
-#[path = "client/lines.rs"]
 mod lines;
 
 use std::{
@@ -19,6 +18,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::net::UnixStream;
 
 pub use lines::Lines;
+
+/// The longest wait for a switch of encryption: a trial, and the confirmations of all nodes. The agent ends both earlier.
+pub const SWITCH_TIMEOUT: Duration = Duration::from_mins(15);
 
 type Sender = SendRequest<Full<Bytes>>;
 type Connection = hyper::client::conn::http1::Connection<TokioIo<UnixStream>, Full<Bytes>>;

@@ -7,30 +7,31 @@ use portolan_config::{
     Config, ConfigKey, Flags, Layer, parse_env, parse_toml, reason, remedy, resolve,
 };
 
-use super::{failure::Failure, machine::ThisMachine};
+use crate::{failure::Failure, machine::ThisMachine};
 
 /// The sources of a configuration, except the environment.
 #[derive(Debug, Args)]
-pub(crate) struct Sources {
+#[expect(missing_docs, reason = "clap would show a doc comment as help")]
+pub struct Sources {
     #[arg(
         long,
         value_name = "FILE",
         help = "The configuration file (TOML) [env: PORTOLAN_CONFIG]"
     )]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) flags: Flags,
+    pub flags: Flags,
 }
 
 impl Sources {
     /// Returns true if there is a configuration file or a flag.
-    pub(crate) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.config.is_some() || !self.flags.0.is_empty()
     }
 }
 
 /// Reads the configuration from the file, the environment and the flags.
-pub(super) fn configuration(
+pub fn configuration(
     socket: Option<String>,
     sources: Sources,
     machine: ThisMachine,

@@ -9,7 +9,7 @@ use crate::client::ClientError;
 
 /// The reason why a command failed, with the lines to print.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The command was tried and failed, or the agent refused it.
     Failed(Vec<String>),
     /// An argument or a file is wrong. Nothing was tried.
@@ -19,16 +19,18 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    pub(crate) fn failed(line: impl Into<String>) -> Self {
+    /// Creates [`Self::Failed`] with one line.
+    pub fn failed(line: impl Into<String>) -> Self {
         Self::Failed(vec![line.into()])
     }
 
-    pub(crate) fn input(line: impl Into<String>) -> Self {
+    /// Creates [`Self::Input`] with one line.
+    pub fn input(line: impl Into<String>) -> Self {
         Self::Input(vec![line.into()])
     }
 
     /// Returns the exit code, which scripts use.
-    pub(crate) fn code(&self) -> ExitCode {
+    pub fn code(&self) -> ExitCode {
         ExitCode::from(match self {
             Self::Failed(_) => 1,
             Self::Input(_) => 2,
@@ -38,7 +40,7 @@ impl Failure {
 
     /// Returns the lines to print. Lines about wrong input already begin with the place of the
     /// error. The others get the prefix `portolan: `.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         match self {
             Self::Input(lines) => lines.clone(),
             Self::Failed(lines) => lines.iter().map(|line| format!("portolan: {line}")).collect(),

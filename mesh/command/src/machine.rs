@@ -5,14 +5,14 @@ use std::{fs, io, net::IpAddr, os::unix::fs::PermissionsExt, path::Path};
 use portolan_config::Machine;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::connection::runtime;
+use crate::connection::runtime;
 
 /// The machine that this process runs on.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ThisMachine {
+pub struct ThisMachine {
     /// Waits for a moment until the network may be up. With `None`, a machine without an address is
     /// an error.
-    pub(super) wait: Option<fn()>,
+    pub wait: Option<fn()>,
 }
 
 impl Machine for ThisMachine {
@@ -49,8 +49,7 @@ impl Machine for ThisMachine {
 
 #[cfg(test)]
 mod tests {
-    use portolan_config::{DEFAULT_BPF_DIR, DEFAULT_FLOWS, parse_toml, resolve};
-    use portolan_ebpf::OpenOptions;
+    use portolan_config::{parse_toml, resolve};
 
     use super::*;
 
@@ -61,12 +60,5 @@ mod tests {
         let text = format!("docker = 'off'\nkey_file = '{}'", file.path().display());
         let found = resolve([parse_toml(&text, "p.toml")], &ThisMachine::default());
         assert!(format!("{found:?}").contains("save it as UTF-8"), "{found:?}");
-    }
-
-    /// The configuration does not depend on the fast path, whose build compiles C.
-    #[test]
-    fn the_configuration_has_the_defaults_of_the_fast_path() {
-        let configured = OpenOptions { pins: DEFAULT_BPF_DIR.into(), flows: DEFAULT_FLOWS };
-        assert_eq!(configured, OpenOptions::default());
     }
 }

@@ -6,20 +6,23 @@ use clap::{Args, ValueEnum};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+#[expect(missing_docs, reason = "clap would show a doc comment as help")]
+pub enum Format {
     #[default]
     Table,
     Json,
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct Listing {
+#[expect(missing_docs, reason = "clap would show a doc comment as help")]
+pub struct Listing {
     /// Print a table, or JSON for scripts
     #[arg(long, value_enum, default_value_t)]
-    pub(crate) format: Format,
+    pub format: Format,
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, String> {
+/// Parses the value of a flag, such as `30s`.
+pub fn duration(text: &str) -> Result<Duration, String> {
     match portolan_provider::parse_duration(text) {
         Ok(0) => Err("the time must be longer than 0; give one such as 30s".to_owned()),
         Ok(ms) => Ok(Duration::from_millis(ms.into())),

@@ -4,11 +4,10 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use super::{failure::Failure, options::Format};
-use crate::terminal::printable;
+use crate::{failure::Failure, options::Format, terminal::printable};
 
 /// Prints an answer as the agent gave it (JSON), or as a table.
-pub(super) fn show<T: Serialize>(
+pub fn show<T: Serialize>(
     format: Format,
     answer: &T,
     table: impl Fn(&T) -> String,
@@ -26,7 +25,7 @@ pub(super) fn show<T: Serialize>(
 }
 
 /// Writes to standard output.
-pub(super) fn print(text: &str) -> Result<(), Failure> {
+pub fn print(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     match out.write_all(printable(text).as_bytes()).and_then(|()| out.flush()) {
         // The reader has closed the pipe, as in `portolan tasks | head`.
@@ -36,7 +35,7 @@ pub(super) fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes lines to standard error. Ignores errors, because they could be reported nowhere else.
-pub(super) fn complain(lines: &[String]) {
+pub fn complain(lines: &[String]) {
     let mut err = io::stderr().lock();
     for line in lines {
         let _ = writeln!(err, "{}", printable(line));

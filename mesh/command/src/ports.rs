@@ -4,17 +4,16 @@ use std::{collections::BTreeMap, fmt::Write as _, net::IpAddr};
 
 use portolan_api::{NodePorts, TestedPort};
 
-use super::{
+use crate::{
     failure::Failure,
-    status::count,
-    table::{Table, shorten},
+    table::{Table, count, shorten},
 };
 
 /// The highest number of ranges of ports, and of services, in a row.
 const LISTED: usize = 3;
 
 /// Shows one row for the ports of an address that have the same result, and those that fail first.
-pub(crate) fn table(nodes: &[NodePorts]) -> String {
+pub fn table(nodes: &[NodePorts]) -> String {
     type Key<'a> = (bool, &'a str, IpAddr, Option<&'a str>, &'a str, &'a str);
     let mut rows: BTreeMap<Key<'_>, Vec<&TestedPort>> = BTreeMap::new();
     for (node, port) in ports(nodes) {
@@ -54,7 +53,7 @@ pub(crate) fn table(nodes: &[NodePorts]) -> String {
 }
 
 /// Fails if a port fails, or if a node has not tested its ports.
-pub(crate) fn all_work(nodes: &[NodePorts]) -> Result<(), Failure> {
+pub fn all_work(nodes: &[NodePorts]) -> Result<(), Failure> {
     let failed = ports(nodes).filter(|(_, port)| !port.failures.is_empty()).count();
     let untested = nodes.iter().filter(|node| node.untested.is_some()).count();
     let lines = [

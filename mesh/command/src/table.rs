@@ -3,20 +3,23 @@
 use std::{fmt::Write as _, io::IsTerminal};
 
 /// A header and rows. Each column is as wide as its widest cell.
-pub(crate) struct Table {
+pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    pub(crate) fn new<const N: usize>(headers: [&str; N]) -> Self {
+    /// Creates a table without rows.
+    pub fn new<const N: usize>(headers: [&str; N]) -> Self {
         Self { rows: vec![headers.map(str::to_owned).into()] }
     }
 
-    pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
+    /// Adds a row with a cell for each header.
+    pub fn row<const N: usize>(&mut self, cells: [String; N]) {
         self.rows.push(cells.into());
     }
 
-    pub(crate) fn render(&self) -> String {
+    /// Returns the table as aligned lines.
+    pub fn render(&self) -> String {
         let mut widths: Vec<usize> = Vec::new();
         for row in &self.rows {
             widths.resize(widths.len().max(row.len()), 0);
@@ -38,7 +41,7 @@ impl Table {
 }
 
 /// Joins the first `most` items, and says how many more there are.
-pub(crate) fn shorten<S: AsRef<str>>(items: &[S], most: usize) -> String {
+pub fn shorten<S: AsRef<str>>(items: &[S], most: usize) -> String {
     // Showing one more item is as short as "+1 more".
     let shown = if items.len() == most + 1 { items.len() } else { most };
     let mut text = items.iter().take(shown).map(AsRef::as_ref).collect::<Vec<_>>().join(", ");
@@ -49,7 +52,7 @@ pub(crate) fn shorten<S: AsRef<str>>(items: &[S], most: usize) -> String {
 }
 
 /// Formats seconds: `5 s`, `3 min`, `2 h`, `4 d`.
-pub(crate) fn duration(seconds: u64) -> String {
+pub fn duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -59,7 +62,7 @@ pub(crate) fn duration(seconds: u64) -> String {
 }
 
 /// Formats bytes: `512 B`, `3.4 MB`.
-pub(crate) fn bytes(count: u64) -> String {
+pub fn bytes(count: u64) -> String {
     let mut value = count as f64;
     for unit in ["B", "kB", "MB", "GB"] {
         if value < 1000.0 {
@@ -72,37 +75,46 @@ pub(crate) fn bytes(count: u64) -> String {
 
 /// Colours text, if the output is a terminal and colours are wanted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Paint {
+pub struct Paint {
     on: bool,
 }
 
 impl Paint {
     /// Enables colours if standard output is a terminal and `NO_COLOR` (no-color.org) is not set.
-    pub(crate) fn for_stdout() -> Self {
+    pub fn for_stdout() -> Self {
         let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         Self { on: std::io::stdout().is_terminal() && !refused }
     }
 
-    #[cfg(test)]
-    pub(crate) const fn never() -> Self {
+    /// Returns the paint that leaves text as it is.
+    pub const fn never() -> Self {
         Self { on: false }
     }
 
-    pub(crate) fn good(self, text: &str) -> String {
+    /// Marks something that works.
+    pub fn good(self, text: &str) -> String {
         self.sgr("32", text)
     }
 
-    pub(crate) fn bad(self, text: &str) -> String {
+    /// Marks a fault.
+    pub fn bad(self, text: &str) -> String {
         self.sgr("31", text)
     }
 
-    pub(crate) fn title(self, text: &str) -> String {
+    /// Marks a heading.
+    pub fn title(self, text: &str) -> String {
         self.sgr("1", text)
     }
 
     fn sgr(self, code: &str, text: &str) -> String {
         if self.on { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
     }
+}
+
+/// Formats a number with its noun, such as `2 nodes`.
+pub fn count(number: usize, noun: &str) -> String {
+    let plural = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{plural}")
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ const STYLES: &[&str] = &["0", "1", "2", "3", "31", "32", "33", "34", "35"];
 
 /// Escapes all control characters except line feeds, tabs and the program's own styles. It writes
 /// them as JSON does (`\u001b`), so that JSON keeps its meaning.
-pub(crate) fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_allowed = matches!(c, '\n' | '\t') || text.get(at..).is_some_and(starts_with_style);

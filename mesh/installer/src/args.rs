@@ -3,14 +3,14 @@
 use std::{env, net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-
-use crate::cli::{failure::Failure, options::duration};
+use portolan_command::{failure::Failure, options::duration};
 
 /// The socket of Docker's engine, unless it is configured.
 pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SwarmCommand {
+#[expect(missing_docs, reason = "clap would show a doc comment as help")]
+pub enum SwarmCommand {
     /// Run an agent on every node, or upgrade or repair the agents. Run this on a manager
     #[command(
         after_help = "Checks every node first, and changes nothing if one lacks the image or closes Portolan's ports. \
@@ -28,7 +28,7 @@ pub(crate) enum SwarmCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct InstallArgs {
+pub struct InstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
     /// Copy the image over ssh to the nodes that lack this build, as this user [default: as ssh is configured]
@@ -49,7 +49,7 @@ pub(crate) struct InstallArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UninstallArgs {
+pub struct UninstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
     /// The time for open connections to end, while Swarm's mesh already gets the new ones
@@ -77,7 +77,7 @@ pub(super) struct Target {
 
 /// The work of a job on one node.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Step {
+pub enum Step {
     /// Report whether the node can run an agent
     Check {
         /// The image to identify

@@ -3,10 +3,11 @@
 use std::fs;
 
 use anyhow::{Result, bail};
+use portolan_command::VERSION;
 use portolan_docker::{Control, EngineError};
 use serde_json::Value;
 
-use super::{
+use crate::{
     args::Target,
     credentials,
     image::{Image, build},
@@ -15,7 +16,6 @@ use super::{
     spec::Spec,
     version::numbers,
 };
-use crate::agent::VERSION;
 
 /// The image that the release workflow publishes together with this program.
 const OF_RELEASE: Option<&str> = option_env!("PORTOLAN_RELEASE_IMAGE");

@@ -1,13 +1,9 @@
 //! Removes Portolan from one node, after an uninstallation or after the node has left its Swarm.
 
-use std::{
-    fs, io,
-    os::unix::net::UnixStream,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, io, os::unix::net::UnixStream, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use portolan_command::Host;
 use portolan_config::{
     Config, DEFAULT_SOCKET,
     swarm_service::{HELPER_LABEL, NODE_USR},
@@ -19,13 +15,12 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
+use crate::{
     job::POLL_INTERVAL,
     json::text,
     program,
     spec::{SERVICE, VOLUME},
 };
-use crate::agent;
 
 /// The time that Docker has to stop an agent, or to remove its container.
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
@@ -35,29 +30,21 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_hours(30 * 24);
 
 /// Waits for the end of the agent, and removes all that it and the installation have left.
-pub(super) fn node(runtime: &Runtime, engine: &Control, config: &Config) -> Result<()> {
+pub(super) fn node(
+    host: &Host,
+    runtime: &Runtime,
+    engine: &Control,
+    socket: &Path,
+    config: &Config,
+) -> Result<()> {
     runtime.block_on(end_of_agent(engine, config))?;
-    let mut errors = agent::clean(config).err().unwrap_or_default();
+    let mut errors = (host.clean)(config).err().unwrap_or_default();
     // The list of the containers with rules is in the volume, which a job does not have.
-    let rules = runtime
-        .block_on(namespaces(engine))
-        .context("cannot list the containers, to remove their rules")
-        .and_then(|all| agent::remove_rules(all).map_err(anyhow::Error::msg));
+    let rules = (host.remove_rules)(socket).map_err(anyhow::Error::msg);
     let rest = [rules, remove_files(config), runtime.block_on(remove_volume(engine))];
     errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
     ensure!(errors.is_empty(), "{}", errors.join("; "));
     Ok(())
-}
-
-/// Returns the network namespaces of the engine's running containers.
-async fn namespaces(engine: &Control) -> Result<Vec<PathBuf>> {
-    let (containers, mut all) = (engine.get::<Vec<Value>>("/containers/json").await?, Vec::new());
-    for container in containers {
-        // It may have ended meanwhile.
-        let details = engine.find(&format!("/containers/{}/json", text(&container, "/Id"))).await?;
-        all.extend(details.map(|it: Value| text(&it, "/NetworkSettings/SandboxKey").into()));
-    }
-    Ok(all)
 }
 
 /// Removes the containers that agents have started.

@@ -10,7 +10,7 @@ use base64::{
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt, process::Command};
 
-use super::json::text;
+use crate::json::text;
 
 /// The name under which Docker stores the credentials of its Hub.
 const HUB: &str = "https://index.docker.io/v1/";

@@ -4,19 +4,17 @@ use std::time::Duration;
 
 use anyhow::Result;
 use portolan_api::{EncryptionReport, ErrorBody, Obstacles, SwitchEncryption};
+use portolan_command::client::{Client, ClientError, SWITCH_TIMEOUT};
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     job::{self, Job, Outcome},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
 };
-use crate::{
-    cli::encryption::{PATH, SWITCH_TIMEOUT},
-    client::{Client, ClientError},
-};
 
+const PATH: &str = "/v1/encryption";
 /// A marker in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.3 reads it too.
 const MAY_PASS: &str = "the cause may pass";
 

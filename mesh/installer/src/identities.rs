@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use portolan_api::{IdentityList, Signed, SwitchToIdentities};
+use portolan_command::client::Client;
 use tokio::time::{Instant, sleep};
 
-use super::{
+use crate::{
     job::{self, POLL_INTERVAL},
     lines::say,
     manager::{Manager, Node},
     spec::Spec,
 };
-use crate::client::Client;
 
 /// The time that the agents have to tell a manager their ids in the Swarm.
 const NODE_ID_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::json::{items, text};
+use crate::json::{items, text};
 
 /// An image of Portolan.
 #[derive(Debug, Clone, Default)]

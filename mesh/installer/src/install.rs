@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use portolan_command::table::count;
 use portolan_gossip::Key;
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     args::InstallArgs,
     encryption::{self, Attempt},
     identities,
@@ -21,7 +22,6 @@ use super::{
     spec::{SECRET, SERVICE, Spec},
     step::Report,
 };
-use crate::cli::status::count;
 
 /// The highest number of the agents' problems to show.
 const SHOWN: usize = 15;

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::{
+use crate::{
     json::text,
     lines::last_line,
     manager::{Manager, Node, Task},

@@ -1,6 +1,6 @@
 //! The lines that the commands print. Nodes and registries write parts of them.
 
-use crate::cli::output::print;
+use portolan_command::output::print;
 
 /// The most characters of a line.
 const LONGEST: usize = 1000;

@@ -11,7 +11,7 @@ use portolan_docker::{Control, EngineError};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{json::text, lines::say, spec::SERVICE};
+use crate::{json::text, lines::say, spec::SERVICE};
 
 /// The engine of a Swarm's manager.
 #[derive(Debug, Clone)]
@@ -204,7 +204,7 @@ pub(super) fn is_in_container() -> bool {
 /// Returns the names of some nodes, for a sentence.
 pub(super) fn names<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> String {
     let names: Vec<&str> = nodes.into_iter().map(|node| node.name.as_str()).collect();
-    crate::cli::table::shorten(&names, 5)
+    portolan_command::table::shorten(&names, 5)
 }
 
 /// Returns the addresses of some nodes, as arguments of a job.

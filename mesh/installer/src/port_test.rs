@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use portolan_api::NodePorts;
+use portolan_command::{client::Client, ports};
 
-use super::{
+use crate::{
     job::{self, NoAnswer},
     lines::{printable, say},
     manager::{Manager, Node},
     spec::Spec,
 };
-use crate::{cli::ports, client::Client};
 
 /// Prints the table. Its result does not decide on the installation, because a service may have been broken before.
 pub(super) async fn show(manager: &Manager, spec: &Spec, node: &Node, timeout: Duration) {

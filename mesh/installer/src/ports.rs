@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use portolan_api::PortRow;
+use portolan_command::table::Table;
 use serde_json::Value;
 
-use super::{
+use crate::{
     json::{items, text},
     lines::{printable, say},
     manager::{Manager, Node, Obstacle, names},
     step::Report,
 };
-use crate::cli::table::Table;
 
 /// Prints the table.
 pub(super) async fn show(

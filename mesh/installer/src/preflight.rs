@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
 
-use super::{
+use crate::{
     args::InstallArgs,
     image::Image,
     job::{self, NoAnswer, Outcome},

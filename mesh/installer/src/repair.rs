@@ -4,19 +4,19 @@ use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Result, anyhow};
 use portolan_api::{Leave, Signed};
+use portolan_command::client::Client;
 use portolan_docker::Control;
 use portolan_identity::repair::{self, Plan, Repair, Survey, Surveyed};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::{
+use crate::{
     job::{self, POLL_INTERVAL},
     json::text,
     lines::say,
     manager::{Manager, Node, names},
     spec::Spec,
 };
-use crate::client::Client;
 
 /// The time that a node has for its part. It waits for the jobs on other nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(45);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Result;
 
-use super::{
+use crate::{
     job::{self, Job, NoAnswer},
     manager::{Manager, Node, Service, Task, addresses},
     spec::{SERVICE, Spec},

@@ -7,7 +7,7 @@ use portolan_config::swarm_service::{NODE_ROOT, NODE_USR, VERSION_LABEL};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{
+use crate::{
     image::Image,
     json::{items, text},
 };

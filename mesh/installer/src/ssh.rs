@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use futures_util::{StreamExt, stream};
 use tokio::{io::AsyncWriteExt, process::Command};
 
-use super::{
+use crate::{
     lines::last_line,
     manager::{Manager, Node},
 };

@@ -3,7 +3,14 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use portolan_api::{Code, IdentityList, NodeRow, PeerRow, PortRow, Problem, Status};
+use portolan_api::{ClosedPorts, Code, IdentityList, NodeRow, PeerRow, PortRow, Problem, Status};
+use portolan_command::{
+    Host,
+    client::Client,
+    configuration::{Sources, configuration},
+    machine::ThisMachine,
+    output::print,
+};
 use portolan_config::{Config, ConfigKey, DockerChoice, Flags, swarm_service::NODE_USR};
 use portolan_docker::Control;
 use portolan_identity::repair::Survey;
@@ -14,7 +21,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{
+use crate::{
     args::{DEFAULT_ENGINE, Step},
     clean::{self, agents, end_of_agent, is_answered},
     encryption, identities, image,
@@ -24,15 +31,6 @@ use super::{
     port_test, program, repair,
     spec::SERVICE,
     version,
-};
-use crate::{
-    agent::{self, ClosedPorts},
-    cli::{
-        configuration::{Sources, configuration},
-        machine::ThisMachine,
-        output::print,
-    },
-    client::Client,
 };
 
 /// The time after which a job ends by itself, if the command that started it was killed.
@@ -91,7 +89,7 @@ pub(super) struct Report {
 }
 
 /// Does a step on this node.
-pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
+pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
     let config = config()?;
     let socket = match &config.docker {
         DockerChoice::At(socket) => socket.as_path(),
@@ -103,7 +101,7 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
             let (checked, own) = runtime.block_on(check(&engine, &config, image))?;
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
-            let firewall = agent::closed_ports(&config, &peers);
+            let firewall = (host.closed_ports)(&config, &peers);
             let client = Client::new(&config.socket);
             let (encrypts_docker, members) = runtime.block_on(async {
                 tokio::join!(
@@ -141,17 +139,17 @@ pub(super) fn run(runtime: &Runtime, step: Step) -> Result<()> {
         }
         Step::Release => {
             runtime.block_on(end_of_agent(&engine, &config))?;
-            agent::release_ports(&config).map_err(|error| anyhow!(error))?;
+            (host.release_ports)(&config).map_err(|error| anyhow!(error))?;
             "true".to_owned()
         }
         Step::Clean => {
             runtime.block_on(clean::remove_helpers(&engine))?;
-            clean::node(runtime, &engine, &config)?;
+            clean::node(host, runtime, &engine, socket, &config)?;
             "true".to_owned()
         }
         Step::Cleanup { after } => {
             if runtime.block_on(clean::leaves_swarm(&engine, socket, &after)) {
-                clean::node(runtime, &engine, &config)?;
+                clean::node(host, runtime, &engine, socket, &config)?;
             }
             "true".to_owned()
         }
@@ -194,7 +192,7 @@ async fn check(
     let has_other_agent =
         agents(engine).await?.is_empty() && is_answered(config) && agents(engine).await?.is_empty();
     let info: Value = engine.get("/info").await?;
-    let version = agent::VERSION.to_owned();
+    let version = portolan_command::VERSION.to_owned();
     let checked = Checked { version, build, has_other_agent, ..Checked::default() };
     Ok((checked, text(&info, "/Swarm/NodeAddr").to_owned()))
 }

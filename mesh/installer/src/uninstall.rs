@@ -6,9 +6,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use portolan_command::table::count;
 use serde_json::Value;
 
-use super::{
+use crate::{
     args::UninstallArgs,
     credentials, encryption,
     image::Image,
@@ -20,7 +21,6 @@ use super::{
     spec::{SECRET, SERVICE, Spec},
     step::Checked,
 };
-use crate::cli::status::count;
 
 /// The time after which a fast path without an agent leaves new connections to Swarm's mesh by itself.
 const LEASE_DURATION: Duration = Duration::from_secs(35);

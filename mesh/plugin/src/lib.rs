@@ -5,7 +5,7 @@
 //! admin API ([`Agent`]). It answers all others itself ([`Call`]). So it needs no privileges and has no state, and
 //! nothing is lost when Docker stops it. If the agent is not running, a call waits some seconds before it fails.
 //!
-//! `mesh/agent/src/agent/serve/admin/plugin_calls.rs` creates the networks and endpoints.
+//! `mesh/agent/src/admin/plugin_calls.rs` creates the networks and endpoints.
 
 mod agent;
 mod call;

@@ -1,41 +1,19 @@
 //! The requests about floating addresses. A new address is declared only after all nodes have looked at it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use axum::{
     Json,
     extract::{Path, State},
     http::StatusCode,
 };
-use futures_util::{StreamExt, future::join_all, stream};
 use portolan_api::{AddAddress, AddressRow};
-use portolan_model::{
-    AddressOptions, MAX_ADDRESSES, MacAddress, Service, ServiceId, Snapshot, parse_floating,
-    parse_link,
-};
+use portolan_model::{AddressOptions, Service, ServiceId, Snapshot, parse_floating, parse_link};
 use tokio::time::timeout;
 
-use super::{
-    commands::{Answer, ask},
-    refusal::{Body, Refusal},
-};
-use crate::agent::{
-    kernel::floating::{Survey, answered_by},
-    runner::Command,
-    serve::{
-        questions::{self, Question},
-        views::{Facts, no_candidate},
-    },
-    shared::Shared,
-};
+use super::refusal::{Answer, Body, Refusal, ask};
+use crate::{runner::Command, shared::Shared, views::Facts};
 
-/// The longest wait for one node's answer, and the number of nodes that are asked at once.
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
-const AT_ONCE: usize = 128;
 /// The longest wait until a node holds a new address, or none holds a removed one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -110,80 +88,9 @@ async fn check(shared: &Shared, wanted: BTreeMap<IpAddr, &AddressOptions>) -> Re
         let error = "this node has not heard from its cluster yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
     }
-    let all: BTreeSet<IpAddr> =
-        snapshot.floating().map(|(ip, ..)| ip).chain(wanted.keys().copied()).collect();
-    if all.len() > MAX_ADDRESSES {
-        let error =
-            format!("a cluster can have {MAX_ADDRESSES} floating addresses; remove others first");
-        return Err(Refusal::new(StatusCode::CONFLICT, error));
-    }
-    let mut errors = Vec::new();
-    // A node answers only a few questions at once.
-    for some in Vec::from_iter(wanted).chunks(4) {
-        let found = some.iter().map(async |(ip, options)| {
-            Some(format!("address {ip}: {}", obstacle(shared, &snapshot, *ip, options).await?))
-        });
-        errors.extend(join_all(found).await.into_iter().flatten());
-    }
+    let errors =
+        floating::check(&shared.components.floating, &shared.inputs, &shared.peers, wanted).await;
     if errors.is_empty() { Ok(()) } else { Err(Refusal::all(StatusCode::CONFLICT, errors)) }
-}
-
-/// Returns why the cluster cannot have an address. Nodes that do not answer have no say.
-async fn obstacle(
-    shared: &Shared,
-    snapshot: &Snapshot,
-    ip: IpAddr,
-    options: &AddressOptions,
-) -> Option<String> {
-    let is_held = snapshot.addresses.get(&ip).is_some_and(|view| !view.claims().is_empty());
-    if let Some(conflict) = snapshot.conflict_with(ip).filter(|_| !is_held) {
-        return Some(conflict);
-    }
-    let is_known = |name: &&String| snapshot.all_nodes().any(|(_, node)| node.name == **name);
-    if let Some(name) = options.nodes.iter().find(|name| !is_known(name)) {
-        return Some(format!("there is no node '{name}'; `portolan nodes` lists them"));
-    }
-    let (view, question) =
-        (shared.view(), Question::Address { ip, options: options.clone(), is_held });
-    let members: Vec<_> =
-        view.members.iter().filter(|(_, member)| member.state.is_active()).collect();
-    let asked: Vec<_> = members
-        .into_iter()
-        .map(async |(id, member)| {
-            let answer = if *id == view.me {
-                shared.floating.survey(&shared.config, (ip, options), is_held).await
-            } else {
-                let asked = questions::ask(&shared.gossip, (&member.name, member.addr), &question);
-                timeout(SURVEY_TIMEOUT, asked).await.ok()?.ok()?.answer
-            };
-            Some((member.name.clone(), answer))
-        })
-        .collect();
-    let mut answers: Vec<_> = stream::iter(asked).buffer_unordered(AT_ONCE).collect().await;
-    answers.sort_by_key(|answer| answer.as_ref().map(|(name, _)| name.clone()));
-    let silent = answers.iter().filter(|answer| answer.is_none()).count();
-    let (mut has_candidate, mut fault, mut stranger) = (false, None, None);
-    for (node, answer) in answers.into_iter().flatten() {
-        match answer {
-            Survey::Taken(reason) => return Some(format!("node {node}: {reason}")),
-            Survey::Failed(reason) => fault = Some(format!("node {node}: {reason}")),
-            Survey::Answered(mac) if is_of_member(&shared.snapshot(), ip, mac) => {
-                has_candidate = true;
-            }
-            Survey::Answered(mac) => stranger = Some(answered_by(mac)),
-            Survey::Candidate => has_candidate = true,
-            Survey::Unfit => {}
-        }
-    }
-    let unheard =
-        if silent > 0 { format!("; {silent} nodes did not answer") } else { String::new() };
-    stranger.or((!has_candidate).then(|| fault.unwrap_or_else(|| no_candidate(options)) + &unheard))
-}
-
-/// Returns true for the Ethernet address of a candidate, which may have taken the address a moment ago.
-fn is_of_member(snapshot: &Snapshot, ip: IpAddr, mac: MacAddress) -> bool {
-    let mut parts = snapshot.addresses.get(&ip).into_iter().flat_map(|view| view.parts.values());
-    parts.any(|part| part.candidate.is_some_and(|it| it.mac == Some(mac)))
 }
 
 async fn declare(
@@ -195,7 +102,10 @@ async fn declare(
     let done = ask(shared, |reply| Command::Address(ip, options, reply)).await?;
     done.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     // The answer shows how far the nodes have come.
-    drop(timeout(SETTLE_TIMEOUT, shared.snapshots.clone().wait_for(|it| is_settled(it))).await);
+    drop(
+        timeout(SETTLE_TIMEOUT, shared.inputs.snapshots.clone().wait_for(|it| is_settled(it)))
+            .await,
+    );
     Ok(())
 }
 

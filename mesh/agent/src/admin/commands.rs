@@ -15,18 +15,16 @@ use portolan_gossip::{KeyEntry, KeyId};
 use portolan_model::{NodeState, Snapshot, TaskId, TaskState};
 use tokio::{sync::oneshot, time::timeout};
 
-use super::refusal::{Body, Refusal};
-use crate::agent::{
-    runner::{Command, Reply},
-    serve::views::Facts,
+use super::refusal::{Answer, Body, Refusal, ask};
+use crate::{
+    runner::Command,
     shared::{LeaveRequest, Shared},
+    views::Facts,
 };
 
 /// The time that a change has to show in the snapshot. After that the answer is sent anyway, and
 /// may be slightly out of date.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(super) type Answer<T> = Result<Json<T>, Refusal>;
 
 pub(super) async fn apply(
     State(shared): State<Shared>,
@@ -90,7 +88,7 @@ pub(super) async fn add_task(
         {
             StatusCode::BAD_REQUEST
         }
-        _ => found(shared.snapshots.borrow().find_service(&add.service).is_some()),
+        _ => found(shared.inputs.snapshots.borrow().find_service(&add.service).is_some()),
     };
     let id = ask(&shared, |reply| Command::AddTask(add, reply)).await?;
     added(&shared, id.map_err(|errors| Refusal::all(status, errors))?).await
@@ -116,7 +114,7 @@ pub(super) async fn remove_task(
 ) -> Answer<TaskRow> {
     let before = Facts::gather(&shared).await;
     let id = ask(&shared, |reply| Command::RemoveTask(name.clone(), reply)).await?;
-    let id = id.map_err(|errors| no_task(&before.snapshot, &name, errors))?;
+    let id = id.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
     shows(&shared, |snapshot| !snapshot.tasks.contains_key(&id)).await;
     before.task(&id).map(Json).ok_or_else(|| not_shown(&id))
 }
@@ -127,7 +125,7 @@ pub(super) async fn drain_task(
 ) -> Answer<TaskRow> {
     let before = Facts::gather(&shared).await;
     let id = ask(&shared, |reply| Command::DrainTask(name.clone(), reply)).await?;
-    let id = id.map_err(|errors| no_task(&before.snapshot, &name, errors))?;
+    let id = id.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
     shows(&shared, |s| s.tasks.get(&id).is_none_or(|task| task.state == TaskState::Draining)).await;
     // A short drain may be over already.
     let drained = || {
@@ -208,23 +206,9 @@ fn listed(mut keys: Vec<KeyEntry>) -> Answer<Keys> {
     Ok(Json(Keys { ids: keys.iter().map(|key| key.id.to_string()).collect() }))
 }
 
-/// Sends a command to the runner and waits for its answer, and until the disk has taken or refused the change.
-pub(super) async fn ask<T>(
-    shared: &Shared,
-    command: impl FnOnce(Reply<T>) -> Command,
-) -> Result<Result<T, Vec<String>>, Refusal> {
-    let (reply, answer) = oneshot::channel();
-    shared.commands.send(command(reply)).await.map_err(|_| Refusal::ending())?;
-    let answer = answer.await.map_err(|_| Refusal::ending())?;
-    if answer.is_ok() {
-        shared.disk.settled().await;
-    }
-    Ok(answer)
-}
-
 /// Waits until a change shows in the snapshot.
 async fn shows(shared: &Shared, change: impl Fn(&Snapshot) -> bool) {
-    let mut snapshots = shared.snapshots.clone();
+    let mut snapshots = shared.inputs.snapshots.clone();
     // The change has been made, even if the snapshot is late or the agent ends.
     drop(timeout(SNAPSHOT_TIMEOUT, snapshots.wait_for(|snapshot| change(snapshot))).await);
 }

@@ -6,26 +6,27 @@ use axum::{
     Json,
     extract::{Query, State, rejection::QueryRejection},
 };
-use futures_util::future::join_all;
+use peers::fan_out;
 use portolan_api::{
     Arrived, CallVerdict, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow,
     TraceFrontend,
 };
 use portolan_gossip::Member;
 use portolan_model::{NodeId, Remedy, ServiceId};
+use probes::{
+    path_test::{self, PacketsRequest},
+    port_test,
+};
 use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::refusal::Refusal;
-use crate::agent::{
-    serve::{
-        path_test, port_test,
-        questions::{self, Answer, Question, Reached},
-        record_diff::{self, Table},
-        views::{Facts, Subject},
-    },
+use crate::{
+    record_diff,
+    requests::{self, RecordsRequest, ServiceRequest},
     shared::Shared,
     sources::join,
+    views::{Facts, Subject},
 };
 
 #[derive(Deserialize)]
@@ -39,7 +40,7 @@ pub(super) async fn explain(
     query: Result<Query<ExplainQuery>, QueryRejection>,
 ) -> Result<Json<Explanation>, Refusal> {
     let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
-    let facts = questions::facts_with_swarm(&shared).await;
+    let facts = requests::facts_with_swarm(&shared).await;
     let mut explanation = Explanation::default();
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
@@ -65,7 +66,7 @@ pub(super) async fn explain_call(
     query: Result<Query<CallQuery>, QueryRejection>,
 ) -> Result<Json<Vec<CallVerdict>>, Refusal> {
     let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
-    let verdicts = Facts::gather(&shared).await.verdicts(&query.from, &query.to);
+    let verdicts = policy::verdicts(&shared.snapshot(), &query.from, &query.to);
     verdicts.map(Json).map_err(Refusal::bad_input)
 }
 
@@ -76,21 +77,19 @@ async fn service(
     port: Option<TraceFrontend>,
 ) -> Option<ExplainedService> {
     let mut explained = facts.explained(id)?;
-    explained.nodes.push(facts.node_service(id, port, &shared.plane.stats().await));
-    let question = Question::Service { id: id.clone(), port };
-    let answers = peers(facts).map(async |(_, member)| {
-        let peer = (member.name.as_str(), member.addr);
-        let answer = questions::ask::<NodeService>(&shared.gossip, peer, &question).await;
-        answer.map_or_else(
-            |reason| NodeService {
-                node: member.name.clone(),
-                ports: Vec::new(),
-                problems: vec![reason],
-            },
-            |answer| answer.answer,
-        )
-    });
-    explained.nodes.extend(join_all(answers).await);
+    explained.nodes.push(facts.node_service(
+        id,
+        port,
+        &shared.components.forwarding.plane.stats().await,
+    ));
+    let answers = shared.peers.ask_all(&ServiceRequest { id: id.clone(), port }, |_| true).await;
+    explained.nodes.extend(answers.into_iter().map(|(node, answer)| {
+        answer.unwrap_or_else(|reason| NodeService {
+            node,
+            ports: Vec::new(),
+            problems: vec![reason],
+        })
+    }));
     for node in &mut explained.nodes {
         facts.add_host_ports(id, port, node);
     }
@@ -116,7 +115,7 @@ pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
 }
 
 pub(super) async fn verify_ports(State(shared): State<Shared>) -> Json<Vec<NodePorts>> {
-    Json(port_test::of_all_nodes(&shared).await)
+    Json(port_test::of_all_nodes(&shared.components.probes).await)
 }
 
 async fn checks(shared: &Shared) -> Vec<Check> {
@@ -128,9 +127,21 @@ async fn checks(shared: &Shared) -> Vec<Check> {
     };
     let reload = &format!("{}, so that it programs the kernel again", Remedy::Reload);
     vec![
-        check("services and planes", facts.unlike_planes(), "each line says what to do"),
-        check("overlay and kernel", shared.overlay.differences().await, reload),
-        check("fast path and kernel", shared.plane.differences().await, reload),
+        check(
+            "services and planes",
+            facts.forwarding().unlike_planes(),
+            "each line says what to do",
+        ),
+        check(
+            "overlay and kernel",
+            shared.components.forwarding.overlay.differences().await,
+            reload,
+        ),
+        check(
+            "fast path and kernel",
+            shared.components.forwarding.plane.differences().await,
+            reload,
+        ),
         check(
             "records and other nodes",
             unlike_peers(shared, &facts).await,
@@ -141,42 +152,40 @@ async fn checks(shared: &Shared) -> Vec<Check> {
 
 /// Returns the records that differ from those of other members.
 async fn unlike_peers(shared: &Shared, facts: &Facts) -> Vec<String> {
-    let question = Question::Records { hash: facts.view.table_hash };
-    let members = peers(facts).filter(|(_, member)| member.state.is_active());
-    let answers = members.map(async |(_, member)| {
-        let peer = (member.name.as_str(), member.addr);
-        match questions::ask::<Table>(&shared.gossip, peer, &question).await {
-            Err(reason) => vec![reason],
-            Ok(Answer { answer, .. }) if answer.hash == facts.view.table_hash => Vec::new(),
-            Ok(Answer { answer, .. }) => {
-                let differing = record_diff::differing(&facts.view, &answer.records).into_iter();
-                differing
-                    .map(|record| format!("member {} differs in {record}", member.name))
-                    .collect()
-            }
+    let request = RecordsRequest { hash: facts.cx.view.table_hash };
+    let answers = shared.peers.ask_all(&request, |member| member.state.is_active()).await;
+    let lines = answers.into_iter().flat_map(|(name, answer)| match answer {
+        Err(reason) => vec![reason],
+        Ok(table) if table.hash == request.hash => Vec::new(),
+        Ok(table) => {
+            let differing = record_diff::differing(&facts.cx.view, &table.records).into_iter();
+            differing.map(|record| format!("member {name} differs in {record}")).collect()
         }
     });
-    join_all(answers).await.concat()
+    lines.collect()
 }
 
 pub(super) async fn netcheck(State(shared): State<Shared>) -> Json<Vec<PeerRow>> {
     let facts = Facts::gather(&shared).await;
-    let members = peers(&facts).map(|(id, member)| ways(&shared, &facts, id, member));
-    let mut rows = join_all(members).await;
+    let others = facts.cx.view.remaining().filter(|(id, _)| *id != facts.cx.view.me);
+    let members = others.map(|(id, member)| ways(&shared, &facts, id, member));
+    let mut rows = fan_out(members).await;
     // A node with another key never becomes a member.
-    let (seeds, _) = join::look_up(&shared.config.join).await;
-    let known = |seed: &SocketAddr| facts.view.members.values().any(|member| member.addr == *seed);
+    let (seeds, _) = join::look_up(&shared.inputs.config.join).await;
+    let known =
+        |seed: &SocketAddr| facts.cx.view.members.values().any(|member| member.addr == *seed);
     let strangers = seeds.into_iter().filter(|seed| !known(seed));
     let strangers = strangers.chain(facts.missing_agents()).collect::<BTreeSet<_>>().into_iter();
-    rows.extend(join_all(strangers.map(|seed| stranger(&shared, seed))).await);
+    rows.extend(fan_out(strangers.map(|seed| stranger(&shared, seed))).await);
     Json(rows)
 }
 
 /// Tests the ways from and to a member.
 async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> PeerRow {
-    let question = Question::Packets { from: shared.config.name.clone() };
-    let asked = questions::ask::<Reached>(&shared.gossip, (&member.name, member.addr), &question);
-    let (from, answer) = path_test::exchange(shared, id, Instant::now(), asked).await;
+    let request = PacketsRequest { from: shared.inputs.config.name.clone() };
+    let asked = shared.peers.ask_at(&member.name, member.addr, &request);
+    let (from, answer) =
+        path_test::exchange(&shared.components.probes, id, Instant::now(), asked).await;
     let mut row = PeerRow {
         node: member.name.clone(),
         address: member.addr.ip().to_string(),
@@ -184,16 +193,18 @@ async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> Pe
         from,
         to: None,
         tunnel: facts
+            .components
+            .forwarding
             .tunnel_peers
             .get(&id)
             .and_then(|peer| peer.endpoint)
-            .filter(|_| facts.is_encrypted()),
+            .filter(|_| facts.encryption().is_encrypted()),
         problems: Vec::new(),
         local_problems: Vec::new(),
     };
     match answer {
         Err(reason) => row.local_problems.push(reason),
-        Ok(Answer { answer, round_trip }) => {
+        Ok((answer, round_trip)) => {
             row.delay_ms = Some(round_trip.as_secs_f64() * 1000.0);
             row.to = Some(answer.arrived);
             row.local_problems = facts.packet_problems(id, from);
@@ -208,9 +219,8 @@ async fn ways(shared: &Shared, facts: &Facts, id: NodeId, member: &Member) -> Pe
 /// Asks a node that this node should join but that is not a member.
 async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
     let name = seed.to_string();
-    let question = Question::Records { hash: 0 };
-    let answer = questions::ask::<Table>(&shared.gossip, (&name, seed), &question).await;
-    let delay = answer.as_ref().ok().map(|answer| answer.round_trip.as_secs_f64() * 1000.0);
+    let answer = shared.peers.ask_at(&name, seed, &RecordsRequest { hash: 0 }).await;
+    let delay = answer.as_ref().ok().map(|(_, round_trip)| round_trip.as_secs_f64() * 1000.0);
     let problem = answer.err().unwrap_or_else(|| {
         format!("{name} answers, but is not a member; run `portolan status` there")
     });
@@ -224,9 +234,4 @@ async fn stranger(shared: &Shared, seed: SocketAddr) -> PeerRow {
         problems: vec![problem.clone()],
         local_problems: vec![problem],
     }
-}
-
-/// Returns the other members, except those that left.
-fn peers(facts: &Facts) -> impl Iterator<Item = (NodeId, &Member)> {
-    facts.view.remaining().filter(|(id, _)| *id != facts.view.me)
 }

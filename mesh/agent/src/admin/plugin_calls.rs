@@ -20,14 +20,10 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
-    commands::{Answer, ask},
-    refusal::Refusal,
+    plugin_protocol::{self, Call, CallError},
+    refusal::{Answer, Refusal, ask},
 };
-use crate::agent::{
-    runner::Command,
-    serve::plugin_protocol::{self, Call, CallError},
-    shared::Shared,
-};
+use crate::{runner::Command, shared::Shared};
 
 /// The time that a call waits for missing knowledge, such as the cluster after a start or a network
 /// that another node has just declared. Docker gives a call 30 seconds.
@@ -75,7 +71,7 @@ async fn answer(shared: &Shared, call: Call) -> Result<Value, Refusal> {
         Call::Leave(id) => {
             // First make sure that nobody sends packets to the container any more.
             done(shared, DriverChange::Leave(id.clone())).await?;
-            let detached = shared.overlay.detach(id).await;
+            let detached = shared.components.forwarding.overlay.detach(id).await;
             detached.map(|()| json!({})).map_err(failed)
         }
         Call::DeleteEndpoint(id) => done(shared, DriverChange::RemoveEndpoint(id)).await,
@@ -99,7 +95,7 @@ async fn fits(shared: &Shared, network: &DriverNetwork) -> Result<Arc<Snapshot>,
 
 /// Waits for a snapshot that meets a condition. Returns `None` after a timeout.
 async fn until(shared: &Shared, is_so: impl Fn(&Snapshot) -> bool) -> Option<Arc<Snapshot>> {
-    let mut snapshots = shared.snapshots.clone();
+    let mut snapshots = shared.inputs.snapshots.clone();
     let found = timeout(CALL_TIMEOUT, snapshots.wait_for(|snapshot| is_so(snapshot))).await;
     found.ok()?.ok().map(|snapshot| Arc::clone(&snapshot))
 }
@@ -111,7 +107,7 @@ async fn wait_until_joined(
     netns: &FilePath,
 ) -> Result<Joined, Refusal> {
     let until = Instant::now() + CALL_TIMEOUT;
-    let mut snapshots = shared.snapshots.clone();
+    let mut snapshots = shared.inputs.snapshots.clone();
     loop {
         snapshots.mark_unchanged();
         let (id, netns) = (id.clone(), netns.to_owned());
@@ -145,10 +141,10 @@ async fn plug(
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, message)
     })?;
     let plug = Plug { id: id.clone(), endpoint: endpoint.clone(), netns };
-    let link = shared.overlay.plug(plug).await.map_err(failed)?;
+    let link = shared.components.forwarding.overlay.plug(plug).await.map_err(failed)?;
     // Wait until the fast path knows the container, before it runs. Otherwise the fast path could
     // not handle its packets.
-    shared.plane.configured().await;
+    shared.components.forwarding.plane.configured().await;
     Ok(plugin_protocol::join_answer(&link, &endpoint))
 }
 

@@ -4,6 +4,7 @@
 use std::{net::Ipv4Addr, path::PathBuf};
 
 use ipnetwork::Ipv4Network;
+use portolan_command::VERSION;
 use portolan_model::{MacAddress, TaskId};
 use portolan_node::state::DriverNetwork;
 use portolan_overlay::AttachEndpoint;
@@ -48,7 +49,7 @@ pub(crate) enum Call {
 /// A reason why a call cannot be answered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    #[error("this agent does not support the network driver call {0}; install the plugin of the agent's version, {version}", version = crate::agent::VERSION)]
+    #[error("this agent does not support the network driver call {0}; install the plugin of the agent's version, {version}", version = VERSION)]
     Unknown(String),
     #[error(
         "cannot read Docker's call {call}: {reason}; the engine must have version 20.10 or later"
@@ -252,5 +253,4 @@ fn vni_of(value: &Value) -> Result<u32, CallError> {
 }
 
 #[cfg(test)]
-#[path = "plugin_protocol/tests.rs"]
 mod tests;

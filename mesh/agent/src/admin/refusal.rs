@@ -1,4 +1,4 @@
-//! The admin API's error answers, and the parsing of request bodies.
+//! The parts that all handlers share: the parsing of bodies, the way to the runner, and error answers.
 
 use axum::{
     Json,
@@ -9,10 +9,18 @@ use axum::{
 };
 use portolan_api::{ErrorBody, Obstacles};
 use portolan_gossip::KeyError;
+use portolan_model::with_causes;
 use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
 
-use super::MAX_BODY;
-use crate::agent::with_causes;
+use crate::{
+    runner::{Command, Reply},
+    shared::Shared,
+};
+
+/// The maximum size of a request body, in bytes. It fits the largest stack file, which has 4 MiB,
+/// with its characters escaped.
+pub(super) const MAX_BODY: usize = 8 << 20;
 
 /// An error for the client: a status, and lines that say what is wrong and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,4 +103,20 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
             Err(rejection) => Err(Refusal::bad_input(rejection.body_text())),
         }
     }
+}
+
+pub(super) type Answer<T> = Result<Json<T>, Refusal>;
+
+/// Sends a command to the runner and waits for its answer, and until the disk has taken or refused the change.
+pub(super) async fn ask<T>(
+    shared: &Shared,
+    command: impl FnOnce(Reply<T>) -> Command,
+) -> Result<Result<T, Vec<String>>, Refusal> {
+    let (reply, answer) = oneshot::channel();
+    shared.commands.send(command(reply)).await.map_err(|_| Refusal::ending())?;
+    let answer = answer.await.map_err(|_| Refusal::ending())?;
+    if answer.is_ok() {
+        shared.disk.settled().await;
+    }
+    Ok(answer)
 }

@@ -22,7 +22,7 @@ const BACKLOG: i32 = 4096;
 ///
 /// # Errors
 /// Fails if another agent answers on the socket, or if the system refuses.
-pub(in crate::agent) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
+pub(crate) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)
             .with_context(|| format!("socket: cannot create {}", dir.display()))?;
@@ -34,7 +34,7 @@ pub(in crate::agent) fn bind(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 /// Removes the socket. Accepts that it may be gone already.
-pub(in crate::agent) fn remove(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn remove(path: &Path) -> anyhow::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).with_context(|| format!("socket: cannot remove {}", path.display()))

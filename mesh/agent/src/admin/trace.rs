@@ -6,15 +6,13 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
+use forwarding::trace::{self, Untraceable};
 use portolan_api::TraceSyntax;
+use portolan_model::with_causes;
 use serde::Deserialize;
 
 use super::refusal::Refusal;
-use crate::agent::{
-    serve::trace::{self, Untraceable},
-    shared::Shared,
-    with_causes,
-};
+use crate::shared::Shared;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -30,7 +28,7 @@ pub(super) async fn trace(
     let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
     let client = query.client.parse()?;
     let frontend = query.frontend.map(|text| text.parse()).transpose()?;
-    let lines = trace::start(shared, client, frontend)?;
+    let lines = trace::start(&shared.components.forwarding, shared.inputs, client, frontend)?;
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
     Ok((kind, Body::from_stream(lines)).into_response())
 }

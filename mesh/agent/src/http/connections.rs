@@ -32,7 +32,7 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The limits of a server.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::agent) struct Limits {
+pub(crate) struct Limits {
     /// The maximum number of simultaneous connections. Further clients wait.
     pub connections: usize,
     /// The maximum duration of a connection. `None` means no limit.
@@ -40,7 +40,7 @@ pub(in crate::agent) struct Limits {
 }
 
 /// Serves until cancelled, and then until the running requests are answered.
-pub(in crate::agent) async fn serve<L: Listener>(
+pub(crate) async fn serve<L: Listener>(
     mut listener: L,
     router: Router,
     limits: Limits,

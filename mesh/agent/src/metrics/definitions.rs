@@ -1,43 +1,8 @@
-//! All metrics: their names, types, labels and descriptions. `docs/metrics.md` repeats them, and a
-//! test compares the two.
+//! The metrics that belong to no component. `docs/metrics.md` repeats all metrics, and a test compares the two.
 
-/// A metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Definition {
-    pub name: &'static str,
-    pub kind: Kind,
-    pub labels: &'static [&'static str],
-    pub help: &'static str,
-}
+#![allow(dead_code, unreachable_pub, reason = "only a test reads the list of these metrics")]
 
-/// The type of a metric.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// A number that only rises until the agent restarts.
-    Counter,
-    /// A number that rises and falls.
-    Gauge,
-    /// The number of observations by size.
-    Histogram,
-    /// The sum and the number of observations.
-    Summary,
-}
-
-macro_rules! definitions {
-    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
-        $(pub(super) const $id: Definition = Definition {
-            name: $name,
-            kind: Kind::$kind,
-            labels: &[$($label),*],
-            help: $help,
-        };)*
-        /// All metrics.
-        #[cfg(test)]
-        pub(super) const ALL: &[Definition] = &[$($id),*];
-    };
-}
-
-definitions! {
+base::define_metrics! {
     BUILD_INFO = Gauge "portolan_build_info" ["version", "rustc"]
         "Always 1. The labels show the agent's version and the compiler that built it.";
 
@@ -68,76 +33,12 @@ definitions! {
     SERVICE_HEALTHY_TASKS = Gauge "portolan_service_healthy_tasks" ["service"]
         "Tasks of the service on all nodes that take new flows.";
 
-    CALL_CONNECTIONS = Counter "portolan_call_connections_total" ["from", "to", "port", "protocol"]
-        "Connections that containers of this node have opened, or accepted from outside.";
-    CALL_FAILURES = Counter "portolan_call_failures_total" ["from", "to", "port", "protocol"]
-        "Their attempts that ended without a connection.";
-    CALL_BYTES = Counter "portolan_call_bytes_total" ["from", "to", "port", "protocol", "direction"]
-        "Bytes that the caller has sent or received.";
-    CALL_RETRANSMISSIONS = Counter "portolan_call_retransmissions_total" ["from", "to", "port", "protocol"]
-        "Segments that the containers of this node have sent again.";
-    CALL_RTT = Gauge "portolan_call_rtt_seconds" ["from", "to", "port", "protocol"]
-        "Mean round-trip time of the latest connections.";
-    CALL_REFUSALS = Counter "portolan_call_refusals_total" ["from", "to", "port", "protocol", "policy"]
-        "First packets of calls that no rule allows, by policy: enforce or audit.";
 
-    PLANE_SERVING = Gauge "portolan_plane_serving" ["plane"]
-        "1 if the plane serves, 0 if it cannot.";
-    PLANE_FRONTENDS = Gauge "portolan_plane_frontends" ["plane", "state"]
-        "Frontends of this node, by state: served, or failed and retried.";
-    HIDDEN_CLIENTS = Gauge "portolan_hidden_client_addresses" ["service", "port", "protocol"]
-        "1 for each published port whose tasks do not see the addresses of all clients. `portolan status` shows the reason.";
-    PLANE_OPERATIONS = Counter "portolan_plane_operations_total" ["plane", "outcome"]
-        "Changes to frontends, by outcome.";
-    PLANE_FLOWS = Counter "portolan_plane_flows_total" ["plane", "service", "port", "protocol", "task"]
-        "New flows: TCP connections, and UDP flows counted by client.";
-    PLANE_FLOWS_ACTIVE = Gauge "portolan_plane_flows_active" ["plane", "service", "port", "protocol", "task"]
-        "Open flows.";
-    PLANE_BYTES = Counter "portolan_plane_traffic_bytes_total" ["plane", "service", "port", "protocol", "task", "direction"]
-        "Bytes from clients to the task (in) and from the task to clients (out).";
-    PLANE_CONNECT_FAILURES = Counter "portolan_plane_connect_failures_total" ["plane", "service", "port", "protocol", "task"]
-        "Connections to the task that failed or were not answered in time.";
-    PLANE_RETRIES = Counter "portolan_plane_retries_total" ["plane", "service", "port", "protocol"]
-        "Flows that went to another task because the first one did not answer.";
-    PLANE_REFUSED = Counter "portolan_plane_refused_total" ["plane", "service", "port", "protocol", "reason"]
-        "Refused flows, by reason.";
-    PLANE_IDLE_TIMEOUTS = Counter "portolan_plane_idle_timeouts_total" ["plane", "service", "port", "protocol"]
-        "Flows that ended because of the idle timeout.";
 
-    PLANE_CONNECT = Histogram "portolan_plane_connect_seconds" ["plane"]
-        "Time that tasks took to accept TCP connections. The fast path measures it in ticks of the kernel's clock, which are 1 to 10 ms long.";
 
-    FAST_PATH_FLOW_TABLE = Gauge "portolan_fast_path_flow_table_entries" ["table"]
-        "Entries in the fast path's flow tables. The agent counts them for each scrape. For large tables, the count can be ten seconds old.";
-    FAST_PATH_FLOW_TABLE_SIZE = Gauge "portolan_fast_path_flow_table_max_entries" ["table"]
-        "The most entries that a flow table can hold.";
-    FAST_PATH_PACKETS = Counter "portolan_fast_path_packets_total" ["reason"]
-        "Events in the fast path's programs since its maps were created, by reason.";
 
-    FAST_PATH_LOST_PINS = Counter "portolan_fast_path_lost_pins_total" []
-        "Pins of the fast path that another program removed. The agent attached the eBPF programs again.";
-    FAST_PATH_DETACHED = Counter "portolan_fast_path_detached_programs_total" []
-        "eBPF programs of the fast path that another program detached without removing the pin. The agent attached them again.";
 
-    OVERLAY_ERRORS = Counter "portolan_overlay_programming_errors_total" []
-        "Changes to links, routes, neighbours and rules that the kernel refused. The agent retries them.";
-    OVERLAY_MTU = Gauge "portolan_overlay_mtu_bytes" []
-        "The MTU of the overlay's links.";
-    OVERLAY_ENCRYPTED = Gauge "portolan_overlay_encrypted" []
-        "1 while this node sends overlay packets only through WireGuard.";
-    TUNNEL_PEERS = Gauge "portolan_tunnel_peers" ["state"]
-        "The other nodes, by the state of the way to them through WireGuard.";
-    OVERLAY_DROPPED = Counter "portolan_overlay_dropped_packets_total" ["reason"]
-        "Packets dropped by the overlay's packet filter, by reason.";
 
-    ADDRESS_HOLDERS = Gauge "portolan_address_holders" ["address", "mode"]
-        "The nodes that hold a floating address, as this node knows them.";
-    ADDRESS_HELD = Gauge "portolan_address_held" ["address"]
-        "1 while this node holds the floating address.";
-    ADDRESS_MOVED = Gauge "portolan_address_last_move_timestamp_seconds" ["address", "holder", "reason"]
-        "The time at which a floating address came to its holder, with the reason.";
-    ADDRESS_PROBLEMS = Gauge "portolan_address_problems" ["address"]
-        "The problems of a floating address, such as a command that fails.";
 
     DNS_QUERIES = Counter "portolan_dns_queries_total" ["type", "rcode"]
         "Replies to DNS queries, including forwarded ones, by query type and response code.";
@@ -193,12 +94,6 @@ definitions! {
     GOSSIP_PROTOCOL_ERRORS = Counter "portolan_gossip_protocol_errors_total" []
         "Harmless errors of the membership protocol.";
 
-    IDENTITY_REQUIRED = Gauge "portolan_identity_required" []
-        "1 if this node accepts only admitted nodes, 0 if a shared key counts.";
-    IDENTITY_NODES = Gauge "portolan_identity_nodes" ["role"]
-        "Admitted nodes, by role: signer or member.";
-    IDENTITY_UNCONFIRMED = Gauge "portolan_identity_unconfirmed_nodes" []
-        "Admitted nodes that are not known to have the same admissions and removals as this one.";
 
     PROCESS_CPU = Counter "process_cpu_seconds_total" []
         "CPU time of the agent, user and system.";

@@ -2,12 +2,13 @@
 
 use std::fs;
 
+use base::metrics::Exposition;
 use rustix::{
     param::{clock_ticks_per_second, page_size},
     process::{Resource, getrlimit},
 };
 
-use super::{definitions as d, exposition::Exposition};
+use super::definitions as d;
 
 /// The agent's process.
 #[derive(Debug, Clone, PartialEq)]

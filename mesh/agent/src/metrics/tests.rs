@@ -1,19 +1,26 @@
 use std::{collections::BTreeSet, env, fs, time::Duration};
 
+use base::metrics::{Definition, Kind};
+use forwarding::planes::PlanesStats;
+use portolan_api::MapRow;
 use portolan_dns::QueryCount;
 use portolan_gossip::Pings;
 use portolan_model::{
     AddressOptions, AddressPart, AddressView, Claim, NetworkName, NodeId, Protocol,
 };
-use portolan_plane::{BackendStats, ConnectTimes, PlaneKind, PlaneStats};
-
-use super::{
-    definitions::{ALL, Kind},
-    *,
+use portolan_overlay::Counters;
+use portolan_plane::{
+    BackendStats, ConnectTimes, Frontend, FrontendAddress, FrontendStats, PlaneKind, PlaneStats,
 };
-use crate::agent::serve::views::testing;
+
+use super::*;
+use crate::views::testing;
 
 const DOCS: &str = include_str!("../../../../docs/metrics.md");
+
+fn all() -> Vec<Definition> {
+    [&[d::METRICS], crate::components::METRICS].concat().concat()
+}
 
 fn backend(flows: u64) -> BackendStats {
     BackendStats {
@@ -58,35 +65,44 @@ fn counted() -> Counted {
         .into(),
         ..AddressView::default()
     };
-    std::sync::Arc::make_mut(&mut facts.snapshot)
+    std::sync::Arc::make_mut(&mut facts.cx.snapshot)
         .addresses
         .insert([10, 77, 0, 200].into(), address);
     Counted {
         facts,
-        dropped: Counters { non_member_packets: 3, ..Counters::default() },
-        plane: PlanesStats {
-            planes: vec![
-                (
-                    PlaneKind::Relay,
-                    PlaneStats {
-                        frontends: vec![
-                            frontend(at(1), 8080, 100),
-                            frontend(at(2), 8080, 11),
-                            frontend(vip, 0, 7),
-                        ],
-                        connect_times,
-                    },
-                ),
-                (
-                    PlaneKind::Ebpf,
-                    PlaneStats {
-                        frontends: vec![frontend(at(1), 8080, 50)],
-                        ..PlaneStats::default()
-                    },
-                ),
-            ],
-            packets: portolan_ebpf::COUNTERS.iter().copied().zip(1..).collect(),
-            flow_table: vec![("flows", 3, 1024)],
+        readings: Readings {
+            calls: vec![MapRow {
+                from: "api".into(),
+                to: "db".into(),
+                refused: 1,
+                rtt_us: Some(90),
+                ..MapRow::default()
+            }],
+            dropped: Counters { non_member_packets: 3, ..Counters::default() },
+            plane: PlanesStats {
+                planes: vec![
+                    (
+                        PlaneKind::Relay,
+                        PlaneStats {
+                            frontends: vec![
+                                frontend(at(1), 8080, 100),
+                                frontend(at(2), 8080, 11),
+                                frontend(vip, 0, 7),
+                            ],
+                            connect_times,
+                        },
+                    ),
+                    (
+                        PlaneKind::Ebpf,
+                        PlaneStats {
+                            frontends: vec![frontend(at(1), 8080, 50)],
+                            ..PlaneStats::default()
+                        },
+                    ),
+                ],
+                packets: portolan_ebpf::COUNTERS.iter().copied().zip(1..).collect(),
+                flow_table: vec![("flows", 3, 1024)],
+            },
         },
         gossip: Stats {
             members_alive: 2,
@@ -98,13 +114,6 @@ fn counted() -> Counted {
             queries: vec![QueryCount { qtype: "A", rcode: "NOERROR", count: 9 }],
             ..DnsStats::default()
         },
-        calls: vec![MapRow {
-            from: "api".into(),
-            to: "db".into(),
-            refused: 1,
-            rtt_us: Some(90),
-            ..MapRow::default()
-        }],
         process: Process::read(),
     }
 }
@@ -133,7 +142,7 @@ fn documented() -> Vec<(String, String, Vec<String>, String)> {
 
 #[test]
 fn the_docs_list_exactly_what_the_code_defines() {
-    let defined: Vec<_> = ALL
+    let defined: Vec<_> = all()
         .iter()
         .map(|metric| {
             let kind = match metric.kind {
@@ -171,7 +180,7 @@ fn the_docs_list_every_reason_of_the_fast_path_with_its_meaning() {
 #[test]
 fn every_label_is_documented() {
     let labels = DOCS.split("## Labels").nth(1).unwrap();
-    for label in ALL.iter().flat_map(|metric| metric.labels) {
+    for label in all().iter().flat_map(|metric| metric.labels) {
         assert!(labels.contains(&format!("`{label}`")), "{label}");
     }
 }
@@ -180,9 +189,9 @@ fn every_label_is_documented() {
 fn every_metric_that_is_defined_is_exposed_and_no_other() {
     let exposed: BTreeSet<String> =
         counted().expose().families().iter().map(|family| family.name().to_owned()).collect();
-    let defined: BTreeSet<String> = ALL.iter().map(|metric| metric.name.to_owned()).collect();
+    let defined: BTreeSet<String> = all().iter().map(|metric| metric.name.to_owned()).collect();
     assert_eq!(exposed, defined);
-    assert_eq!(ALL.len(), defined.len(), "a name is defined twice");
+    assert_eq!(all().len(), defined.len(), "a name is defined twice");
 }
 
 #[test]
@@ -232,8 +241,8 @@ fn no_series_is_there_twice() {
 #[test]
 fn a_node_that_waits_is_not_ready() {
     let mut counted = counted();
-    counted.facts.not_ready = vec![crate::agent::serve::readiness::Obstacle::Waiting("gossip")];
-    counted.facts.planes = None;
+    counted.facts.not_ready = vec![crate::readiness::Obstacle::Waiting("gossip")];
+    counted.facts.components.forwarding.planes = None;
     let text = TextEncoder::new().encode_to_string(&counted.expose().families()).unwrap();
     assert!(text.contains("\nportolan_node_ready 0\n"));
     assert!(text.contains("\nportolan_plane_serving{plane=\"relay\"} 0\n"));

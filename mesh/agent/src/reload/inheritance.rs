@@ -23,7 +23,7 @@ const FILE_NAME: &str = "portolan-inheritance";
 
 /// The inheritance. The default is that of a first start.
 #[derive(Debug, Default)]
-pub struct Inheritance {
+pub(crate) struct Inheritance {
     pub(crate) relay: Handover,
     pub(crate) http: Option<OwnedFd>,
     pub(crate) admin: Option<OwnedFd>,

@@ -6,15 +6,16 @@ use std::{
     time::Duration,
 };
 
+use forwarding::LostTasks;
 use portolan_api::TaskLocator;
 use portolan_docker::EngineState;
 use portolan_model::{Snapshot, TaskId};
 use portolan_node::AttachState;
-use portolan_overlay::{AttachEndpoint, Attachment, NetnsRef};
+use portolan_overlay::{AttachEndpoint, Attachment};
+use sandboxes::locate;
 use tokio::task::JoinSet;
 
 use super::Runner;
-use crate::agent::kernel::connections::LostTasks;
 
 /// The wait before another attempt after a failed attachment.
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -62,7 +63,7 @@ impl Runner {
             let status = status.borrow();
             (status.adopted.clone(), status.unplugged.clone())
         };
-        self.node.retain_driver_endpoints(&adopted, &unplugged, crate::agent::now_ms());
+        self.node.retain_driver_endpoints(&adopted, &unplugged, base::now_ms());
         // The links of these tasks ended while no agent ran, for example with a reboot.
         for id in self.node.wanted_attachments().keys().filter(|id| !adopted.contains(id)) {
             self.node.set_attached(id, AttachState::Pending("not attached yet".to_owned()));
@@ -142,8 +143,8 @@ impl Runner {
     pub(super) fn publish_other_tasks(&self) {
         let tasks = self.node.state().tasks.values();
         let tasks = tasks.filter(|task| task.docker.is_none() && self.node.is_attached(&task.id));
-        let now = tasks.filter_map(|task| Some((task.id.clone(), netns(&task.place)?))).collect();
-        self.wires.other_tasks.send_if_modified(|before| std::mem::replace(before, now) != *before);
+        let now = tasks.filter_map(|task| Some((task.id.clone(), locate(&task.place)?))).collect();
+        self.wires.sandboxes.set_other_tasks(now);
     }
 
     pub(super) fn done(&mut self, id: TaskId, done: Done) {
@@ -255,18 +256,10 @@ impl Runner {
         {
             let tasks = self.node.state().tasks.values();
             let local = tasks.filter_map(|task| {
-                Some((netns(&task.place)?, &*snapshot.tasks.get(&task.id)?.task))
+                Some((locate(&task.place)?, &*snapshot.tasks.get(&task.id)?.task))
             });
-            lost.abort(local, self.node.docker().map(|known| &**known));
+            lost.abort(local, self.wires.sandboxes.of_docker());
         }
-    }
-}
-
-fn netns(place: &TaskLocator) -> Option<NetnsRef> {
-    match place {
-        TaskLocator::Netns(path) => Some(NetnsRef::Path(path.clone())),
-        TaskLocator::Pid(pid) => Some(NetnsRef::Pid(*pid)),
-        TaskLocator::Address(_) => None,
     }
 }
 
@@ -274,5 +267,5 @@ fn attachment(
     id: &TaskId,
     (place, endpoints): &(TaskLocator, Vec<AttachEndpoint>),
 ) -> Option<Attachment> {
-    Some(Attachment { id: id.clone(), netns: netns(place)?, endpoints: endpoints.clone() })
+    Some(Attachment { id: id.clone(), netns: locate(place)?, endpoints: endpoints.clone() })
 }

@@ -5,21 +5,20 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
 use portolan_api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator};
-use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId};
+use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId, with_causes};
 use portolan_node::{DriverChange, Joined, origin::hash_of};
 use tokio::sync::oneshot;
 
 use super::{PendingStack, Runner};
-use crate::agent;
 
 /// Lines for the user. Each says what is wrong and how to fix it.
-pub(in crate::agent) type Refusal = Vec<String>;
+pub(crate) type Refusal = Vec<String>;
 /// The channel for the answer to a command.
-pub(in crate::agent) type Reply<T> = oneshot::Sender<Result<T, Refusal>>;
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, Refusal>>;
 
 /// A command, with the channel for its answer.
 #[derive(Debug)]
-pub(in crate::agent) enum Command {
+pub(crate) enum Command {
     Apply(Apply, Reply<Applied>),
     Remove(String, Reply<Removed>),
     /// Gives a network another subnet. Without a subnet the node chooses one.
@@ -59,12 +58,12 @@ impl Runner {
                 self.answer(reply, applied);
             }
             Command::Remove(name, reply) => {
-                let removed = self.change(|r| r.node.remove(&name, agent::now_ms()).map_err(one));
+                let removed = self.change(|r| r.node.remove(&name, base::now_ms()).map_err(one));
                 self.answer(reply, removed);
             }
             Command::MoveNetwork(name, subnet, reply) => {
                 let moved = self
-                    .change(|r| r.node.move_network(&name, subnet, agent::now_ms()).map_err(one));
+                    .change(|r| r.node.move_network(&name, subnet, base::now_ms()).map_err(one));
                 self.answer(reply, moved);
             }
             Command::AddTask(add, reply) => self.add_task(add, reply),
@@ -80,13 +79,13 @@ impl Runner {
             Command::DrainTask(name, reply) => {
                 let drained = self.change(|r| {
                     let id = r.node.find_task(&name).map_err(one)?;
-                    r.node.drain_task(&id, agent::now_ms()).map_err(one)?;
+                    r.node.drain_task(&id, base::now_ms()).map_err(one)?;
                     Ok(id)
                 });
                 self.answer(reply, drained);
             }
             Command::SetDraining(draining, reply) => {
-                self.node.set_draining(draining, agent::now_ms());
+                self.node.set_draining(draining, base::now_ms());
                 self.answer(reply, Ok(()));
             }
             Command::Encryption(setting, reply) => {
@@ -99,11 +98,11 @@ impl Runner {
             }
             Command::GiveUpDockerEncryption => self.node.give_up_docker_encryption(),
             Command::Address(ip, options, reply) => {
-                self.node.declare_address(ip, options, agent::now_ms());
+                self.node.declare_address(ip, options, base::now_ms());
                 self.answer(reply, Ok(()));
             }
             Command::Driver(change, reply) => {
-                let changed = self.change(|r| r.node.driver(change, agent::now_ms()).map_err(one));
+                let changed = self.change(|r| r.node.driver(change, base::now_ms()).map_err(one));
                 self.answer(reply, changed);
             }
             Command::DriverJoin { id, netns, reply } => {
@@ -127,13 +126,13 @@ impl Runner {
         if result.is_err() {
             self.node.restore(before);
         }
-        self.node.refresh(agent::now_ms());
+        self.node.refresh(base::now_ms());
         result
     }
 
     /// Reads the configured stack files. Only files that have changed since they were last applied
     /// are applied again: an old text must not overrule later declarations.
-    pub(in crate::agent) fn take_stack_files(&mut self, paths: &[PathBuf]) -> anyhow::Result<()> {
+    pub(crate) fn take_stack_files(&mut self, paths: &[PathBuf]) -> anyhow::Result<()> {
         for path in paths {
             let text = std::fs::read_to_string(path)
                 .with_context(|| format!("stack: cannot read {}", path.display()))?;
@@ -218,11 +217,11 @@ impl Runner {
     fn apply(&mut self, apply: &Apply) -> Result<Applied, Refusal> {
         let stack = portolan_provider::parse(&apply.text, &apply.source, apply.name.as_deref())
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>())?;
-        let (now_ms, records) = (agent::now_ms(), self.node.needed_records());
+        let (now_ms, records) = (base::now_ms(), self.node.needed_records());
         let mut applied = self
             .node
             .apply(&stack, apply.prune, now_ms)
-            .map_err(|errors| errors.iter().map(|e| agent::with_causes(e)).collect::<Vec<_>>())?;
+            .map_err(|errors| errors.iter().map(|e| with_causes(e)).collect::<Vec<_>>())?;
         self.node.refresh(now_ms);
         let file = stack.name.clone().unwrap_or_else(|| apply.source.clone());
         self.node
@@ -257,12 +256,12 @@ impl Runner {
 }
 
 fn one(error: impl std::error::Error) -> Refusal {
-    vec![agent::with_causes(&error)]
+    vec![with_causes(&error)]
 }
 
 /// Returns the start of the process of a place, in clock ticks since boot (proc(5), stat, field
 /// 22).
-pub(in crate::agent) fn pid_started(place: &TaskLocator) -> Option<u64> {
+pub(crate) fn pid_started(place: &TaskLocator) -> Option<u64> {
     let TaskLocator::Pid(pid) = place else { return None };
     let process = portolan_overlay::processes().join(pid.to_string());
     let stat = std::fs::read_to_string(process.join("stat")).ok()?;

@@ -13,10 +13,10 @@ use std::{
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use portolan_gossip::{Owner, View};
-use portolan_model::{Catalog, NodeId, Reach, Record, RecordKey, Service};
+use portolan_model::{Catalog, NodeId, Reach, Record, RecordKey, Service, with_causes};
+use probes::silence::Silence;
 
 use super::members::Members;
-use crate::agent::monitor::silence::Silence;
 
 /// The time for which a node stays after gossip has forgotten it, unless it is known to be dead.
 const UNATTENDED_TTL: Duration = Duration::from_hours(7 * 24);
@@ -151,7 +151,7 @@ fn changes<'a>(
 
 fn parsed<T>(owner: NodeId, result: Result<T, portolan_model::DecodeError>) -> Option<T> {
     let passed_over = |error| {
-        tracing::warn!(%owner, error = crate::agent::with_causes(&error), "ignoring a record that cannot be parsed");
+        tracing::warn!(%owner, error = with_causes(&error), "ignoring a record that cannot be parsed");
     };
     result.map_err(passed_over).ok()
 }

@@ -8,12 +8,11 @@ use std::{
 };
 
 use portolan_gossip::Owner;
-use portolan_model::NodeId;
+use portolan_model::{NodeId, with_causes};
 use portolan_node::state::LocalState;
 use tokio::{sync::watch, time::timeout};
 
 use super::state_dir::StateDir;
-use crate::agent::with_causes;
 
 /// The time after which a save counts as stuck.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,7 +83,7 @@ impl Saver {
         let ((wake, woken), (alive, ended)) = (mpsc::sync_channel(1), mpsc::sync_channel(0));
         let (unsaved, status) = (Arc::<Mutex<Unsaved>>::default(), watch::Sender::default());
         let (work, progress) = (Arc::clone(&unsaved), status.clone());
-        crate::agent::spawn(c"saver", move || {
+        base::spawn(c"saver", move || {
             run(&dir, &woken, &work, &progress);
             drop::<mpsc::SyncSender<()>>(alive);
         });

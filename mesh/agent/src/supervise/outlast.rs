@@ -10,7 +10,7 @@ use portolan_gossip::View;
 use portolan_model::{RecordKey, Snapshot, TaskState};
 use tokio::time::{sleep, timeout};
 
-use crate::agent::shared::Shared;
+use crate::shared::Shared;
 
 /// The time that a manager's agent needs to report a drain, and that the engine has to answer.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ const TASKS_END_TIMEOUT: Duration = Duration::from_secs(22);
 
 /// Returns true if the node is drained, or its engine takes no more requests.
 pub(super) async fn is_last_agent(shared: &Shared) -> bool {
-    let mut snapshots = shared.snapshots.clone();
+    let mut snapshots = shared.inputs.snapshots.clone();
     let drained =
         async { timeout(REPORT_TIMEOUT, snapshots.wait_for(|it| is_drained(it))).await.is_ok() };
     let (drained, answers) = tokio::join!(drained, timeout(REPORT_TIMEOUT, engine_answers(shared)));
@@ -33,7 +33,7 @@ pub(super) fn is_drained(snapshot: &Snapshot) -> bool {
 /// Ends when the engine has answered a new request. With socket activation, systemd accepts the connection for an engine that
 /// stops, so only time tells that one from a slow one.
 async fn engine_answers(shared: &Shared) {
-    if let Some(socket) = shared.config.docker.socket()
+    if let Some(socket) = shared.inputs.config.docker.socket()
         && Control::connect(socket).await.is_err()
     {
         std::future::pending::<()>().await;

@@ -5,14 +5,14 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
+use forwarding::VipsStatus;
 use portolan_api::{Code, DockerRow, Problem, ServiceRow};
 use portolan_config::{Config, DockerChoice};
-use portolan_docker::{EngineLink, EngineState};
+use portolan_docker::EngineLink;
 use portolan_model::{NodeId, Remedy, ServiceId, ServiceView};
 use portolan_node::Finding;
 
 use super::Facts;
-use crate::agent::kernel::docker_vips::VipsStatus;
 
 /// The number of characters of a network's ID that Docker shows.
 const SHORT_ID: usize = 12;
@@ -23,7 +23,7 @@ pub(super) type Images<'a> = HashMap<&'a str, &'a str>;
 impl Facts {
     /// Returns the row of the Docker engine, or `None` if the agent does not follow one.
     pub(super) fn docker(&self) -> Option<DockerRow> {
-        let (seen, socket) = self.docker.as_ref().zip(self.config.docker.socket())?;
+        let (seen, socket) = self.cx.docker.as_ref().zip(self.cx.config.docker.socket())?;
         let engine = seen.known.as_ref().map(|known| &known.observed.engine);
         let (state, reason) = match &seen.link {
             EngineLink::Connecting => ("connecting", ""),
@@ -48,18 +48,14 @@ impl Facts {
         })
     }
 
-    pub(super) fn known(&self) -> Option<&EngineState> {
-        self.docker.as_ref()?.known.as_deref()
-    }
-
     /// Returns a node's role and availability in the Swarm, each empty if it is not known here.
     pub(super) fn swarm_part(&self, id: &NodeId, address: Option<IpAddr>) -> (String, String) {
-        let observed = self.known().map(|known| &known.observed);
+        let observed = self.cx.known().map(|known| &known.observed);
         let swarm = observed.and_then(|observed| observed.engine.swarm.as_ref());
         let Some((observed, swarm)) = observed.zip(swarm) else {
             return (String::new(), String::new());
         };
-        let me = *id == self.snapshot.me;
+        let me = *id == self.cx.snapshot.me;
         let mut nodes = observed.nodes.iter();
         let node = nodes.find(|node| {
             if me { node.id == swarm.node_id } else { address.is_some() && node.address == address }
@@ -79,7 +75,7 @@ impl Facts {
 
     /// Returns the images of tasks by the tasks' identities, as far as this node's engine knows them.
     pub(super) fn images(&self) -> Images<'_> {
-        let Some(known) = self.known() else {
+        let Some(known) = self.cx.known() else {
             return Images::new();
         };
         let containers = known.observed.containers.iter();
@@ -97,20 +93,20 @@ impl Facts {
 
     /// Returns true if the engine belongs to a Swarm.
     pub(super) fn is_in_swarm(&self) -> bool {
-        let known = self.known();
+        let known = self.cx.known();
         known.is_some_and(|known| known.observed.engine.swarm.is_some())
     }
 
     /// Returns true if the configuration does not require an engine and there never was one.
     fn no_engine_is_fine(&self) -> bool {
-        self.config.docker == DockerChoice::Auto && self.known().is_none()
+        self.cx.config.docker == DockerChoice::Auto && self.cx.known().is_none()
     }
 
-    /// Returns the problems of the engine and its virtual addresses, of ports that the agent takes
+    /// Returns the problems of the engine, of ports that the agent takes
     /// from the Swarm, and of services that Docker declares but the cluster does not have. The last
     /// known state is served meanwhile.
     pub(super) fn docker_problems(&self) -> Vec<Problem> {
-        let link = match self.docker.as_ref().map(|seen| &seen.link) {
+        let link = match self.cx.docker.as_ref().map(|seen| &seen.link) {
             None | Some(EngineLink::Connecting | EngineLink::Up) => None,
             Some(EngineLink::Absent(_)) if self.no_engine_is_fine() => None,
             Some(EngineLink::Absent(reason) | EngineLink::Down(reason)) => {
@@ -120,7 +116,7 @@ impl Facts {
                 Some(Problem::new(Code::DockerTroubled, "docker", reason))
             }
         };
-        let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.config));
+        let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.cx.config));
         let unserved = self.unserved_services().into_iter().flat_map(|row| {
             let problems = row.problems.into_iter();
             problems.map(move |problem| {
@@ -128,27 +124,7 @@ impl Facts {
             })
         });
         let taken = taken.into_iter().flatten();
-        let names = match &self.docker_vips {
-            VipsStatus::Lost(reason) => Some(Problem::new(
-                Code::DockerNamesUnserved,
-                "docker",
-                format!(
-                    "containers on this node cannot reach services of the Swarm by name: {reason}"
-                ),
-            )),
-            VipsStatus::Failed(reason) => Some(Problem::new(
-                Code::DockerVipsLeftToIpvs,
-                "docker",
-                format!(
-                    "IPVS serves the virtual addresses, although docker_vips is always: {reason}"
-                ),
-            )),
-            VipsStatus::Unused
-            | VipsStatus::Docker
-            | VipsStatus::Served
-            | VipsStatus::Beside(_) => None,
-        };
-        let all = link.into_iter().chain(names).chain(taken);
+        let all = link.into_iter().chain(taken);
         all.chain(unserved).collect()
     }
 
@@ -156,9 +132,9 @@ impl Facts {
     /// cluster.
     pub(super) fn unserved_services(&self) -> Vec<ServiceRow> {
         let said = self.reasons.services.iter();
-        let unserved = said.filter(|(id, _)| !self.snapshot.services.contains_key(*id));
+        let unserved = said.filter(|(id, _)| !self.cx.snapshot.services.contains_key(*id));
         let name = |id: &ServiceId| {
-            let mut services = self.known()?.observed.services.iter();
+            let mut services = self.cx.known()?.observed.services.iter();
             let service = services.find(|service| service.id == id.as_str())?;
             // The name is shown in the same form as elsewhere.
             service.name.parse::<ServiceId>().ok()
@@ -197,7 +173,7 @@ impl Facts {
         &self,
         view: &ServiceView,
     ) -> impl Iterator<Item = (String, Ipv4Addr)> {
-        let known = self.known();
+        let known = self.cx.known();
         let networks = known.map_or(&[][..], |known| &known.observed.networks);
         view.service.docker_vips.iter().map(|vip| {
             let network = networks.iter().find(|network| network.id == vip.network);
@@ -212,7 +188,7 @@ impl Facts {
         if view.service.docker_vips.is_empty() {
             return None;
         }
-        match &self.docker_vips {
+        match &self.components.forwarding.docker_vips {
             VipsStatus::Docker | VipsStatus::Beside(_) | VipsStatus::Failed(_) => None,
             VipsStatus::Lost(reason) => {
                 Some(format!("containers on this node cannot reach it by name: {reason}"))

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use base::member_subject;
+use forwarding::{DOCKERS, VipsStatus, planes::PlanesStats, trace::is_asked};
 use portolan_api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend};
 use portolan_docker::is_of_swarm;
 use portolan_ebpf::DockerOverlay;
@@ -10,11 +12,7 @@ use portolan_model::{
 };
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
-use super::{Facts, planes::DOCKERS};
-use crate::agent::{
-    kernel::{docker_vips::VipsStatus, planes::PlanesStats},
-    serve::trace::is_asked,
-};
+use super::Facts;
 
 /// The number of similar names and ports that are suggested.
 const NEAR: usize = 5;
@@ -23,7 +21,7 @@ const SIMILAR: f64 = 0.6;
 
 /// The object that the user asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::agent) enum Subject {
+pub(crate) enum Subject {
     /// Services, and the port if one was named.
     Services(Vec<ServiceId>, Option<TraceFrontend>),
     /// A client's address.
@@ -34,8 +32,8 @@ pub(in crate::agent) enum Subject {
 
 impl Facts {
     /// Finds the object for a port such as `8080/tcp`, the name of a service, or an address.
-    pub(in crate::agent) fn subject(&self, what: &str) -> Subject {
-        let services = || self.snapshot.services.iter();
+    pub(crate) fn subject(&self, what: &str) -> Subject {
+        let services = || self.cx.snapshot.services.iter();
         if let Ok(ip) = what.parse::<IpAddr>() {
             let found = services().filter(|(id, view)| self.has_address(id, view, ip));
             let found: Vec<_> = found.map(|(id, _)| id.clone()).collect();
@@ -46,7 +44,8 @@ impl Facts {
             };
         }
         let Ok(asked) = what.parse::<TraceFrontend>() else {
-            let found = self.snapshot.find_service(what).map(|view| vec![view.service.id.clone()]);
+            let found =
+                self.cx.snapshot.find_service(what).map(|view| vec![view.service.id.clone()]);
             return found.map_or_else(
                 || Subject::Unknown(self.similar_names(what)),
                 |ids| Subject::Services(ids, None),
@@ -68,46 +67,49 @@ impl Facts {
     }
 
     /// Returns a service with its tasks, as this node knows them, without the nodes.
-    pub(in crate::agent) fn explained(&self, id: &ServiceId) -> Option<ExplainedService> {
+    pub(crate) fn explained(&self, id: &ServiceId) -> Option<ExplainedService> {
         let mut services = self.services().into_iter();
         let service = services.find(|row| row.id == id.as_str())?;
-        let tasks = self.snapshot.services.get(id).into_iter().flat_map(|view| &view.tasks);
+        let tasks = self.cx.snapshot.services.get(id).into_iter().flat_map(|view| &view.tasks);
         let tasks = tasks.filter_map(|id| self.task(id)).collect();
-        Some(ExplainedService { service, tasks, nodes: Vec::new(), encrypted: self.is_encrypted() })
+        Some(ExplainedService {
+            service,
+            tasks,
+            nodes: Vec::new(),
+            encrypted: self.encryption().is_encrypted(),
+        })
     }
 
     /// Explains how this node serves a service, or one port of it.
-    pub(in crate::agent) fn node_service(
+    pub(crate) fn node_service(
         &self,
         id: &ServiceId,
         asked: Option<TraceFrontend>,
         stats: &PlanesStats,
     ) -> NodeService {
-        let frontends = portolan_plane::frontends(&self.snapshot);
+        let frontends = portolan_plane::frontends(&self.cx.snapshot);
         let specs = frontends.values().filter(|spec| spec.service == *id);
         let specs = specs.filter(|spec| asked.is_none_or(|asked| is_asked(asked, &spec.frontend)));
-        let mut ports: Vec<PortRow> = specs.map(|spec| self.with_reason(self.port(spec))).collect();
+        let mut ports: Vec<PortRow> =
+            specs.map(|spec| self.with_reason(self.forwarding().port(spec))).collect();
         let mut problems = Vec::new();
-        if let Some(view) = self.snapshot.services.get(id) {
+        if let Some(view) = self.cx.snapshot.services.get(id) {
             let name = &view.service.name;
-            let tasks = self.snapshot.tasks_of(id).map(|it| self.snapshot.task_name(&it.task));
+            let tasks =
+                self.cx.snapshot.tasks_of(id).map(|it| self.cx.snapshot.task_name(&it.task));
             let mut subjects: BTreeSet<String> = tasks.map(|task| format!("task {task}")).collect();
             subjects.insert(format!("service {name}"));
-            let failing = self.clients.failing.iter().filter(|(_, it)| it.service == *id);
-            subjects.extend(failing.map(|(frontend, _)| super::clients::subject(frontend)));
+            subjects.extend(self.probes().failing_subjects(id));
             // These name the reason why a task's node gets no clients from this one.
-            let nodes = self.snapshot.tasks_of(id).map(|task| task.node);
+            let nodes = self.cx.snapshot.tasks_of(id).map(|task| task.node);
             let silent: BTreeSet<_> =
-                nodes.filter(|node| self.snapshot.silent.contains(node)).collect();
+                nodes.filter(|node| self.cx.snapshot.silent.contains(node)).collect();
             subjects.extend(
-                silent
-                    .iter()
-                    .filter_map(|node| self.view.members.get(node))
-                    .map(super::members::titled),
+                silent.iter().filter_map(|node| self.cx.view.members.get(node)).map(member_subject),
             );
             let excluded: Vec<_> = silent
                 .iter()
-                .filter_map(|node| super::encryption::exclusion(self.snapshot.node(node)?))
+                .filter_map(|node| encryption::exclusion(self.cx.snapshot.node(node)?))
                 .collect();
             let own = self
                 .problems()
@@ -140,19 +142,20 @@ impl Facts {
                 "task {task}: it did not answer this node lately, so new connections avoid it for up to 10 seconds"
             )
         }));
-        NodeService { node: self.config.name.clone(), ports, problems }
+        NodeService { node: self.cx.config.name.clone(), ports, problems }
     }
 
     /// Adds the ports in host mode that Docker serves on a node. The node itself may not know them.
-    pub(in crate::agent) fn add_host_ports(
+    pub(crate) fn add_host_ports(
         &self,
         id: &ServiceId,
         asked: Option<TraceFrontend>,
         node: &mut NodeService,
     ) {
-        let Some(view) = self.snapshot.services.get(id) else { return };
-        let tasks = self.snapshot.tasks_of(id);
-        let active = tasks.filter(|task| self.snapshot.node_name(&task.node) == node.node).count();
+        let Some(view) = self.cx.snapshot.services.get(id) else { return };
+        let tasks = self.cx.snapshot.tasks_of(id);
+        let active =
+            tasks.filter(|task| self.cx.snapshot.node_name(&task.node) == node.node).count();
         let ports = self.host_ports(view).iter();
         let ports = ports.filter(|port| asked.is_none_or(|asked| covers(port, asked)));
         let numbers =
@@ -169,12 +172,12 @@ impl Facts {
 
     /// Returns a row for each virtual address that the service's name has on Docker's own networks.
     fn name_rows(&self, view: &ServiceView) -> Vec<PortRow> {
-        let problem = match &self.docker_vips {
+        let problem = match &self.components.forwarding.docker_vips {
             VipsStatus::Unused => return Vec::new(),
             VipsStatus::Lost(reason) => Some(reason.clone()),
             _ => None,
         };
-        let is_ours = |vip: &DockerAddress| match &self.docker_vips {
+        let is_ours = |vip: &DockerAddress| match &self.components.forwarding.docker_vips {
             VipsStatus::Beside(served) => {
                 DockerOverlay::of_id(&vip.network).is_some_and(|on| served.contains(&(on, vip.ip)))
             }
@@ -192,24 +195,25 @@ impl Facts {
     }
 
     /// Explains which published ports of this node a client reaches.
-    pub(in crate::agent) fn client(&self, ip: IpAddr) -> ExplainedClient {
+    pub(crate) fn client(&self, ip: IpAddr) -> ExplainedClient {
         let mut client = ExplainedClient {
             open: 0,
             closed: Vec::new(),
             by_gate: Vec::new(),
             hidden: Vec::new(),
         };
-        for spec in portolan_plane::frontends(&self.snapshot).values() {
+        let forwarding = self.forwarding();
+        for spec in portolan_plane::frontends(&self.cx.snapshot).values() {
             if matches!(spec.frontend.address, FrontendAddress::Vip(..)) {
                 continue;
             }
-            let status = self.frontend_status(&spec.frontend);
+            let status = forwarding.frontend_status(&spec.frontend);
             let reason = if spec.policy.allow.contains(ip) {
                 status.and_then(|status| status.refusal(ip))
             } else {
                 Some("the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow".to_owned())
             };
-            match reason.or_else(|| self.frontend_problem(&spec.frontend)) {
+            match reason.or_else(|| forwarding.frontend_problem(&spec.frontend)) {
                 None => {
                     client.open += 1;
                     match status.map_or(Way::Proxy, |status| status.way(ip)) {
@@ -230,7 +234,7 @@ impl Facts {
 
     /// Adds the reason if the fast path does not serve on this node at all.
     fn with_reason(&self, mut row: PortRow) -> PortRow {
-        let fast = self.planes.as_ref().map(|planes| &planes.fast);
+        let fast = self.components.forwarding.planes.as_ref().map(|planes| &planes.fast);
         if row.plane_reason.is_none() && row.plane == PlaneKind::Relay.to_string() {
             row.plane_reason = fast.filter(|fast| !fast.serves).and_then(|fast| {
                 let reason = fast.reason.as_ref()?;
@@ -245,13 +249,14 @@ impl Facts {
         networks.any(|network| network.vip.is_some_and(|vip| ip == vip))
             || view.service.docker_vips.iter().any(|vip| ip == vip.ip)
             || self
+                .cx
                 .snapshot
                 .tasks_of(id)
                 .any(|task| task.task.endpoints.iter().any(|endpoint| endpoint.ip == ip))
     }
 
     fn similar_names(&self, what: &str) -> Vec<String> {
-        let services = self.snapshot.services.values();
+        let services = self.cx.snapshot.services.values();
         let mut similar: Vec<(f64, &str)> = services
             .map(|view| {
                 let name = view.service.name.as_str();
@@ -270,7 +275,7 @@ impl Facts {
     /// numbers.
     fn near_ports(&self, asked: TraceFrontend) -> Vec<String> {
         let number = asked.port.get();
-        let services = self.snapshot.services.values();
+        let services = self.cx.snapshot.services.values();
         let mut near: Vec<(u16, String)> = services
             .flat_map(|view| {
                 let ports = view.ports.iter().chain(self.host_ports(view));
@@ -329,7 +334,7 @@ mod tests {
     use portolan_plane::{BackendStats, FrontendStats, PlaneStats};
 
     use super::*;
-    use crate::agent::serve::views::testing::facts;
+    use crate::views::testing::facts;
 
     #[test]
     fn ports_names_and_addresses_lead_to_their_service() {
@@ -369,7 +374,17 @@ mod tests {
         assert!(served.problems.is_empty(), "{:?}", served.problems);
         let quarantined = BackendStats { quarantined: true, ..BackendStats::default() };
         let frontend = FrontendStats {
-            frontend: facts.planes.as_ref().unwrap().frontends.keys().next().unwrap().clone(),
+            frontend: facts
+                .components
+                .forwarding
+                .planes
+                .as_ref()
+                .unwrap()
+                .frontends
+                .keys()
+                .next()
+                .unwrap()
+                .clone(),
             service: id.clone(),
             service_name: "web".to_owned(),
             backends: vec![("t1".parse().unwrap(), "web.1".to_owned(), quarantined)],
@@ -390,7 +405,7 @@ mod tests {
     fn a_client_learns_which_ports_are_closed_to_it() {
         let mut facts = facts();
         assert_eq!(facts.client([10, 77, 0, 100].into()).closed, Vec::<String>::new());
-        let frontends = &mut facts.planes.as_mut().unwrap().frontends;
+        let frontends = &mut facts.components.forwarding.planes.as_mut().unwrap().frontends;
         let (first, status) = frontends.iter_mut().next().unwrap();
         status.problem = Some("held by another process".to_owned());
         let (first, all) = (first.clone(), frontends.len());

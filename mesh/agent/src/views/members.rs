@@ -5,12 +5,14 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use base::member_subject;
+use peers::diagnose;
 use portolan_api::{Arrived, Code, Problem};
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{NodeId, Protocol, Reach, Remedy};
+use probes::reach::{Lost, gateway};
 
-use super::{Facts, diagnose};
-use crate::agent::monitor::reach::{Lost, gateway};
+use super::Facts;
 
 /// The time before a member counts as down in which a failed connection already tells the cause.
 const SUSPICION_WINDOW: Duration = Duration::from_secs(10);
@@ -21,7 +23,7 @@ const TEST_BOTH_WAYS: &str = "run `portolan netcheck` on both nodes";
 impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.
     pub(super) fn member_problems(&self) -> Vec<Problem> {
-        let others = self.view.members.iter().filter(|(node, _)| **node != self.view.me);
+        let others = self.cx.view.members.iter().filter(|(node, _)| **node != self.cx.view.me);
         let down = others.clone().filter(|(_, member)| member.state == MemberState::Down);
         let others: Vec<&Member> = others.map(|(_, member)| member).collect();
         let has_witness = others.iter().any(|member| member.state.is_active());
@@ -38,7 +40,7 @@ impl Facts {
 
     /// Names the members whose agents are older than 0.3.
     fn unsupported_members(&self) -> impl Iterator<Item = Problem> {
-        self.snapshot.nodes.values().filter(|node| !node.is_supported()).map(|node| {
+        self.cx.snapshot.nodes.values().filter(|node| !node.is_supported()).map(|node| {
   let observed = format!("it runs version {}, and this agent works only with 0.3 and later, so ports, rules and encryption may fail there", node.version);
   Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
  })
@@ -46,12 +48,12 @@ impl Facts {
 
     /// Describes a member that is down. Other living members would tell this node if they reached it.
     fn down_problem(&self, member: &Member, has_witness: bool) -> Problem {
-        let down = ago(self.now.duration_since(member.since).unwrap_or_default());
+        let down = ago(self.cx.now.duration_since(member.since).unwrap_or_default());
         let problem = |seen: &str, remedy: &str| {
             let observed = format!("it has been down for {down}, and {seen}");
-            Problem::new(Code::MemberDown, titled(member), observed).remedy(remedy)
+            Problem::new(Code::MemberDown, member_subject(member), observed).remedy(remedy)
         };
-        let (ip, port) = (member.addr.ip(), self.config.gossip_port);
+        let (ip, port) = (member.addr.ip(), self.cx.config.gossip_port);
         if let Some((seen, remedy)) = self.start_error(ip) {
             return problem(&seen, &remedy);
         }
@@ -62,7 +64,8 @@ impl Facts {
         if has_witness {
             return problem("no member reaches it", "check its machine, its agent and its network");
         }
-        let openings = [Protocol::Udp, Protocol::Tcp].map(|it| self.opening(ip, it, port));
+        let openings =
+            [Protocol::Udp, Protocol::Tcp].map(|it| self.forwarding().opening(ip, it, port));
         let openings: Vec<String> = openings.into_iter().flatten().collect();
         if openings.is_empty() {
             problem(
@@ -76,8 +79,8 @@ impl Facts {
 
     /// Says what becomes of the tasks of nodes that are silent in some way.
     fn silence_problems(&self) -> Vec<Problem> {
-        if self.silence.isolated {
-            let count = self.silence.silent().count();
+        if self.components.probes.silence.isolated {
+            let count = self.components.probes.silence.silent().count();
             let observed = format!(
                 "{count} nodes do not answer through the overlay, so the fault is probably on this node"
             );
@@ -85,16 +88,16 @@ impl Facts {
             return vec![Problem::of_node(Code::NodeIsolated, observed).remedy(remedy)];
         }
         let with_tasks: BTreeSet<NodeId> =
-            self.snapshot.tasks.values().map(|view| view.node).collect();
+            self.cx.snapshot.tasks.values().map(|view| view.node).collect();
         let problems = with_tasks.iter().filter_map(|node| {
             let problem = |code, observed: &str| {
-                Problem::new(code, format!("node {}", self.snapshot.node_name(node)), observed)
+                Problem::new(code, format!("node {}", self.cx.snapshot.node_name(node)), observed)
             };
-            Some(match self.silence.reach.get(node) {
+            Some(match self.components.probes.silence.reach.get(node) {
                 Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
                 Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent does not answer and its records may be outdated, so new flows avoid its tasks")
                     .remedy(format!("if this lasts, {}", Remedy::StartOrCleanPeer)),
-                _ if self.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows"),
+                _ if self.cx.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows"),
                 _ => return None,
             })
         });
@@ -103,8 +106,8 @@ impl Facts {
 
     /// Describes a node that knows no other member although it should join some.
     fn nobody_to_join(&self, others: &[&Member]) -> Option<Problem> {
-        let join = &self.config.join;
-        if join.is_empty() || !others.is_empty() || !self.view.synced {
+        let join = &self.cx.config.join;
+        if join.is_empty() || !others.is_empty() || !self.cx.view.synced {
             return None;
         }
         let join: Vec<String> = join.iter().map(ToString::to_string).collect();
@@ -119,7 +122,7 @@ impl Facts {
             }
             None => Problem::of_node(Code::JoinFailed, format!("none of the nodes to join ({join}) answers")).remedy(format!(
                 "check the addresses, and that those machines run; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
-                self.config.gossip_port
+                self.cx.config.gossip_port
             )),
         })
     }
@@ -139,8 +142,9 @@ impl Facts {
 
     /// Describes a living member to which this node's connections fail.
     fn failing_streams(&self, member: &Member) -> Problem {
-        let problem = |observed| Problem::new(Code::GossipTcpLost, titled(member), observed);
-        let since = self.now.checked_sub(FAILURE_WINDOW).unwrap_or(UNIX_EPOCH);
+        let problem =
+            |observed| Problem::new(Code::GossipTcpLost, member_subject(member), observed);
+        let since = self.cx.now.checked_sub(FAILURE_WINDOW).unwrap_or(UNIX_EPOCH);
         if let Some((seen, remedy)) = self.diagnosis(member.addr.ip(), since) {
             return problem(seen.to_owned()).remedy(remedy);
         }
@@ -151,7 +155,8 @@ impl Facts {
             return problem.remedy(TEST_BOTH_WAYS);
         }
         // The other node probably has the same kind of firewall as this one.
-        let command = self.firewall().opener_to(self.config.announced(), Protocol::Tcp, port);
+        let command =
+            self.forwarding().firewall().opener_to(self.cx.config.announced(), Protocol::Tcp, port);
         problem.remedy(format!(
             "its agent answers over UDP, so let this node through its firewall, and through the cloud's if there is one: {command}"
         ))
@@ -159,28 +164,34 @@ impl Facts {
 
     /// Describes a member whose gossip does not arrive over UDP.
     fn unheard_gossip(&self, member: &Member, answers_streams: bool) -> Problem {
-        let (from, port) = (member.addr.ip(), self.config.gossip_port);
+        let (from, port) = (member.addr.ip(), self.cx.config.gossip_port);
         let remedy = if answers_streams {
-            self.let_in(from, port)
+            self.forwarding().let_in(from, port)
         } else {
-            self.opening(from, Protocol::Udp, port).unwrap_or_else(|| TEST_BOTH_WAYS.to_owned())
+            self.forwarding()
+                .opening(from, Protocol::Udp, port)
+                .unwrap_or_else(|| TEST_BOTH_WAYS.to_owned())
         };
-        Problem::new(Code::GossipUdpLost, titled(member), "no gossip arrives from it over UDP")
-            .remedy(remedy)
+        Problem::new(
+            Code::GossipUdpLost,
+            member_subject(member),
+            "no gossip arrives from it over UDP",
+        )
+        .remedy(remedy)
     }
 
     /// Describes a member whose overlay packets do not arrive at this node. `doubt` is a likelier cause than the network.
     fn unheard_packets(&self, member: &Member, lost: Lost, doubt: Option<&str>) -> Problem {
-        let problem = |code, observed: &str| Problem::new(code, titled(member), observed);
+        let problem = |code, observed: &str| Problem::new(code, member_subject(member), observed);
         match lost {
             Lost::All => {
-                let (from, config) = (member.addr.ip(), &self.config);
-                let (way, port, remedy) = if self.is_encrypted() {
-                    (" through WireGuard", config.wireguard_port, self.tunnel_remedy(member))
+                let (from, config) = (member.addr.ip(), &self.cx.config);
+                let (way, port, remedy) = if self.encryption().is_encrypted() {
+                    (" through WireGuard", config.wireguard_port, self.encryption().tunnel_remedy(member))
                 } else {
-                    ("", config.data_path_port, self.let_in(from, config.data_path_port))
+                    ("", config.data_path_port, self.forwarding().let_in(from, config.data_path_port))
                 };
-                let doubt = doubt.filter(|_| self.opening(from, Protocol::Udp, port).is_none());
+                let doubt = doubt.filter(|_| self.forwarding().opening(from, Protocol::Udp, port).is_none());
                 problem(Code::OverlayPacketsLost, &format!("no overlay packet arrives from it{way}"))
                     .remedy(doubt.unwrap_or(&remedy))
             }
@@ -193,11 +204,13 @@ impl Facts {
 
     /// Returns the advice for a pair of nodes of which one cannot use the overlay yet.
     fn unfinished_overlay(&self, node: &NodeId) -> Option<&'static str> {
-        if !self.overlay.programmed || gateway(&self.snapshot, &self.snapshot.me).is_none() {
+        if !self.components.forwarding.overlay.programmed
+            || gateway(&self.cx.snapshot, &self.cx.snapshot.me).is_none()
+        {
             Some(
                 "this node has not set up its overlay yet; `portolan status` shows what it waits for",
             )
-        } else if gateway(&self.snapshot, node).is_none() {
+        } else if gateway(&self.cx.snapshot, node).is_none() {
             Some("it is still starting; `portolan status` there shows what it waits for")
         } else {
             None
@@ -206,21 +219,21 @@ impl Facts {
 
     /// Names members whose overlay packets do not arrive at this node.
     fn overlay_problems(&self) -> impl Iterator<Item = Problem> {
-        self.lost_peers.iter().filter_map(|(node, lost)| {
+        self.components.probes.lost_peers.iter().filter_map(|(node, lost)| {
             // The kernel answers probes, and the agent sends the packets that are missed.
-            let is_probed = self.snapshot.node(node).is_some();
-            let slow = (is_probed && !self.silence.is_silent(node)).then_some(
+            let is_probed = self.cx.snapshot.node(node).is_some();
+            let slow = (is_probed && !self.components.probes.silence.is_silent(node)).then_some(
                 "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
             );
-            let member = self.view.members.get(node)?;
+            let member = self.cx.view.members.get(node)?;
             let doubt = self.refusal_by(member).or(self.unfinished_overlay(node)).or(slow);
             Some(self.unheard_packets(member, *lost, doubt))
         })
     }
 
     /// Describes the packets of a member that have not arrived at this node, although it has answered over TCP.
-    pub(in super::super) fn packet_problems(&self, node: NodeId, arrived: Arrived) -> Vec<String> {
-        let Some(member) = self.view.members.get(&node) else {
+    pub(crate) fn packet_problems(&self, node: NodeId, arrived: Arrived) -> Vec<String> {
+        let Some(member) = self.cx.view.members.get(&node) else {
             return Vec::new();
         };
         let gossip = (!arrived.gossip).then(|| self.unheard_gossip(member, true));
@@ -231,22 +244,20 @@ impl Facts {
 
     /// Names machines that ask to join under the name of a living member.
     fn namesake_problems(&self) -> impl Iterator<Item = Problem> {
-        self.view.namesakes.iter().filter_map(|(node, second)| {
+        self.cx.view.namesakes.iter().filter_map(|(node, second)| {
             let observed =
                 format!("a second machine, {}, has the same name and cannot join", second.ip());
-            let problem =
-                Problem::new(Code::NameTaken, titled(self.view.members.get(node)?), observed);
+            let problem = Problem::new(
+                Code::NameTaken,
+                member_subject(self.cx.view.members.get(node)?),
+                observed,
+            );
             Some(problem.remedy(format!(
                 "if one is a clone of the other, {}",
                 Remedy::RenameClone.text_for(self.deployment)
             )))
         })
     }
-}
-
-/// Returns the member's name and address.
-pub(super) fn titled(member: &Member) -> String {
-    format!("member {} ({})", member.name, member.addr.ip())
 }
 
 /// A length of time, rounded down to one unit.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
+use base::service_problem;
 use portolan_api::{Code, NetworkRow, NodeRow, Problem, ServiceRow, TaskRow};
 use portolan_gossip::MemberState;
 use portolan_model::{
@@ -10,17 +11,18 @@ use portolan_model::{
 };
 use portolan_overlay::Subject;
 
-use super::{Facts, docker::Images, member_word, of_service, state_word};
+use super::{Facts, docker::Images, member_word, state_word};
 
 impl Facts {
     /// Returns all members, and all nodes that have a record, sorted by name.
-    pub(in crate::agent) fn nodes(&self) -> Vec<NodeRow> {
+    pub(crate) fn nodes(&self) -> Vec<NodeRow> {
         let ids: BTreeSet<&NodeId> = self
+            .cx
             .view
             .members
             .keys()
-            .chain(self.snapshot.nodes.keys())
-            .chain(self.snapshot.away.keys())
+            .chain(self.cx.snapshot.nodes.keys())
+            .chain(self.cx.snapshot.away.keys())
             .collect();
         let mut rows: Vec<NodeRow> = ids.into_iter().map(|id| self.node(id)).collect();
         rows.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
@@ -28,16 +30,16 @@ impl Facts {
     }
 
     /// Returns this node.
-    pub(in crate::agent) fn own_node(&self) -> NodeRow {
-        self.node(&self.snapshot.me)
+    pub(crate) fn own_node(&self) -> NodeRow {
+        self.node(&self.cx.snapshot.me)
     }
 
     fn node(&self, id: &NodeId) -> NodeRow {
-        let (member, record) = (self.view.members.get(id), self.snapshot.node(id));
+        let (member, record) = (self.cx.view.members.get(id), self.cx.snapshot.node(id));
         let name = record.map(|r| r.name.clone()).or_else(|| member.map(|m| m.name.clone()));
         let address = record.map(|r| r.underlay).or_else(|| member.map(|m| m.addr.ip()));
         // Gossip forgets a member sooner than the catalog.
-        let away = self.snapshot.away.get(id).map(|_| MemberState::Down);
+        let away = self.cx.snapshot.away.get(id).map(|_| MemberState::Down);
         let (swarm, availability) = self.swarm_part(id, address);
         NodeRow {
             id: id.to_string(),
@@ -45,18 +47,18 @@ impl Facts {
             address: address.map(|address| address.to_string()).unwrap_or_default(),
             membership: member.map(|m| m.state).or(away).map_or("", member_word).to_owned(),
             state: state_word(record.map(|r| r.state)).to_owned(),
-            tasks: self.snapshot.tasks.values().filter(|task| task.node == *id).count(),
+            tasks: self.cx.snapshot.tasks.values().filter(|task| task.node == *id).count(),
             version: record.map(|r| r.version.clone()).unwrap_or_default(),
-            me: *id == self.snapshot.me,
+            me: *id == self.cx.snapshot.me,
             swarm,
             availability,
-            zone: self.snapshot.zone(id).unwrap_or_default().to_owned(),
+            zone: self.cx.snapshot.zone(id).unwrap_or_default().to_owned(),
         }
     }
 
     /// Returns all networks, sorted by name.
-    pub(in crate::agent) fn networks(&self) -> Vec<NetworkRow> {
-        self.snapshot.networks.values().map(|view| self.network(view)).collect()
+    pub(crate) fn networks(&self) -> Vec<NetworkRow> {
+        self.cx.snapshot.networks.values().map(|view| self.network(view)).collect()
     }
 
     fn network(&self, view: &NetworkView) -> NetworkRow {
@@ -64,11 +66,13 @@ impl Facts {
         let name = network.name.as_str();
         let slices = view.slices.iter().map(|(node, slices)| {
             let prefixes = slices.iter().map(|slice| slice.prefix.to_string());
-            (self.snapshot.node_name(node), prefixes.collect())
+            (self.cx.snapshot.node_name(node), prefixes.collect())
         });
-        let tasks = self.snapshot.tasks.values();
+        let tasks = self.cx.snapshot.tasks.values();
         let subject = Subject::Network(network.name.clone());
         let here = self
+            .components
+            .forwarding
             .overlay
             .failures
             .iter()
@@ -96,9 +100,9 @@ impl Facts {
     }
 
     /// Returns all services, sorted by ID.
-    pub(in crate::agent) fn services(&self) -> Vec<ServiceRow> {
-        let mut unserved = self.unserved();
-        let views = self.snapshot.services.iter();
+    pub(crate) fn services(&self) -> Vec<ServiceRow> {
+        let mut unserved = self.forwarding().unserved();
+        let views = self.cx.snapshot.services.iter();
         views
             .map(|(id, view)| self.service(view, unserved.remove(id).unwrap_or_default()))
             .chain(self.unserved_services())
@@ -142,59 +146,61 @@ impl Facts {
     /// Returns the problems of a service's declaration and of its tasks as a whole.
     pub(super) fn service_problems(&self, view: &ServiceView) -> Vec<Problem> {
         let conflicts = view.problems.iter();
-        let conflicts = conflicts.map(|it| of_service(Code::ServiceConflict, view, it.to_string()));
-        let labels =
-            self.label_problems(view).map(|it| of_service(Code::DockerServiceInvalid, view, it));
+        let conflicts =
+            conflicts.map(|it| service_problem(Code::ServiceConflict, view, it.to_string()));
+        let labels = self
+            .label_problems(view)
+            .map(|it| service_problem(Code::DockerServiceInvalid, view, it));
         let tasks = self.missing_tasks(view).or_else(|| self.out_of_rotation(view));
-        conflicts.chain(labels).chain(tasks).chain(self.closed_ports(view)).collect()
+        conflicts.chain(labels).chain(tasks).chain(self.probes().closed_ports(view)).collect()
     }
 
     fn out_of_rotation(&self, view: &ServiceView) -> Option<Problem> {
-        let tasks: Vec<&TaskView> = self.snapshot.tasks_of(&view.service.id).collect();
+        let tasks: Vec<&TaskView> = self.cx.snapshot.tasks_of(&view.service.id).collect();
         let observed = match (view.tasks.len(), self.count(view, TaskState::Healthy)) {
             (0, _) | (_, 1..) => return None,
             _ if Standing::of_last_resort(tasks.into_iter()).is_some() => {
                 let observed = "new flows go to tasks on nodes that do not answer or are leaving, because it has no others";
-                return Some(of_service(Code::ServiceOnLastResort, view, observed));
+                return Some(service_problem(Code::ServiceOnLastResort, view, observed));
             }
             _ if self.may_lack_tasks(view) => return None,
             (1, 0) => "its only task takes no new flows".to_owned(),
             (tasks, 0) => format!("none of its {tasks} tasks takes new flows"),
         };
-        Some(of_service(Code::ServiceOutOfRotation, view, observed))
+        Some(service_problem(Code::ServiceOutOfRotation, view, observed))
     }
 
     /// Returns the number of a service's tasks in a state.
-    pub(in crate::agent) fn count(&self, view: &ServiceView, state: TaskState) -> usize {
-        self.snapshot.tasks_of(&view.service.id).filter(|task| task.state == state).count()
+    pub(crate) fn count(&self, view: &ServiceView, state: TaskState) -> usize {
+        self.cx.snapshot.tasks_of(&view.service.id).filter(|task| task.state == state).count()
     }
 
     /// Returns all tasks and attachments, sorted by service, slot and ID.
-    pub(in crate::agent) fn tasks(&self) -> Vec<TaskRow> {
+    pub(crate) fn tasks(&self) -> Vec<TaskRow> {
         let images = self.images();
         let mut rows: Vec<TaskRow> =
-            self.snapshot.tasks.values().map(|view| self.task_row(view, &images)).collect();
+            self.cx.snapshot.tasks.values().map(|view| self.task_row(view, &images)).collect();
         rows.sort_by(|a, b| (&a.service, a.slot, &a.id).cmp(&(&b.service, b.slot, &b.id)));
         rows
     }
 
     /// Returns one task.
-    pub(in crate::agent) fn task(&self, id: &TaskId) -> Option<TaskRow> {
-        self.snapshot.tasks.get(id).map(|view| self.task_row(view, &self.images()))
+    pub(crate) fn task(&self, id: &TaskId) -> Option<TaskRow> {
+        self.cx.snapshot.tasks.get(id).map(|view| self.task_row(view, &self.images()))
     }
 
     fn task_row(&self, view: &TaskView, images: &Images) -> TaskRow {
         let task = &view.task;
         let service = task.service.as_ref().map(|id| {
-            let known = self.snapshot.services.get(id);
+            let known = self.cx.snapshot.services.get(id);
             known.map_or_else(|| id.to_string(), |view| view.service.name.clone())
         });
         TaskRow {
             id: task.id.to_string(),
-            name: self.snapshot.task_name(task),
+            name: self.cx.snapshot.task_name(task),
             service: service.unwrap_or_default(),
             slot: task.slot,
-            node: self.snapshot.node_name(&view.node),
+            node: self.cx.snapshot.node_name(&view.node),
             state: task_word(view.state).to_owned(),
             reason: self.reason(view),
             weight: task.weight,
@@ -208,20 +214,20 @@ impl Facts {
     /// a network other than the ingress network.
     fn resolver(&self, view: &TaskView) -> Option<Ipv4Addr> {
         // A resolv.conf cannot name another port.
-        if self.config.dns_port != 53 {
+        if self.cx.config.dns_port != 53 {
             return None;
         }
         let attached = view.task.endpoints.iter().filter(|e| e.mac.is_some());
         let (ingress, own): (Vec<_>, Vec<_>) =
             attached.partition(|e| e.network.as_str() == INGRESS_NETWORK);
         let first = own.into_iter().chain(ingress).next()?;
-        self.snapshot.networks.get(&first.network)?.gateway(&view.node)
+        self.cx.snapshot.networks.get(&first.network)?.gateway(&view.node)
     }
 
     /// Returns why a task is not in rotation, or an empty text if it is.
     fn reason(&self, view: &TaskView) -> String {
         let task = &view.task;
-        let service = task.service.as_ref().map(|id| self.snapshot.services.get(id));
+        let service = task.service.as_ref().map(|id| self.cx.snapshot.services.get(id));
         if let Some(local) = self.reasons.tasks.get(&task.id) {
             return local.clone();
         }
@@ -236,7 +242,9 @@ impl Facts {
             }
             _ if view.standing == Standing::Silent => "its node does not answer".to_owned(),
             TaskState::Starting if checked => "not checked yet".to_owned(),
-            TaskState::Starting if view.node == self.snapshot.me => "not attached yet".to_owned(),
+            TaskState::Starting if view.node == self.cx.snapshot.me => {
+                "not attached yet".to_owned()
+            }
             TaskState::Starting => {
                 "not ready yet; `portolan tasks` on its node says why".to_owned()
             }
@@ -258,7 +266,7 @@ impl Facts {
 }
 
 /// Returns the word for the state of a task.
-pub(in crate::agent) const fn task_word(state: TaskState) -> &'static str {
+pub(crate) const fn task_word(state: TaskState) -> &'static str {
     match state {
         TaskState::Starting => "starting",
         TaskState::Healthy => "healthy",

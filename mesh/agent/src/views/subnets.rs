@@ -18,7 +18,7 @@ impl Facts {
         let network = &view.network;
         let mut routes: BTreeMap<Ipv4Network, Vec<&str>> = BTreeMap::new();
         for range in network.ranges() {
-            for (node, used) in claims::users(&self.snapshot, range) {
+            for (node, used) in claims::users(&self.cx.snapshot, range) {
                 routes.entry(used).or_default().push(&node.name);
             }
         }
@@ -39,7 +39,7 @@ impl Facts {
     /// Returns the addresses that Docker has given to tasks on two nodes. Containers of one node may share a namespace, and
     /// Docker rightly reuses the address of a task that has ended.
     pub(super) fn shared_addresses(&self) -> Vec<Problem> {
-        let snapshot = &self.snapshot;
+        let snapshot = &self.cx.snapshot;
         let is_dockers = |name: &NetworkName| {
             snapshot.networks.get(name).is_some_and(|view| view.network.own_range.is_some())
         };
@@ -68,10 +68,10 @@ impl Facts {
     /// Returns a problem if this node is configured with another ingress subnet than the cluster
     /// uses.
     pub(super) fn other_ingress(&self) -> Option<Problem> {
-        let given = self.config.ingress_subnet?;
-        let ingress = self.snapshot.networks.get(&NetworkName::ingress())?;
+        let given = self.cx.config.ingress_subnet?;
+        let ingress = self.cx.snapshot.networks.get(&NetworkName::ingress())?;
         let present = ingress.network.subnet;
-        (self.snapshot.synced && present != given).then(|| {
+        (self.cx.snapshot.synced && present != given).then(|| {
             let observed = format!("ingress_subnet is {given}, but the cluster uses {present}");
             Problem::of_node(Code::IngressSubnetDiffers, observed).remedy(format!(
                 "change the key on this node, or the cluster with `portolan network move ingress {given}`"
@@ -95,14 +95,11 @@ fn named(nodes: &[&str]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use portolan_fixtures::{node, task};
 
     use portolan_model::{Catalog, Network, NodeId, NodeState, Record};
 
-    use super::{
-        super::testing::{facts, node, task},
-        *,
-    };
+    use super::{super::testing::facts, *};
 
     #[test]
     fn two_living_tasks_with_one_address_of_docker_are_a_problem() {
@@ -130,8 +127,7 @@ mod tests {
                 ];
                 catalog.set_owner(NodeId::of_name(name), true, records);
             }
-            let problems =
-                Facts { snapshot: Arc::new(catalog.snapshot(true)), ..facts() }.problems();
+            let problems = facts().with_catalog(&mut catalog).problems();
             assert_eq!(problems.iter().filter(|it| it.code == "address_shared").count(), expected);
         }
     }

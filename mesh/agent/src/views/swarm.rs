@@ -6,6 +6,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use base::service_problem;
 use portolan_api::{Code, Problem};
 use portolan_config::swarm_service::SERVICE;
 use portolan_docker::observed::SwarmNode;
@@ -13,7 +14,7 @@ use portolan_gossip::{Member, MemberState};
 use portolan_model::{Deployment, PublishedPort, ServiceId, ServiceView, TaskState};
 use serde::{Deserialize, Serialize};
 
-use super::{Facts, of_service};
+use super::Facts;
 
 /// The time that a new node of the Swarm has to start its agent, and a changed service to start its tasks.
 const START_PERIOD: Duration = Duration::from_secs(30);
@@ -48,7 +49,7 @@ struct ServiceReport {
 impl Facts {
     /// Returns what this node's own engine knows of the Swarm.
     pub(super) fn swarm_report(&self) -> SwarmReport {
-        let Some(known) = self.known() else {
+        let Some(known) = self.cx.known() else {
             return SwarmReport::default();
         };
         let mut services = BTreeMap::new();
@@ -74,15 +75,15 @@ impl Facts {
     }
 
     /// Returns the id of the agents' service, if this node is a manager and misses an agent.
-    pub(in crate::agent) fn incomplete_agent_service(&self) -> Option<&str> {
-        let service = self.known()?.observed.services.iter().find(|it| it.name == SERVICE)?;
+    pub(crate) fn incomplete_agent_service(&self) -> Option<&str> {
+        let service = self.cx.known()?.observed.services.iter().find(|it| it.name == SERVICE)?;
         let is_missing = !self.swarm.without_agent.is_empty()
             || self.others().any(|it| it.state == MemberState::Down);
         is_missing.then_some(&service.id)
     }
 
     /// Takes the errors of the agents' tasks, by node id. Of a node that is down, the Swarm knows only old ones.
-    pub(in crate::agent) fn set_start_errors(&mut self, errors: &BTreeMap<String, String>) {
+    pub(crate) fn set_start_errors(&mut self, errors: &BTreeMap<String, String>) {
         let nodes = self.other_swarm_nodes().into_iter().filter(|node| node.ready);
         let errors = nodes.filter_map(|node| Some((node.address?, errors.get(&node.id)?.clone())));
         self.swarm.start_errors = errors.collect();
@@ -98,16 +99,17 @@ impl Facts {
     }
 
     /// Returns a living member that is a manager of the Swarm, if this node is a worker.
-    pub(in crate::agent) fn manager_to_ask(&self) -> Option<&Member> {
-        let swarm = self.known()?.observed.engine.swarm.as_ref().filter(|swarm| !swarm.manager)?;
+    pub(crate) fn manager_to_ask(&self) -> Option<&Member> {
+        let swarm =
+            self.cx.known()?.observed.engine.swarm.as_ref().filter(|swarm| !swarm.manager)?;
         let mut alive = self.others().filter(|member| member.state == MemberState::Alive);
         alive.find(|member| swarm.managers.contains(&member.addr.ip()))
     }
 
     /// Returns the addresses at which the agents of the Swarm's nodes are missing.
-    pub(in crate::agent) fn missing_agents(&self) -> Vec<SocketAddr> {
+    pub(crate) fn missing_agents(&self) -> Vec<SocketAddr> {
         let addresses = self.nodes_without_agent().into_iter().filter_map(|node| node.address);
-        addresses.map(|ip| SocketAddr::new(ip, self.config.gossip_port)).collect()
+        addresses.map(|ip| SocketAddr::new(ip, self.cx.config.gossip_port)).collect()
     }
 
     pub(super) fn swarm_problems(&self) -> impl Iterator<Item = Problem> {
@@ -139,7 +141,7 @@ impl Facts {
 
     /// Returns a problem on a worker if no manager has had an agent for a while. Only managers know the services.
     fn managers_without_agent(&self) -> Option<Problem> {
-        self.known()?.observed.engine.swarm.as_ref().filter(|swarm| !swarm.manager)?;
+        self.cx.known()?.observed.engine.swarm.as_ref().filter(|swarm| !swarm.manager)?;
         let (managers, missing) = (self.other_swarm_nodes(), self.nodes_without_agent());
         // With --advertise, a manager's agent may be a member that this node does not recognise. A service has no such flag.
         let is_missing = |node: &SwarmNode| match self.deployment {
@@ -186,7 +188,7 @@ impl Facts {
             let name = &view.service.name;
             let observed = format!("none of its tasks runs: {failure}");
             let remedy = format!("see `docker service ps --no-trunc {name}` on a manager");
-            return Some(of_service(Code::ServiceTasksFail, view, observed).remedy(remedy));
+            return Some(service_problem(Code::ServiceTasksFail, view, observed).remedy(remedy));
         }
         let running = report.running?.min(report.wanted?);
         let missing = running.saturating_sub(view.tasks.len());
@@ -194,7 +196,7 @@ impl Facts {
             let observed = format!(
                 "no agent reports {missing} of its {running} running tasks, so Portolan sends no connections there"
             );
-            of_service(Code::ServiceTasksUnreported, view, observed).remedy("start an agent on every node of the Swarm")
+            service_problem(Code::ServiceTasksUnreported, view, observed).remedy("start an agent on every node of the Swarm")
         })
     }
 
@@ -220,7 +222,7 @@ impl Facts {
 
     /// Returns the Swarm's other nodes. A worker knows only the addresses of the managers.
     fn other_swarm_nodes(&self) -> Vec<SwarmNode> {
-        let observed = self.known().map(|known| &known.observed);
+        let observed = self.cx.known().map(|known| &known.observed);
         let Some((observed, swarm)) = observed.and_then(|it| Some((it, it.engine.swarm.as_ref()?)))
         else {
             return Vec::new();
@@ -250,7 +252,7 @@ impl Facts {
     /// Returns true if a node has just joined the Swarm, or its agent has just left the cluster.
     fn is_expected(&self, node: &SwarmNode) -> bool {
         let just_left = |member: &Member| {
-            self.now.duration_since(member.since).unwrap_or_default() < JOIN_PERIOD
+            self.cx.now.duration_since(member.since).unwrap_or_default() < JOIN_PERIOD
         };
         self.is_recent(node.created_ms)
             || self.others().any(|member| runs_on(member, node) && just_left(member))
@@ -258,12 +260,12 @@ impl Facts {
 
     /// Returns true if a time of the Swarm's clock is close to now. That clock may be ahead of this node's.
     fn is_recent(&self, unix_ms: u64) -> bool {
-        let now = self.now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = self.cx.now.duration_since(UNIX_EPOCH).unwrap_or_default();
         now.abs_diff(Duration::from_millis(unix_ms)) < START_PERIOD
     }
 
     fn others(&self) -> impl Iterator<Item = &Member> {
-        let others = self.view.members.iter().filter(|(id, _)| **id != self.view.me);
+        let others = self.cx.view.members.iter().filter(|(id, _)| **id != self.cx.view.me);
         others.map(|(_, member)| member)
     }
 }
@@ -283,5 +285,4 @@ fn titled(node: &SwarmNode) -> String {
 }
 
 #[cfg(test)]
-#[path = "swarm/tests.rs"]
 mod tests;

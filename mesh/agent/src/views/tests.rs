@@ -1,10 +1,12 @@
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, sync::Arc};
 
-use portolan_config::Seed;
+use forwarding::overlay::OverlayFailure;
+use portolan_config::{Config, Seed};
 use portolan_docker::{
-    DesiredState, EngineLink, EngineState, Observed,
+    DesiredState, EngineLink, EngineState, EngineView, Observed,
     observed::{Engine, Progress, Swarm, SwarmNode, SwarmTask},
 };
+use portolan_fixtures::{node, task, web};
 use portolan_gossip::Key;
 use portolan_model::{
     Catalog, DockerAddress, MacAddress, NodeId, PlaneChoice, Record, Service, ServiceNetwork, Task,
@@ -13,18 +15,18 @@ use portolan_model::{
 use portolan_plane::{FrontendStatus, PlaneKind, Server};
 
 use super::{
-    testing::{self, facts, node, task, web},
+    testing::{self, facts},
     *,
 };
 
 /// Returns the facts after a change of some of the node's own records.
 fn facts_with(service: Service, own_task: Task) -> Facts {
     let facts = facts();
-    let me = facts.snapshot.me;
+    let me = facts.cx.snapshot.me;
     let mut catalog = Catalog::new(me);
     let records = [node("n1", NodeState::Up), Record::Service(service), Record::Task(own_task)];
     catalog.set_owner(me, true, records);
-    Facts { snapshot: Arc::new(catalog.snapshot(true)), ..facts }
+    facts.with_catalog(&mut catalog)
 }
 
 #[test]
@@ -61,7 +63,7 @@ fn the_key_in_use_is_named() {
 #[test]
 fn a_network_that_asks_for_encryption_has_a_problem() {
     let mut facts = facts();
-    let snapshot = Arc::make_mut(&mut facts.snapshot);
+    let snapshot = Arc::make_mut(&mut facts.cx.snapshot);
     let view = snapshot.networks.values_mut().next().unwrap();
     let mut asking = (*view.network).clone();
     asking.encrypted = true;
@@ -73,7 +75,7 @@ fn a_network_that_asks_for_encryption_has_a_problem() {
 #[test]
 fn a_second_machine_of_one_name_is_named() {
     let mut facts = facts();
-    let view = Arc::make_mut(&mut facts.view);
+    let view = Arc::make_mut(&mut facts.cx.view);
     let second = "10.77.0.9:7946".parse().unwrap();
     view.namesakes = [(NodeId::of_name("n2"), second)].into();
     let problems = facts.status().problems;
@@ -87,7 +89,7 @@ fn a_second_machine_of_one_name_is_named() {
 fn a_node_that_finds_nobody_to_join_says_so() {
     let mut facts = facts();
     let join = vec![Seed::Name("n9".to_owned(), 7946)];
-    facts.config = Arc::new(Config { join, ..testing::config() });
+    facts.cx.config = Arc::new(Config { join, ..portolan_fixtures::config() });
     let told = |facts: &Facts| {
         facts
             .status()
@@ -96,8 +98,8 @@ fn a_node_that_finds_nobody_to_join_says_so() {
             .any(|problem| problem.starts_with("none of the nodes to join (n9:7946) answers"))
     };
     assert!(!told(&facts));
-    let me = facts.view.me;
-    Arc::make_mut(&mut facts.view).members.retain(|node, _| *node == me);
+    let me = facts.cx.view.me;
+    Arc::make_mut(&mut facts.cx.view).members.retain(|node, _| *node == me);
     assert!(told(&facts));
 }
 
@@ -107,8 +109,8 @@ fn ports_that_fail_alike_are_one_problem() {
     ranged.ports[0].count = 1000;
     let own = task("t1", Some("web"), 1, "10.208.1.2", TaskState::Healthy);
     let mut facts = facts_with(ranged, own);
-    let planes = facts.planes.as_mut().unwrap();
-    planes.frontends = testing::served(&facts.snapshot, PlaneKind::Relay);
+    let planes = facts.components.forwarding.planes.as_mut().unwrap();
+    planes.frontends = testing::served(&facts.cx.snapshot, PlaneKind::Relay);
     for (_, status) in planes.frontends.iter_mut().filter(|(frontend, _)| frontend.port >= 9000) {
         status.problem = Some("no room".to_owned());
     }
@@ -120,7 +122,7 @@ fn ports_that_fail_alike_are_one_problem() {
 
 /// Returns the status of the port 8080/tcp.
 fn first_port(facts: &mut Facts) -> &mut FrontendStatus {
-    facts.planes.as_mut().unwrap().frontends.values_mut().next().unwrap()
+    facts.components.forwarding.planes.as_mut().unwrap().frontends.values_mut().next().unwrap()
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn problems_stand_on_the_node_and_on_the_object() {
     let mut facts = facts();
     first_port(&mut facts).problem = Some("port 8080/tcp is held".to_owned());
     let subject = portolan_overlay::Subject::Network(portolan_model::NetworkName::ingress());
-    facts.overlay.failures =
+    facts.components.forwarding.overlay.failures =
         vec![OverlayFailure { subject, reason: "add route: EPERM".to_owned() }];
     facts.dns_problems = vec!["DNS of network ingress on 10.208.1.1: cannot listen".to_owned()];
     facts.reasons.problems = vec![Problem::of_node(Code::StateNotSaved, "write /state: disk full")];
@@ -144,7 +146,7 @@ fn problems_stand_on_the_node_and_on_the_object() {
             "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network",
         ]
     );
-    assert_eq!(facts.ports()[0].problem.as_deref(), Some("port 8080/tcp is held"));
+    assert_eq!(facts.forwarding().ports()[0].problem.as_deref(), Some("port 8080/tcp is held"));
     assert_eq!(facts.services()[0].problems, ["*:8080/tcp on this node: port 8080/tcp is held"]);
     assert_eq!(facts.networks()[0].problems, ["add route: EPERM"]);
 }
@@ -152,23 +154,24 @@ fn problems_stand_on_the_node_and_on_the_object() {
 #[test]
 fn a_plane_that_cannot_be_read_serves_nothing() {
     let mut facts = facts();
-    facts.planes.as_mut().unwrap().relay.unreadable = Some("no access".to_owned());
+    facts.components.forwarding.planes.as_mut().unwrap().relay.unreadable =
+        Some("no access".to_owned());
     let status = facts.status();
     assert_eq!((status.planes[0].serving, status.planes[0].reason.as_str()), (false, "no access"));
     assert!(status.problems.contains(&"plane relay: no access".to_owned()));
     assert!(status.ports.iter().all(|port| port.problem.is_some()));
-    facts.planes = None;
+    facts.components.forwarding.planes = None;
     assert!(!facts.status().planes[0].serving);
-    assert!(facts.ports().iter().all(|port| port.problem.is_some()));
+    assert!(facts.forwarding().ports().iter().all(|port| port.problem.is_some()));
 }
 
 #[test]
 fn a_fast_path_that_serves_has_its_frontends_and_tells_which_it_has_not() {
     let mut facts = facts();
-    let planes = facts.planes.as_mut().unwrap();
+    let planes = facts.components.forwarding.planes.as_mut().unwrap();
     planes.fast.serves = true;
     planes.fast.pins = vec!["v1/flows".to_owned()];
-    planes.frontends = testing::served(&facts.snapshot, PlaneKind::Ebpf);
+    planes.frontends = testing::served(&facts.cx.snapshot, PlaneKind::Ebpf);
     let second = planes.frontends.values_mut().nth(1).unwrap();
     second.server = Server::Plane(PlaneKind::Relay);
     second.left_to_relay = Some("the fast path does not reach web.2".to_owned());
@@ -205,13 +208,13 @@ fn ipv6_clients_are_the_fast_paths_once_every_task_has_an_address_for_them() {
         let mut own = task("t1", Some("web"), 1, &ip.to_string(), TaskState::Healthy);
         own.endpoints[0].mac = linked.then(|| MacAddress::of_address(ip));
         let mut facts = facts_with(Service { ipv6: asked, ..web() }, own);
-        let snapshot = Arc::make_mut(&mut facts.snapshot);
+        let snapshot = Arc::make_mut(&mut facts.cx.snapshot);
         for node in snapshot.nodes.values_mut() {
             Arc::make_mut(node).ipv6 = given;
         }
-        let planes = facts.planes.as_mut().unwrap();
-        planes.frontends = testing::served(&facts.snapshot, PlaneKind::Ebpf);
-        let row = facts.ports().remove(0);
+        let planes = facts.components.forwarding.planes.as_mut().unwrap();
+        planes.frontends = testing::served(&facts.cx.snapshot, PlaneKind::Ebpf);
+        let row = facts.forwarding().ports().remove(0);
         (row.ipv6.unwrap(), row.ipv6_reason)
     };
     let relay = |reason: Option<&str>| ("relay".to_owned(), reason.map(str::to_owned));
@@ -232,7 +235,7 @@ fn a_node_that_cannot_give_addresses_says_so_if_one_is_wanted() {
     let own = task("t1", Some("web"), 1, "10.208.1.2", TaskState::Healthy);
     let problem = |ipv6: bool| {
         let mut facts = facts_with(Service { ipv6, ..web() }, own.clone());
-        facts.overlay.no_ipv6 = Some("this kernel has no IPv6".to_owned());
+        facts.components.forwarding.overlay.no_ipv6 = Some("this kernel has no IPv6".to_owned());
         facts.status().problems.join("\n")
     };
     assert!(problem(true).contains("service web: it needs IPv6 addresses"));
@@ -243,13 +246,13 @@ fn a_node_that_cannot_give_addresses_says_so_if_one_is_wanted() {
 #[test]
 fn a_fast_path_that_was_asked_for_and_is_not_there_is_a_problem() {
     let mut facts = facts();
-    let fast = &mut facts.planes.as_mut().unwrap().fast;
+    let fast = &mut facts.components.forwarding.planes.as_mut().unwrap().fast;
     fast.reason = Some("kernel 5.10 is too old".to_owned());
     let missing = "plane ebpf: kernel 5.10 is too old".to_owned();
     // If the fast path is only preferred, its absence is shown but is no problem.
     assert!(!facts.status().problems.contains(&missing));
     assert_eq!(facts.status().planes[1].reason, "kernel 5.10 is too old");
-    facts.config = Arc::new(Config { plane: PlaneChoice::Ebpf, ..testing::config() });
+    facts.cx.config = Arc::new(Config { plane: PlaneChoice::Ebpf, ..portolan_fixtures::config() });
     assert!(facts.status().problems.contains(&missing));
 }
 
@@ -290,7 +293,10 @@ fn facts_in_swarm(observed: Observed) -> Facts {
     let known =
         EngineState { observed: Observed { engine, ..observed }, wanted: DesiredState::default() };
     Facts {
-        docker: Some(EngineView { link: EngineLink::Up, known: Some(Arc::new(known)) }),
+        cx: Context {
+            docker: Some(EngineView { link: EngineLink::Up, known: Some(Arc::new(known)) }),
+            ..portolan_fixtures::context()
+        },
         ..facts()
     }
 }
@@ -395,7 +401,8 @@ fn a_name_that_leads_nowhere_has_its_reason() {
     let nowhere = "containers cannot reach it by name, because none of its tasks runs on a node with an agent";
     assert_eq!(row.problems, [nowhere]);
 
-    facts.docker_vips = docker_vips::VipsStatus::Lost("no cgroup2 is mounted".to_owned());
+    facts.components.forwarding.docker_vips =
+        forwarding::VipsStatus::Lost("no cgroup2 is mounted".to_owned());
     let reason = "containers on this node cannot reach it by name: no cgroup2 is mounted";
     assert_eq!(facts.services().remove(0).problems, [reason]);
     let problems = facts.status().problems;
@@ -465,7 +472,7 @@ fn a_member_without_capabilities_is_reported() {
     let reported =
         |facts: &Facts| facts.problems().into_iter().find(|it| it.code == "member_unsupported");
     assert_eq!(reported(&facts), None);
-    let nodes = &mut Arc::make_mut(&mut facts.snapshot).nodes;
+    let nodes = &mut Arc::make_mut(&mut facts.cx.snapshot).nodes;
     Arc::make_mut(nodes.get_mut(&NodeId::of_name("n2")).unwrap()).capabilities = None;
     assert_eq!(reported(&facts).unwrap().subject, "node n2");
 }

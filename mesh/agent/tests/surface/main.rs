@@ -17,7 +17,17 @@ use anyhow::{Context, Result, ensure};
 type Surface = BTreeSet<String>;
 
 /// The released names of Rust types, each with its present name. No format contains the name of a type.
-const RENAMED: &[(&str, &str)] = &[("DockerEnd", "Vtep")];
+const RENAMED: &[(&str, &str)] = &[
+    ("DockerEnd", "Vtep"),
+    ("Question::Address.", "AddressRequest."),
+    ("Question::Dial.", "DialRequest."),
+    ("Question::Packets.", "PacketsRequest."),
+    ("Question::Ports.", "PortsRequest."),
+    ("Question::Problems.", "ProblemsRequest."),
+    ("Question::Records.", "RecordsRequest."),
+    ("Question::Service.", "ServiceRequest."),
+    ("Question::Trial.", "TrialRequest."),
+];
 
 #[test]
 fn the_surface_of_each_release_still_exists() -> Result<()> {
@@ -93,8 +103,8 @@ fn source_files(path: &Path) -> Result<Vec<PathBuf>> {
         "demo",
         "docker/src/engine",
         "docker/src/observed",
-        "swarm/manager",
-        "swarm/spec",
+        "installer/src/manager",
+        "installer/src/spec",
     ];
     if SKIPPED.iter().any(|skipped| path.with_extension("").ends_with(skipped)) {
         return Ok(Vec::new());

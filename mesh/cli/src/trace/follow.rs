@@ -113,7 +113,7 @@ fn is_under_way(hop: &TraceHop) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::trace::words::tests::hop;
+    use crate::trace::words::tests::hop;
 
     fn follow(client: &str) -> Follow {
         Follow::new(client.parse().unwrap(), false)

@@ -89,7 +89,7 @@ pub(super) mod tests {
     use super::*;
 
     /// A SYN from a client, forwarded to another node.
-    pub(in crate::cli::trace) fn hop() -> TraceHop {
+    pub(crate) fn hop() -> TraceHop {
         TraceHop {
             time: "2026-11-21T12:00:01.123456789Z".to_owned(),
             node: "n1".to_owned(),

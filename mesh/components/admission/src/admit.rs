@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use base::now_ms;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use portolan_docker::EngineView;
 use portolan_gossip::{Call, Caller, Credentials};
@@ -11,11 +12,10 @@ use portolan_identity::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::{
+use crate::{
     Identities, IdentityError, encode, open_tokens,
     store::{Membership, Stored},
 };
-use crate::agent::now_ms;
 
 /// The maximum number of calls that are answered at a time. It equals the number of streams that gossip accepts.
 const MAX_CALLS: usize = 64;

@@ -2,21 +2,21 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use base::now_ms;
 use portolan_api::{DemoteNode, NewToken, RemoveNode, Signed};
 use portolan_gossip::{Credentials, Gossip};
 use portolan_identity::{
     Admission, Invitation, Invitations, Member, Role, Roster, RosterError, Token,
 };
 
-use super::{Identities, IdentityError, random_secret, report::LONG_CHAIN};
-use crate::agent::now_ms;
+use crate::{Identities, IdentityError, random_secret, report::LONG_CHAIN};
 
 /// The time that living members have to confirm a statement.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Identities {
     /// Issues a token that leads to this node at `addresses`.
-    pub(crate) async fn issue(
+    pub async fn issue(
         &self,
         terms: NewToken,
         addresses: Vec<SocketAddr>,
@@ -41,7 +41,7 @@ impl Identities {
     }
 
     /// Revokes the open tokens of this node, and returns their number.
-    pub(crate) async fn revoke(&self) -> Result<usize, IdentityError> {
+    pub async fn revoke(&self) -> Result<usize, IdentityError> {
         self.sign(
             |_, invitations: &mut Invitations| Ok(std::mem::take(invitations).count(now_ms())),
         )
@@ -49,7 +49,7 @@ impl Identities {
     }
 
     /// Removes a node. The removal counts at once, even if the disk is slow.
-    pub(crate) async fn remove(
+    pub async fn remove(
         &self,
         gossip: &Gossip,
         RemoveNode { name, keep, reinstalled }: RemoveNode,
@@ -73,7 +73,7 @@ impl Identities {
     }
 
     /// Makes a member a signer, or a signer a plain member.
-    pub(crate) async fn set_role(
+    pub async fn set_role(
         &self,
         gossip: &Gossip,
         name: &str,
@@ -91,7 +91,7 @@ impl Identities {
     }
 
     /// Makes a signer a plain member. A demotion ends the admissions that this node has not heard of, so it asks first.
-    pub(crate) async fn demote(
+    pub async fn demote(
         &self,
         gossip: &Gossip,
         DemoteNode { name, force }: DemoteNode,
@@ -112,11 +112,7 @@ impl Identities {
 
     /// Trusts a member as a signer on the operator's word. On that member itself, this signs the statement that the
     /// others then accept.
-    pub(crate) async fn recover(
-        &self,
-        gossip: &Gossip,
-        name: &str,
-    ) -> Result<Signed, IdentityError> {
+    pub async fn recover(&self, gossip: &Gossip, name: &str) -> Result<Signed, IdentityError> {
         self.change(|own| {
             let member =
                 own.roster.member(name).ok_or_else(|| RosterError::Unknown(name.to_owned()))?;

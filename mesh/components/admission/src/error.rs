@@ -3,11 +3,12 @@
 use std::{io, path::PathBuf};
 
 use portolan_identity::{RosterError, TokenError};
-use portolan_model::Remedy;
+use portolan_model::{Remedy, with_causes};
 
 /// A reason why a node cannot join, or why a command about identities fails. No message contains a secret.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum IdentityError {
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum IdentityError {
     #[error(transparent)]
     Roster(#[from] RosterError),
     #[error(transparent)]
@@ -67,7 +68,7 @@ pub(crate) enum IdentityError {
 
 impl IdentityError {
     /// Returns the message with its causes.
-    pub(crate) fn describe(&self) -> String {
-        portolan_model::with_causes(self)
+    pub fn describe(&self) -> String {
+        with_causes(self)
     }
 }

@@ -1,29 +1,19 @@
 //! The node's identity, and the admissions of the other nodes.
 //!
-//! Gossip obeys the roster in [`Trust`] at once. This part saves that roster, keeps it equal to those of the other
+//! Gossip obeys the roster in [`Trust`] at once. This component saves that roster, keeps it equal to those of the other
 //! members, and signs what the operator, a token or the Swarm asks for.
 
-#[path = "admit.rs"]
 mod admit;
-#[path = "commands.rs"]
 mod commands;
-#[path = "error.rs"]
 mod error;
-#[path = "repair.rs"]
+mod metrics;
 mod repair;
-#[path = "report.rs"]
 mod report;
-#[path = "spread.rs"]
 mod spread;
-#[path = "start.rs"]
 mod start;
-#[path = "store.rs"]
 mod store;
-#[path = "swarm.rs"]
 mod swarm;
-#[path = "swarm_admit.rs"]
 mod swarm_admit;
-#[path = "switch.rs"]
 mod switch;
 
 use std::{
@@ -47,16 +37,17 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use error::IdentityError;
-pub(crate) use report::Summary;
-pub(crate) use start::{check, has_last_signer, start, stored_swarm_node};
+pub use error::IdentityError;
+pub use metrics::METRICS;
+pub use report::Summary;
+pub use start::{check, has_last_signer, start, stored_swarm_node};
 use store::{Membership, NextKey, Stored};
 
 /// The wait before another attempt to write to a disk that has refused.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The identities of the cluster, as this node knows them.
-pub(crate) struct Identities {
+pub struct Identities {
     config: Arc<Config>,
     trust: Trust,
     /// The credentials that the machine had under its earlier name.
@@ -89,22 +80,22 @@ enum Voucher {
 
 impl Identities {
     /// Returns the handle for gossip.
-    pub(crate) fn trust(&self) -> Trust {
+    pub fn trust(&self) -> Trust {
         self.trust.clone()
     }
 
     /// Returns the id of the node's cluster, if it has an identity.
-    pub(crate) fn cluster(&self) -> Option<String> {
+    pub fn cluster(&self) -> Option<String> {
         self.trust.read(|own| own.roster.cluster().to_string())
     }
 
     /// Returns true if the node has got its first admission since the agent's start.
-    pub(crate) fn has_just_joined(&self) -> bool {
+    pub fn has_just_joined(&self) -> bool {
         self.is_newcomer && self.has_identity()
     }
 
     /// Runs until `ends` is cancelled.
-    pub(crate) async fn follow(
+    pub async fn follow(
         self: Arc<Self>,
         gossip: Gossip,
         calls: mpsc::Receiver<Call>,

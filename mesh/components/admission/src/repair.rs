@@ -1,5 +1,6 @@
 //! This node's part in a [repair](portolan_identity::repair). The orders come through the admin API, so they are the operator's.
 
+use base::now_ms;
 use portolan_gossip::{Credentials, Gossip, call_issuer};
 use portolan_identity::{
     NodeKey, Roster, Secret, SwarmNode,
@@ -7,16 +8,15 @@ use portolan_identity::{
     repair::{Keyholder, Repair, Summary, Survey},
 };
 
-use super::{
+use crate::{
     Identities, IdentityError, Voucher, encode,
     start::no_answer,
     swarm_admit::{is_signer, later, role_of},
 };
-use crate::agent::now_ms;
 
 impl Identities {
     /// Returns the node's identity. Makes a key if the node needs one.
-    pub(crate) async fn survey(&self) -> Result<Survey, IdentityError> {
+    pub async fn survey(&self) -> Result<Survey, IdentityError> {
         let stage = self.trust.read(|own| own.stage);
         if stage.is_some_and(|stage| stage < Stage::Required) {
             return Err(IdentityError::Moving);
@@ -28,11 +28,7 @@ impl Identities {
     }
 
     /// Makes one attempt to carry out the orders. It fails until the other nodes have done their parts.
-    pub(crate) async fn repair(
-        &self,
-        gossip: &Gossip,
-        repair: &Repair,
-    ) -> Result<(), IdentityError> {
+    pub async fn repair(&self, gossip: &Gossip, repair: &Repair) -> Result<(), IdentityError> {
         if self.trust.read(|own| own.roster.cluster() != repair.cluster) == Some(true) {
             return Err(IdentityError::Refused("this node belongs to another cluster".to_owned()));
         }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use base::now_ms;
 use portolan_api::{Code, HiddenSigner, IdentityList, IdentityRow, Problem};
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{MAX_ADMISSIONS, MAX_CHAIN, Member, Role, Roster, message::Stage};
 use portolan_model::{NodeId, Remedy};
 use tokio::time::{Instant, sleep_until};
 
-use super::{
+use crate::{
     Identities,
     spread::{address_of, notes, standing_in},
 };
-use crate::agent::now_ms;
 
 /// The number of statements, and that of signers in a chain, from which there is a warning.
 const MANY_STATEMENTS: usize = MAX_ADMISSIONS * 4 / 5;
@@ -22,19 +22,22 @@ const FOREIGN_PACKET_WINDOW: Duration = Duration::from_secs(40);
 
 /// The state of identities, for `portolan status` and the metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub struct Summary {
     /// The node's stage, or `None` if it has no identity.
     pub stage: Option<Stage>,
+    /// The number of admitted nodes.
     pub members: usize,
+    /// The number of signers among them.
     pub signers: usize,
     /// The number of members that have not confirmed this node's roster.
     pub unconfirmed: usize,
+    /// The problems of admissions.
     pub problems: Vec<Problem>,
 }
 
 impl Identities {
     /// Lists the admitted nodes.
-    pub(crate) async fn list(&self, view: &View) -> IdentityList {
+    pub async fn list(&self, view: &View) -> IdentityList {
         let open_tokens = self.stored.lock().await.invitations.count(now_ms());
         let list = self.trust.read(|own| {
             let behind = self.behind(own, view);
@@ -61,7 +64,7 @@ impl Identities {
     }
 
     /// Returns the numbers and the problems.
-    pub(crate) fn summary(&self, view: &View) -> Summary {
+    pub fn summary(&self, view: &View) -> Summary {
         let summary = self.trust.read(|own| {
             let behind = self.behind(own, view);
             Summary {
@@ -89,18 +92,18 @@ impl Identities {
     }
 
     /// Returns the problem of a node that its own roster excludes.
-    pub(crate) fn exclusion(&self) -> Option<Problem> {
+    pub fn exclusion(&self) -> Option<Problem> {
         self.trust.read(exclusion).flatten()
     }
 
     /// Returns the problem of a node without an identity, if the Swarm's managers have not given it one in time.
-    pub(crate) fn missing_admission(&self) -> Option<Problem> {
+    pub fn missing_admission(&self) -> Option<Problem> {
         let text = self.troubles.borrow().get(&Code::SwarmAdmissionFailed).cloned();
         Some(Problem::of_node(Code::SwarmAdmissionFailed, text.filter(|_| !self.has_identity())?))
     }
 
     /// Returns a problem if the node is alone in the cluster that it has founded, and another cluster takes it for a member.
-    pub(crate) fn second_cluster(&self) -> Option<Problem> {
+    pub fn second_cluster(&self) -> Option<Problem> {
         let (ip, _) =
             self.trust.stranger().filter(|(_, at)| at.elapsed() < FOREIGN_PACKET_WINDOW)?;
         let is_alone =
@@ -131,7 +134,7 @@ impl Identities {
     }
 
     /// Returns true if the node has ever been admitted.
-    pub(crate) fn has_identity(&self) -> bool {
+    pub fn has_identity(&self) -> bool {
         self.trust.read(|_| ()).is_some()
     }
 

@@ -25,7 +25,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{Identities, encode};
+use crate::{Identities, encode};
 
 /// The maximum number of exchanges that this node runs at a time.
 const MAX_EXCHANGES: usize = 16;

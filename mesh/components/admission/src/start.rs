@@ -3,6 +3,7 @@
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use base::now_ms;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use portolan_api::Code;
 use portolan_config::Config;
@@ -17,30 +18,29 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
+use crate::{
     Identities, IdentityError, Voucher, encode,
     store::{Loaded, Stored},
 };
-use crate::agent::now_ms;
 
 /// The time for which a new node tries to reach the issuer of its token.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks that an agent with this configuration could use the identity on the disk.
-pub(crate) fn check(config: &Config) -> Result<(), IdentityError> {
+pub fn check(config: &Config) -> Result<(), IdentityError> {
     load(config).map(drop)
 }
 
 /// Returns the id under which a Swarm's node has got the identity on the disk.
-pub(crate) fn stored_swarm_node(config: &Config) -> Option<String> {
+pub fn stored_swarm_node(config: &Config) -> Option<String> {
     let own = Stored::load(&config.state_dir, false).ok()?.credentials?;
     let admissions = own.roster.admissions().filter(|it| it.key == own.key.public());
     Some(admissions.filter_map(|it| it.swarm.as_ref()).last()?.node.clone())
 }
 
 /// Returns true if the disk has the key of the only signer, and the cluster has other members.
-pub(crate) fn has_last_signer(config: &Config) -> bool {
+pub fn has_last_signer(config: &Config) -> bool {
     let own = Stored::load(&config.state_dir, false).ok().and_then(|loaded| loaded.credentials);
     own.is_some_and(|own| {
         own.roster.check_signer(&own.key.public()).is_ok()
@@ -54,7 +54,7 @@ pub(crate) fn has_last_signer(config: &Config) -> bool {
 ///
 /// # Errors
 /// Fails if the node needs an admission and gets none.
-pub(crate) async fn start(
+pub async fn start(
     config: Arc<Config>,
     waiting: fn(&str),
 ) -> anyhow::Result<(Arc<Identities>, mpsc::Receiver<Call>)> {

@@ -17,7 +17,7 @@ use portolan_identity::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::IdentityError;
+use crate::IdentityError;
 
 const FORMAT: u32 = 1;
 

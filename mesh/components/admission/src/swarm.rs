@@ -5,6 +5,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use base::now_ms;
 use portolan_api::Code;
 use portolan_docker::{EngineState, EngineView, observed::Swarm};
 use portolan_gossip::{Credentials, Gossip};
@@ -15,14 +16,13 @@ use portolan_identity::{
 use portolan_model::Remedy;
 use tokio::{sync::watch, time::sleep};
 
-use super::{
+use crate::{
     Identities, IdentityError, Voucher,
     commands::set_role,
     encode,
     start::no_answer,
     swarm_admit::{active, is_signer, later, role_of},
 };
-use crate::agent::now_ms;
 
 /// The first and the longest pause after a round that has failed.
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));

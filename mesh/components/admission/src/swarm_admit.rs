@@ -2,14 +2,14 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use base::now_ms;
 use portolan_docker::{EngineState, EngineView, NodeLookup, observed::Swarm};
 use portolan_gossip::Credentials;
 use portolan_identity::{Admission, PublicKey, Role, RosterError, SwarmNode, message::Stage};
-use portolan_model::{Deployment, Remedy};
+use portolan_model::{Deployment, Remedy, with_causes};
 use tokio::sync::watch;
 
-use super::{Identities, IdentityError};
-use crate::agent::now_ms;
+use crate::{Identities, IdentityError};
 
 impl Identities {
     /// Admits a key if the Swarm lists the node at the address from which the request comes, and the node has no other key.
@@ -135,5 +135,5 @@ pub(super) const fn role_of(is_manager: bool) -> Role {
 }
 
 pub(super) fn later(error: &portolan_docker::EngineError) -> IdentityError {
-    IdentityError::Later(portolan_model::with_causes(error))
+    IdentityError::Later(with_causes(error))
 }

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use base::now_ms;
 use portolan_api::Signed;
 use portolan_gossip::{Gossip, MemberState, View};
 use portolan_identity::{
@@ -17,8 +18,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Identities, IdentityError, spread::notes};
-use crate::agent::now_ms;
+use crate::{Identities, IdentityError, spread::notes};
 
 /// The time that the members have to offer their keys.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ struct Offers {
 impl Identities {
     /// Moves the cluster, or waits for the end of a move that has begun. `nodes` are those of the snapshot, which may
     /// include some that gossip has forgotten. The nodes in `without` get no admission.
-    pub(crate) async fn switch(
+    pub async fn switch(
         &self,
         gossip: &Gossip,
         nodes: BTreeMap<NodeId, String>,

@@ -29,7 +29,7 @@ const OF_THE_KERNEL: [&str; 2] = ["maps.debug", "progs.debug"];
 ///
 /// # Errors
 /// Fails if there is no such file system and none can be mounted.
-pub(crate) fn prepare(dir: &Path) -> Result<()> {
+pub fn prepare(dir: &Path) -> Result<()> {
     // The second of two mounts would hide the pins of the first.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -54,7 +54,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the file system cannot be unmounted.
-pub(crate) fn release(dir: &Path) -> Result<()> {
+pub fn release(dir: &Path) -> Result<()> {
     // Remove the agent's directory if it is empty. It may be missing, or be the mount point itself.
     let _ = fs::remove_dir(dir);
     let at = mount_point(dir);

@@ -11,7 +11,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 
 /// The location of the cgroup root.
 #[derive(Debug, Default)]
-pub(crate) struct Cgroup {
+pub struct Cgroup {
     /// A mount that is not in the file tree. Nobody else sees it, and it ends with the agent.
     /// Attached programs stay, because they belong to the cgroup and not to the mount.
     own: Option<OwnedFd>,
@@ -20,7 +20,7 @@ pub(crate) struct Cgroup {
 impl Cgroup {
     /// Returns the path of the root, which is valid while `self` exists. Returns `None` if the
     /// kernel has no cgroup2 or the agent lacks the privilege.
-    pub(crate) fn root(&mut self) -> Option<PathBuf> {
+    pub fn root(&mut self) -> Option<PathBuf> {
         if let Some(mounted) = portolan_ebpf::cgroup2_root() {
             return Some(mounted);
         }
@@ -32,7 +32,8 @@ impl Cgroup {
     }
 }
 
-pub(super) fn mount() -> io::Result<OwnedFd> {
+/// Mounts cgroup2 without attaching it to a path.
+pub fn mount() -> io::Result<OwnedFd> {
     let fs = fsopen("cgroup2", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&fs)?;
     let mount = fsmount(&fs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;

@@ -6,10 +6,11 @@ use portolan_overlay::Changes;
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// The kernel's notifications about links and addresses.
-pub(crate) struct LinkChanges(AsyncFd<Changes>);
+pub struct LinkChanges(AsyncFd<Changes>);
 
 impl LinkChanges {
-    pub(crate) fn listen() -> io::Result<Self> {
+    /// Subscribes to the notifications.
+    pub fn listen() -> io::Result<Self> {
         // SAFETY: the socket is closed when this is dropped, and not before.
         #[expect(unsafe_code, reason = "tokio cannot check who owns a descriptor")]
         let socket =
@@ -18,7 +19,7 @@ impl LinkChanges {
     }
 
     /// Waits for a change since the last call. Cancelling it loses no change.
-    pub(crate) async fn next(&self) -> io::Result<()> {
+    pub async fn next(&self) -> io::Result<()> {
         loop {
             let mut ready = self.0.readable().await?;
             let has_changed = ready.get_inner().clear();

@@ -1,4 +1,4 @@
-//! Collects samples into the metric families that the encoder takes.
+//! Defines metrics, and collects their samples into the metric families that the encoder takes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,11 +6,51 @@ use prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType, Summary,
 };
 
-use super::definitions::{Definition, Kind};
+/// A metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Definition {
+    /// The name, with its prefix and unit.
+    pub name: &'static str,
+    /// The type.
+    pub kind: Kind,
+    /// The names of the labels.
+    pub labels: &'static [&'static str],
+    /// The description, which `docs/metrics.md` repeats.
+    pub help: &'static str,
+}
+
+/// The type of a metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// A number that only rises until the agent restarts.
+    Counter,
+    /// A number that rises and falls.
+    Gauge,
+    /// The number of observations by size.
+    Histogram,
+    /// The sum and the number of observations.
+    Summary,
+}
+
+/// Defines a constant for each metric, and `METRICS`, which lists them.
+#[macro_export]
+macro_rules! define_metrics {
+    ($($id:ident = $kind:ident $name:literal [$($label:literal),*] $help:literal;)*) => {
+        $(pub(crate) const $id: $crate::metrics::Definition = $crate::metrics::Definition {
+            name: $name,
+            kind: $crate::metrics::Kind::$kind,
+            labels: &[$($label),*],
+            help: $help,
+        };)*
+
+        /// The metrics of this crate.
+        pub const METRICS: &[$crate::metrics::Definition] = &[$($id),*];
+    };
+}
 
 /// The samples by metric and label values.
 #[derive(Debug, Default)]
-pub(super) struct Exposition(BTreeMap<&'static str, (Definition, Samples)>);
+pub struct Exposition(BTreeMap<&'static str, (Definition, Samples)>);
 
 type Samples = BTreeMap<Vec<String>, Sample>;
 
@@ -27,13 +67,13 @@ impl Exposition {
     /// Adds a value to the sample with these labels. Values with the same labels are summed,
     /// because a service has several frontends with one port if it is published at several
     /// addresses.
-    pub(super) fn add(&mut self, metric: &Definition, labels: &[&str], value: impl Value) {
+    pub fn add(&mut self, metric: &Definition, labels: &[&str], value: impl Value) {
         self.sample(metric, labels).value += value.number();
     }
 
     /// Adds a histogram or a summary of times. `within` contains the number of times up to each
     /// bound.
-    pub(super) fn add_times(
+    pub fn add_times(
         &mut self,
         metric: &Definition,
         labels: &[&str],
@@ -57,13 +97,14 @@ impl Exposition {
     }
 
     /// Returns the metric families, sorted by name.
-    pub(super) fn families(self) -> Vec<MetricFamily> {
+    pub fn families(self) -> Vec<MetricFamily> {
         self.0.into_values().map(|(metric, samples)| family(metric, samples)).collect()
     }
 }
 
 /// A number that can be converted to Prometheus' type.
-pub(super) trait Value {
+pub trait Value {
+    /// Converts the number.
     fn number(self) -> f64;
 }
 

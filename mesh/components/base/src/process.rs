@@ -7,7 +7,7 @@ use std::{
 };
 
 /// Starts a thread with a name, which `top -H` and debuggers show.
-pub(crate) fn spawn<T: Send + 'static>(
+pub fn spawn<T: Send + 'static>(
     name: &'static CStr,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -19,7 +19,7 @@ pub(crate) fn spawn<T: Send + 'static>(
 }
 
 /// Returns the current time in milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

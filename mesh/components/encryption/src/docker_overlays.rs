@@ -1,15 +1,17 @@
 //! Docker's own overlay networks, while the tunnel carries them: finds this node's end, and lowers the containers' MTU.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, UdpSocket},
-    sync::Arc,
-    time::Duration,
-};
+mod kernel;
+#[cfg(test)]
+mod tests;
 
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+
+use base::{LinkChanges, publish};
+use forwarding::overlay::OverlayStatus;
 use portolan_docker::{EngineLink, EngineView};
-use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Snapshot, Vtep};
+use portolan_model::{DockerGoal, DockerPhase, DockerSetting, DockerUnfit, Snapshot, Vtep};
 use portolan_overlay::{DEFAULT_PORT, DockerLinks};
+use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
     task::block_in_place,
@@ -17,16 +19,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{link_changes::LinkChanges, overlay::OverlayStatus, sandboxes};
+use kernel::Kernel;
 
-/// The wait before a look after links have changed. A container gets its address a moment after its link, so more looks follow.
+/// The wait before a scan after links have changed. A container gets its address a moment after its link, so more scans follow.
 const RESCAN_DELAY: Duration = Duration::from_millis(20);
-/// The interval of the looks while nothing changes.
+/// The interval of the scans while nothing changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The result of the last look.
+/// The result of the last scan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct DockerOverlays {
+pub struct DockerOverlays {
     /// This node's end, or `None` while that is not known.
     pub end: Option<Result<Vtep, DockerUnfit>>,
     /// The addresses of the nodes to which Docker sends.
@@ -47,54 +49,99 @@ pub(crate) struct Sources {
     pub snapshots: watch::Receiver<Arc<Snapshot>>,
     pub docker: watch::Receiver<EngineView>,
     pub overlay: watch::Receiver<OverlayStatus>,
+    pub sandboxes: Sandboxes,
 }
 
-/// Follows the networks until the agent ends. It enters no namespace in a cluster that has never encrypted them.
+/// Follows the networks until the agent ends.
 pub(crate) async fn follow(
     mut sources: Sources,
     status: watch::Sender<DockerOverlays>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
-    let (mut look_at, mut pause, mut seen) = (Instant::now(), SCAN_INTERVAL, None);
-    let mut is_active = false;
+    let mut scanner = Scanner::new(Instant::now());
     loop {
         tokio::select! {
             () = ends.cancelled() => return Ok(()),
             changed = sources.snapshots.changed() => if changed.is_err() {
                 return Ok(());
             },
-            changed = links.next(), if is_active => {
+            changed = links.next(), if scanner.is_active => {
                 changed?;
-                (look_at, pause) = (look_at.min(Instant::now() + RESCAN_DELAY), RESCAN_DELAY);
+                scanner.links_changed(Instant::now());
                 continue;
             }
-            () = sleep_until(look_at), if is_active => {}
+            () = sleep_until(scanner.scan_at), if scanner.is_active => {}
         }
         let snapshot = Arc::clone(&sources.snapshots.borrow_and_update());
+        if scanner.is_due(&snapshot, Instant::now()) {
+            let mtu = sources.overlay.borrow().encryption.mtu;
+            let engine = sources.docker.borrow().clone();
+            let kernel = sources.sandboxes.of_docker();
+            publish(&status, block_in_place(|| scanner.scan(&kernel, &snapshot, &engine, mtu)));
+        }
+    }
+}
+
+/// Decides when to enter Docker's namespaces. It enters none in a cluster that has never encrypted them.
+struct Scanner {
+    scan_at: Instant,
+    interval: Duration,
+    /// The setting, this node's phase and the number of nodes at the last scan.
+    seen: Option<(DockerSetting, DockerPhase, usize)>,
+    /// True while scans have to be repeated.
+    is_active: bool,
+}
+
+impl Scanner {
+    const fn new(now: Instant) -> Self {
+        Self { scan_at: now, interval: SCAN_INTERVAL, seen: None, is_active: false }
+    }
+
+    fn links_changed(&mut self, now: Instant) {
+        (self.scan_at, self.interval) = (self.scan_at.min(now + RESCAN_DELAY), RESCAN_DELAY);
+    }
+
+    /// Returns true if a scan is due, and then schedules the next one.
+    fn is_due(&mut self, snapshot: &Snapshot, now: Instant) -> bool {
         let part = snapshot.own_docker_part();
         if part.setting.number == 0 {
-            continue;
+            return false;
         }
-        let now = Some((part.setting, part.phase, snapshot.nodes.len()));
-        if std::mem::replace(&mut seen, now) != now {
-            (look_at, pause) = (Instant::now(), RESCAN_DELAY);
+        let state = (part.setting, part.phase, snapshot.nodes.len());
+        if self.seen.replace(state) != Some(state) {
+            (self.scan_at, self.interval) = (now, RESCAN_DELAY);
         }
-        if look_at > Instant::now() {
-            continue;
+        if self.scan_at > now {
+            return false;
         }
-        pause = (pause * 4).min(SCAN_INTERVAL);
-        look_at = Instant::now() + pause;
-        let mtu = sources.overlay.borrow().encryption.mtu;
-        let engine = sources.docker.borrow().clone();
-        // This enters namespaces, which blocks.
-        let mut found = block_in_place(|| look(&snapshot, &engine, mtu));
-        is_active = part.phase > DockerPhase::Plain
-            || matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
-        if !is_active {
-            found = DockerOverlays::default();
+        self.interval = (self.interval * 4).min(SCAN_INTERVAL);
+        self.scan_at = now + self.interval;
+        true
+    }
+
+    fn scan(
+        &mut self,
+        kernel: &impl Kernel,
+        snapshot: &Snapshot,
+        engine: &EngineView,
+        mtu: u32,
+    ) -> DockerOverlays {
+        let (links, part) = (kernel.links(), snapshot.own_docker_part());
+        let is_used = part.phase > DockerPhase::Plain;
+        // The MTU is 0 until the overlay's first pass.
+        let limited = (!is_used || mtu > 0).then(|| kernel.set_mtu(&links, is_used.then_some(mtu)));
+        self.is_active =
+            is_used || matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
+        if !self.is_active {
+            return DockerOverlays::default();
         }
-        status.send_if_modified(|before| std::mem::replace(before, found) != *before);
+        let no_mtu = limited.and_then(Result::err).map(|error| error.to_string());
+        DockerOverlays {
+            end: own_end(kernel, snapshot, engine, &links),
+            remotes: links.remotes,
+            no_mtu,
+        }
     }
 }
 
@@ -102,24 +149,16 @@ pub(crate) async fn follow(
 ///
 /// # Errors
 /// Returns what could not be removed.
-pub(crate) fn clean() -> Result<(), String> {
-    let dir = sandboxes::directory(None);
-    DockerLinks::default().limit_packets(&dir, None).map_err(|error| error.to_string())
-}
-
-fn look(snapshot: &Snapshot, engine: &EngineView, mtu: u32) -> DockerOverlays {
-    let dir = sandboxes::directory(engine.known.as_deref());
-    let links = DockerLinks::read(&dir);
-    let is_used = snapshot.own_docker_part().phase > DockerPhase::Plain;
-    // The MTU is 0 until the overlay's first pass.
-    let limited = (!is_used || mtu > 0).then(|| links.limit_packets(&dir, is_used.then_some(mtu)));
-    let no_mtu = limited.and_then(Result::err).map(|error| error.to_string());
-    DockerOverlays { end: own_end(snapshot, engine, &links), remotes: links.remotes, no_mtu }
+pub fn clean() -> Result<(), String> {
+    DockerNamespaces::of(None)
+        .set_mtu(&DockerLinks::default(), None)
+        .map_err(|error| error.to_string())
 }
 
 /// Docker tells nobody its `--data-path-addr`. But its links leave the source to the routes, and its networks only work if that
 /// is the same address.
 fn own_end(
+    kernel: &impl Kernel,
     snapshot: &Snapshot,
     engine: &EngineView,
     links: &DockerLinks,
@@ -132,24 +171,19 @@ fn own_end(
     };
     let Some(swarm) = &known.observed.engine.swarm else { return Some(Err(DockerUnfit::NoSwarm)) };
     let advertised = swarm.address?;
-    if UdpSocket::bind((advertised, 0)).is_err() {
+    if !kernel.has_address(advertised) {
         return Some(Err(DockerUnfit::Translated));
     }
     let mut others = snapshot.all_nodes().filter(|(id, _)| **id != snapshot.me);
     let other = others.find_map(|(_, node)| node.docker_part()?.end);
-    let sources: BTreeSet<IpAddr> = links.remotes.iter().filter_map(|to| source(*to)).collect();
-    let guess = || saved.map(|end| end.address.into()).or_else(|| source(other?.address.into()));
+    let sources: BTreeSet<IpAddr> =
+        links.remotes.iter().filter_map(|to| kernel.source(*to)).collect();
+    let guess =
+        || saved.map(|end| end.address.into()).or_else(|| kernel.source(other?.address.into()));
     let port = links.port.or(saved.or(other).map(|end| end.port)).unwrap_or(DEFAULT_PORT);
     Some(match sources.first().copied().or_else(guess).unwrap_or(advertised) {
         _ if sources.len() > 1 => Err(DockerUnfit::SeveralAddresses),
         IpAddr::V4(address) => Ok(Vtep { address, port }),
         IpAddr::V6(_) => Err(DockerUnfit::Ipv6),
     })
-}
-
-/// Returns the address from which the node's routes reach another one. This sends nothing.
-fn source(to: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-    socket.connect((to, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }

@@ -1,29 +1,42 @@
 //! The encryption of the overlay: its state, the traffic that it does not cover, and its problems.
 
+pub(crate) mod docker;
+
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
+use base::{Context, member_subject};
 use portolan_api::{Code, EncryptionReport, Problem, TunnelRow};
-use portolan_gossip::{Member, MemberState};
+use portolan_gossip::Member;
 use portolan_model::{Node, NodeId, Protocol, Remedy, Stage};
 use portolan_overlay::TUNNEL_LINK;
 
-use super::{Facts, members::titled};
+use crate::docker_overlays::DockerOverlays;
 
 const TURN_ON: &str = "run `portolan encryption on`";
 
-impl Facts {
+/// The state and the problems of encryption at one moment.
+pub struct Report<'a> {
+    /// The cluster.
+    pub cx: &'a Context,
+    /// The tunnel and the firewall of this node.
+    pub forwarding: forwarding::Report<'a>,
+    /// Docker's overlay networks on this node.
+    pub docker_overlays: &'a DockerOverlays,
+}
+
+impl Report<'_> {
     /// Returns the state of encryption, and of the way to each other node.
-    pub(crate) fn encryption(&self) -> EncryptionReport {
-        let setting = self.snapshot.encryption();
-        let now_s = self.now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let ends = self.snapshot.tunnel_ends();
-        let others = self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
+    pub fn summary(&self) -> EncryptionReport {
+        let setting = self.cx.snapshot.encryption();
+        let now_s = self.cx.now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let ends = self.cx.snapshot.tunnel_ends();
+        let others = self.cx.snapshot.all_nodes().filter(|(id, _)| **id != self.cx.snapshot.me);
         let rows = others.filter(|_| setting.stage.has_tunnel()).map(|(id, node)| {
-            let peer = self.tunnel_peers.get(id);
+            let peer = self.forwarding.status.tunnel_peers.get(id);
             let handshake_s = peer.and_then(|peer| peer.handshake_s);
             TunnelRow {
                 node: node.name.clone(),
-                connected: handshake_s.is_some() && !self.snapshot.silent.contains(id),
+                connected: handshake_s.is_some() && !self.cx.snapshot.silent.contains(id),
                 address: ends.get(id).map(|end| end.address),
                 endpoint: peer.and_then(|peer| peer.endpoint),
                 handshake_age_s: handshake_s.map(|then| now_s.saturating_sub(then)),
@@ -43,8 +56,9 @@ impl Facts {
         }
     }
 
-    pub(super) fn encryption_word(&self) -> &'static str {
-        match self.snapshot.encryption().stage {
+    /// Returns the stage as [`EncryptionReport::state`] has it.
+    pub fn encryption_word(&self) -> &'static str {
+        match self.cx.snapshot.encryption().stage {
             Stage::Failed | Stage::Off => "off",
             Stage::Trial => "trial",
             Stage::Starting => "starting",
@@ -54,34 +68,27 @@ impl Facts {
     }
 
     /// Returns true if the overlay sends nothing in clear text.
-    pub(crate) fn is_encrypted(&self) -> bool {
-        self.snapshot.encryption().stage.encrypts()
-    }
-
-    /// Names the nodes because of which no trial can begin.
-    pub(crate) fn obstacles_to_encryption(&self) -> Vec<String> {
-        let away = self.snapshot.away.values().map(|node| {
-            format!("node {}: its agent is away; start it, or remove the node", node.name)
-        });
-        let members =
-            self.view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
-        let starting = members.filter(|(id, _)| self.snapshot.node(id).is_none());
-        let starting = starting
-            .map(|(_, member)| format!("node {}: it is still starting; try again", member.name));
-        let older = self.snapshot.nodes.values().filter(|node| !node.is_supported());
-        let older = older
-            .map(|node| format!("node {}: its version is older than 0.3; upgrade it", node.name));
-        away.chain(starting).chain(older).collect()
+    pub fn is_encrypted(&self) -> bool {
+        self.cx.snapshot.encryption().stage.encrypts()
     }
 
     /// Describes the nodes whose test packets do not arrive: through the tunnel, or in clear text. Also returns true if
     /// this node's firewall explains a loss.
     pub(crate) fn trial_problems(&self, missing: &[NodeId], is_plain: bool) -> (Vec<String>, bool) {
         let (mut problems, mut is_closed) = (Vec::new(), false);
-        for (id, member) in missing.iter().filter_map(|id| Some((id, self.view.members.get(id)?))) {
-            let (name, from) = (titled(member), member.addr.ip());
-            if !is_plain && self.tunnel_peers.get(id).is_some_and(|it| it.handshake_s.is_some()) {
-                let port = self.config.data_path_port;
+        for (id, member) in
+            missing.iter().filter_map(|id| Some((id, self.cx.view.members.get(id)?)))
+        {
+            let (name, from) = (member_subject(member), member.addr.ip());
+            if !is_plain
+                && self
+                    .forwarding
+                    .status
+                    .tunnel_peers
+                    .get(id)
+                    .is_some_and(|it| it.handshake_s.is_some())
+            {
+                let port = self.cx.config.data_path_port;
                 problems.push(format!("{name} answers in the tunnel, but its packets of full size do not arrive; `portolan netcheck` tests the MTU, and `tcpdump -ni {TUNNEL_LINK} udp port {port}` shows whether they reach this node"));
                 continue;
             }
@@ -90,14 +97,20 @@ impl Facts {
                     format!(
                         "no plain overlay packet arrives from {name}, as between nodes of which one is behind a home router"
                     ),
-                    self.config.data_path_port,
+                    self.cx.config.data_path_port,
                 )
             } else {
-                (format!("no WireGuard packet arrives from {name}"), self.config.wireguard_port)
+                (format!("no WireGuard packet arrives from {name}"), self.cx.config.wireguard_port)
             };
-            let remedy = if !self.firewall().verdict(Protocol::Udp, port).let_in.contains(from) {
+            let remedy = if !self
+                .forwarding
+                .firewall()
+                .verdict(Protocol::Udp, port)
+                .let_in
+                .contains(from)
+            {
                 is_closed = true;
-                self.let_in(from, port)
+                self.forwarding.let_in(from, port)
             } else if !is_plain && self.may_be_behind_routers(member) {
                 behind_routers()
             } else {
@@ -111,8 +124,8 @@ impl Facts {
     }
 
     /// Says how to open a way for a member's WireGuard packets.
-    pub(super) fn tunnel_remedy(&self, member: &Member) -> String {
-        let firewall = self.let_in(member.addr.ip(), self.config.wireguard_port);
+    pub fn tunnel_remedy(&self, member: &Member) -> String {
+        let firewall = self.forwarding.let_in(member.addr.ip(), self.cx.config.wireguard_port);
         if self.may_be_behind_routers(member) {
             format!("{}; otherwise {firewall}", behind_routers())
         } else {
@@ -121,21 +134,26 @@ impl Facts {
     }
 
     fn may_be_behind_routers(&self, member: &Member) -> bool {
-        let is_outside = is_public(member.addr.ip()) || is_public(self.config.announced());
+        let is_outside = is_public(member.addr.ip()) || is_public(self.cx.config.announced());
         !is_outside && member.blocked.datagrams
     }
 
-    pub(super) fn encryption_problems(&self) -> Vec<Problem> {
-        let others = || self.snapshot.all_nodes().filter(|(id, _)| **id != self.snapshot.me);
+    /// Returns the problems of both kinds of encryption.
+    pub fn problems(&self) -> Vec<Problem> {
+        [self.overlay_problems(), self.docker_encryption_problems()].concat()
+    }
+
+    fn overlay_problems(&self) -> Vec<Problem> {
+        let others = || self.cx.snapshot.all_nodes().filter(|(id, _)| **id != self.cx.snapshot.me);
         if self.is_encrypted() {
             let unable = others().filter_map(|(_, node)| exclusion(node));
-            let unguarded = self.overlay.encryption.no_stamps.iter().map(|reason| {
+            let unguarded = self.forwarding.status.overlay.encryption.no_stamps.iter().map(|reason| {
                 let observed = format!("only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}");
                 Problem::new(Code::EncryptionUnguarded, "encryption", observed)
             });
             return unable.chain(unguarded).collect();
         }
-        let asking = self.snapshot.networks.values().filter(|view| view.network.encrypted);
+        let asking = self.cx.snapshot.networks.values().filter(|view| view.network.encrypted);
         let asking = asking.map(|view| {
             let observed = "it asks for encryption, but its packets are not encrypted";
             Problem::new(
@@ -145,12 +163,12 @@ impl Facts {
             )
             .remedy(TURN_ON)
         });
-        let is_exposed = is_public(self.config.announced());
+        let is_exposed = is_public(self.cx.config.announced());
         let exposed = others().find(|(_, node)| is_exposed || is_public(node.underlay));
         let exposed = exposed.map(|(_, node)| {
             let observed = format!(
                 "the overlay is in clear text between public addresses, such as {} and {} of node {}",
-                self.config.announced(), node.underlay, node.name
+                self.cx.config.announced(), node.underlay, node.name
             );
             Problem::new(Code::OverlayExposed, "encryption", observed).remedy(TURN_ON)
         });
@@ -159,7 +177,7 @@ impl Facts {
 }
 
 /// Describes a node that cannot take part in an encrypted overlay.
-pub(super) fn exclusion(node: &Node) -> Option<Problem> {
+pub fn exclusion(node: &Node) -> Option<Problem> {
     node.encryption.filter(|own| own.key.is_none())?;
     let observed =
         format!("node {} is cut off from the overlay, because it has no WireGuard link", node.name);
@@ -193,13 +211,24 @@ mod tests {
 
     use portolan_firewall::{Clients, Family, Firewall, Link, Rules};
 
-    use super::{super::testing::facts, *};
+    use super::*;
+
+    fn trial_problems(firewall: &Arc<Firewall>, is_plain: bool) -> (Vec<String>, bool) {
+        let planes = forwarding::planes::PlanesStatus {
+            firewall: Arc::clone(firewall),
+            ..Default::default()
+        };
+        let status = &forwarding::Status { planes: Some(planes), ..Default::default() };
+        let (cx, docker_overlays) = (&portolan_fixtures::context(), &DockerOverlays::default());
+        Report { cx, forwarding: forwarding::Report { cx, status }, docker_overlays }
+            .trial_problems(&[NodeId::of_name("n2")], is_plain)
+    }
 
     #[test]
     fn a_trial_blames_only_a_firewall_that_closes_the_port() {
-        let (mut facts, missing) = (facts(), [NodeId::of_name("n2")]);
+        let firewall = Arc::default();
         for is_plain in [false, true] {
-            let (problems, is_closed) = facts.trial_problems(&missing, is_plain);
+            let (problems, is_closed) = trial_problems(&firewall, is_plain);
             assert!(!is_closed && !problems[0].contains("firewall"), "{problems:?}");
             assert!(problems[0].contains("no rule of this node closes UDP port"), "{problems:?}");
         }
@@ -209,9 +238,9 @@ mod tests {
         all.add_legacy(Family::V4, rules);
         let links = vec![Link { name: "eth0".to_owned(), clients: Clients::all() }];
         let node = portolan_firewall::Node { links, ..Default::default() };
-        facts.planes.as_mut().unwrap().firewall = Arc::new(Firewall::new(all, node));
-        let (problems, is_closed) = facts.trial_problems(&missing, false);
+        let firewall = Arc::new(Firewall::new(all, node));
+        let (problems, is_closed) = trial_problems(&firewall, false);
         assert!(is_closed && problems[0].contains("--dport 7949"), "{problems:?}");
-        assert!(!facts.trial_problems(&missing, true).1, "the overlay's port is open");
+        assert!(!trial_problems(&firewall, true).1, "the overlay's port is open");
     }
 }

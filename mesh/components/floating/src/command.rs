@@ -15,7 +15,7 @@ use portolan_config::{Config, swarm_service::NODE_ROOT};
 use rustix::process::{Pid, Signal, chdir, chroot, kill_process_group};
 use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 
-use super::election::CommandState;
+use crate::election::CommandState;
 
 /// The time after which a run has failed.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,7 +4,6 @@
 //! on the link every second, and all of them do while gossip doubts the holder. A node takes an address only if nobody answers
 //! for it, or if the holder is less fit. Two holders for a moment do little harm, because any node finds a connection's task.
 
-#[path = "election/watch.rs"]
 mod watch;
 
 use std::{
@@ -426,5 +425,4 @@ pub(crate) fn answered_by(mac: MacAddress) -> String {
 }
 
 #[cfg(test)]
-#[path = "election/tests.rs"]
 mod tests;

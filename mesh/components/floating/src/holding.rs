@@ -7,20 +7,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base::now_ms;
 use portolan_config::Config;
 use portolan_model::{
     AddressMode, AddressOptions, AddressPart, AddressView, Claim, Fitness, HostServices, NodeId,
-    Shortfall, Snapshot,
+    Shortfall, Snapshot, with_causes,
 };
 use portolan_overlay::{AddressLink, Leases, Misfit, OverlayError};
 
-use super::{
+use crate::{
     command::Runs,
     election::{Asker, Election, Situation},
     survey::{may_hold, no_socket},
     wire::{Wire, Wires},
 };
-use crate::agent::{now_ms, with_causes};
 
 /// The time after which the kernel removes an address that the agent has not renewed.
 pub(super) const LEASE_DURATION: Duration = Duration::from_secs(3);

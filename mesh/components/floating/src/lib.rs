@@ -1,15 +1,15 @@
-//! The thread that holds floating addresses. It is a thread of its own because a lease ends if its renewal is two seconds
+//! Floating addresses: the check of a new one, the election of its holder, and their report.
+//!
+//! They have a thread of their own because a lease ends if its renewal is two seconds
 //! late. The runner publishes the node's parts, and the snapshot brings those of the others.
 
-#[path = "command.rs"]
+mod check;
 mod command;
-#[path = "election.rs"]
 mod election;
-#[path = "holding.rs"]
 mod holding;
-#[path = "survey.rs"]
+mod metrics;
+mod report;
 mod survey;
-#[path = "wire.rs"]
 mod wire;
 
 use std::{
@@ -20,11 +20,12 @@ use std::{
 };
 
 use anyhow::Context;
+use base::{Inputs, LinkChanges};
 use portolan_config::Config;
 use portolan_gossip::{MemberState, View};
 use portolan_model::{
-    AddressMode, AddressOptions, AddressPart, Claim, Fitness, HostServices, NodeId, NodeState,
-    Snapshot,
+    AddressMode, AddressPart, Claim, Fitness, HostServices, NodeId, NodeState, Snapshot,
+    with_causes,
 };
 use portolan_overlay::Leases;
 use tokio::{
@@ -33,14 +34,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub(in crate::agent) use election::answered_by;
-pub(in crate::agent) use survey::Survey;
-
-use super::link_changes::LinkChanges;
-use crate::agent::with_causes;
 use election::{FAST_PROBE_INTERVAL, HANDOVER_TIMEOUT};
 use holding::{Holding, IMPAIRMENT_TIMEOUT, Round};
 use wire::{RateLimiter, Wires};
+
+pub use check::check;
+pub use metrics::METRICS;
+pub use report::Report;
+pub use survey::{AddressRequest, Survey};
 
 /// The longest time between two steps.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,32 +53,34 @@ const WITHDRAWAL_DELAY: Duration = Duration::from_millis(500);
 const LINK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// This node's parts in the addresses.
-pub(in crate::agent) type Parts = BTreeMap<IpAddr, AddressPart>;
+pub type Parts = BTreeMap<IpAddr, AddressPart>;
 
 /// The node's ability to serve clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::agent) enum Readiness {
+pub enum Readiness {
     /// The agent has not set everything up yet.
     Starting,
     /// The node fails clients that another one would serve.
     Failing,
     /// The cluster has removed or refuses the node. It cannot learn of a successor, and holds no address.
     Excluded,
+    /// The node serves all that another one would.
     Ready,
 }
 
 /// The other parts of the agent, as the thread sees them.
-pub(in crate::agent) struct Sources {
-    pub snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub members: watch::Receiver<Arc<View>>,
-    pub readiness: Box<dyn Fn() -> Readiness + Send>,
+struct Sources {
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    members: watch::Receiver<Arc<View>>,
+    readiness: Box<dyn Fn() -> Readiness + Send>,
 }
 
 /// A handle to the thread.
 #[derive(Debug, Clone)]
-pub(in crate::agent) struct FloatingHandle {
+pub struct Floating {
     requests: mpsc::Sender<(Request, oneshot::Sender<()>)>,
     limiter: RateLimiter,
+    /// This node's parts, for the runner to publish.
     pub parts: watch::Receiver<Parts>,
 }
 
@@ -88,34 +91,29 @@ enum Request {
     KeepForNextAgent,
 }
 
-impl FloatingHandle {
+impl Floating {
     /// Gives the node's addresses to other nodes, and waits until they have them. Those that no other node takes stay.
-    pub(in crate::agent) async fn hand_over(&self) {
+    pub async fn hand_over(&self) {
         drop(timeout(HANDOVER_TIMEOUT, self.ask(Request::HandOver)).await);
     }
 
     /// Removes all addresses from the kernel for good.
-    pub(in crate::agent) async fn release(&self) {
+    pub async fn release(&self) {
         self.ask(Request::Release).await;
     }
 
     /// Leaves the addresses in the kernel for long enough that the next agent finds them.
-    pub(in crate::agent) async fn keep_for_next_agent(&self) {
+    pub async fn keep_for_next_agent(&self) {
         self.ask(Request::KeepForNextAgent).await;
     }
 
-    /// Finds out if this node could hold an address. With `is_held`, a member answers for it.
-    pub(in crate::agent) async fn survey(
-        &self,
-        config: &Config,
-        address: (IpAddr, &AddressOptions),
-        is_held: bool,
-    ) -> Survey {
-        survey::survey((config, &self.limiter), address, is_held).await
+    /// Finds out if this node could hold an address.
+    pub async fn survey(&self, config: &Config, request: &AddressRequest) -> Survey {
+        survey::survey(config, &self.limiter, request).await
     }
 
     /// Returns true if the node holds an address.
-    pub(in crate::agent) fn holds_any(&self) -> bool {
+    pub fn holds_any(&self) -> bool {
         self.parts.borrow().values().any(|part| part.claim.is_some())
     }
 
@@ -128,7 +126,7 @@ impl FloatingHandle {
 }
 
 /// The state of the thread.
-pub(in crate::agent) struct Keeper {
+pub struct Keeper {
     config: Arc<Config>,
     leases: Leases,
     wires: Wires,
@@ -147,16 +145,13 @@ pub(in crate::agent) struct Keeper {
 
 impl Keeper {
     /// Adopts the addresses that an earlier agent has left in the kernel. `remembered` are that agent's parts.
-    pub(in crate::agent) fn new(
-        config: Arc<Config>,
-        remembered: &Parts,
-    ) -> anyhow::Result<(Self, FloatingHandle)> {
+    pub fn new(config: Arc<Config>, remembered: &Parts) -> anyhow::Result<(Self, Floating)> {
         let (leases, now) = (Leases::open(config.advertise)?, Instant::now());
         let (mut holdings, mut parts) = (BTreeMap::new(), Parts::new());
         for (ip, link) in leases.found() {
             let mut part = remembered.get(&ip).cloned().unwrap_or_default();
             let claim = part.claim.get_or_insert_with(|| {
-                let (since_ms, reason) = (crate::agent::now_ms(), "new".to_owned());
+                let (since_ms, reason) = (base::now_ms(), "new".to_owned());
                 Claim { term: 1, since_ms, reason, from: None, is_pending: true }
             });
             holdings.insert(ip, Holding::adopt(link, claim.clone(), now));
@@ -177,17 +172,23 @@ impl Keeper {
             withdrawn: now,
         };
         let limiter = keeper.wires.limiter.clone();
-        Ok((keeper, FloatingHandle { requests, limiter, parts }))
+        Ok((keeper, Floating { requests, limiter, parts }))
     }
 
     /// Runs the thread until `ends` is cancelled.
-    pub(in crate::agent) async fn run(
+    pub async fn run(
         self,
-        sources: Sources,
+        inputs: Inputs,
+        readiness: impl Fn() -> Readiness + Send + 'static,
         ends: CancellationToken,
     ) -> anyhow::Result<()> {
+        let sources = Sources {
+            snapshots: inputs.snapshots,
+            members: inputs.members,
+            readiness: Box::new(readiness),
+        };
         let (end, ended) = oneshot::channel();
-        crate::agent::spawn(c"floating", move || {
+        base::spawn(c"floating", move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let result = runtime.and_then(|runtime| runtime.block_on(self.follow(sources, &ends)));
             // The agent may have given up waiting.

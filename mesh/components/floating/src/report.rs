@@ -2,24 +2,29 @@
 
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
+use base::Context;
 use portolan_api::{AddressMove, AddressRow, Code, Problem};
 use portolan_model::{
     AddressMode, AddressOptions, AddressView, Claim, Fitness, HostServices, NodeId,
 };
 
-use super::Facts;
-
 /// The number of nodes whose problems with one address are listed.
 const LISTED: usize = 3;
 
-impl Facts {
+/// The floating addresses at one moment.
+pub struct Report<'a> {
+    /// The cluster.
+    pub cx: &'a Context,
+}
+
+impl Report<'_> {
     /// Returns all floating addresses, in order.
-    pub(in crate::agent) fn addresses(&self) -> Vec<AddressRow> {
-        if self.snapshot.floating().next().is_none() {
+    pub fn addresses(&self) -> Vec<AddressRow> {
+        if self.cx.snapshot.floating().next().is_none() {
             return Vec::new();
         }
-        let services = HostServices::of(&self.snapshot);
-        let rows = self.snapshot.floating().map(|(ip, options, view)| {
+        let services = HostServices::of(&self.cx.snapshot);
+        let rows = self.cx.snapshot.floating().map(|(ip, options, view)| {
             let mut row = self.address(ip, options, view);
             row.problems.extend(self.dead_ports(&services, (ip, options, view)));
             row
@@ -27,7 +32,8 @@ impl Facts {
         rows.collect()
     }
 
-    pub(super) fn address_problems(&self) -> impl Iterator<Item = Problem> {
+    /// Returns the problems of all addresses.
+    pub fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
         self.addresses().into_iter().flat_map(|row| {
             row.problems.into_iter().map(move |problem| {
                 Problem::new(Code::AddressFailed, format!("address {}", row.address), problem)
@@ -36,7 +42,7 @@ impl Facts {
     }
 
     fn address(&self, address: IpAddr, options: &AddressOptions, view: &AddressView) -> AddressRow {
-        let snapshot = &self.snapshot;
+        let snapshot = &self.cx.snapshot;
         let names = |nodes: &mut dyn Iterator<Item = NodeId>| {
             let mut names: Vec<String> = nodes.map(|node| snapshot.node_name(&node)).collect();
             names.sort();
@@ -78,20 +84,20 @@ impl Facts {
         services: &HostServices<'_>,
         (ip, options, view): (IpAddr, &AddressOptions, &AddressView),
     ) -> Vec<String> {
-        let holders = self.snapshot.holders(view).into_iter().take(1);
+        let holders = self.cx.snapshot.holders(view).into_iter().take(1);
         let missing = holders.flat_map(|(node, _)| {
             services.missing((ip, options), node).map(move |missing| (node, missing))
         });
         let lines = missing.filter_map(|(holder, (service, ports))| {
-            let there = service.nodes.iter().find(|node| self.snapshot.nodes.contains_key(node))?;
+            let there = service.nodes.iter().find(|node| self.cx.snapshot.nodes.contains_key(node))?;
             let ports: Vec<_> =
                 ports.iter().map(|port| format!("{}/{}", port.published, port.protocol)).collect();
             Some(format!(
                 "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {} has; run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
                 ports.join(", "),
                 service.name,
-                self.snapshot.node_name(&holder),
-                self.snapshot.node_name(there),
+                self.cx.snapshot.node_name(&holder),
+                self.cx.snapshot.node_name(there),
             ))
         });
         lines.take(LISTED).collect()
@@ -113,7 +119,7 @@ impl Facts {
             "command" => format!("the command of {from} failed"),
             other => other.to_owned(),
         };
-        let now = self.now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = self.cx.now.duration_since(UNIX_EPOCH).unwrap_or_default();
         AddressMove {
             at_ms: claim.since_ms,
             age_s: now.as_secs().saturating_sub(claim.since_ms / 1000),
@@ -125,7 +131,7 @@ impl Facts {
 }
 
 /// Returns the problem of an address that no node can hold, with the remedy.
-pub(in crate::agent) fn no_candidate(options: &AddressOptions) -> String {
+pub(crate) fn no_candidate(options: &AddressOptions) -> String {
     let nodes = match options.nodes.as_slice() {
         [] => "no node".to_owned(),
         names => format!("none of the nodes {}", names.join(", ")),

@@ -2,24 +2,40 @@
 
 use std::net::IpAddr;
 
+use peers::Request;
 use portolan_config::Config;
-use portolan_model::{AddressMode, AddressOptions, MacAddress};
+use portolan_model::{AddressMode, AddressOptions, MacAddress, with_causes};
 use portolan_overlay::{Leases, Misfit, Neighbours};
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     election::FAST_PROBE_INTERVAL,
     wire::{RateLimiter, Urgency},
 };
-use crate::agent::with_causes;
 
 /// The number of probes.
 const PROBES: u32 = 3;
 
+/// Asks if a node could hold a floating address.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AddressRequest {
+    /// The address.
+    pub ip: IpAddr,
+    /// The options with which it is to be declared.
+    pub options: AddressOptions,
+    /// True if a member answers for the address already.
+    pub is_held: bool,
+}
+
+impl Request for AddressRequest {
+    const NAME: &'static str = "address";
+    type Response = Survey;
+}
+
 /// A node's answer about an address. Agents send it to each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Survey {
+pub enum Survey {
     /// The node could hold the address.
     Candidate,
     /// The node has no link for it, or the settings leave it out.
@@ -34,10 +50,11 @@ pub(crate) enum Survey {
 
 /// Looks at the node's links, and asks the machines on the address's subnet unless a member holds it.
 pub(super) async fn survey(
-    (config, limiter): (&Config, &RateLimiter),
-    (ip, options): (IpAddr, &AddressOptions),
-    is_held: bool,
+    config: &Config,
+    limiter: &RateLimiter,
+    request: &AddressRequest,
 ) -> Survey {
+    let (ip, options, is_held) = (request.ip, &request.options, request.is_held);
     let place = match Leases::open(config.advertise).map(|mut leases| leases.place(ip, options)) {
         Ok(Ok(place)) => place,
         Ok(Err(Misfit::NoLink)) => return Survey::Unfit,

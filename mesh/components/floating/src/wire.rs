@@ -11,7 +11,7 @@ use std::{
 
 use portolan_overlay::{AddressLink, Echo, Heard, Neighbours, Station};
 
-use super::election::{Asker, FAST_PROBE_INTERVAL};
+use crate::election::{Asker, FAST_PROBE_INTERVAL};
 
 /// The time for which a frame counts. It exceeds a second, because a frame leaves a little after it is counted.
 const RATE_WINDOW: Duration = Duration::from_millis(1020);

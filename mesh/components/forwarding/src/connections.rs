@@ -4,24 +4,21 @@
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
-    path::Path,
 };
 
-use portolan_docker::EngineState;
 use portolan_model::{DockerAddress, Snapshot, Standing, Task, TaskView};
-use portolan_overlay::{NetnsRef, abort_connections, on_docker_overlays};
-
-use super::sandboxes;
+use portolan_overlay::{NetnsRef, abort_connections};
+use sandboxes::DockerNamespaces;
 
 /// The tasks that have become [`Standing::Lost`] between two snapshots.
-pub(crate) struct LostTasks<'a> {
+pub struct LostTasks<'a> {
     snapshot: &'a Snapshot,
     tasks: Vec<&'a TaskView>,
 }
 
 impl<'a> LostTasks<'a> {
     /// Returns `None` if there are none. Reads all tasks.
-    pub(crate) fn between(before: &Snapshot, snapshot: &'a Snapshot) -> Option<Self> {
+    pub fn between(before: &Snapshot, snapshot: &'a Snapshot) -> Option<Self> {
         let is_lost = |view: &&TaskView| view.standing == Standing::Lost;
         let lost = snapshot.tasks.values().filter(is_lost);
         let new =
@@ -32,16 +29,16 @@ impl<'a> LostTasks<'a> {
 
     /// Aborts the connections of the node, of these tasks of it, and of all containers on Docker's overlay networks, on
     /// another thread.
-    pub(crate) fn abort<'b>(
+    pub fn abort<'b>(
         &self,
         local: impl Iterator<Item = (NetnsRef, &'b Task)>,
-        engine: Option<&EngineState>,
+        namespaces: DockerNamespaces,
     ) {
         let inside = local.map(|(netns, task)| (Some(netns), self.addresses(Some(task))));
         let mut all: Vec<_> = inside.chain([(None, self.addresses(None))]).collect();
-        let (of_docker, sandboxes) = (self.docker_addresses(), sandboxes::directory(engine));
+        let of_docker = self.docker_addresses();
         drop(tokio::task::spawn_blocking(move || {
-            all.extend(callers(&sandboxes, &of_docker));
+            all.extend(callers(&namespaces, &of_docker));
             for (netns, addresses) in all.into_iter().filter(|(_, it)| !it.is_empty()) {
                 match abort_connections(netns.as_ref(), &addresses) {
                     Ok(0) => {}
@@ -88,10 +85,12 @@ impl<'a> LostTasks<'a> {
 
 /// Returns the containers on Docker's overlay networks, each with those of the addresses that it can reach.
 fn callers(
-    sandboxes: &Path,
+    namespaces: &DockerNamespaces,
     lost: &[DockerAddress],
 ) -> Vec<(Option<NetnsRef>, BTreeSet<Ipv4Addr>)> {
-    let containers = (!lost.is_empty()).then(|| on_docker_overlays(sandboxes).unwrap_or_default());
+    let containers = (!lost.is_empty()).then(|| {
+let unread = |error: &std::io::Error| tracing::warn!(%error, "cannot list Docker's containers, so their connections to a node that is down stay open");
+namespaces.on_overlays().inspect_err(unread).unwrap_or_default() });
     let callers = containers.into_iter().flatten().map(|(netns, networks)| {
         let near = lost.iter().filter(|it| networks.iter().any(|id| it.network.starts_with(id)));
         (Some(NetnsRef::Path(netns)), near.map(|it| it.ip).collect())

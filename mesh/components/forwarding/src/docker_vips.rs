@@ -2,9 +2,7 @@
 //! `docker_vips = "always"` beside it. There it uses only tasks that IPVS uses too, and renews a lease. A service with
 //! a list of callers is always served, and without a lease, because IPVS hides them.
 
-#[path = "docker_vips/backends.rs"]
 mod backends;
-#[path = "docker_vips/connected.rs"]
 mod connected;
 
 use std::{
@@ -16,11 +14,12 @@ use std::{
     time::Duration,
 };
 
+use base::{Inputs, LinkChanges, bpf_fs, cgroup::Cgroup};
 use portolan_config::VipChoice;
-use portolan_docker::EngineView;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
-use portolan_model::Snapshot;
+use portolan_model::{Snapshot, with_causes};
 use portolan_overlay::{ipvs_tables, is_docker_balancer};
+use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
     task::block_in_place,
@@ -28,11 +27,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{bpf_fs, cgroup::Cgroup, ipvs::has_ipvs, link_changes::LinkChanges, sandboxes};
+use crate::ipvs::has_ipvs;
 use backends::{Balancers, Peers};
 
-/// The name of this part of the agent.
-pub(crate) const PART: &str = "Docker's virtual addresses";
+/// The name of the task that serves them.
+pub const TASK: &str = "Docker's virtual addresses";
 /// The wait before another search for containers after links have changed. A container's link
 /// appears a moment after the notification, and its process about ten milliseconds later.
 const RESCAN_DELAY: Duration = Duration::from_millis(5);
@@ -53,7 +52,7 @@ const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs
 
 /// The status of Docker's virtual addresses on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum VipsStatus {
+pub enum VipsStatus {
     /// There are no virtual addresses, or there is no Docker on this node.
     #[default]
     Unused,
@@ -71,14 +70,13 @@ pub(crate) enum VipsStatus {
 
 /// Serves the virtual addresses until the agent ends. The programs stay at work afterwards.
 pub(crate) async fn follow(
-    (pins, choice): (PathBuf, VipChoice),
-    mut snapshots: watch::Receiver<Arc<Snapshot>>,
-    docker: Option<watch::Receiver<EngineView>>,
+    Inputs { config, mut snapshots, .. }: Inputs,
+    sandboxes: Sandboxes,
     status: watch::Sender<VipsStatus>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
-    let mut server = Server::new(pins, choice);
+    let mut server = Server::new(config.bpf_dir.clone(), config.docker_vips);
     let (mut look_at, mut pause) = (Instant::now(), SCAN_INTERVAL);
     // The search opens every container's namespace, so it pauses while no service needs it.
     let mut searches = true;
@@ -101,7 +99,6 @@ pub(crate) async fn follow(
                 }
             }
         }
-        let known = docker.as_ref().and_then(|engine| engine.borrow().known.clone());
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let is_needed = has_docker_vips(&snapshot);
         let before = std::mem::replace(&mut server.unleased, unleased(&snapshot));
@@ -115,7 +112,7 @@ pub(crate) async fn follow(
         // This enters namespaces, which blocks.
         let now = block_in_place(|| {
             if looks {
-                server.look(&sandboxes::directory(known.as_deref()));
+                server.look(&sandboxes.of_docker());
             }
             server.serve(&snapshot)
         });
@@ -145,12 +142,12 @@ fn unleased(snapshot: &Snapshot) -> Vips {
     vips.filter_map(|vip| Some((DockerOverlay::of_id(&vip.network)?, vip.ip))).collect()
 }
 
-/// Removes the programs. Call this after [`follow`] has ended.
+/// Removes the programs. Call this after their task has ended.
 ///
 /// # Errors
 /// Returns what could not be removed.
-pub(crate) fn clean(pins: &Path) -> Result<(), String> {
-    DockerVips::clean(pins).map_err(|error| crate::agent::with_causes(&error))
+pub fn clean(pins: &Path) -> Result<(), String> {
+    DockerVips::clean(pins).map_err(|error| with_causes(&error))
 }
 
 struct Server {
@@ -215,17 +212,18 @@ impl Server {
     }
 
     /// Reads the current state of Docker on this node.
-    fn look(&mut self, sandboxes: &Path) {
+    fn look(&mut self, namespaces: &DockerNamespaces) {
+        let dir = namespaces.dir();
         self.attached = false;
-        self.peers = Peers::below(sandboxes);
+        self.peers = Peers::below(dir);
         self.ipvs = has_ipvs().then(Balancers::new);
         self.seen = Some(
             if self.ipvs.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty() {
                 Seen::Ipvs
-            } else if sandboxes.exists() {
-                match containers(sandboxes) {
+            } else if dir.exists() {
+                match containers(namespaces) {
                     Ok(containers) => Seen::Containers(containers),
-                    Err(error) => Seen::Hidden(format!("{}: {error}", sandboxes.display())),
+                    Err(error) => Seen::Hidden(format!("{}: {error}", dir.display())),
                 }
             } else {
                 Seen::Absent
@@ -307,7 +305,7 @@ impl Server {
         snapshot: &Snapshot,
         containers: &Containers,
     ) -> Result<(), String> {
-        let failed = |error: EbpfError| crate::agent::with_causes(&error);
+        let failed = |error: EbpfError| with_causes(&error);
         let programs = if let Some(programs) = &mut self.programs {
             programs
         } else {
@@ -368,8 +366,8 @@ impl Server {
 }
 
 /// Returns the node's containers on overlay networks of Docker, by namespace.
-fn containers(sandboxes: &Path) -> io::Result<Containers> {
-    let found = portolan_overlay::on_docker_overlays(sandboxes)?;
+fn containers(namespaces: &DockerNamespaces) -> io::Result<Containers> {
+    let found = namespaces.on_overlays()?;
     let containers = found.into_iter().map(|(netns, networks)| {
         let overlays = networks.iter().filter_map(|id| DockerOverlay::of_id(id));
         (netns, overlays.collect())

@@ -1,10 +1,7 @@
 //! The agent's fast path: loading it, configuring it, and repairing it.
 
-#[path = "fast_path/node_config.rs"]
 mod node_config;
-#[path = "fast_path/pins.rs"]
 mod pins;
-#[path = "fast_path/proof.rs"]
 mod proof;
 
 use std::{
@@ -15,17 +12,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base::cgroup::Cgroup;
 use portolan_config::Config;
 use portolan_ebpf::{
     EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, Proof, TraceFilter, Tracer,
 };
-use portolan_model::{NodeId, PlaneChoice, Setting, Snapshot};
+use portolan_model::{NodeId, PlaneChoice, Setting, Snapshot, with_causes};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{DataPlane, PlaneStatus, Planes};
 
-pub(in crate::agent) use pins::clean;
-
-use super::cgroup::Cgroup;
+pub(crate) use pins::clean;
 
 /// The shortest wait before another attempt to open a fast path that could not be opened.
 const REOPEN_DELAY: Duration = Duration::from_secs(30);
@@ -50,7 +46,7 @@ pub(super) const LEASE_DURATION: Duration = Duration::from_secs(35);
 
 /// The status of the fast path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct FastPathStatus {
+pub struct FastPathStatus {
     /// True if this agent's fast path takes packets.
     pub serves: bool,
     /// True if its programs are on all links, and have replaced those of other builds.
@@ -280,7 +276,7 @@ impl FastPath {
             if !std::mem::replace(&mut self.alone, true)
                 && let Err(error) = plane.take_over()
             {
-                let error = crate::agent::with_causes(&error);
+                let error = with_causes(&error);
                 tracing::warn!(error, "cannot take over from the programs of another build");
                 self.flaw.get_or_insert(error);
             }
@@ -355,7 +351,7 @@ impl FastPath {
             }
             let swept = plane.sweep();
             let next = swept.as_ref().map_or(SWEEP_RETRY_DELAY, |swept| swept.next);
-            self.unswept = swept.err().map(|error| crate::agent::with_causes(&error));
+            self.unswept = swept.err().map(|error| with_causes(&error));
             self.sweep_at = Instant::now() + next;
         }
         Some(self.sweep_at)
@@ -463,7 +459,7 @@ impl FastPath {
         let (options, underlay) = (self.options.clone(), self.underlay);
         let before = std::mem::replace(&mut self.state, State::New);
         self.state = State::Loading {
-            thread: crate::agent::spawn(c"load", move || open(&options, underlay)),
+            thread: base::spawn(c"load", move || open(&options, underlay)),
             since: Instant::now(),
             reason: match before {
                 State::Absent { reason, .. } => Some(reason),
@@ -503,12 +499,8 @@ impl FastPath {
     }
 
     fn note(&mut self, configured: Result<(), Vec<EbpfError>>) {
-        let errors: BTreeSet<String> = configured
-            .err()
-            .iter()
-            .flatten()
-            .map(|error| crate::agent::with_causes(error))
-            .collect();
+        let errors: BTreeSet<String> =
+            configured.err().iter().flatten().map(|error| with_causes(error)).collect();
         let failed = if errors.is_empty() { 0 } else { self.failed_looks.saturating_add(1) };
         if failed >= FAILURES_UNTIL_UNRELIABLE {
             let is_new = |error: &&String| {

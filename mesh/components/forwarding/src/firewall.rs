@@ -5,9 +5,7 @@
 //! the service's list of clients, which Docker does not know ([`docker_ports`]). If the port is a Swarm's and
 //! Docker does not serve a client, the kernel leads it to the relay ([`detours`]).
 
-#[path = "firewall/detours.rs"]
 mod detours;
-#[path = "firewall/docker_ports.rs"]
 mod docker_ports;
 
 use std::{
@@ -25,9 +23,8 @@ use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Detours;
 
+use crate::ipvs::has_ipvs;
 use docker_ports::DockerPorts;
-
-use super::ipvs::has_ipvs;
 
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";

@@ -2,7 +2,6 @@
 //! links, and the fast path takes the packets at the far end (`ebpf/bpf/gate.h`). This module decides which packets go there,
 //! and programs the rules that send them.
 
-#[path = "gate/rules.rs"]
 mod rules;
 
 use std::{
@@ -15,13 +14,13 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_ebpf::{EbpfPlane, Intake, Verdicts};
 use portolan_firewall::{Clients, Family, Verdict};
-use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot};
+use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot, with_causes};
 use portolan_netfilter::Table;
 use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
 use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
 use socket2::{Domain, Socket, Type};
 
-use super::fast_path::RENEWAL_INTERVAL;
+use crate::fast_path::RENEWAL_INTERVAL;
 use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
 
 /// The rules of the gate. They belong to the thread that drives the planes.
@@ -143,7 +142,7 @@ impl Gate {
         let shared = planes.shared().iter().map(|one| (one.protocol, one.port)).collect();
         let own = dialled(node);
         let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
-        let done = addresses.map_err(|error| crate::agent::with_causes(&error)).and_then(|pairs| {
+        let done = addresses.map_err(|error| with_causes(&error)).and_then(|pairs| {
             let mut entrances: Vec<Entrance> = entrances.into_values().collect();
             entrances.sort_by(|a, b| a.order().cmp(&b.order()));
             self.apply(Rules {
@@ -239,7 +238,7 @@ impl Gate {
 ///
 /// # Errors
 /// Returns why they stay.
-pub(crate) fn clean() -> Result<(), String> {
+pub fn clean() -> Result<(), String> {
     Table::new(&TABLES).remove().map_err(|error| error.to_string())
 }
 

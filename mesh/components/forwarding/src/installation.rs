@@ -2,28 +2,18 @@
 
 use std::net::IpAddr;
 
+use portolan_api::ClosedPorts;
 use portolan_config::Config;
 use portolan_model::{Protocol, with_causes};
 use portolan_netfilter::Watch;
-use serde::{Deserialize, Serialize};
 
-use super::{firewall::Watcher, gate};
+use crate::{firewall::Watcher, gate};
 
 /// The port of Swarm's own gossip, which the nodes of a working Swarm let through.
 const SWARM_GOSSIP: u16 = 7946;
 
-/// The ports of the agent that the node's firewall closes to other nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct ClosedPorts {
-    /// The commands that open the ports.
-    pub(crate) commands: Vec<String>,
-    /// The commands for ports that may be open already: the rules leave the same doubt about Swarm's own port.
-    pub(crate) doubtful: Vec<String>,
-}
-
 /// Evaluates the node's firewall for gossip and overlay packets from other nodes.
-pub(crate) fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
+pub fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
     let firewall = Watcher::start(Watch::default()).changed(None).unwrap_or_default();
     let mut closed = ClosedPorts::default();
     let ports = [
@@ -61,7 +51,7 @@ pub(crate) fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
 ///
 /// # Errors
 /// Fails if the fast path takes new flows until its lease runs out.
-pub(crate) fn release_ports(config: &Config) -> Result<(), String> {
+pub fn release_ports(config: &Config) -> Result<(), String> {
     gate::end_lease()?;
     match portolan_ebpf::pins::end_lease(&config.bpf_dir) {
         Ok(true) => Ok(()),

@@ -1,42 +1,130 @@
-//! Everything that changes the kernel: the overlay, the planes, floating addresses and the firewall's exceptions.
+//! The forwarding of packets: the threads that program the overlay and the planes, the gate, the node's firewall, and Docker's
+//! virtual addresses.
+//!
+//! The planes and the overlay themselves are other crates. This component drives them, and reports on them.
 
-#[path = "../../base/src/bpf_fs.rs"]
-mod bpf_fs;
-#[path = "../../service_map/src/kernel.rs"]
-pub(super) mod calls;
-#[path = "../../base/src/cgroup.rs"]
-mod cgroup;
-#[path = "connections.rs"]
-pub(super) mod connections;
-#[path = "../../encryption/src/docker_overlays.rs"]
-pub(super) mod docker_overlays;
-#[path = "docker_vips.rs"]
-pub(super) mod docker_vips;
-#[path = "fast_path.rs"]
-pub(super) mod fast_path;
-#[path = "firewall.rs"]
-pub(super) mod firewall;
-#[path = "../../floating/src/lib.rs"]
-pub(super) mod floating;
-#[path = "gate.rs"]
-pub(super) mod gate;
-#[path = "../../policy/src/enforcer.rs"]
-pub(super) mod guards;
-#[path = "installation.rs"]
-pub(super) mod installation;
-#[path = "ipvs.rs"]
+mod connections;
+mod docker_vips;
+mod fast_path;
+mod firewall;
+mod gate;
+pub mod installation;
 mod ipvs;
-#[path = "../../base/src/link_changes.rs"]
-pub(super) mod link_changes;
-#[path = "mailbox.rs"]
 mod mailbox;
-#[path = "overlay.rs"]
-pub(super) mod overlay;
-#[path = "../../sandboxes/src/inventory.rs"]
-pub(super) mod places;
-#[path = "planes.rs"]
-pub(super) mod planes;
-#[path = "../../sandboxes/src/docker.rs"]
-mod sandboxes;
-#[path = "stamps.rs"]
+mod metrics;
+pub mod overlay;
+pub mod planes;
+mod report;
 mod stamps;
+pub mod trace;
+
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use base::{Inputs, Tasks};
+use portolan_api::TraceClient;
+use portolan_model::Snapshot;
+use sandboxes::Sandboxes;
+use tokio::sync::watch;
+
+pub use connections::LostTasks;
+pub use docker_vips::{TASK as VIPS_TASK, VipsStatus, clean as clean_vips};
+pub use fast_path::FastPathStatus;
+pub use gate::clean as clean_gate;
+pub use metrics::METRICS;
+pub use report::{DOCKERS, Report, Status};
+
+use overlay::OverlayHandle;
+use planes::{PlaneHandle, PlanesStatus};
+
+/// The handle to this component. The two threads end when the last handle is dropped.
+#[derive(Debug, Clone)]
+pub struct Forwarding {
+    /// The overlay's thread.
+    pub overlay: OverlayHandle,
+    /// The planes' thread.
+    pub plane: PlaneHandle,
+    docker_vips: watch::Receiver<VipsStatus>,
+    /// The client of the running trace. There can be only one at a time, because the programs have one filter.
+    tracing: Arc<Mutex<Option<TraceClient>>>,
+}
+
+impl Forwarding {
+    /// Adds the component's tasks. Its threads run already, because the agent's start needs what the overlay has adopted.
+    pub fn new(
+        inputs: &Inputs,
+        overlay: OverlayHandle,
+        plane: PlaneHandle,
+        sandboxes: &Sandboxes,
+        tasks: &mut Tasks,
+    ) -> Self {
+        let (sender, docker_vips) = watch::channel(VipsStatus::default());
+        if inputs.docker.is_some() {
+            tasks.add(
+                VIPS_TASK,
+                docker_vips::follow(inputs.clone(), sandboxes.clone(), sender, tasks.ends()),
+            );
+        }
+        tasks.add(
+            "the planes",
+            planes::follow_overlay(plane.clone(), overlay.clone(), tasks.ends()),
+        );
+        Self { overlay, plane, docker_vips, tracing: Arc::default() }
+    }
+
+    /// Returns the current status.
+    pub fn status(&self) -> Status {
+        let overlay = self.overlay.status().borrow().clone();
+        let docker_vips = self.docker_vips.borrow().clone();
+        Status {
+            overlay,
+            tunnel_peers: self.overlay.tunnel_peers(),
+            planes: self.plane_status(),
+            docker_vips,
+        }
+    }
+
+    /// Returns the status of the planes, or `None` until they have a snapshot.
+    pub fn plane_status(&self) -> Option<PlanesStatus> {
+        self.plane.status().borrow().clone()
+    }
+
+    /// Returns true if this agent's fast path takes packets.
+    pub fn has_fast_path(&self) -> bool {
+        self.plane.status().borrow().as_ref().is_some_and(|planes| planes.fast.serves)
+    }
+
+    /// Returns what the agent still waits for before it can serve at all.
+    pub fn starting(&self, snapshot: &Snapshot) -> BTreeSet<&'static str> {
+        let programmed = self.overlay.status().borrow().programmed;
+        let has_planes = self.plane.status().borrow().is_some();
+        let waits = [
+            ("gossip: the first exchange with a member", snapshot.synced),
+            ("overlay: the first setup", programmed),
+            ("plane: the first setup", has_planes),
+            ("overlay: a slice of the ingress network", snapshot.own_networks().next().is_some()),
+        ];
+        waits.into_iter().filter(|(_, done)| !done).map(|(what, _)| what).collect()
+    }
+}
+
+/// Removes the fast path and the rules in the node's firewall. Returns what could not be removed.
+pub fn clean(pins: &Path) -> Vec<String> {
+    [fast_path::clean(pins), firewall::clean()].into_iter().filter_map(Result::err).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_config::{DEFAULT_BPF_DIR, DEFAULT_FLOWS};
+    use portolan_ebpf::OpenOptions;
+
+    /// The configuration does not depend on the fast path, whose build compiles C.
+    #[test]
+    fn the_configuration_has_the_defaults_of_the_fast_path() {
+        let configured = OpenOptions { pins: DEFAULT_BPF_DIR.into(), flows: DEFAULT_FLOWS };
+        assert_eq!(configured, OpenOptions::default());
+    }
+}

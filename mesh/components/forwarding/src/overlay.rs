@@ -11,7 +11,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 use portolan_api::{Code, Problem};
-use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId};
+use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{
     Attachment, Counters, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
@@ -19,11 +19,10 @@ use portolan_overlay::{
 };
 use tokio::sync::{oneshot, watch};
 
-use super::{
+use crate::{
     mailbox::{Inbox, Mailbox, mailbox},
     stamps::StampPrograms,
 };
-use crate::agent::with_causes;
 
 /// The interval at which the thread asks whether the node's network has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,9 +54,10 @@ enum Request {
 
 /// The status of the overlay.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct OverlayStatus {
+pub struct OverlayStatus {
     /// True if a snapshot has been programmed and no failure affects the ingress network.
     pub programmed: bool,
+    /// The MTU of the overlay's links, or 0 before the first pass.
     pub mtu: u32,
     /// The operations that failed in the last pass.
     pub failures: Vec<OverlayFailure>,
@@ -82,12 +82,13 @@ pub(crate) struct OverlayStatus {
     /// The node's links, addresses, networks and tasks, or `None` until a snapshot has
     /// been programmed.
     pub node_network: Option<NodeNetwork>,
+    /// The node's end of the tunnel.
     pub encryption: EncryptionStatus,
 }
 
 /// An operation that the kernel has refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OverlayFailure {
+pub struct OverlayFailure {
     /// The network or the part of the overlay.
     pub subject: Subject,
     /// The error with its causes.
@@ -102,7 +103,7 @@ impl OverlayFailure {
 
 /// The status of the node's end of the tunnel of encryption.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct EncryptionStatus {
+pub struct EncryptionStatus {
     /// The last setting that was programmed in full.
     pub applied: Setting,
     /// The last phase of Docker's networks that was programmed in full.
@@ -124,7 +125,7 @@ pub(crate) type TunnelPeers = BTreeMap<NodeId, TunnelPeer>;
 
 /// A handle to the thread.
 #[derive(Debug, Clone)]
-pub(crate) struct OverlayHandle {
+pub struct OverlayHandle {
     mailbox: Arc<Mailbox<Desired, Request>>,
     counted: watch::Receiver<Counters>,
     tunnel_peers: watch::Receiver<TunnelPeers>,
@@ -132,7 +133,7 @@ pub(crate) struct OverlayHandle {
 }
 
 /// Starts the thread. It ends when the last handle is dropped.
-pub(crate) fn start(
+pub fn start(
     config: portolan_overlay::Config,
     pins: PathBuf,
     (looks, rules): (Looks, Watch),
@@ -142,7 +143,7 @@ pub(crate) fn start(
     let (peers, tunnel_peers) = watch::channel(TunnelPeers::new());
     let (status, watcher) = watch::channel(OverlayStatus::default());
     let (ready, opened) = mpsc::sync_channel(1);
-    let thread = crate::agent::spawn(c"overlay", move || match Overlay::open(config, rules) {
+    let thread = base::spawn(c"overlay", move || match Overlay::open(config, rules) {
         Ok(mut overlay) => {
             status.send_modify(|status| {
                 status.adopted = overlay.attachments();
@@ -182,60 +183,60 @@ pub(crate) fn start(
 
 impl OverlayHandle {
     /// Programs a snapshot. If several wait, only the last one is programmed.
-    pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
+    pub fn reconcile(&self, snapshot: Arc<Snapshot>) {
         self.mailbox.update(|desired| desired.snapshot = Some(snapshot));
     }
 
     /// Does the same as [`Overlay::set_fast_path`], and makes a pass.
-    pub(crate) fn set_fast_path(&self, is_complete: bool) {
+    pub fn set_fast_path(&self, is_complete: bool) {
         self.mailbox.update(|desired| desired.has_fast_path = Some(is_complete));
     }
 
     /// Attaches a namespace, after the snapshots that were sent before.
-    pub(crate) async fn attach(&self, attachment: Attachment) -> Result<(), String> {
+    pub async fn attach(&self, attachment: Attachment) -> Result<(), String> {
         let answer = self.mailbox.ask(|reply| Request::Attach(attachment, reply)).await;
         answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Creates a veth pair for a namespace that another program creates. Returns the name of the
     /// link that the other program has to move there.
-    pub(crate) async fn plug(&self, plug: Plug) -> Result<String, String> {
+    pub async fn plug(&self, plug: Plug) -> Result<String, String> {
         let answer = self.mailbox.ask(|reply| Request::Plug(plug, reply)).await;
         answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Detaches a namespace.
-    pub(crate) async fn detach(&self, id: TaskId) -> Result<(), String> {
+    pub async fn detach(&self, id: TaskId) -> Result<(), String> {
         let answer = self.mailbox.ask(|reply| Request::Detach(id, reply)).await;
         answer.unwrap_or_else(|| Err(ENDED.to_owned()))
     }
 
     /// Waits until the status has the node's present links and addresses.
-    pub(crate) async fn looked(&self) {
+    pub async fn looked(&self) {
         self.mailbox.ask(Request::Look).await;
     }
 
     /// Returns the differences between the kernel and the last snapshot.
-    pub(crate) async fn differences(&self) -> Vec<String> {
+    pub async fn differences(&self) -> Vec<String> {
         let answer = self.mailbox.ask(Request::Compare).await;
         answer.unwrap_or_else(|| vec![ENDED.to_owned()])
     }
 
     /// Returns the packets that the overlay's packet filter has dropped. If the thread does not answer within `time`,
     /// returns the last known numbers.
-    pub(crate) async fn counters(&self, time: Duration) -> Counters {
+    pub async fn counters(&self, time: Duration) -> Counters {
         let _late = tokio::time::timeout(time, self.mailbox.ask(Request::Count)).await;
         *self.counted.borrow()
     }
 
     /// Returns the state of the ways through the tunnel, as it was a few seconds ago at most.
-    pub(crate) fn tunnel_peers(&self) -> TunnelPeers {
+    pub fn tunnel_peers(&self) -> TunnelPeers {
         self.tunnel_peers.borrow().clone()
     }
 
     /// Cuts the overlay off from all other nodes, and waits until that is done. Nodes that do not hear that this one has
     /// left then find it silent.
-    pub(crate) async fn part_from_others(&self, snapshot: &Snapshot) {
+    pub async fn part_from_others(&self, snapshot: &Snapshot) {
         let (mut alone, me) = (snapshot.clone(), snapshot.me);
         alone.nodes.retain(|node, _| *node == me);
         alone.away.clear();
@@ -247,13 +248,13 @@ impl OverlayHandle {
     }
 
     /// Removes all objects of the overlay from the kernel.
-    pub(crate) async fn clean(&self) -> Result<(), Vec<String>> {
+    pub async fn clean(&self) -> Result<(), Vec<String>> {
         let answer = self.mailbox.ask(Request::Clean).await;
         answer.unwrap_or_else(|| Err(vec![ENDED.to_owned()]))
     }
 
     /// Returns a receiver of the overlay's status.
-    pub(crate) fn status(&self) -> watch::Receiver<OverlayStatus> {
+    pub fn status(&self) -> watch::Receiver<OverlayStatus> {
         self.status.clone()
     }
 }

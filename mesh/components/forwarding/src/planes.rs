@@ -1,9 +1,7 @@
 //! The thread that drives the planes. It is a thread of its own because programming the kernel
 //! blocks and applies to the thread's namespace.
 
-#[path = "planes/log.rs"]
 mod log;
-#[path = "planes/worker.rs"]
 mod worker;
 
 use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle, time::Instant};
@@ -23,13 +21,14 @@ use serde::Serialize;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{
+use crate::{
     fast_path::FastPathStatus,
     mailbox::{Mailbox, mailbox},
     overlay::{OverlayHandle, OverlayStatus},
 };
-pub(in crate::agent) use log::summary;
 use worker::Worker;
+
+pub(crate) use log::summary;
 
 #[derive(Debug, Default)]
 struct Desired {
@@ -49,7 +48,7 @@ enum Request {
 
 /// A selection of flows.
 #[derive(Debug, Clone)]
-pub(crate) struct FlowFilter {
+pub struct FlowFilter {
     /// The maximum number of flows of each plane.
     pub limit: usize,
     /// The name or ID of the only service whose flows are wanted.
@@ -58,22 +57,25 @@ pub(crate) struct FlowFilter {
 
 impl FlowFilter {
     /// Selects flows of all services.
-    pub(crate) const fn any(limit: usize) -> Self {
+    pub const fn any(limit: usize) -> Self {
         Self { limit, service: None }
     }
 }
 
 /// A flow with the name of its service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct ServiceFlow {
+pub struct ServiceFlow {
+    /// The service's name.
     pub service: String,
+    /// The flow.
     #[serde(flatten)]
     pub flow: FlowView,
 }
 
 /// The counters of all planes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PlanesStats {
+pub struct PlanesStats {
+    /// The counters of each plane that runs.
     pub planes: Vec<(PlaneKind, PlaneStats)>,
     /// The counters of the fast path's programs, by reason.
     pub packets: Vec<(Counter, u64)>,
@@ -83,10 +85,12 @@ pub(crate) struct PlanesStats {
 
 /// The status of the planes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PlanesStatus {
+pub struct PlanesStatus {
     /// The status of every frontend that the planes were told to serve. The newest snapshot may contain more.
     pub frontends: BTreeMap<Frontend, FrontendStatus>,
+    /// The relay's status.
     pub relay: PlaneStatus,
+    /// The fast path's status.
     pub fast: FastPathStatus,
     /// The node's firewall, which both planes obey.
     pub firewall: Arc<Firewall>,
@@ -96,7 +100,7 @@ pub(crate) struct PlanesStatus {
 
 impl PlanesStatus {
     /// Returns the number of frontends that the fast path carries.
-    pub(crate) fn on_fast_path(&self) -> usize {
+    pub fn on_fast_path(&self) -> usize {
         let fast = Server::Plane(PlaneKind::Ebpf);
         self.frontends.values().filter(|status| status.server == fast).count()
     }
@@ -104,7 +108,7 @@ impl PlanesStatus {
 
 /// A handle to the thread.
 #[derive(Debug, Clone)]
-pub(crate) struct PlaneHandle {
+pub struct PlaneHandle {
     mailbox: Arc<Mailbox<Desired, Request>>,
     unanswered: watch::Receiver<u64>,
     status: watch::Receiver<Option<PlanesStatus>>,
@@ -112,7 +116,7 @@ pub(crate) struct PlaneHandle {
 
 /// Starts the thread. It ends when the last handle is dropped, and returns the relay. The fast
 /// path's programs stay at work unless they were removed.
-pub(crate) fn start(
+pub fn start(
     config: Arc<Config>,
     relay: Relay,
     snapshot: Arc<Snapshot>,
@@ -122,7 +126,7 @@ pub(crate) fn start(
     let (mailbox, inbox) = mailbox();
     let (unanswered_sender, unanswered) = watch::channel(0);
     let (status, watcher) = watch::channel(None);
-    let thread = crate::agent::spawn(c"planes", move || {
+    let thread = base::spawn(c"planes", move || {
         Worker::new(
             &config,
             (relay, snapshot),
@@ -137,7 +141,7 @@ pub(crate) fn start(
 
 impl PlaneHandle {
     /// Serves a snapshot. If several wait, only the last one is served.
-    pub(crate) fn reconcile(&self, snapshot: Arc<Snapshot>) {
+    pub fn reconcile(&self, snapshot: Arc<Snapshot>) {
         self.mailbox.update(|desired| desired.snapshot = Some(snapshot));
     }
 
@@ -147,53 +151,53 @@ impl PlaneHandle {
     }
 
     /// Does the same as [`Self::configure`], and waits until that is done or has failed.
-    pub(crate) async fn configured(&self) {
+    pub async fn configured(&self) {
         self.mailbox.ask(Request::Configure).await;
     }
 
     /// Waits until this agent's fast path has replaced that of an earlier one, or cannot.
-    pub(crate) async fn loaded(&self) {
+    pub async fn loaded(&self) {
         let mut status = self.status();
         drop(status.wait_for(|it| it.as_ref().is_some_and(|it| it.fast.reliable.is_some())).await);
     }
 
     /// Returns the planes' counters.
-    pub(crate) async fn stats(&self) -> PlanesStats {
+    pub async fn stats(&self) -> PlanesStats {
         let answer = self.mailbox.ask(Request::Stats).await;
         answer.unwrap_or_default()
     }
 
     /// Returns the planes' live flows.
-    pub(crate) async fn flows(&self, filter: FlowFilter) -> Vec<ServiceFlow> {
+    pub async fn flows(&self, filter: FlowFilter) -> Vec<ServiceFlow> {
         let answer = self.mailbox.ask(|reply| Request::Flows(filter, reply)).await;
         answer.unwrap_or_default()
     }
 
     /// Returns the differences between the eBPF maps and what the fast path was told.
-    pub(crate) async fn differences(&self) -> Vec<String> {
+    pub async fn differences(&self) -> Vec<String> {
         let answer = self.mailbox.ask(Request::Compare).await;
         answer.unwrap_or_default()
     }
 
     /// Returns how far the tests of ports since then have come on the fast path.
-    pub(crate) async fn passages(&self, since: Instant) -> Passages {
+    pub async fn passages(&self, since: Instant) -> Passages {
         let answer = self.mailbox.ask(|reply| Request::Passages(since, reply)).await;
         answer.unwrap_or_default()
     }
 
     /// Removes the fast path for good.
-    pub(crate) async fn take_down(&self) -> Result<(), String> {
+    pub async fn take_down(&self) -> Result<(), String> {
         let answer = self.mailbox.ask(Request::TakeDown).await;
         answer.unwrap_or_else(|| Err("the planes' thread has ended".to_owned()))
     }
 
     /// Returns a receiver of the planes' status, which is `None` until they have a snapshot.
-    pub(crate) fn status(&self) -> watch::Receiver<Option<PlanesStatus>> {
+    pub fn status(&self) -> watch::Receiver<Option<PlanesStatus>> {
         self.status.clone()
     }
 
     /// Returns a receiver of a number that changes within a second after a task has not answered a new flow.
-    pub(crate) fn unanswered(&self) -> watch::Receiver<u64> {
+    pub fn unanswered(&self) -> watch::Receiver<u64> {
         self.unanswered.clone()
     }
 }

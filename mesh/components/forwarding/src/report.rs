@@ -1,24 +1,91 @@
 //! The planes of a node, and the frontends that each of them serves.
 
+mod firewall;
+mod hidden;
+mod ipv6;
+
 use std::collections::BTreeMap;
 
+use base::Context;
 use portolan_api::{Code, PlaneRow, PortRow, Problem};
 use portolan_model::{PlaneChoice, ServiceId};
 use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
 
-use super::{Facts, of_node};
-use crate::agent::kernel::planes::summary;
+use crate::{
+    docker_vips::VipsStatus,
+    overlay::{OverlayFailure, OverlayStatus, TunnelPeers},
+    planes::{PlanesStatus, summary},
+};
 
 /// The name that is shown if Docker serves a port instead of a plane.
-pub(super) const DOCKERS: &str = "docker";
+pub const DOCKERS: &str = "docker";
 
-impl Facts {
-    /// Returns all frontends of this node, in order.
-    pub(in crate::agent) fn ports(&self) -> Vec<PortRow> {
-        portolan_plane::frontends(&self.snapshot).values().map(|spec| self.port(spec)).collect()
+/// The state of forwarding on this node.
+#[derive(Debug, Clone, Default)]
+pub struct Status {
+    /// The status of the overlay.
+    pub overlay: OverlayStatus,
+    /// The peers of the WireGuard link.
+    pub tunnel_peers: TunnelPeers,
+    /// The status of the planes, or `None` until they have a snapshot.
+    pub planes: Option<PlanesStatus>,
+    /// The status of Docker's own virtual addresses.
+    pub docker_vips: VipsStatus,
+}
+
+/// The rows, problems and metrics of forwarding at one moment.
+#[derive(Clone, Copy)]
+pub struct Report<'a> {
+    /// The cluster.
+    pub cx: &'a Context,
+    /// The component's state.
+    pub status: &'a Status,
+}
+
+impl Report<'_> {
+    /// Returns the problems of Docker's virtual addresses, the overlay and the planes.
+    pub fn problems(&self) -> Vec<Problem> {
+        let overlay = &self.status.overlay;
+        let mut problems = Vec::from_iter(self.vip_problem());
+        problems.extend(overlay.failures.iter().map(OverlayFailure::problem));
+        problems.extend(
+            overlay.problems.iter().map(|reason| Problem::of_node(Code::OverlayFailed, reason)),
+        );
+        problems.extend(self.plane_problems());
+        problems.extend(self.ipv6_problem());
+        problems
     }
 
-    pub(super) fn port(&self, spec: &FrontendSpec) -> PortRow {
+    fn vip_problem(&self) -> Option<Problem> {
+        match &self.status.docker_vips {
+            VipsStatus::Lost(reason) => Some(Problem::new(
+                Code::DockerNamesUnserved,
+                "docker",
+                format!(
+                    "containers on this node cannot reach services of the Swarm by name: {reason}"
+                ),
+            )),
+            VipsStatus::Failed(reason) => Some(Problem::new(
+                Code::DockerVipsLeftToIpvs,
+                "docker",
+                format!(
+                    "IPVS serves the virtual addresses, although docker_vips is always: {reason}"
+                ),
+            )),
+            VipsStatus::Unused
+            | VipsStatus::Docker
+            | VipsStatus::Served
+            | VipsStatus::Beside(_) => None,
+        }
+    }
+
+    /// Returns all frontends of this node, in order.
+    pub fn ports(&self) -> Vec<PortRow> {
+        portolan_plane::frontends(&self.cx.snapshot).values().map(|spec| self.port(spec)).collect()
+    }
+
+    /// Returns the row of one frontend.
+    pub fn port(&self, spec: &FrontendSpec) -> PortRow {
         // The planes may not know the snapshot's newest frontends yet.
         let status = self.frontend_status(&spec.frontend);
         let backends = status.map_or(&[][..], |status| &status.spec.backends);
@@ -44,13 +111,13 @@ impl Facts {
     }
 
     /// Returns the status of a frontend, or `None` if the planes do not know the frontend yet.
-    pub(super) fn frontend_status(&self, frontend: &Frontend) -> Option<&FrontendStatus> {
-        self.planes.as_ref()?.frontends.get(frontend)
+    pub fn frontend_status(&self, frontend: &Frontend) -> Option<&FrontendStatus> {
+        self.status.planes.as_ref()?.frontends.get(frontend)
     }
 
     /// Returns why a frontend is not served.
-    pub(super) fn frontend_problem(&self, frontend: &Frontend) -> Option<String> {
-        let Some(planes) = &self.planes else {
+    pub fn frontend_problem(&self, frontend: &Frontend) -> Option<String> {
+        let Some(planes) = &self.status.planes else {
             return Some("the planes have not started yet".to_owned());
         };
         let status = self.frontend_status(frontend);
@@ -58,8 +125,8 @@ impl Facts {
     }
 
     /// Returns the planes, the relay first.
-    pub(super) fn planes(&self) -> Vec<PlaneRow> {
-        let Some(planes) = &self.planes else {
+    pub fn planes(&self) -> Vec<PlaneRow> {
+        let Some(planes) = &self.status.planes else {
             let waits = |plane: PlaneKind| PlaneRow {
                 plane: plane.to_string(),
                 serving: false,
@@ -84,7 +151,7 @@ impl Facts {
             frontends: planes.relay.served,
         };
         let fast = &planes.fast;
-        let chosen = match self.config.plane {
+        let chosen = match self.cx.config.plane {
             PlaneChoice::Ebpf => "requested",
             PlaneChoice::Auto | PlaneChoice::Relay => "works on this node",
         };
@@ -103,16 +170,21 @@ impl Facts {
     }
 
     /// Returns the problems of the planes and of this node's frontends.
-    pub(super) fn plane_problems(&self) -> Vec<Problem> {
-        let Some(planes) = &self.planes else {
+    fn plane_problems(&self) -> Vec<Problem> {
+        let Some(planes) = &self.status.planes else {
             return Vec::new();
         };
         let mut problems = Vec::new();
-        problems.extend(of_node(Code::NetfilterFailed, &planes.firewall_problems));
+        problems.extend(
+            planes
+                .firewall_problems
+                .iter()
+                .map(|reason| Problem::of_node(Code::NetfilterFailed, reason)),
+        );
         let relay = planes.relay.unreadable.iter();
         problems.extend(relay.map(|error| Problem::new(Code::RelayFailed, "plane relay", error)));
         let fast = &planes.fast;
-        let missed = fast.serves || self.config.plane == PlaneChoice::Ebpf;
+        let missed = fast.serves || self.cx.config.plane == PlaneChoice::Ebpf;
         let lost = fast.reason.iter().filter(|_| missed);
         let unreadable = fast.status.unreadable.iter();
         problems.extend(
@@ -154,8 +226,8 @@ impl Facts {
     }
 
     /// Returns the frontends that no plane serves, and those that the planes do not know yet.
-    pub(in crate::agent) fn unlike_planes(&self) -> Vec<String> {
-        let wanted = portolan_plane::frontends(&self.snapshot);
+    pub fn unlike_planes(&self) -> Vec<String> {
+        let wanted = portolan_plane::frontends(&self.cx.snapshot);
         let unknown = wanted.values().filter(|spec| self.frontend_status(&spec.frontend).is_none());
         let unknown = unknown.map(|spec| {
             format!("service {}: {} is not served yet", spec.service_name, spec.frontend)
@@ -167,7 +239,7 @@ impl Facts {
     }
 
     /// Returns the reasons why this node does not serve frontends, by service.
-    pub(super) fn unserved(&self) -> BTreeMap<ServiceId, Vec<String>> {
+    pub fn unserved(&self) -> BTreeMap<ServiceId, Vec<String>> {
         let mut unserved = BTreeMap::<ServiceId, Vec<String>>::new();
         for (spec, frontends, error) in self.unserved_together() {
             if let Some(spec) = spec {
@@ -181,7 +253,7 @@ impl Facts {
     /// Returns the frontends with problems. Adjacent frontends of one service with the same problem are combined,
     /// because a port range may have thousands. A frontend that the relay could not remove has no specification.
     fn unserved_together(&self) -> Vec<(Option<&FrontendSpec>, String, &str)> {
-        let planes = self.planes.iter();
+        let planes = self.status.planes.iter();
         let unserved = planes.flat_map(|planes| {
             let known = planes.frontends.iter().filter_map(|(frontend, status)| {
                 Some((Some(&*status.spec), frontend, status.problem.as_deref()?))

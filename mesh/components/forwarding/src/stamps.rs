@@ -8,12 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base::bpf_fs;
 use portolan_ebpf::Stamps;
-use portolan_model::{DockerPhase, Snapshot, Stage};
+use portolan_model::{DockerPhase, Snapshot, Stage, with_causes};
 use portolan_overlay::{TUNNEL_LINK, VXLAN_LINK};
-
-use super::bpf_fs;
-use crate::agent::with_causes;
 
 /// The wait before another attempt to load the programs.
 const LOAD_RETRY_DELAY: Duration = Duration::from_mins(5);

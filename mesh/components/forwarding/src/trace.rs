@@ -1,7 +1,6 @@
 //! Traces of what the fast path's programs do with a client's packets. A trace runs as long as its
 //! client listens.
 
-#[path = "trace/words.rs"]
 mod words;
 
 use std::{
@@ -10,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use base::Inputs;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use portolan_api::{TraceClient, TraceFrontend, TraceLine, TraceStart, TracedFrontend};
@@ -20,7 +20,7 @@ use tokio::{
     time::{Interval, MissedTickBehavior, interval},
 };
 
-use crate::agent::{kernel::fast_path, shared::Shared};
+use crate::{Forwarding, fast_path};
 use words::Names;
 
 /// The interval at which the programs are told to continue and the client gets a sign of life.
@@ -32,13 +32,13 @@ const BATCH: usize = 256;
 struct Turn(Arc<Mutex<Option<TraceClient>>>);
 
 impl Turn {
-    fn begin(shared: &Shared, client: TraceClient) -> Result<Self, Untraceable> {
-        let mut running = shared.tracing.lock().unwrap_or_else(PoisonError::into_inner);
+    fn begin(forwarding: &Forwarding, client: TraceClient) -> Result<Self, Untraceable> {
+        let mut running = forwarding.tracing.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(other) = *running {
             return Err(Untraceable::Busy(other));
         }
         *running = Some(client);
-        Ok(Self(Arc::clone(&shared.tracing)))
+        Ok(Self(Arc::clone(&forwarding.tracing)))
     }
 }
 
@@ -50,15 +50,19 @@ impl Drop for Turn {
 
 /// A reason why no trace can start.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Untraceable {
+pub enum Untraceable {
+    /// Another trace runs.
     #[error("a trace of client {0} is already running on this node; only one can run at a time")]
     Busy(TraceClient),
+    /// The fast path does not serve, for this reason.
     #[error(
         "the fast path does not serve on this node: {0}; the relay serves all flows, see `portolan flows`"
     )]
     NoFastPath(String),
+    /// The kernel has refused.
     #[error("cannot trace the fast path")]
     Failed(#[source] EbpfError),
+    /// The runtime has refused.
     #[error("cannot wait for events of the fast path")]
     Wait(#[source] io::Error),
 }
@@ -67,13 +71,14 @@ pub(crate) enum Untraceable {
 ///
 /// # Errors
 /// See [`Untraceable`].
-pub(crate) fn start(
-    shared: Shared,
+pub fn start(
+    forwarding: &Forwarding,
+    inputs: Inputs,
     client: TraceClient,
     frontend: Option<TraceFrontend>,
-) -> Result<impl Stream<Item = Result<Bytes, serde_json::Error>>, Untraceable> {
-    let begin = begun(&shared, frontend)?;
-    let turn = Turn::begin(&shared, client)?;
+) -> Result<impl Stream<Item = Result<Bytes, serde_json::Error>> + use<>, Untraceable> {
+    let begin = begun(forwarding, &inputs, frontend)?;
+    let turn = Turn::begin(forwarding, client)?;
     let filter = TraceFilter {
         client: client.ip,
         client_port: client.port.map(Into::into),
@@ -81,7 +86,7 @@ pub(crate) fn start(
         frontend_port: frontend.map(|frontend| frontend.port.into()),
         protocol: frontend.and_then(|frontend| frontend.protocol),
     };
-    let tracer = fast_path::trace(&shared.config.bpf_dir, filter).map_err(Untraceable::Failed)?;
+    let tracer = fast_path::trace(&inputs.config.bpf_dir, filter).map_err(Untraceable::Failed)?;
     // SAFETY: the descriptor is that of a map which the tracer owns, and closes when it is dropped.
     #[expect(unsafe_code, reason = "tokio cannot check who owns a descriptor")]
     let tracer = unsafe { AsyncFd::register_with_interest(tracer, Interest::READABLE) };
@@ -93,8 +98,8 @@ pub(crate) fn start(
         tracer,
         beat,
         lost: 0,
-        names: Names::new(&shared),
-        shared,
+        names: Names::new(&inputs),
+        inputs,
         _turn: turn,
     };
     Ok(stream::unfold(listener, |mut listener| async {
@@ -110,7 +115,7 @@ struct Listener {
     /// The number of lost packets that have been reported.
     lost: u64,
     names: Names,
-    shared: Shared,
+    inputs: Inputs,
     _turn: Turn,
 }
 
@@ -131,7 +136,7 @@ impl Listener {
             }
             _ = self.beat.tick() => {
                 // The runner drops its end of the channel when the agent ends.
-                if self.shared.beat.has_changed().is_err() {
+                if self.inputs.snapshots.has_changed().is_err() {
                     return None;
                 }
                 let tracer = self.tracer.get_mut();
@@ -142,7 +147,7 @@ impl Listener {
                 events(tracer)
             }
         };
-        self.names.renew(&self.shared);
+        self.names.renew(&self.inputs);
         let mut lines: Vec<TraceLine> =
             read.into_iter().map(|event| TraceLine::Hop(Box::new(self.names.hop(event)))).collect();
         // If the count cannot be read now, it may be readable later.
@@ -175,15 +180,19 @@ fn written(lines: &[TraceLine]) -> Result<Bytes, serde_json::Error> {
 }
 
 /// Returns the first line of the answer. Fails if no fast path serves.
-fn begun(shared: &Shared, asked: Option<TraceFrontend>) -> Result<TraceStart, Untraceable> {
-    let planes = shared.plane_status().unwrap_or_default();
+fn begun(
+    forwarding: &Forwarding,
+    inputs: &Inputs,
+    asked: Option<TraceFrontend>,
+) -> Result<TraceStart, Untraceable> {
+    let planes = forwarding.plane_status().unwrap_or_default();
     if !planes.fast.serves {
         let reason = planes.fast.reason;
         return Err(Untraceable::NoFastPath(
             reason.unwrap_or_else(|| "it has not started yet".to_owned()),
         ));
     }
-    let wanted = portolan_plane::frontends(&shared.snapshot());
+    let wanted = portolan_plane::frontends(&inputs.snapshot());
     let frontends =
         wanted.values().filter(|spec| asked.is_some_and(|asked| is_asked(asked, &spec.frontend)));
     let traced = |spec: &Arc<FrontendSpec>| TracedFrontend {
@@ -191,11 +200,11 @@ fn begun(shared: &Shared, asked: Option<TraceFrontend>) -> Result<TraceStart, Un
         service: spec.service_name.clone(),
         relay_reason: planes.frontends.get(&spec.frontend).and_then(|s| s.left_to_relay.clone()),
     };
-    Ok(TraceStart { node: shared.config.name.clone(), frontends: frontends.map(traced).collect() })
+    Ok(TraceStart { node: inputs.config.name.clone(), frontends: frontends.map(traced).collect() })
 }
 
 /// Returns true if a frontend is the one that the user named.
-pub(crate) fn is_asked(asked: TraceFrontend, frontend: &Frontend) -> bool {
+pub fn is_asked(asked: TraceFrontend, frontend: &Frontend) -> bool {
     let address = match (&frontend.address, asked.ip) {
         (_, None) | (FrontendAddress::Node, _) => true,
         (FrontendAddress::Ip(ip) | FrontendAddress::Vip(_, ip), Some(asked)) => *ip == asked,

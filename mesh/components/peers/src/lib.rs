@@ -1,166 +1,154 @@
-//! The questions that agents ask each other over gossip's TCP connections.
+//! Typed requests to other agents, over gossip's TCP connections.
+//!
+//! A component defines a [`Request`], and sends it with [`Peers`]. Every request has a timeout, and [`fan_out`] bounds their
+//! number. The agent's `answers.rs` passes incoming requests to their components.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+mod diagnosis;
 
-use portolan_api::{Arrived, TraceFrontend};
-use portolan_gossip::{FailureKind, Gossip, MemberState, StreamError};
-use portolan_model::{AddressOptions, NodeId, ServiceId, Setting};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{net::SocketAddr, time::Duration};
 
-use super::views::{Facts, SwarmReport, diagnose};
-use crate::agent::{monitor::half_open::Syn, shared::Shared};
+use futures_util::future::join_all;
+use portolan_gossip::{Gossip, Member, MemberState, StreamError};
+use portolan_model::NodeId;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use tokio::{sync::Semaphore, time::timeout};
 
-/// The time for which a command on a worker waits for a manager.
-const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
+pub use diagnosis::diagnose;
 
-/// The time for which a manager waits for its engine. A worker's question must end within [`MANAGER_TIMEOUT`].
-const ENGINE_TIMEOUT: Duration = Duration::from_millis(600);
+/// The number of nodes that one command asks at the same time.
+const MAX_CONCURRENT: usize = 128;
 /// The age up to which a datagram shows that an agent lived while a connection to it failed.
 const LIVENESS_WINDOW: Duration = Duration::from_secs(3);
 
-/// A question that one agent asks another.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Question {
-    /// Asks how the node serves a service, or one port of it. The answer is a
-    /// [`portolan_api::NodeService`].
-    Service { id: ServiceId, port: Option<TraceFrontend> },
-    /// Asks for the node's records. The answer is a [`super::record_diff::Table`].
-    Records { hash: u64 },
-    /// Asks which packets of the asking node arrive. The answer is a [`Reached`].
-    Packets { from: String },
-    /// Asks a manager for the state of its Swarm. The answer is a [`SwarmReport`].
-    Swarm,
-    /// Asks for the node's problems. The answer is a list of [`portolan_api::Problem`].
-    /// `swarm` saves each worker its own question to a manager.
-    Problems { swarm: SwarmReport },
-    /// Asks for the node's part of the map. The answer is a [`portolan_api::NodeMap`].
-    Map,
-    /// Asks the node to take part in a trial of encryption. The answer is a [`super::encryption_trial::Outcome`].
-    Trial { setting: Setting },
-    /// Asks if the node could hold a floating address. The answer is a [`crate::agent::kernel::floating::Survey`].
-    Address { ip: IpAddr, options: AddressOptions, is_held: bool },
-    /// Asks the node to test its next published ports. The answer is a [`super::port_test::Page`].
-    Ports { after: Option<SocketAddr> },
-    /// Asks the node to play the client in the asking node's test of its ports. The answer has a reply for each SYN.
-    Dial { from: String, syns: Vec<Syn> },
-}
+/// A request that one agent sends to another. Agents of different versions exchange its JSON and that of its response.
+pub trait Request: Serialize {
+    /// The name on the wire.
+    const NAME: &'static str;
+    /// The longest wait for the response. Gossip gives up on a connection after 3 s, and then tells the cause.
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    /// The response.
+    type Response: Serialize + DeserializeOwned;
 
-/// The packets that arrive, and the problems that the asked node sees.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reached {
-    pub arrived: Arrived,
-    pub problems: Vec<String>,
-}
-
-/// Another node's answer.
-#[derive(Debug)]
-pub(crate) struct Answer<T> {
-    pub answer: T,
-    /// The duration of one round trip to the node.
-    pub round_trip: Duration,
-}
-
-/// Collects the facts. On a manager that misses agents, adds the errors with which Swarm fails to start them.
-pub(super) async fn facts_with_start_errors(shared: &Shared) -> Facts {
-    let mut facts = Facts::gather(shared).await;
-    if let Some((service, socket)) =
-        facts.incomplete_agent_service().zip(shared.config.docker.socket())
-    {
-        let errors = portolan_docker::task_errors(socket, service);
-        if let Ok(Ok(errors)) = tokio::time::timeout(ENGINE_TIMEOUT, errors).await {
-            facts.set_start_errors(&errors);
-        }
+    /// Returns the message: `{NAME: fields}`, or only the name for a request without fields.
+    fn encode(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&match serde_json::to_value(self)? {
+            Value::Null => json!(Self::NAME),
+            fields => json!({ Self::NAME: fields }),
+        })
     }
-    facts
-}
 
-/// Collects the facts. On a worker, adds what a manager knows of the Swarm, unless the manager's agent is silent or of
-/// a version without this question.
-pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
-    let mut facts = facts_with_start_errors(shared).await;
-    if let Some(manager) = facts.manager_to_ask() {
-        let asked = ask(&shared.gossip, (&manager.name, manager.addr), &Question::Swarm);
-        if let Ok(Ok(report)) = tokio::time::timeout(MANAGER_TIMEOUT, asked).await {
-            facts.swarm = report.answer;
-        }
-    }
-    facts
-}
-
-/// Asks another agent a question.
-///
-/// # Errors
-/// Returns why there is no answer, and what to do.
-pub(crate) async fn ask<T: DeserializeOwned>(
-    gossip: &Gossip,
-    (name, at): (&str, SocketAddr),
-    question: &Question,
-) -> Result<Answer<T>, String> {
-    let question = serde_json::to_vec(question).map_err(|error| error.to_string())?;
-    let node = NodeId::of_name(name);
-    let answer = gossip.ask(gossip.stream_address(node, at).await, &question).await;
-    let parsed = answer.and_then(|answer| {
-        let parsed = serde_json::from_slice(&answer.bytes).map_err(|_| StreamError::Closed)?;
-        Ok(Answer { answer: parsed, round_trip: answer.round_trip })
-    });
-    match parsed {
-        Ok(answer) => Ok(answer),
-        Err(error) => {
-            let is_heard = if matches!(error, StreamError::Closed) {
-                gossip
-                    .view()
-                    .borrow()
-                    .members
-                    .get(&node)
-                    .is_some_and(|it| it.state == MemberState::Alive)
-            } else {
-                gossip.last_heard(node).await.is_some_and(|age| age < LIVENESS_WINDOW)
-            };
-            let reason = no_answer(at.port(), &error, is_heard);
-            Err(format!("member {name} ({}): {reason}", at.ip()))
-        }
+    /// Returns the message that answers this request.
+    fn respond(&self, response: &Self::Response) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(response)
     }
 }
 
-/// Says why a node does not answer, and what to do. `is_heard` is true if its agent takes part in gossip.
-fn no_answer(port: u16, error: &StreamError, is_heard: bool) -> String {
-    let seen = match (error, diagnose(FailureKind::of(error))) {
-        (StreamError::OurKey(id), Some((seen, remedy))) => return format!("{seen} {id}; {remedy}"),
-        (StreamError::Closed, _) if is_heard => {
-            return "its agent does not understand the request; install the same version on both nodes".to_owned();
-        }
-        (_, Some((seen, remedy))) => return format!("{seen}; {remedy}"),
-        (StreamError::Io(error), None) => format!("TCP port {port} cannot be reached ({error})"),
-        (_, None) => format!("TCP port {port} does not answer"),
-    };
-    if is_heard {
-        format!(
-            "{seen}, although its gossip arrives over UDP; let the port through its firewall, and through the cloud's if there is one (docs/firewall.md)"
+/// The response to a request, or the reason why there is none, with the member's name and a remedy.
+pub type Answer<R> = Result<<R as Request>::Response, String>;
+
+/// The other agents of the cluster.
+#[derive(Clone)]
+pub struct Peers {
+    gossip: Gossip,
+}
+
+impl Peers {
+    /// Uses the connections and the keys of gossip.
+    pub const fn new(gossip: Gossip) -> Self {
+        Self { gossip }
+    }
+
+    /// Sends a request to a member.
+    pub async fn ask<R: Request>(&self, member: &Member, request: &R) -> Answer<R> {
+        self.ask_at(&member.name, member.addr, request).await.map(|(response, _)| response)
+    }
+
+    /// Sends a request to an agent that need not be a member. Also returns the round-trip time.
+    pub async fn ask_at<R: Request>(
+        &self,
+        name: &str,
+        at: SocketAddr,
+        request: &R,
+    ) -> Result<(R::Response, Duration), String> {
+        let (gossip, node) = (&self.gossip, NodeId::of_name(name));
+        let message = request.encode().map_err(|error| error.to_string())?;
+        let exchange = async {
+            let answer = gossip.ask(gossip.stream_address(node, at).await, &message).await?;
+            let response =
+                serde_json::from_slice(&answer.bytes).map_err(|_| StreamError::Closed)?;
+            Ok((response, answer.round_trip))
+        };
+        let (error, is_heard) = match timeout(R::TIMEOUT, exchange).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(error @ StreamError::Closed)) => {
+                let state = gossip.view().borrow().members.get(&node).map(|member| member.state);
+                (error, state == Some(MemberState::Alive))
+            }
+            Ok(Err(error)) => {
+                (error, gossip.last_heard(node).await.is_some_and(|age| age < LIVENESS_WINDOW))
+            }
+            Err(_) => (StreamError::Timeout, false),
+        };
+        Err(format!(
+            "member {name} ({}): {}",
+            at.ip(),
+            diagnosis::no_answer(at.port(), &error, is_heard)
+        ))
+    }
+
+    /// Sends a request to the other members that have not left and that `is_asked` selects. Returns each one's name and answer.
+    pub async fn ask_all<R: Request>(
+        &self,
+        request: &R,
+        is_asked: fn(&Member) -> bool,
+    ) -> Vec<(String, Answer<R>)> {
+        let view = self.gossip.view().borrow().clone();
+        let others = view.remaining().filter(|(id, member)| *id != view.me && is_asked(member));
+        fan_out(
+            others.map(async |(_, member)| (member.name.clone(), self.ask(member, request).await)),
         )
-    } else {
-        format!(
-            "{seen}; check that its machine runs; `tcpdump -ni any port {port}` there shows whether this node's packets arrive"
-        )
+        .await
     }
+}
+
+/// Runs one exchange for each node, a bounded number at a time, and returns the results in order. The timeouts of silent
+/// nodes do not add up within that bound.
+pub fn fan_out<F: Future, I: IntoIterator<Item = F>>(
+    exchanges: I,
+) -> impl Future<Output = Vec<F::Output>> + use<F, I> {
+    let slots = std::sync::Arc::new(Semaphore::new(MAX_CONCURRENT));
+    join_all(exchanges.into_iter().map(|exchange| {
+        let slot = slots.clone().acquire_owned();
+        async move {
+            let _slot = slot.await;
+            exchange.await
+        }
+    }))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::ErrorKind;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 
-    #[test]
-    fn only_a_living_agent_that_takes_no_connection_is_behind_a_firewall() {
-        let blames = |error, is_heard| no_answer(7946, &error, is_heard).contains("firewall");
-        assert!(blames(StreamError::Timeout, true) && !blames(StreamError::Timeout, false));
-        let refused = StreamError::Io(ErrorKind::ConnectionRefused.into());
-        for error in [refused, StreamError::Stalled, StreamError::Refused, StreamError::Decrypt] {
-            assert!(!blames(error, true));
-        }
+    /// Returns the seconds that a fan-out takes if each node needs these seconds.
+    async fn duration_of(seconds: Vec<u64>) -> u64 {
+        let begin = Instant::now();
+        let results = fan_out(seconds.iter().map(async |own| {
+            sleep(Duration::from_secs(*own)).await;
+            *own
+        }))
+        .await;
+        assert_eq!(results, seconds);
+        begin.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fan_out_is_bounded_and_a_silent_node_holds_up_no_other() {
+        assert_eq!(duration_of(vec![3; MAX_CONCURRENT]).await, 3);
+        assert_eq!(duration_of(vec![3; MAX_CONCURRENT + 1]).await, 6);
+        assert_eq!(duration_of([vec![3], vec![1; 2 * MAX_CONCURRENT]].concat()).await, 3);
     }
 }

@@ -1,186 +1,157 @@
-//! Enforces rules, with a packet filter inside each container that has some. The filters outlive the agent.
+//! Decides which filters to program, and when to check them again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     num::NonZero,
-    path::{Path, PathBuf},
-    sync::Arc,
+    path::PathBuf,
     thread,
     time::Duration,
 };
 
 use portolan_model::{CompiledPolicy, Directory, Snapshot, TaskId};
-use portolan_overlay::{ContainerNetns, NetnsRef};
-use tokio::{
-    sync::watch,
-    task::block_in_place,
-    time::{Instant, sleep_until},
-};
+use sandboxes::{Inventory, Netns, NetnsError, Sandbox};
+use tokio::time::Instant;
 
-use super::places::{Inventory, Netns, Sandbox};
+use crate::kernel::Kernel;
 
-/// The name of this part of the agent.
-pub(crate) const PART: &str = "the rules";
 /// The interval at which lost filters are found, and failed ones are tried again.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The file in the state directory that lists the namespaces with filters, for [`clean`].
-const LIST: &str = "guarded.json";
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const OWN_KERNEL: &str = "its runtime has a kernel of its own";
 
-/// The containers and tasks of this node that have rules, each with the reason if they are not enforced.
-pub(crate) type Guarded = BTreeMap<TaskId, (String, Result<(), String>)>;
+/// The sandboxes of this node that have rules.
+pub type Status = BTreeMap<TaskId, Enforcement>;
 
-/// The filter of a namespace, as far as it is known.
+/// The state of one sandbox's rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Enforcement {
+    /// The name of the container or its service.
+    pub name: String,
+    /// The reason why the rules are not enforced.
+    pub failure: Option<String>,
+}
+
+/// The filters of this node's sandboxes.
+pub(crate) struct Enforcer {
+    filters: BTreeMap<TaskId, Filter>,
+    check_at: Instant,
+}
+
+/// The desired filter of a namespace, with the result of the last attempt to program it.
 struct Filter {
     netns: Netns,
-    guard: Option<CompiledPolicy>,
-    result: Result<(), String>,
+    policy: Option<CompiledPolicy>,
+    failure: Option<String>,
 }
 
-/// Follows the rules and the addresses that they mean.
-pub(crate) async fn follow(
-    state_dir: PathBuf,
-    mut snapshots: watch::Receiver<Arc<Snapshot>>,
-    mut places: watch::Receiver<Inventory>,
-    status: watch::Sender<Guarded>,
-) {
-    let file = state_dir.join(LIST);
-    let (mut filters, mut listed) = (BTreeMap::<TaskId, Filter>::new(), load(&file));
-    let mut check_at = Instant::now() + CHECK_INTERVAL;
-    loop {
-        let has_work = filters.values().any(|it| it.guard.is_some() || it.result.is_err());
-        let changed = tokio::select! {
-            changed = snapshots.changed() => changed,
-            changed = places.changed() => changed,
-            () = sleep_until(check_at), if has_work => Ok(()),
-        };
-        if changed.is_err() {
-            return;
+impl Enforcer {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { filters: BTreeMap::new(), check_at: now + CHECK_INTERVAL }
+    }
+
+    /// Returns the time of the next step if no input changes. A node without filters needs none.
+    pub(crate) fn next_check(&self) -> Option<Instant> {
+        self.filters
+            .values()
+            .any(|it| it.policy.is_some() || it.failure.is_some())
+            .then_some(self.check_at)
+    }
+
+    /// Programs the filters that differ. Changes nothing and returns `None` until the snapshot is complete, because an
+    /// incomplete one would refuse callers that the last agent has allowed.
+    pub(crate) fn step(
+        &mut self,
+        kernel: &impl Kernel,
+        snapshot: &Snapshot,
+        inventory: &Inventory,
+        now: Instant,
+    ) -> Option<Status> {
+        let is_check_due = self.check_at <= now;
+        if is_check_due {
+            self.check_at = now + CHECK_INTERVAL;
         }
-        let snapshot = Arc::clone(&snapshots.borrow_and_update());
-        let places = places.borrow_and_update().clone();
-        let checks = check_at <= Instant::now();
-        if checks {
-            check_at = Instant::now() + CHECK_INTERVAL;
-        }
-        // An incomplete snapshot would refuse callers that the last agent has allowed.
         if !snapshot.synced {
-            continue;
+            return None;
         }
-        let now = block_in_place(|| {
-            if checks {
-                filters.retain(|_, it| {
-                    it.result.is_ok() && (it.guard.is_none() || is_guarded(&it.netns))
-                });
-            }
-            let now = enforce(&snapshot, &places.all, &mut filters);
-            let guarded = filters.values().filter(|it| it.guard.is_some());
-            let mut paths: BTreeSet<PathBuf> = guarded.map(|it| it.netns.at.path()).collect();
-            if !places.is_complete {
-                paths.extend(listed.iter().cloned());
-            }
-            let save = || fs::write(&file, serde_json::to_vec(&paths)?);
-            if listed != paths && save().is_ok() {
-                listed = paths;
-            }
-            now
-        });
-        status.send_if_modified(|before| std::mem::replace(before, now) != *before);
+        if is_check_due {
+            self.filters.retain(|_, it| {
+                it.failure.is_none()
+                    && (it.policy.is_none() || kernel.has_filter(&it.netns) == Ok(true))
+            });
+        }
+        Some(self.enforce(kernel, snapshot, &inventory.all))
     }
-}
 
-fn is_guarded(netns: &Netns) -> bool {
-    netns.open().is_some_and(|inside| inside.has_policy().unwrap_or(false))
-}
-
-/// Programs the filters that differ.
-fn enforce(
-    snapshot: &Snapshot,
-    places: &[Sandbox],
-    filters: &mut BTreeMap<TaskId, Filter>,
-) -> Guarded {
-    let (mut before, mut directory) = (std::mem::take(filters), None);
-    let (mut status, mut changed) = (Guarded::new(), Vec::new());
-    for place in places {
-        let workload = place.workload(snapshot);
-        let netns = place.netns.clone();
-        let netns = netns
-            .and_then(|it| if workload.has_own_kernel { Err(OWN_KERNEL.into()) } else { Ok(it) });
-        if workload.rules.is_some() {
-            let result = netns.as_ref().map(drop).map_err(Clone::clone);
-            status.insert(place.id.clone(), (workload.name().to_owned(), result));
-        }
-        let Ok(netns) = netns else { continue };
-        let guard = workload.rules.as_ref().and_then(|_| {
-            let directory = directory.get_or_insert_with(|| Directory::of(snapshot));
-            CompiledPolicy::of(
-                (snapshot, directory),
-                &workload,
-                &place.network.completed(snapshot, &workload),
-            )
+    /// Returns the namespaces that may have a filter. Those in `before` stay while their state is unknown.
+    pub(crate) fn filtered_namespaces(
+        &self,
+        inventory: &Inventory,
+        before: &BTreeSet<PathBuf>,
+    ) -> BTreeSet<PathBuf> {
+        let filtered = self.filters.values().filter(|it| {
+            it.policy.is_some() || it.failure.is_some() && before.contains(&it.netns.at.path())
         });
-        match before.remove(&place.id).filter(|it| it.netns == netns && it.guard == guard) {
-            Some(same) => drop(filters.insert(place.id.clone(), same)),
-            None => changed.push((place.id.clone(), Filter { netns, guard, result: Ok(()) })),
-        }
+        let unknown = before.iter().filter(|_| !inventory.is_complete);
+        filtered.map(|it| it.netns.at.path()).chain(unknown.cloned()).collect()
     }
-    // `nft` waits for the kernel most of the time.
-    let threads = 4 * thread::available_parallelism().map_or(1, NonZero::get).min(4);
-    let share = changed.len().div_ceil(threads).max(1);
-    thread::scope(|scope| {
-        for part in changed.chunks_mut(share) {
-            scope.spawn(|| part.iter_mut().for_each(|(_, filter)| filter.program()));
+
+    fn enforce(
+        &mut self,
+        kernel: &impl Kernel,
+        snapshot: &Snapshot,
+        sandboxes: &[Sandbox],
+    ) -> Status {
+        let (mut before, mut directory) = (std::mem::take(&mut self.filters), None);
+        let (mut status, mut changed) = (Status::new(), Vec::new());
+        for sandbox in sandboxes {
+            let (id, workload) = (&sandbox.id, sandbox.workload(snapshot));
+            let netns = match &sandbox.netns {
+                Ok(_) if workload.has_own_kernel => Err(OWN_KERNEL.to_owned()),
+                netns => netns.clone().map_err(|error| error.to_string()),
+            };
+            if workload.rules.is_some() {
+                let (name, failure) = (workload.name().to_owned(), netns.as_ref().err().cloned());
+                status.insert(id.clone(), Enforcement { name, failure });
+            }
+            let Ok(netns) = netns else { continue };
+            let policy = workload.rules.as_ref().and_then(|_| {
+                let directory = directory.get_or_insert_with(|| Directory::of(snapshot));
+                let network = sandbox.network.completed(snapshot, &workload);
+                CompiledPolicy::of((snapshot, directory), &workload, &network)
+            });
+            match before.remove(id).filter(|it| it.netns == netns && it.policy == policy) {
+                Some(same) => drop(self.filters.insert(id.clone(), same)),
+                None => changed.push((id.clone(), Filter { netns, policy, failure: None })),
+            }
         }
-    });
-    filters.extend(changed);
-    for (id, (_, result)) in &mut status {
-        if let Some(filter) = filters.get(id) {
-            result.clone_from(&filter.result);
+        // `nft` waits for the kernel most of the time.
+        let threads = 4 * thread::available_parallelism().map_or(1, NonZero::get).min(4);
+        let share = changed.len().div_ceil(threads).max(1);
+        thread::scope(|scope| {
+            for part in changed.chunks_mut(share) {
+                scope.spawn(|| part.iter_mut().for_each(|(_, filter)| filter.program(kernel)));
+            }
+        });
+        self.filters.extend(changed);
+        for (id, enforcement) in &mut status {
+            if let Some(filter) = self.filters.get(id) {
+                enforcement.failure.clone_from(&filter.failure);
+            }
         }
+        status
     }
-    status
 }
 
 impl Filter {
-    fn program(&mut self) {
-        // The container may have ended.
-        let Some(inside) = self.netns.open() else { return };
-        if self.guard.is_some() || inside.has_policy().unwrap_or(false) {
-            let done = inside.set_policy(self.guard.as_ref());
-            self.result =
-                done.map_err(|error| format!("its packet filter cannot be changed ({error})"));
-        }
+    fn program(&mut self, kernel: &impl Kernel) {
+        let attempt = || {
+            if self.policy.is_some() || kernel.has_filter(&self.netns)? {
+                kernel.set_filter(&self.netns, self.policy.as_ref())?;
+            }
+            Ok(())
+        };
+        self.failure = match attempt() {
+            Ok(()) | Err(NetnsError::Ended) => None,
+            Err(error) => Some(error.to_string()),
+        };
     }
-}
-
-fn load(file: &Path) -> BTreeSet<PathBuf> {
-    serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default()
-}
-
-/// Removes all filters, because nobody would add new callers to them.
-///
-/// # Errors
-/// Returns the last filter that could not be removed.
-pub(crate) fn clean(state_dir: &Path) -> Result<(), String> {
-    let file = state_dir.join(LIST);
-    // Most nodes have no such file.
-    remove_rules(load(&file)).inspect(|()| drop(fs::remove_file(file)))
-}
-
-/// Removes the filters of these network namespaces.
-///
-/// # Errors
-/// Returns the last filter that could not be removed.
-pub(crate) fn remove_rules(namespaces: impl IntoIterator<Item = PathBuf>) -> Result<(), String> {
-    let mut done = Ok(());
-    for path in namespaces {
-        if let Ok(Some(inside)) = ContainerNetns::open(&NetnsRef::Path(path.clone()))
-            && inside.has_policy().unwrap_or(true)
-            && let Err(error) = inside.set_policy(None)
-        {
-            done = Err(format!("cannot remove the rules in {}: {error}", path.display()));
-        }
-    }
-    done
 }

@@ -1,181 +1,101 @@
-//! The problems of rules, and their verdict on a call.
+//! The verdict of the rules on a call.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use portolan_api::{CallVerdict, Code, Problem};
+use portolan_api::CallVerdict;
 use portolan_model::{
-    Capability, Directory, NodeId, Peer, Ports, Protocol, Rule, Rules, Side, Snapshot, Workload,
+    Capability, Directory, NodeId, Peer, Ports, Protocol, Rule, Side, Snapshot, Workload,
     is_internet,
 };
 
-use super::Facts;
-use crate::agent::kernel::places::OF_THE_NODE;
+/// Judges the calls of a caller to `DESTINATION:PORT`. Each is a name, or an address outside.
+///
+/// # Errors
+/// Returns what is wrong with the words, and the remedy.
+pub fn verdicts(snapshot: &Snapshot, from: &str, to: &str) -> Result<Vec<CallVerdict>, String> {
+    let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
+    let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
+    if ports.first != ports.last {
+        return Err("the destination needs one port; write it as in db:5432".to_owned());
+    }
+    let directory = Directory::of(snapshot);
+    let mut all = Vec::new();
+    for caller in ends(&directory, None, &from)? {
+        let project = caller.workload().and_then(|it| it.project.as_deref());
+        for destination in ends(&directory, project, &to)? {
+            let verdict = verdict(snapshot, &directory, [&caller, &destination], ports);
+            if !all.contains(&verdict) {
+                all.push(verdict);
+            }
+        }
+    }
+    Ok(all)
+}
 
-impl Facts {
-    pub(super) fn rule_problems(&self) -> Vec<Problem> {
-        let snapshot = &*self.snapshot;
-        let open = |name: &str, why: &str| {
-            Problem::new(
-                Code::RulesNotEnforced,
-                format!("task {name}"),
-                format!("its rules are not enforced: {why}"),
-            )
+fn verdict(
+    snapshot: &Snapshot,
+    directory: &Directory,
+    [from, to]: [&End; 2],
+    ports: Ports,
+) -> CallVerdict {
+    let port = (ports.protocol.unwrap_or(Protocol::Tcp), ports.first);
+    let (mut allowed, mut reasons) = (true, Vec::new());
+    for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
+        let Some(owner) = own.workload() else { continue };
+        let (name, key) = (owner.name(), side.key());
+        let rules = owner.rules.as_ref().and_then(|it| it.of(side));
+        let judged = match other {
+            End::Workload(other) => directory.judge((owner, side), other, port),
+            End::Outside(peer) => rules.clone().map(|all| {
+                all.into_iter().find(|rule| rule.ports.contains(port) && covers(&rule.peer, peer))
+            }),
         };
-        let mut problems = Vec::new();
-        for (id, (name, result)) in &self.guarded {
-            let task = snapshot.tasks.get(id).map(|view| snapshot.task_name(&view.task));
-            problems
-                .extend(result.as_ref().err().map(|why| open(task.as_ref().unwrap_or(name), why)));
-        }
-        let services = snapshot.services.values().map(|view| &view.service);
-        let services: Vec<_> =
-            services.filter(|it| it.rules.as_ref().is_some_and(Rules::restricts)).collect();
-        for view in services.iter().flat_map(|service| snapshot.tasks_of(&service.id)) {
-            let name = snapshot.task_name(&view.task);
-            let is_process = view.task.endpoints.iter().any(|it| it.mac.is_none());
-            if is_process && view.node == snapshot.me && !self.guarded.contains_key(&view.task.id) {
-                problems.push(open(&name, OF_THE_NODE));
-            }
-        }
-        let away = snapshot.away.values().map(|node| node.name.clone());
-        let unattended: Vec<String> =
-            away.chain(self.swarm.without_agent.iter().cloned()).collect();
-        if !unattended.is_empty() && !services.is_empty() {
-            let observed = format!(
-                "containers that start on {} have no rules, and services with `from` refuse them, because no agent runs there",
-                unattended.join(", ")
-            );
-            problems.push(Problem::new(Code::RulesMissCallers, "the cluster", observed));
-        }
-        if !services.is_empty() {
-            problems.extend(hidden_callers(snapshot));
-        }
-        problems.extend(self.refusing_unknown.iter().map(|name| {
-            let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
-            Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
-        }));
-        problems
-    }
-
-    /// Judges the calls of a caller to `DESTINATION:PORT`. Each is a name, or an address outside.
-    ///
-    /// # Errors
-    /// Returns what is wrong with the words, and the remedy.
-    pub(crate) fn verdicts(&self, from: &str, to: &str) -> Result<Vec<CallVerdict>, String> {
-        let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
-        let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
-        if ports.first != ports.last {
-            return Err("the destination needs one port; write it as in db:5432".to_owned());
-        }
-        let directory = Directory::of(&self.snapshot);
-        let mut all = Vec::new();
-        for caller in ends(&directory, None, &from)? {
-            let project = caller.workload().and_then(|it| it.project.as_deref());
-            for destination in ends(&directory, project, &to)? {
-                let verdict = self.verdict(&directory, [&caller, &destination], ports);
-                if !all.contains(&verdict) {
-                    all.push(verdict);
-                }
-            }
-        }
-        Ok(all)
-    }
-
-    fn verdict(&self, directory: &Directory, [from, to]: [&End; 2], ports: Ports) -> CallVerdict {
-        let port = (ports.protocol.unwrap_or(Protocol::Tcp), ports.first);
-        let (mut allowed, mut reasons) = (true, Vec::new());
-        for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
-            let Some(owner) = own.workload() else { continue };
-            let (name, key) = (owner.name(), side.key());
-            let rules = owner.rules.as_ref().and_then(|it| it.of(side));
-            let judged = match other {
-                End::Workload(other) => directory.judge((owner, side), other, port),
-                End::Outside(peer) => rules.clone().map(|all| {
-                    all.into_iter()
-                        .find(|rule| rule.ports.contains(port) && covers(&rule.peer, peer))
-                }),
+        let service = owner.service.as_ref().and_then(|id| snapshot.services.get(id));
+        let mut published =
+            service.iter().flat_map(|it| it.service.ports.iter().chain(&it.service.docker_ports));
+        let is_free = other.workload().is_none()
+            && if side == Side::To {
+                port.1 == 53
+            } else {
+                published.any(|it| Ports::targets_of(it).contains(port))
             };
-            let service = owner.service.as_ref().and_then(|id| self.snapshot.services.get(id));
-            let mut published = service
-                .iter()
-                .flat_map(|it| it.service.ports.iter().chain(&it.service.docker_ports));
-            let is_free = other.workload().is_none()
-                && if side == Side::To {
-                    port.1 == 53
+        reasons.push(match judged {
+            None => format!("{name} has no `{key}`"),
+            Some(Some(rule)) => format!("`{key}` of {name} has {rule}"),
+            Some(None) if is_free => {
+                format!("`{key}` of {name} leaves DNS and published ports open")
+            }
+            Some(None) => {
+                let listed: Vec<String> = rules.iter().flatten().map(ToString::to_string).collect();
+                let listed = if listed.is_empty() {
+                    "nothing".into()
                 } else {
-                    published.any(|it| Ports::targets_of(it).contains(port))
+                    format!("only {}", listed.join(", "))
                 };
-            reasons.push(match judged {
-                None => format!("{name} has no `{key}`"),
-                Some(Some(rule)) => format!("`{key}` of {name} has {rule}"),
-                Some(None) if is_free => {
-                    format!("`{key}` of {name} leaves DNS and published ports open")
-                }
-                Some(None) => {
-                    let listed: Vec<String> =
-                        rules.iter().flatten().map(ToString::to_string).collect();
-                    let listed = if listed.is_empty() {
-                        "nothing".into()
-                    } else {
-                        format!("only {}", listed.join(", "))
-                    };
-                    let audits = owner.rules.as_ref().is_some_and(|it| it.audit);
-                    let is_open = owner.has_own_kernel
-                        || owner.node().is_some_and(|it| !enforces(&self.snapshot, it));
-                    allowed &= audits || is_open;
-                    let but = match (audits, is_open) {
-                        (_, true) => ", but is not enforced",
-                        (true, _) => ", but `policy` is audit",
-                        _ => "",
-                    };
-                    format!("`{key}` of {name} allows {listed}{but}")
-                }
-            });
-        }
-        CallVerdict {
-            from: from.name(),
-            to: to.name(),
-            port: format!("{}/{}", port.1, port.0),
-            allowed,
-            reasons,
-        }
+                let audits = owner.rules.as_ref().is_some_and(|it| it.audit);
+                let is_open =
+                    owner.has_own_kernel || owner.node().is_some_and(|it| !enforces(snapshot, it));
+                allowed &= audits || is_open;
+                let but = match (audits, is_open) {
+                    (_, true) => ", but is not enforced",
+                    (true, _) => ", but `policy` is audit",
+                    _ => "",
+                };
+                format!("`{key}` of {name} allows {listed}{but}")
+            }
+        });
+    }
+    CallVerdict {
+        from: from.name(),
+        to: to.name(),
+        port: format!("{}/{}", port.1, port.0),
+        allowed,
+        reasons,
     }
 }
 
 fn enforces(snapshot: &Snapshot, node: NodeId) -> bool {
     snapshot.node(&node).is_none_or(|node| node.has(Capability::Rules))
-}
-
-/// Names the allowed callers that reach a virtual address through a balancer which hides them.
-fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
-    let has_any = snapshot.containers.values().any(|it| it.has_own_kernel);
-    let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
-    let services =
-        directory.workloads().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
-    let problems = services.filter_map(|service| {
-        let rules = service.rules.as_ref().filter(|it| !it.audit)?.of(Side::From)?;
-        let callers = rules.iter().flat_map(|rule| match &rule.peer {
-            Peer::Name(name) => directory.named(service.project.as_deref(), name),
-            _ => Vec::new(),
-        });
-        let hidden = callers.filter_map(|caller| {
-            let node = caller.node().filter(|_| caller.has_own_kernel)?;
-            Some(format!(
-                "{} on {} with a kernel of its own",
-                caller.name(),
-                snapshot.node_name(&node)
-            ))
-        });
-        let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
-        let observed = format!(
-            "a balancer hides these callers, so its rules refuse them: {}",
-            hidden.join(", ")
-        );
-        (!hidden.is_empty()).then(|| {
-            Problem::new(Code::RulesMissCallers, format!("service {}", service.name()), observed)
-        })
-    });
-    problems.collect()
 }
 
 enum End<'a> {

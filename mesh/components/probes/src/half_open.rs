@@ -39,8 +39,10 @@ pub(crate) struct Syn {
 /// The answer to a SYN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Reply {
+pub enum Reply {
+    /// A SYN-ACK has come.
     Accepted,
+    /// A reset has come.
     Refused,
     /// No answer has come, or there is no route.
     Silent,

@@ -47,7 +47,7 @@ enum Question {
 
 /// The running checks.
 #[derive(Debug)]
-pub(crate) struct HealthChecks {
+pub struct HealthChecks {
     running: BTreeMap<TaskId, (Target, AbortHandle)>,
     /// Owns the tasks of the checks, so that they end when this is dropped.
     checks: JoinSet<()>,
@@ -55,16 +55,18 @@ pub(crate) struct HealthChecks {
     found: mpsc::Receiver<(TaskId, bool)>,
 }
 
-impl HealthChecks {
+impl Default for HealthChecks {
     /// Creates the set without any checks.
-    pub(crate) fn new() -> Self {
+    fn default() -> Self {
         let (report, found) = mpsc::channel(64);
         Self { running: BTreeMap::new(), checks: JoinSet::new(), report, found }
     }
+}
 
+impl HealthChecks {
     /// Starts and stops checks, so that exactly the tasks that need one are checked: those whose
     /// service has a health check, and those without any other sign that they are ready.
-    pub(crate) fn set(&mut self, node: &Node) {
+    pub fn set(&mut self, node: &Node) {
         let tasks = node.state().tasks.values();
         // Before the task is attached, a failure would say nothing about its health.
         let attached = tasks.filter(|task| node.is_attached(&task.id));
@@ -88,7 +90,7 @@ impl HealthChecks {
     }
 
     /// Returns the next change of a task's health.
-    pub(crate) async fn next(&mut self) -> (TaskId, bool) {
+    pub async fn next(&mut self) -> (TaskId, bool) {
         match self.found.recv().await {
             Some(found) => found,
             // This is never reached, because `self` holds a sender.

@@ -7,14 +7,17 @@ use std::{
     time::Duration,
 };
 
+use forwarding::planes::{PlaneHandle, PlanesStats};
 use portolan_model::{Snapshot, TaskId};
 use portolan_plane::{Frontend, PlaneKind};
 use serde::Serialize;
-use tokio::{sync::watch, time::MissedTickBehavior};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior},
+};
 use tokio_util::sync::CancellationToken;
 
-use super::outcomes::{Clients, Judge};
-use crate::agent::kernel::planes::{PlaneHandle, PlanesStats};
+use crate::outcomes::{Clients, Judge};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of steps in 15 minutes.
@@ -24,7 +27,7 @@ const MAX_LINES: usize = 200;
 
 /// The lines of all graphs. Services and nodes without flows or failures have none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct History {
+pub struct History {
     /// The time between two values, in seconds.
     step_s: u64,
     /// The lines by the name of the service.
@@ -52,7 +55,8 @@ impl Default for History {
 pub(crate) async fn follow(
     plane: PlaneHandle,
     snapshots: watch::Receiver<Arc<Snapshot>>,
-    (history, clients): (watch::Sender<History>, watch::Sender<Clients>),
+    history: watch::Sender<History>,
+    clients: watch::Sender<Clients>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut step = tokio::time::interval(SAMPLE_INTERVAL);
@@ -70,7 +74,7 @@ pub(crate) async fn follow(
             push(&mut history.services, services);
             push(&mut history.nodes, nodes);
         });
-        clients.send_replace(judge.read(stats, &snapshot));
+        clients.send_replace(judge.read(stats, &snapshot, Instant::now()));
     }
 }
 
@@ -185,7 +189,6 @@ mod tests {
     use portolan_plane::{BackendStats, FrontendAddress, FrontendStats, PlaneStats};
 
     use super::*;
-    use crate::agent::serve::views::testing;
 
     /// Returns the counters of the service `web`, whose task t1 runs on n1 and t2 on n2.
     fn stats(plane: PlaneKind, flows: [u64; 2], failures: u64, refused: u64) -> PlanesStats {
@@ -217,7 +220,7 @@ mod tests {
 
     #[test]
     fn new_flows_count_by_service_and_by_the_tasks_node() {
-        let snapshot = testing::facts().snapshot;
+        let snapshot = portolan_fixtures::context().snapshot;
         let mut reader = Reader::default();
         let mut read = |stats| reader.read(&stats, &snapshot);
         let [services, nodes] = read(stats(PlaneKind::Relay, [1000, 1000], 5, 5));
@@ -231,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_task_that_has_ended_still_counts_for_its_node() {
-        let snapshot = testing::facts().snapshot;
+        let snapshot = portolan_fixtures::context().snapshot;
         let mut reader = Reader::default();
         reader.read(&stats(PlaneKind::Ebpf, [0, 0], 0, 0), &snapshot);
         let empty = Arc::new(Snapshot::empty(snapshot.me));

@@ -1,21 +1,114 @@
-//! The parts that observe: the reach of the overlay, the silence of other nodes, the ports of tasks and of the node, and the
-//! fate and the history of flows, and the calls of containers.
+//! The checks of what really works: the health and the ports of tasks, the published ports, the paths to other nodes, and the
+//! outcomes of clients' flows.
+//!
+//! This component only observes. The runner publishes what it finds, and the planes act on that.
 
-#[path = "half_open.rs"]
-pub(super) mod half_open;
-#[path = "history.rs"]
-pub(super) mod history;
-#[path = "listening.rs"]
-pub(super) mod listening;
-#[path = "../../service_map/src/lib.rs"]
-pub(super) mod map;
-#[path = "outcomes.rs"]
-pub(super) mod outcomes;
-#[path = "ports.rs"]
-pub(super) mod ports;
-#[path = "liveness.rs"]
-pub(super) mod probes;
-#[path = "reach.rs"]
-pub(super) mod reach;
-#[path = "silence.rs"]
-pub(super) mod silence;
+mod half_open;
+pub mod health;
+pub mod history;
+pub mod listening;
+mod liveness;
+mod outcomes;
+pub mod path_test;
+pub mod port_test;
+mod ports;
+pub mod reach;
+mod report;
+pub mod silence;
+
+use base::{Inputs, Tasks};
+use forwarding::Forwarding;
+use peers::Peers;
+use portolan_gossip::Gossip;
+use tokio::sync::{mpsc, watch};
+
+pub use half_open::Reply;
+pub use report::{Report, Status};
+
+use history::History;
+use listening::Closed;
+use outcomes::Clients;
+use ports::PortTests;
+use reach::{Arrivals, ReachHandle};
+use silence::Silence;
+
+/// The handle to this component.
+#[derive(Clone)]
+pub struct Probes {
+    /// The test datagrams through the overlay.
+    pub reach: ReachHandle,
+    /// The nodes that do not answer as usual.
+    pub silence: watch::Receiver<Silence>,
+    /// The ports at which this node's tasks do not listen.
+    pub closed: watch::Receiver<Closed>,
+    /// The latest flows and failures.
+    pub history: watch::Receiver<History>,
+    clients: watch::Receiver<Clients>,
+    port_tests: PortTests,
+    inputs: Inputs,
+    gossip: Gossip,
+    peers: Peers,
+    forwarding: Forwarding,
+}
+
+impl Probes {
+    /// Adds the component's tasks.
+    pub fn new(
+        inputs: &Inputs,
+        gossip: &Gossip,
+        forwarding: &Forwarding,
+        tasks: &mut Tasks,
+    ) -> Self {
+        let Forwarding { overlay, plane, .. } = forwarding;
+        let (sender, arrivals) = watch::channel(Arrivals::default());
+        let (greetings, greeted) = mpsc::channel(64);
+        let task = reach::follow(inputs.clone(), overlay.status(), sender, greeted, tasks.ends());
+        tasks.add("the reachability test of the overlay", task);
+
+        let (sender, silence) = watch::channel(Silence::default());
+        let task = liveness::follow(inputs.clone(), plane.unanswered(), sender, tasks.ends());
+        tasks.add("the probes of other nodes", task);
+
+        let (sender, history) = watch::channel(History::default());
+        let (outcomes, clients) = watch::channel(Clients::default());
+        let task = history::follow(
+            plane.clone(),
+            inputs.snapshots.clone(),
+            sender,
+            outcomes,
+            tasks.ends(),
+        );
+        tasks.add("the flow history", task);
+
+        let (sender, closed) = watch::channel(Closed::new());
+        let probes = Self {
+            reach: ReachHandle { arrivals, greetings },
+            silence,
+            closed,
+            history,
+            clients,
+            port_tests: PortTests::default(),
+            inputs: inputs.clone(),
+            gossip: gossip.clone(),
+            peers: Peers::new(gossip.clone()),
+            forwarding: forwarding.clone(),
+        };
+        if inputs.config.port_tests {
+            let task = listening::follow(inputs.snapshots.clone(), sender, tasks.ends());
+            tasks.add("the test of tasks' ports", task);
+            tasks.add(
+                "the test of published ports",
+                port_test::follow(probes.clone(), tasks.ends()),
+            );
+        }
+        probes
+    }
+
+    /// Returns the current findings.
+    pub fn status(&self) -> Status {
+        let silence = self.silence.borrow().clone();
+        let clients = self.clients.borrow().clone();
+        let broken_ports = self.port_tests.broken.borrow().clone();
+        Status { lost_peers: self.reach.lost_peers(), silence, clients, broken_ports }
+    }
+}

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use base::publish;
 use portolan_model::{
     ClosedPorts, INGRESS_NETWORK, Protocol, ServiceId, Snapshot, TaskId, TaskState,
 };
@@ -17,7 +18,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::half_open::{self, Reply, Syn};
+use crate::half_open::{self, Reply, Syn};
 
 /// The time between two rounds over all ports, and the time that each port adds if there are more than 100.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ const START_PERIOD: Duration = Duration::from_secs(5);
 const AT_ONCE: usize = 512;
 
 /// The closed ports of this node's tasks.
-pub(crate) type Closed = BTreeMap<TaskId, Vec<ClosedPorts>>;
+pub type Closed = BTreeMap<TaskId, Vec<ClosedPorts>>;
 
 type Key = (TaskId, u16);
 
@@ -46,13 +47,10 @@ pub(crate) async fn follow(
     let looking = async {
         loop {
             let begun = Instant::now();
-            ports.follow(&Arc::clone(&snapshots.borrow_and_update()), begun);
-            let (keys, syns): (Vec<Key>, Vec<Syn>) = ports.due(begun).into_iter().unzip();
-            for (key, reply) in keys.iter().zip(half_open::send(&syns).await) {
-                ports.take(key, reply, begun);
-            }
-            let now = ports.closed();
-            closed.send_if_modified(|before| std::mem::replace(before, now) != *before);
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let send = |syns: Vec<Syn>| async move { half_open::send(&syns).await };
+            publish(&closed, ports.step(send, &snapshot, begun).await);
+            drop(snapshot);
             let next = ports.next().unwrap_or(begun + RECHECK_WINDOW);
             tokio::select! {
                 () = sleep_until(next) => {}
@@ -87,6 +85,21 @@ struct Port {
 }
 
 impl Ports {
+    /// Tries the ports that are due, and returns the closed ones. `send` returns the replies to some SYNs.
+    async fn step<F: Future<Output = Vec<Reply>>>(
+        &mut self,
+        send: impl FnOnce(Vec<Syn>) -> F,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> Closed {
+        self.follow(snapshot, now);
+        let (keys, syns): (Vec<Key>, Vec<Syn>) = self.due(now).into_iter().unzip();
+        for (key, reply) in keys.iter().zip(send(syns).await) {
+            self.take(key, reply, now);
+        }
+        self.closed()
+    }
+
     /// Adds the ports of new tasks, and forgets those of tasks that are not healthy any more.
     fn follow(&mut self, snapshot: &Snapshot, now: Instant) {
         let mut before = std::mem::take(&mut self.all);
@@ -192,6 +205,24 @@ mod tests {
             ports.take(&key, *reply, begin + RECHECK_INTERVAL * second);
         }
         ports.closed().get(&key.0).map(|closed| closed[0].were_open)
+    }
+
+    #[tokio::test]
+    async fn a_kernel_that_cannot_send_neither_closes_nor_opens_a_port() {
+        let (mut ports, mut now) = (Ports::default(), Instant::now());
+        let mut is_closed_after_a_minute = async |snapshot: &Snapshot, reply| {
+            for _ in 0..60 {
+                now += RECHECK_INTERVAL;
+                ports.step(|syns| std::future::ready(vec![reply; syns.len()]), snapshot, now).await;
+            }
+            !ports.closed().is_empty()
+        };
+        let snapshot = portolan_fixtures::context().snapshot;
+        assert!(!is_closed_after_a_minute(&snapshot, Reply::Unsent).await);
+        assert!(is_closed_after_a_minute(&snapshot, Refused).await);
+        assert!(is_closed_after_a_minute(&snapshot, Reply::Unsent).await);
+        let without_task = Snapshot::empty(snapshot.me);
+        assert!(!is_closed_after_a_minute(&without_task, Refused).await);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use base::Inputs;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use portolan_gossip::{MemberState, View};
 use portolan_model::{NodeId, Reach, Snapshot};
@@ -19,7 +20,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
+use crate::{
     reach::gateway,
     silence::{Peer, Silence, Watches},
 };
@@ -27,17 +28,10 @@ use super::{
 /// The time for which a probe waits. It ends before the kernel would repeat it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(950);
 
-/// The parts of the agent that know of other nodes.
-pub(crate) struct Sources {
-    pub snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub members: watch::Receiver<Arc<View>>,
-    /// Changes when a task has not answered a plane.
-    pub unanswered: watch::Receiver<u64>,
-}
-
-/// Probes until it is told to end.
+/// Probes until it is told to end. `unanswered` changes when a task has not answered a plane.
 pub(crate) async fn follow(
-    mut sources: Sources,
+    mut inputs: Inputs,
+    mut unanswered: watch::Receiver<u64>,
     silence: watch::Sender<Silence>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -50,18 +44,18 @@ pub(crate) async fn follow(
             biased;
             () = ends.cancelled() => return Ok(()),
             Some(answer) = waiting.next() => answered = answer,
-            Ok(()) = sources.members.changed() => has_news = true,
-            Ok(()) = sources.snapshots.changed() => has_news = true,
-            Ok(()) = sources.unanswered.changed() => has_failures = true,
+            Ok(()) = inputs.members.changed() => has_news = true,
+            Ok(()) = inputs.snapshots.changed() => has_news = true,
+            Ok(()) = unanswered.changed() => has_failures = true,
             () = sleep(watches.rest()) => {}
         }
         let now = Instant::now();
         watches.pass(now - std::mem::replace(&mut last, now));
-        let snapshot = Arc::clone(&sources.snapshots.borrow());
+        let snapshot = Arc::clone(&inputs.snapshots.borrow());
         if let Some(node) = answered {
             watches.answered(node);
         } else if has_news {
-            watches.set_peers(peers(&snapshot, &sources.members.borrow()));
+            watches.set_peers(peers(&snapshot, &inputs.members.borrow()));
         } else if has_failures {
             watches.suspect_all();
         }

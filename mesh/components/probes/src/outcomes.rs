@@ -1,11 +1,14 @@
 //! Finds the frontends whose clients keep failing, from the planes' counters and without knowing the cause.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
+    time::Duration,
+};
 
+use forwarding::planes::PlanesStats;
 use portolan_model::{Protocol, ServiceId, Snapshot, TaskId, TaskState};
 use portolan_plane::{BackendStats, Frontend, FrontendStats, Outcomes, PlaneKind};
-
-use crate::agent::kernel::planes::PlanesStats;
+use tokio::time::Instant;
 
 /// The number of readings that are judged together: half a minute.
 const WINDOW: usize = 3;
@@ -19,6 +22,8 @@ pub(crate) struct Clients {
     pub failing: BTreeMap<Frontend, Failing>,
     /// The frontends that have served a client.
     pub served: BTreeSet<Frontend>,
+    /// The length of the window. It grows if the planes' thread is slow to answer.
+    pub period: Duration,
 }
 
 /// A frontend whose clients fail.
@@ -72,11 +77,22 @@ pub(crate) struct Judge {
     last: HashMap<PlaneKind, HashMap<Frontend, FrontendStats>>,
     /// Only frontends with flows have a window.
     windows: BTreeMap<Frontend, Window>,
+    /// The times of the readings that bound the steps of the windows.
+    read_at: VecDeque<Instant>,
 }
 
 impl Judge {
     /// Takes the next reading. The first one of a plane serves only for comparison.
-    pub(crate) fn read(&mut self, stats: PlanesStats, snapshot: &Snapshot) -> Clients {
+    pub(crate) fn read(
+        &mut self,
+        stats: PlanesStats,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) -> Clients {
+        if self.read_at.len() > WINDOW {
+            self.read_at.pop_front();
+        }
+        self.read_at.push_back(now);
         for window in self.windows.values_mut() {
             window.steps.pop_front();
             window.steps.push_back(Step::default());
@@ -86,8 +102,8 @@ impl Judge {
             let used = stats.frontends.into_iter().filter(is_used);
             let used: Vec<FrontendStats> = used.collect();
             if let Some(last) = last.get(&plane) {
-                for now in &used {
-                    self.add(now, last.get(&now.frontend), snapshot);
+                for stats in &used {
+                    self.add(stats, last.get(&stats.frontend), snapshot);
                 }
             }
             self.last.insert(plane, used.into_iter().map(|it| (it.frontend.clone(), it)).collect());
@@ -97,7 +113,8 @@ impl Judge {
         self.windows.retain(|frontend, window| {
             is_served(frontend) && window.steps.iter().any(|step| !step.is_empty())
         });
-        let mut clients = Clients::default();
+        let period = self.read_at.front().map_or(Duration::ZERO, |first| now - *first);
+        let mut clients = Clients { period, ..Clients::default() };
         for (frontend, window) in &mut self.windows {
             let failing = window.judge(|fate| fate != Fate::Unheard, SHARE);
             let failing = failing.or_else(|| window.judge(|fate| fate == Fate::Unheard, 2));
@@ -228,11 +245,11 @@ mod tests {
     use portolan_plane::{PlaneStats, contract};
 
     use super::*;
-    use crate::agent::serve::views::testing;
 
     /// Reads steps of (flows, unanswered, refused for want of a task). Returns an `x` for each step with a problem.
+    /// In a step with a negative number of flows, the counters cannot be read.
     fn judged(protocol: Protocol, service: &str, steps: &[(i64, i64, u64)]) -> String {
-        let (mut judge, snapshot) = (Judge::default(), testing::facts().snapshot);
+        let (mut judge, snapshot) = (Judge::default(), portolan_fixtures::context().snapshot);
         let (mut outcomes, mut without_task) = (Outcomes::default(), 0);
         let read = [(1000, 1000, 1000)].iter().chain(steps).map(|&(begun, unanswered, refused)| {
             outcomes += Outcomes { begun, unanswered, ..Outcomes::default() };
@@ -248,9 +265,9 @@ mod tests {
                 idle_timeouts: 0,
             };
             let plane = PlaneStats { frontends: vec![frontend], ..PlaneStats::default() };
-            let stats =
-                PlanesStats { planes: vec![(PlaneKind::Ebpf, plane)], ..PlanesStats::default() };
-            if judge.read(stats, &snapshot).failing.is_empty() { '.' } else { 'x' }
+            let planes = if begun < 0 { Vec::new() } else { vec![(PlaneKind::Ebpf, plane)] };
+            let stats = PlanesStats { planes, ..PlanesStats::default() };
+            if judge.read(stats, &snapshot, Instant::now()).failing.is_empty() { '.' } else { 'x' }
         });
         read.skip(1).collect()
     }
@@ -258,6 +275,25 @@ mod tests {
     fn tcp(steps: &[(i64, i64)]) -> String {
         let steps: Vec<_> = steps.iter().map(|&(flows, failed)| (flows, failed, 0)).collect();
         judged(Protocol::Tcp, "web", &steps)
+    }
+
+    #[test]
+    fn counters_that_return_after_a_failed_reading_are_not_new_failures() {
+        assert_eq!(tcp(&[(50, 0), (-1, 0), (50, 0), (50, 0), (50, 1)]), ".....");
+        assert_eq!(tcp(&[(-1, 0), (9, 9), (9, 9), (9, 9), (9, 9)]), "....x");
+    }
+
+    #[test]
+    fn a_window_is_as_long_as_its_readings_took() {
+        let (mut judge, snapshot, begin) =
+            (Judge::default(), portolan_fixtures::context().snapshot, Instant::now());
+        let periods = [0, 10, 20, 30, 40, 95].map(|second| {
+            judge
+                .read(PlanesStats::default(), &snapshot, begin + Duration::from_secs(second))
+                .period
+                .as_secs()
+        });
+        assert_eq!(periods, [0, 10, 20, 30, 30, 75]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs the tests of [`crate::agent::monitor::ports`]: for `portolan verify --ports`, for other nodes, and unasked.
+//! Runs the tests of published ports: for `portolan verify --ports`, for other nodes, and unasked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,55 +7,79 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use nix::ifaddrs::getifaddrs;
+use peers::{Request, fan_out};
 use portolan_api::{FailedStep, NodePorts, TestedPort};
 use portolan_gossip::Member;
 use portolan_model::{NodeId, NodeState};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::questions::{self, Question};
-use crate::agent::{
-    monitor::{
-        half_open::{self, PER_DESTINATION, Reply, Syn},
-        ports::{self, Answers, Rounds, Target, Tested},
-    },
-    shared::Shared,
+use crate::{
+    Probes,
+    half_open::{self, PER_DESTINATION, Reply, Syn},
+    ports::{self, Answers, Rounds, Target, Tested},
 };
 
 /// The number of tasks from which no further port is added to a test. An answer to another agent must not take long.
 const PAGE: usize = 600;
-/// The wait for the node that plays the client.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(2200);
 /// The time that the nodes have to serve a change before it is tested.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
 
+/// Asks a node to test its next published ports.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PortsRequest {
+    /// The last port of the previous page.
+    after: Option<SocketAddr>,
+}
+
+impl Request for PortsRequest {
+    const NAME: &'static str = "ports";
+    type Response = Page;
+}
+
+/// Asks a node to play the client in a test of the asking node's ports. The response has a reply for each SYN.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DialRequest {
+    /// The name of the asking node.
+    from: String,
+    /// The SYNs to send.
+    syns: Vec<Syn>,
+}
+
+impl Request for DialRequest {
+    const NAME: &'static str = "dial";
+    // The test may itself be the answer to a request.
+    const TIMEOUT: Duration = Duration::from_millis(2200);
+    type Response = Vec<Reply>;
+}
+
 /// A node's results for some of its ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Page {
+pub struct Page {
     ports: Vec<TestedPort>,
     has_more: bool,
 }
 
 /// Tests this node's ports slowly, and new ones soon, until it is told to end.
-pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::Result<()> {
-    let (mut rounds, mut planes) = (Rounds::default(), shared.plane.status());
+pub(crate) async fn follow(probes: Probes, ends: CancellationToken) -> anyhow::Result<()> {
+    let (mut rounds, mut planes) = (Rounds::default(), probes.forwarding.plane.status());
     let testing = async {
         loop {
             sleep(SETTLE_DELAY).await;
             planes.mark_unchanged();
-            let (begun, clients) = (Instant::now(), shared.failing_clients());
-            let all = if is_serving(&shared) { targets(&shared) } else { Vec::new() };
-            forget_unpublished(&shared);
+            let (begun, clients) = (Instant::now(), probes.clients.borrow().clone());
+            let all = if is_serving(&probes) { targets(&probes) } else { Vec::new() };
+            forget_unpublished(&probes);
             let selected = rounds.select(all, &clients.failing.keys().collect(), begun);
             for page in pages(selected) {
-                for tested in test(&shared, page, false).await {
+                for tested in test(&probes, page, false).await {
                     rounds.take(tested, begun);
                 }
             }
-            shared.port_tests.broken.send_replace(rounds.broken());
+            probes.port_tests.broken.send_replace(rounds.broken());
             let next = rounds.next(begun);
             tokio::select! {
                 () = sleep_until(next.checked_sub(SETTLE_DELAY).unwrap_or(next)) => {}
@@ -68,36 +92,36 @@ pub(crate) async fn follow(shared: Shared, ends: CancellationToken) -> anyhow::R
 }
 
 /// Forgets the ways to ports that are not published any more. A port without tasks keeps them.
-fn forget_unpublished(shared: &Shared) {
-    let Some(planes) = shared.plane_status() else { return };
+fn forget_unpublished(probes: &Probes) {
+    let Some(planes) = probes.forwarding.plane_status() else { return };
     let ports: BTreeSet<u16> = planes.frontends.keys().map(|frontend| frontend.port).collect();
-    let mut worked = shared.port_tests.worked.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut worked = probes.port_tests.worked.lock().unwrap_or_else(PoisonError::into_inner);
     worked.retain(|(address, _)| ports.contains(&address.port()));
 }
 
-fn is_serving(shared: &Shared) -> bool {
-    let snapshot = shared.snapshot();
+fn is_serving(probes: &Probes) -> bool {
+    let snapshot = probes.inputs.snapshot();
     let is_member =
         snapshot.nodes.get(&snapshot.me).is_some_and(|me| me.state != NodeState::Leaving);
-    is_member && shared.starting().is_empty()
+    is_member && probes.forwarding.starting(&snapshot).is_empty()
 }
 
 /// Tests the ports of all members.
-pub(crate) async fn of_all_nodes(shared: &Shared) -> Vec<NodePorts> {
-    let view = shared.view();
-    join_all(view.remaining().map(|(id, member)| of_node(shared, id, member))).await
+pub async fn of_all_nodes(probes: &Probes) -> Vec<NodePorts> {
+    let view = probes.inputs.view();
+    fan_out(view.remaining().map(|(id, member)| of_node(probes, id, member))).await
 }
 
-async fn of_node(shared: &Shared, id: NodeId, member: &Member) -> NodePorts {
-    let (snapshot, name) = (shared.snapshot(), member.name.as_str());
+async fn of_node(probes: &Probes, id: NodeId, member: &Member) -> NodePorts {
+    let (snapshot, name) = (probes.inputs.snapshot(), member.name.as_str());
     let mut result = NodePorts { node: name.to_owned(), ports: Vec::new(), untested: None };
     loop {
         let after = result.ports.last().map(|port| port.address);
+        let request = PortsRequest { after };
         let page = if id == snapshot.me {
-            Ok(page(shared, after).await)
+            Ok(page(probes, &request).await)
         } else {
-            let question = Question::Ports { after };
-            questions::ask(&shared.gossip, (name, member.addr), &question).await.map(|it| it.answer)
+            probes.peers.ask(member, &request).await
         };
         match page {
             Ok(Page { ports, has_more }) => {
@@ -113,11 +137,11 @@ async fn of_node(shared: &Shared, id: NodeId, member: &Member) -> NodePorts {
 }
 
 /// Tests this node's next ports with all their tasks.
-pub(crate) async fn page(shared: &Shared, after: Option<SocketAddr>) -> Page {
-    let mut all = targets(shared);
-    all.retain(|target| Some(target.dialled) > after);
-    let (mut pages, snapshot) = (pages(all).into_iter(), shared.snapshot());
-    let tested = test(shared, pages.next().unwrap_or_default(), true).await;
+pub async fn page(probes: &Probes, request: &PortsRequest) -> Page {
+    let mut all = targets(probes);
+    all.retain(|target| Some(target.dialled) > request.after);
+    let (mut pages, snapshot) = (pages(all).into_iter(), probes.inputs.snapshot());
+    let tested = test(probes, pages.next().unwrap_or_default(), true).await;
     let rows = tested.into_iter().map(|Tested { target, is_from_client, faults }| TestedPort {
         address: target.dialled,
         service: target.service,
@@ -135,8 +159,8 @@ pub(crate) async fn page(shared: &Shared, after: Option<SocketAddr>) -> Page {
 }
 
 /// Plays the client of another node.
-pub(crate) async fn dial(shared: &Shared, from: &str, syns: &[Syn]) -> Vec<Reply> {
-    let (snapshot, from) = (shared.snapshot(), NodeId::of_name(from));
+pub async fn dial(probes: &Probes, DialRequest { from, syns }: &DialRequest) -> Vec<Reply> {
+    let (snapshot, from) = (probes.inputs.snapshot(), NodeId::of_name(from));
     let addresses: BTreeSet<IpAddr> = syns.iter().map(|syn| syn.to.ip()).collect();
     let may_dial = |ip: &IpAddr| ports::may_dial(&snapshot, snapshot.me, from, *ip);
     if syns.len() > PAGE + PER_DESTINATION || !addresses.iter().all(may_dial) {
@@ -145,8 +169,9 @@ pub(crate) async fn dial(shared: &Shared, from: &str, syns: &[Syn]) -> Vec<Reply
     half_open::send(syns).await
 }
 
-fn targets(shared: &Shared) -> Vec<Target> {
-    let (snapshot, planes) = (shared.snapshot(), shared.plane_status().unwrap_or_default());
+fn targets(probes: &Probes) -> Vec<Target> {
+    let (snapshot, planes) =
+        (probes.inputs.snapshot(), probes.forwarding.plane_status().unwrap_or_default());
     let own = std::cell::LazyCell::new(own_addresses);
     ports::targets(&snapshot, &planes, |ip| own.contains(&ip))
 }
@@ -174,7 +199,7 @@ fn pages(targets: Vec<Target>) -> Vec<Vec<Target>> {
 }
 
 /// Tests some ports. An urgent test tries the relay's way at the same time. Others try it afterwards, where that tells more.
-async fn test(shared: &Shared, targets: Vec<Target>, is_urgent: bool) -> Vec<Tested> {
+async fn test(probes: &Probes, targets: Vec<Target>, is_urgent: bool) -> Vec<Tested> {
     let begun = std::time::Instant::now();
     let mut by_client: BTreeMap<Option<NodeId>, Vec<(SocketAddr, Syn)>> = BTreeMap::new();
     for target in targets.iter().filter(|it| it.client.is_some() || it.has_listener) {
@@ -185,10 +210,10 @@ async fn test(shared: &Shared, targets: Vec<Target>, is_urgent: bool) -> Vec<Tes
         let syns = tasks.take(most).map(|task| (target.dialled, Syn { to, ..target.syn(task) }));
         by_client.entry(target.client).or_default().extend(syns);
     }
-    let as_client = join_all(by_client.into_iter().map(async |(client, all)| {
+    let as_client = fan_out(by_client.into_iter().map(async |(client, all)| {
         let syns: Vec<Syn> = all.iter().map(|(_, syn)| *syn).collect();
         let replies = match client {
-            Some(node) => ask_client(shared, node, syns).await.unwrap_or_default(),
+            Some(node) => ask_client(probes, node, syns).await.unwrap_or_default(),
             None => half_open::send(&syns).await,
         };
         let keys = all.into_iter().filter_map(|(dialled, syn)| Some((dialled, syn.task?)));
@@ -200,7 +225,7 @@ async fn test(shared: &Shared, targets: Vec<Target>, is_urgent: bool) -> Vec<Tes
     let mut answers = Answers {
         to_client: to_client.into_iter().flatten().collect(),
         to_relay: to_relay.into_iter().collect(),
-        passages: shared.plane.passages(begun).await,
+        passages: probes.forwarding.plane.passages(begun).await,
     };
     if !is_urgent {
         let tasks =
@@ -209,8 +234,8 @@ async fn test(shared: &Shared, targets: Vec<Target>, is_urgent: bool) -> Vec<Tes
         let more = as_relay(open.map(|(_, task)| task.address).collect()).await;
         answers.to_relay.extend(more);
     }
-    let snapshot = shared.snapshot();
-    let mut worked = shared.port_tests.worked.lock().unwrap_or_else(PoisonError::into_inner);
+    let snapshot = probes.inputs.snapshot();
+    let mut worked = probes.port_tests.worked.lock().unwrap_or_else(PoisonError::into_inner);
     let judge = |target: Target| {
         let client = target.client.map(|node| snapshot.node_name(&node)).unwrap_or_default();
         ports::judge(target, &client, &answers, &mut worked)
@@ -218,12 +243,11 @@ async fn test(shared: &Shared, targets: Vec<Target>, is_urgent: bool) -> Vec<Tes
     targets.into_iter().map(judge).collect()
 }
 
-async fn ask_client(shared: &Shared, node: NodeId, syns: Vec<Syn>) -> Option<Vec<Reply>> {
-    let view = shared.view();
+async fn ask_client(probes: &Probes, node: NodeId, syns: Vec<Syn>) -> Option<Vec<Reply>> {
+    let view = probes.inputs.view();
     let member = view.members.get(&node)?;
-    let question = Question::Dial { from: shared.config.name.clone(), syns };
-    let asked = questions::ask(&shared.gossip, (&member.name, member.addr), &question);
-    Some(timeout(CLIENT_TIMEOUT, asked).await.ok()?.ok()?.answer)
+    let request = DialRequest { from: probes.inputs.config.name.clone(), syns };
+    probes.peers.ask(member, &request).await.ok()
 }
 
 async fn as_relay(tasks: BTreeSet<SocketAddr>) -> Vec<(SocketAddr, Reply)> {

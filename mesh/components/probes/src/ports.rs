@@ -3,11 +3,8 @@
 //! Another node plays the client, so that the test passes the network, the card, the firewall and the gate. The fast path
 //! carries it on to each task. Where the relay answers, this node tries the tasks on the relay's way.
 
-#[path = "ports/judge.rs"]
 mod judge;
-#[path = "ports/lasting.rs"]
 mod lasting;
-#[path = "ports/targets.rs"]
 mod targets;
 
 use std::sync::{Arc, Mutex};
@@ -26,5 +23,4 @@ pub(crate) struct PortTests {
 }
 
 #[cfg(test)]
-#[path = "ports/tests.rs"]
 mod tests;

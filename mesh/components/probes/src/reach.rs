@@ -13,6 +13,8 @@ use std::{
     time::Duration,
 };
 
+use base::Inputs;
+use forwarding::overlay::OverlayStatus;
 use nix::{
     libc, setsockopt_impl,
     sys::socket::{setsockopt, sockopt::SetBool},
@@ -26,8 +28,6 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
-
-use crate::agent::kernel::overlay::OverlayStatus;
 
 /// The time between two rounds of datagrams. It is below the minute for which the packet filter
 /// remembers a flow.
@@ -55,7 +55,8 @@ setsockopt_impl!(NoChecksum, libc::SOL_SOCKET, SO_NO_CHECK, bool, SetBool);
 
 /// The overlay packets of a member that do not arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lost {
+pub enum Lost {
+    /// All packets.
     All,
     /// All packets with a checksum.
     Checked,
@@ -65,7 +66,7 @@ pub(crate) enum Lost {
 
 impl Lost {
     /// Returns the packets that do not arrive, or `None` if all do.
-    pub(crate) const fn of(arrived: Arrived) -> Option<Self> {
+    pub const fn of(arrived: Arrived) -> Option<Self> {
         match arrived {
             Arrived { overlay: true, full_size: true, .. } => None,
             Arrived { overlay: true, .. } => Some(Self::Large),
@@ -80,30 +81,25 @@ pub(crate) type LostPeers = BTreeMap<NodeId, Lost>;
 
 /// A handle to this part of the agent.
 #[derive(Debug, Clone)]
-pub(crate) struct ReachHandle {
+pub struct ReachHandle {
+    /// The last datagrams of each member.
     pub arrivals: watch::Receiver<Arrivals>,
+    /// Takes the members that are to get datagrams at once.
     pub greetings: mpsc::Sender<NodeId>,
 }
 
 impl ReachHandle {
     /// Returns the members whose packets do not arrive.
-    pub(crate) fn lost_peers(&self) -> LostPeers {
+    pub fn lost_peers(&self) -> LostPeers {
         self.arrivals.borrow().lost(Instant::now())
     }
-}
-
-/// The parts of the agent that know the other nodes' addresses.
-pub(crate) struct Sources {
-    pub snapshots: watch::Receiver<Arc<Snapshot>>,
-    pub members: watch::Receiver<Arc<View>>,
-    pub overlay: watch::Receiver<OverlayStatus>,
 }
 
 /// Sends and receives datagrams until it is told to end. Nodes in `greetings` get datagrams at
 /// once.
 pub(crate) async fn follow(
-    sources: Sources,
-    port: u16,
+    inputs: Inputs,
+    overlay: watch::Receiver<OverlayStatus>,
     arrivals: watch::Sender<Arrivals>,
     mut greetings: mpsc::Receiver<NodeId>,
     ends: CancellationToken,
@@ -117,7 +113,7 @@ pub(crate) async fn follow(
             _ = round.tick() => None,
             Some(node) = greetings.recv() => Some(node),
             (length, from) = receive(socket.as_ref(), &mut buffer) => {
-                let snapshot = Arc::clone(&sources.snapshots.borrow());
+                let snapshot = Arc::clone(&inputs.snapshots.borrow());
                 if let Some(node) = owner(&snapshot, from) {
                     let datagram = buffer.get(..length).unwrap_or_default();
                     arrivals.send_modify(|arrivals| arrivals.take(node, datagram, Instant::now()));
@@ -125,13 +121,13 @@ pub(crate) async fn follow(
                 continue;
             }
         };
-        let snapshot = Arc::clone(&sources.snapshots.borrow());
+        let snapshot = Arc::clone(&inputs.snapshots.borrow());
         let own = gateway(&snapshot, &snapshot.me);
         if socket.as_ref().map(|(address, _)| *address) != own {
             socket = None;
             if let Some(address) = own {
                 // The node does not have the address until the overlay is programmed.
-                let bound = UdpSocket::bind((address, port)).await;
+                let bound = UdpSocket::bind((address, inputs.config.gossip_port)).await;
                 socket = bound.ok().map(|socket| (address, socket));
             }
         }
@@ -139,9 +135,9 @@ pub(crate) async fn follow(
             arrivals.send_replace(Arrivals::default());
             continue;
         };
-        let peers = peers(&snapshot, &sources.members.borrow());
+        let peers = peers(&snapshot, &inputs.members.borrow());
         arrivals.send_modify(|arrivals| arrivals.expect(peers.keys().copied(), Instant::now()));
-        let mtu = usize::try_from(sources.overlay.borrow().mtu).unwrap_or(LARGEST);
+        let mtu = usize::try_from(overlay.borrow().mtu).unwrap_or(LARGEST);
         let large = ZEROS.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();
         for (_, peer) in peers.iter().filter(|(node, _)| greeted.is_none_or(|to| to == **node)) {
             // If there is no route yet, the peer rightly receives nothing.
@@ -157,7 +153,7 @@ pub(crate) async fn follow(
 }
 
 /// Returns the payload of a datagram that tests the tunnel in a trial, and fills a packet of `mtu` bytes.
-pub(crate) fn trial_datagram(trial: Setting, mtu: u32) -> Vec<u8> {
+pub fn trial_datagram(trial: Setting, mtu: u32) -> Vec<u8> {
     let mut payload = [&[TRIAL][..], &trial_number(trial)].concat();
     payload.resize((mtu as usize).saturating_sub(HEADERS).max(payload.len()), 0);
     payload
@@ -182,7 +178,7 @@ async fn receive(socket: Option<&(Ipv4Addr, UdpSocket)>, buffer: &mut [u8]) -> (
 }
 
 /// Returns a node's address on the ingress network.
-pub(crate) fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
+pub fn gateway(snapshot: &Snapshot, node: &NodeId) -> Option<Ipv4Addr> {
     snapshot.networks.get(&NetworkName::ingress())?.gateway(node)
 }
 
@@ -210,7 +206,7 @@ fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, SocketAddr> {
 
 /// The times of the last datagrams of each member.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Arrivals(BTreeMap<NodeId, Last>);
+pub struct Arrivals(BTreeMap<NodeId, Last>);
 
 #[derive(Debug, Clone, Copy)]
 struct Last {
@@ -242,7 +238,7 @@ impl Last {
 
 impl Arrivals {
     /// Returns the kinds of datagrams that have come from the member since then.
-    pub(crate) fn since(&self, node: NodeId, then: Instant) -> Arrived {
+    pub fn since(&self, node: NodeId, then: Instant) -> Arrived {
         let last = self.0.get(&node);
         last.map_or_else(Arrived::default, |last| {
             last.arrived(|at| at.is_some_and(|at| at >= then))
@@ -250,7 +246,7 @@ impl Arrivals {
     }
 
     /// Returns true if the member's [`trial_datagram`] has come.
-    pub(crate) fn has_trial(&self, node: NodeId, trial: Setting) -> bool {
+    pub fn has_trial(&self, node: NodeId, trial: Setting) -> bool {
         self.0.get(&node).is_some_and(|last| last.trial == Some(trial_number(trial)))
     }
 

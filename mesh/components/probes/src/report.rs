@@ -2,32 +2,61 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::{Context, service_problem};
 use portolan_api::{Code, Problem};
-use portolan_model::{Protocol, ServiceView, TaskState, TaskView};
+use portolan_model::{Protocol, ServiceId, ServiceView, TaskState, TaskView};
 use portolan_plane::{Frontend, FrontendAddress};
 
-use super::{Facts, of_service};
-use crate::agent::monitor::{
-    outcomes::{Failing, Fate},
-    ports::{Step, Tested},
+use crate::{
+    outcomes::{Clients, Failing, Fate},
+    ports::{BrokenPorts, Step, Tested},
+    reach::LostPeers,
+    silence::Silence,
 };
 
 /// The number of tasks or ports that a problem names.
 const NAMED: usize = 3;
 
-impl Facts {
+/// The findings of the probes.
+#[derive(Debug, Clone, Default)]
+pub struct Status {
+    /// The members whose overlay packets do not arrive.
+    pub lost_peers: LostPeers,
+    /// The nodes that do not answer as usual.
+    pub silence: Silence,
+    pub(crate) clients: Clients,
+    pub(crate) broken_ports: BrokenPorts,
+}
+
+/// The problems that clients notice at one moment.
+pub struct Report<'a> {
+    /// The cluster.
+    pub cx: &'a Context,
+    /// The frontends of this node.
+    pub forwarding: forwarding::Report<'a>,
+    /// The component's state.
+    pub status: &'a Status,
+}
+
+impl Report<'_> {
+    /// Returns the subjects of the problems that a service's failing frontends have.
+    pub fn failing_subjects(&self, service: &ServiceId) -> Vec<String> {
+        let failing = self.status.clients.failing.iter().filter(|(_, it)| it.service == *service);
+        failing.map(|(frontend, _)| subject(frontend)).collect()
+    }
+
     /// Returns the problems of all frontends of this node.
-    pub(super) fn client_problems(&self) -> Vec<Problem> {
-        let failing = self.clients.failing.iter();
+    pub fn problems(&self) -> Vec<Problem> {
+        let failing = self.status.clients.failing.iter();
         let failing = failing.filter_map(|(frontend, failing)| self.failing(frontend, failing));
         failing.chain(self.failed_tests()).collect()
     }
 
     fn failing(&self, frontend: &Frontend, failing: &Failing) -> Option<Problem> {
-        let view = self.snapshot.services.get(&failing.service)?;
-        let backends = &self.frontend_status(frontend)?.spec.backends;
+        let view = self.cx.snapshot.services.get(&failing.service)?;
+        let backends = &self.forwarding.frontend_status(frontend)?.spec.backends;
         let target = backends.first().map_or(0, |backend| backend.port);
-        let tasks = failing.tasks.iter().filter_map(|id| self.snapshot.tasks.get(id));
+        let tasks = failing.tasks.iter().filter_map(|id| self.cx.snapshot.tasks.get(id));
         let tasks: Vec<&TaskView> = tasks.collect();
         let is_tcp = frontend.protocol == Protocol::Tcp;
         // The fast path hides a refusal from a client that may reach another task by trying again.
@@ -64,9 +93,10 @@ impl Facts {
         };
         let (Failing { flows, failed, .. }, kind) =
             (failing, if is_tcp { "connections" } else { "flows" });
+        let seconds = self.status.clients.period.as_secs_f64();
         let (share, name) = (failed * 100 / flows.max(&1), &view.service.name);
         let observed = format!(
-            "{share} % of the new {kind} to service {name} fail ({failed} of {flows} in 30 s): {place}"
+            "{share} % of the new {kind} to service {name} fail ({failed} of {flows} in {seconds:.0} s): {place}"
         );
         Some(Problem::new(code, subject(frontend), observed))
     }
@@ -74,9 +104,10 @@ impl Facts {
     /// Returns one problem for the ports of a service that fail in the same way.
     fn failed_tests(&self) -> Vec<Problem> {
         let mut ports: BTreeMap<(Code, &str, &str), Vec<String>> = BTreeMap::new();
-        for Tested { target, faults, .. } in &self.broken_ports {
+        for Tested { target, faults, .. } in &self.status.broken_ports {
             // The counters do not tell the addresses of a node apart.
-            let is_served = !target.is_floating && self.clients.served.contains(&target.frontend);
+            let is_served =
+                !target.is_floating && self.status.clients.served.contains(&target.frontend);
             for fault in faults {
                 let is_one_way = is_served && matches!(fault.step, Step::Network | Step::Reply);
                 let code = if is_one_way { Code::PortPartlyReachable } else { Code::PortTestFails };
@@ -97,8 +128,8 @@ impl Facts {
     }
 
     /// Returns the problems of a service's published ports at which tasks do not listen.
-    pub(super) fn closed_ports(&self, view: &ServiceView) -> Vec<Problem> {
-        let tasks = self.snapshot.tasks_of(&view.service.id);
+    pub fn closed_ports(&self, view: &ServiceView) -> Vec<Problem> {
+        let tasks = self.cx.snapshot.tasks_of(&view.service.id);
         let tasks = tasks.filter(|it| it.state == TaskState::Healthy && it.task.weight > 0);
         let tasks: Vec<&TaskView> = tasks.collect();
         if tasks.iter().all(|it| it.task.closed.is_empty()) {
@@ -128,13 +159,13 @@ impl Facts {
                 Code::PortClosed => format!("all clients of {ports} are refused: nothing listens at port {targets} in {tasks} any more"),
                 _ => format!("{ports} is published, but nothing has listened at port {targets} in {tasks} yet"),
             };
-            of_service(code, view, observed)
+            service_problem(code, view, observed)
         });
         problems.collect()
     }
 
     fn named(&self, tasks: &[&TaskView]) -> String {
-        let snapshot = &self.snapshot;
+        let snapshot = &self.cx.snapshot;
         let name = |it: &&TaskView| {
             format!("{} on {}", snapshot.task_name(&it.task), snapshot.node_name(&it.node))
         };
@@ -143,7 +174,7 @@ impl Facts {
 }
 
 /// Returns the subject of a frontend's problems.
-pub(super) fn subject(frontend: &Frontend) -> String {
+fn subject(frontend: &Frontend) -> String {
     let Frontend { address, port, protocol } = frontend;
     match address {
         FrontendAddress::Node => format!("port {port}/{protocol}"),

@@ -45,7 +45,7 @@ pub(super) struct Peer {
 
 /// The nodes that do not answer as usual.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Silence {
+pub struct Silence {
     /// The nodes whose reach is not [`Reach::Answers`].
     pub reach: BTreeMap<NodeId, Reach>,
     /// The silent nodes that probably live: their agents answer, or this node is isolated.
@@ -56,12 +56,12 @@ pub(crate) struct Silence {
 
 impl Silence {
     /// Returns true if a node's data path does not answer.
-    pub(crate) fn is_silent(&self, node: &NodeId) -> bool {
+    pub fn is_silent(&self, node: &NodeId) -> bool {
         matches!(self.reach.get(node), Some(Reach::Silent { .. }))
     }
 
     /// Returns all such nodes.
-    pub(crate) fn silent(&self) -> impl Iterator<Item = &NodeId> {
+    pub fn silent(&self) -> impl Iterator<Item = &NodeId> {
         self.reach.keys().filter(|node| self.is_silent(node))
     }
 }
@@ -270,5 +270,4 @@ impl Watches {
 }
 
 #[cfg(test)]
-#[path = "silence/tests.rs"]
 mod tests;

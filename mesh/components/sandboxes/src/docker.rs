@@ -1,13 +1,50 @@
-//! The place of Docker's network namespaces.
+//! The containers that the inventory cannot have: those that Docker has not reported yet, and those of a node without an agent.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::{Path, PathBuf},
+};
 
-use portolan_docker::EngineState;
-use portolan_overlay::DOCKER_SANDBOXES;
+use portolan_docker::{Control, EngineError, EngineState};
+use portolan_overlay::{DOCKER_SANDBOXES, on_docker_overlays};
+use serde_json::Value;
 
-/// Returns the directory of the containers' namespaces. It depends on Docker's configuration, for example in Ubuntu's snap.
-pub(super) fn directory(known: Option<&EngineState>) -> PathBuf {
-    let mut containers = known.iter().flat_map(|known| &known.observed.containers);
-    let parent = containers.find_map(|container| container.sandbox.as_ref()?.parent());
-    parent.unwrap_or(Path::new(DOCKER_SANDBOXES)).to_owned()
+/// The directory in which Docker mounts the namespaces of containers and overlay networks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DockerNamespaces(PathBuf);
+
+impl DockerNamespaces {
+    /// Takes the directory from the engine's containers, or else the default. It differs in Ubuntu's snap, for example.
+    pub fn of(known: Option<&EngineState>) -> Self {
+        let mut containers = known.iter().flat_map(|known| &known.observed.containers);
+        let parent = containers.find_map(|container| container.sandbox.as_ref()?.parent());
+        Self(parent.unwrap_or(Path::new(DOCKER_SANDBOXES)).to_owned())
+    }
+
+    /// Returns the directory.
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// Finds the containers on Docker's overlay networks by their links, each with the first ten characters of its networks'
+    /// ids. This enters namespaces, and blocks.
+    pub fn on_overlays(&self) -> io::Result<BTreeMap<PathBuf, BTreeSet<String>>> {
+        on_docker_overlays(&self.0)
+    }
+}
+
+/// Asks an engine once for the namespaces of its running containers.
+pub async fn list_engine(socket: &Path) -> Result<Vec<PathBuf>, EngineError> {
+    let engine = Control::connect(socket).await?;
+    let (containers, mut all) = (engine.get::<Vec<Value>>("/containers/json").await?, Vec::new());
+    for id in containers.iter().filter_map(|container| container.get("Id")?.as_str()) {
+        // The container may have ended meanwhile.
+        let details: Option<Value> = engine.find(&format!("/containers/{id}/json")).await?;
+        all.extend(
+            details
+                .and_then(|it| Some(it.pointer("/NetworkSettings/SandboxKey")?.as_str()?.into())),
+        );
+    }
+    Ok(all)
 }

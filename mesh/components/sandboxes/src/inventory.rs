@@ -4,20 +4,27 @@ use std::{
     collections::{BTreeMap, btree_map::Entry},
     net::UdpSocket,
     sync::Arc,
+    time::Duration,
 };
 
 use ipnetwork::IpNetwork;
 use portolan_docker::{EngineView, NamedContainer, NetnsLocation};
 use portolan_model::{Container, NetworkContext, Rules, Scope, Snapshot, Subnet, TaskId, Workload};
-use portolan_overlay::{ContainerNetns, NetnsRef};
-use tokio::{sync::watch, task::block_in_place};
+use portolan_overlay::NetnsRef;
+use tokio::time::Instant;
+
+use crate::netns::{Netns, NetnsError};
+
+/// The wait before another attempt to enter a namespace.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The attached tasks that no engine runs.
-pub(crate) type OtherTasks = BTreeMap<TaskId, NetnsRef>;
+pub type OtherTasks = BTreeMap<TaskId, NetnsRef>;
 
-/// The places of this node.
+/// The sandboxes of this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Inventory {
+pub struct Inventory {
+    /// The sandboxes, including those that cannot be entered.
     pub all: Arc<Vec<Sandbox>>,
     /// False until the engine has listed its containers.
     pub is_complete: bool,
@@ -25,51 +32,20 @@ pub(crate) struct Inventory {
 
 /// A container or a task, or several containers that share a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Sandbox {
+pub struct Sandbox {
+    /// The id of the task, or of the first container.
     pub id: TaskId,
     /// `None` for a task that no engine runs.
     pub record: Option<Container>,
     /// The namespace, or the reason why it is of no use.
-    pub netns: Result<Netns, String>,
+    pub netns: Result<Netns, NetnsError>,
+    /// The subnets and the published ports.
     pub network: NetworkContext,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Netns {
-    pub at: NetnsRef,
-    number: u64,
-    /// The number by which eBPF programs know it. Linux tells it from 5.14 on.
-    pub cookie: Option<u64>,
-    /// The namespace's addresses when it was found.
-    addresses: Vec<IpNetwork>,
-}
-
-impl Netns {
-    fn read(at: NetnsRef) -> Result<Self, String> {
-        let failed = |error| format!("its network namespace {at} cannot be entered ({error})");
-        let inside = ContainerNetns::open(&at).map_err(failed)?.ok_or(OF_THE_NODE)?;
-        let (number, addresses) =
-            (inside.number().map_err(failed)?, inside.addresses().map_err(failed)?);
-        Ok(Self { cookie: inside.run(portolan_ebpf::netns_cookie).ok(), number, addresses, at })
-    }
-
-    #[cfg(test)]
-    pub(crate) const fn with_cookie(cookie: u64) -> Self {
-        Self { at: NetnsRef::Pid(0), number: cookie, cookie: Some(cookie), addresses: Vec::new() }
-    }
-
-    /// Returns `None` if it has ended.
-    pub(crate) fn open(&self) -> Option<ContainerNetns> {
-        ContainerNetns::open(&self.at)
-            .ok()?
-            .filter(|it| it.number().is_ok_and(|it| it == self.number))
-    }
-}
-
-pub(crate) const OF_THE_NODE: &str = "it uses the node's own network";
-
 impl Sandbox {
-    pub(crate) fn workload(&self, snapshot: &Snapshot) -> Workload {
+    /// Returns the names, addresses and rules of the sandbox.
+    pub fn workload(&self, snapshot: &Snapshot) -> Workload {
         Workload::of(snapshot, (self.id.clone(), snapshot.me), self.record.as_ref())
     }
 
@@ -113,36 +89,36 @@ impl Sandbox {
     }
 }
 
-/// Follows the engine and the other tasks. While the engine is away, its last containers stay.
-pub(crate) async fn follow(
-    mut docker: Option<watch::Receiver<EngineView>>,
-    mut others: watch::Receiver<OtherTasks>,
-    places: watch::Sender<Inventory>,
-) {
-    let mut found = BTreeMap::new();
-    loop {
-        let known = docker.as_mut().and_then(|it| it.borrow_and_update().known.clone());
-        let known = known.filter(|it| !it.observed.awaits_containers);
-        let tasks = others.borrow_and_update().clone();
-        let containers = known.as_ref().map_or(&[][..], |it| &it.wanted.containers);
-        let all = Arc::new(block_in_place(|| read(containers, tasks, &mut found)));
-        let now = Inventory { all, is_complete: docker.is_none() || known.is_some() };
-        places.send_if_modified(|before| std::mem::replace(before, now) != *before);
-        let engine = async {
-            match &mut docker {
-                Some(docker) => docker.changed().await,
-                None => std::future::pending().await,
-            }
-        };
-        let changed = tokio::select! { it = engine => it, it = others.changed() => it };
-        if changed.is_err() {
-            return;
-        }
+/// Builds the inventory. It enters each namespace once, and tries those again that it could not read.
+#[derive(Debug, Default)]
+pub(crate) struct Scanner {
+    found: BTreeMap<(TaskId, u64), Netns>,
+    /// The time of the next scan, if a namespace could not be read.
+    pub(crate) retry_at: Option<Instant>,
+}
+
+impl Scanner {
+    /// `read_netns` enters a namespace. `engine` is `None` if the agent follows none.
+    pub(crate) fn scan(
+        &mut self,
+        read_netns: impl Fn(NetnsRef) -> Result<Netns, NetnsError>,
+        engine: Option<&EngineView>,
+        tasks: OtherTasks,
+        now: Instant,
+    ) -> Inventory {
+        let known =
+            engine.and_then(|it| it.known.as_ref()).filter(|it| !it.observed.awaits_containers);
+        let containers = known.map_or(&[][..], |it| &it.wanted.containers);
+        let all = read(read_netns, containers, tasks, &mut self.found);
+        let has_failures = all.iter().any(|it| matches!(it.netns, Err(NetnsError::Failed(_))));
+        self.retry_at = has_failures.then(|| now + RETRY_DELAY);
+        Inventory { all: Arc::new(all), is_complete: engine.is_none() || known.is_some() }
     }
 }
 
 /// `found` has the namespaces by the ids and the starts of their containers.
 fn read(
+    read_netns: impl Fn(NetnsRef) -> Result<Netns, NetnsError>,
     containers: &[NamedContainer],
     tasks: OtherTasks,
     found: &mut BTreeMap<(TaskId, u64), Netns>,
@@ -150,7 +126,7 @@ fn read(
     let mut before = std::mem::take(found);
     let mut enter = |key: (TaskId, u64), at: NetnsRef| {
         let known = before.remove(&key).filter(|it| it.at == at);
-        let netns = known.map_or_else(|| Netns::read(at), Ok)?;
+        let netns = known.map_or_else(|| read_netns(at), Ok)?;
         Ok(found.entry(key).or_insert(netns).clone())
     };
     let mut containers: Vec<&NamedContainer> = containers.iter().collect();
@@ -162,7 +138,7 @@ fn read(
         let netns = match place {
             NetnsLocation::Netns(path) => enter(key, NetnsRef::Path(path.clone())),
             NetnsLocation::Pid(pid) => enter(key, NetnsRef::Pid(*pid)),
-            NetnsLocation::Node => Err(OF_THE_NODE.to_owned()),
+            NetnsLocation::Node => Err(NetnsError::HostNetwork),
         };
         all.push(Sandbox {
             id: record.id.clone(),
@@ -176,11 +152,11 @@ fn read(
         all.push(Sandbox { id, record: None, netns, network: NetworkContext::default() });
     }
     let (mut shared, mut alone) = (BTreeMap::<u64, Sandbox>::new(), Vec::new());
-    for place in all {
-        match place.netns.as_ref().map(|netns| shared.entry(netns.number)) {
-            Ok(Entry::Vacant(entry)) => drop(entry.insert(place)),
-            Ok(Entry::Occupied(mut first)) => first.get_mut().share_with(place),
-            Err(_) => alone.push(place),
+    for sandbox in all {
+        match sandbox.netns.as_ref().map(|netns| shared.entry(netns.inode)) {
+            Ok(Entry::Vacant(entry)) => drop(entry.insert(sandbox)),
+            Ok(Entry::Occupied(mut first)) => first.get_mut().share_with(sandbox),
+            Err(_) => alone.push(sandbox),
         }
     }
     shared.values_mut().for_each(Sandbox::find_addresses);

@@ -1,20 +1,65 @@
-//! The program that counts connections for the map.
+//! The program that counts connections, and the other sources of the map.
 
-use std::path::Path;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
-use portolan_ebpf::Calls;
+use base::{bpf_fs, cgroup::Cgroup};
+use portolan_ebpf::{Call, CallCounts, Calls};
 use portolan_model::with_causes;
+use portolan_overlay::{ContainerNetns, Refused, TcpSocket};
+use sandboxes::{Netns, NetnsError};
 
-use super::{bpf_fs, cgroup::Cgroup};
+/// The sources of the map. All methods block.
+pub(crate) trait Kernel {
+    /// Attaches the program that counts, or returns the reason for the user.
+    fn attach(&mut self) -> Result<(), String>;
+    fn counters(&self) -> BTreeMap<Call, CallCounts>;
+    fn forget(&mut self, call: &Call);
+    fn connections(&self, netns: &Netns) -> Result<Vec<TcpSocket>, NetnsError>;
+    /// Returns the calls that a container's filter has refused, each with its number of packets.
+    fn refusals(&self, netns: &Netns) -> Result<Vec<(Refused, u64)>, NetnsError>;
+}
 
-/// The name of the part of the agent that reads it.
-pub(crate) const PART: &str = "the map";
+/// The real kernel.
+pub(crate) struct Ebpf {
+    pins: PathBuf,
+    calls: Option<Calls>,
+}
 
-/// Attaches the program.
-///
-/// # Errors
-/// Returns the reason, worded for the user.
-pub(crate) fn open(pins: &Path) -> Result<Calls, String> {
+impl Ebpf {
+    pub(crate) const fn new(pins: PathBuf) -> Self {
+        Self { pins, calls: None }
+    }
+}
+
+impl Kernel for Ebpf {
+    fn attach(&mut self) -> Result<(), String> {
+        self.calls = Some(open(&self.pins)?);
+        Ok(())
+    }
+
+    fn counters(&self) -> BTreeMap<Call, CallCounts> {
+        self.calls.as_ref().map(Calls::read).unwrap_or_default()
+    }
+
+    fn forget(&mut self, call: &Call) {
+        if let Some(calls) = &mut self.calls {
+            calls.forget(call);
+        }
+    }
+
+    fn connections(&self, netns: &Netns) -> Result<Vec<TcpSocket>, NetnsError> {
+        netns.with("its open connections cannot be read", ContainerNetns::connections)
+    }
+
+    fn refusals(&self, netns: &Netns) -> Result<Vec<(Refused, u64)>, NetnsError> {
+        netns.with("its refusals cannot be read", ContainerNetns::refused)
+    }
+}
+
+fn open(pins: &Path) -> Result<Calls, String> {
     let mut cgroup = Cgroup::default();
     let root = cgroup.root().ok_or("no cgroup2 is mounted")?;
     bpf_fs::prepare(pins).map_err(|error| format!("{error:#}"))?;
@@ -28,6 +73,6 @@ pub(crate) fn open(pins: &Path) -> Result<Calls, String> {
 ///
 /// # Errors
 /// Returns what could not be removed.
-pub(crate) fn clean(pins: &Path) -> Result<(), String> {
+pub fn clean(pins: &Path) -> Result<(), String> {
     Calls::clean(pins).map_err(|error| with_causes(&error))
 }

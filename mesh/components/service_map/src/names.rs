@@ -8,9 +8,8 @@ use portolan_model::{
     Directory, NetworkContext, Protocol, Scope, Side, Snapshot, TaskId, Workload, is_internet,
 };
 use portolan_overlay::Refused;
+use sandboxes::Sandbox;
 use tokio::time::Instant;
-
-use crate::agent::kernel::places::Sandbox;
 
 /// The time for which a container that has ended keeps its name.
 const NAME_TTL: Duration = Duration::from_mins(3);
@@ -55,22 +54,22 @@ pub(super) struct Names {
 
 impl Names {
     /// Takes the latest state.
-    pub(super) fn meet(
+    pub(super) fn update(
         &mut self,
         snapshot: &Arc<Snapshot>,
-        places: &Arc<Vec<Sandbox>>,
+        sandboxes: &Arc<Vec<Sandbox>>,
         now: Instant,
     ) {
-        let before = self.input.replace((Arc::clone(snapshot), Arc::clone(places)));
+        let before = self.input.replace((Arc::clone(snapshot), Arc::clone(sandboxes)));
         if before.is_none_or(|(it, _)| !Arc::ptr_eq(&it, snapshot)) {
             self.directory = None;
         }
-        for place in places.iter() {
-            let Ok(netns) = &place.netns else { continue };
-            let workload = place.workload(snapshot);
-            let network = place.network.completed(snapshot, &workload);
-            self.locals.insert(place.id.clone(), Local { workload, network, seen: now });
-            self.cookies.extend(netns.cookie.map(|it| (it, place.id.clone())));
+        for sandbox in sandboxes.iter() {
+            let Ok(netns) = &sandbox.netns else { continue };
+            let workload = sandbox.workload(snapshot);
+            let network = sandbox.network.completed(snapshot, &workload);
+            self.locals.insert(sandbox.id.clone(), Local { workload, network, seen: now });
+            self.cookies.extend(netns.cookie.map(|it| (it, sandbox.id.clone())));
         }
         self.locals.retain(|_, local| now - local.seen < NAME_TTL);
         self.cookies.retain(|_, id| self.locals.contains_key(id));

@@ -11,7 +11,7 @@ use portolan_model::{Protocol, TaskId, is_internet};
 use portolan_overlay::{Refused, TcpSocket};
 use tokio::time::Instant;
 
-use super::names::{Named, Names, Pair};
+use crate::names::{Named, Names, Pair};
 
 /// The number of rows. It also bounds the series of the metrics.
 pub(super) const MAX_ROWS: usize = 1000;
@@ -34,7 +34,11 @@ pub(super) struct Reading {
     pub counted: BTreeMap<Call, CallCounts>,
     /// The open connections with the cookies of their namespaces, if they were listed.
     pub open: Option<Vec<(u64, TcpSocket)>>,
+    /// The cookies of the namespaces whose connections could not be listed.
+    pub unlisted: BTreeSet<u64>,
     pub refused: BTreeMap<(TaskId, Refused), u64>,
+    /// The sandboxes whose refusals could not be read.
+    pub unread: BTreeSet<TaskId>,
 }
 
 /// The part of a call's counters that the rows have.
@@ -97,7 +101,8 @@ pub(super) struct Tally {
 impl Tally {
     /// Adds what is new in a reading. Returns the calls that the kernel should forget.
     pub(super) fn take(&mut self, reading: Reading, names: &mut Names, now: Instant) -> Vec<Call> {
-        let has_list = reading.open.is_some();
+        let has_any_list = reading.open.is_some();
+        let is_listed = |call: &Call| has_any_list && !reading.unlisted.contains(&call.netns);
         let mut open: BTreeMap<Call, Vec<TcpSocket>> = BTreeMap::new();
         for (netns, socket) in reading.open.into_iter().flatten() {
             let peer = Some(socket.peer).filter(|ip| !is_internet(*ip));
@@ -107,12 +112,12 @@ impl Tally {
         self.calls.retain(|call, taken| {
             reading.counted.contains_key(call)
                 || open.contains_key(call)
-                || !has_list && !taken.open.is_empty()
+                || !is_listed(call) && !taken.open.is_empty()
         });
         let mut idle = Vec::new();
         for call in reading.counted.keys().chain(open.keys()).collect::<BTreeSet<_>>() {
             let taken = self.calls.entry(*call).or_default();
-            let counts = reading.counted.get(call).copied();
+            let (counts, has_list) = (reading.counted.get(call).copied(), is_listed(call));
             let sockets = has_list.then(|| open.get(call).map_or(&[][..], Vec::as_slice));
             let is_quiet = counts == Some(taken.counts) && sockets.is_none_or(<[_]>::is_empty);
             if is_quiet && (!has_list || taken.open.is_empty()) {
@@ -130,6 +135,8 @@ impl Tally {
             }
         }
         self.calls.retain(|call, _| idle.binary_search(call).is_err());
+        self.refusals
+            .retain(|key, _| reading.refused.contains_key(key) || reading.unread.contains(&key.0));
         self.take_refusals(reading.refused, names, now);
         for row in self.rows.0.values_mut() {
             let [sum, count] = std::mem::take(&mut row.rtt);
@@ -144,7 +151,6 @@ impl Tally {
         names: &mut Names,
         now: Instant,
     ) {
-        self.refusals.retain(|key, _| all.contains_key(key));
         for (key, packets) in all {
             let (taken, name) = self.refusals.entry(key.clone()).or_default();
             if packets == *taken {

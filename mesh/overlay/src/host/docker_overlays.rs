@@ -4,15 +4,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use ipnetwork::Ipv4Network;
 
-use super::{
-    docker_balancers::is_docker_balancer,
-    docker_sandboxes::{networks, on_docker_overlays},
-};
+use super::{docker_balancers::is_docker_balancer, docker_sandboxes::networks};
 use crate::{
     netlink::{
         Kind, Netlink, NetlinkError,
@@ -62,12 +59,14 @@ impl DockerLinks {
     ///
     /// # Errors
     /// Returns the first error. The other containers are changed.
-    pub fn limit_packets(&self, dir: &Path, mtu: Option<u32>) -> io::Result<()> {
+    pub fn limit_packets(
+        &self,
+        containers: BTreeMap<PathBuf, BTreeSet<String>>,
+        mtu: Option<u32>,
+    ) -> io::Result<()> {
         let mut done = Ok(());
         // A balancer needs no routes, because both ends of its connections offer smaller segments.
-        for (path, on) in
-            on_docker_overlays(dir)?.into_iter().filter(|(it, _)| !is_docker_balancer(it))
-        {
+        for (path, on) in containers.into_iter().filter(|(it, _)| !is_docker_balancer(it)) {
             let subnets: Vec<_> =
                 on.iter().filter_map(|id| self.subnets.get(id)).flatten().collect();
             // The container may have ended.

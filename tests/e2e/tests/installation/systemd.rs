@@ -93,7 +93,7 @@ fn the_unit_waits_for_an_address_rotates_keys_reloads_and_stops() -> Result<()> 
 
     let starts = || -> Result<usize> {
         let log = machine.run(&["cat", "/var/log/agent.log"])?;
-        Ok(log.matches("INFO portolan_agent::agent::systemd: ready").count())
+        Ok(log.matches("INFO portolan_agent::systemd: ready").count())
     };
     ensure!(starts()? == 1);
     machine.run(&["systemctl", "reload", "portolan"])?;

@@ -3,6 +3,7 @@
 
 #![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
 
+mod imports;
 mod tiers;
 
 use std::{
@@ -53,24 +54,41 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("portolan-demo", &["portolan-model", "portolan-api", "portolan-testbed"]),
     (
-        "portolan-agent",
+        "portolan-command",
         &[
             "portolan-model",
-            "portolan-identity",
-            "portolan-gossip",
-            "portolan-overlay",
-            "portolan-provider",
-            "portolan-docker",
-            "portolan-dns",
-            "portolan-firewall",
-            "portolan-netfilter",
-            "portolan-plane",
-            "portolan-relay",
-            "portolan-ebpf",
             "portolan-api",
             "portolan-config",
-            "portolan-node",
+            "portolan-docker",
+            "portolan-overlay",
+        ],
+    ),
+    (
+        "portolan-installer",
+        &[
+            "portolan-model",
+            "portolan-api",
+            "portolan-command",
+            "portolan-config",
+            "portolan-docker",
+            "portolan-gossip",
+            "portolan-identity",
+            "portolan-netfilter",
+            "portolan-provider",
+        ],
+    ),
+    (
+        "portolan-cli",
+        &[
+            "portolan-model",
+            "portolan-api",
+            "portolan-command",
+            "portolan-config",
             "portolan-demo",
+            "portolan-gossip",
+            "portolan-identity",
+            "portolan-installer",
+            "portolan-provider",
         ],
     ),
     ("portolan-e2e", &["portolan-testbed"]),
@@ -91,36 +109,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("portolan-bench", &["portolan-testbed", "portolan-e2e"]),
 ];
 
-/// The other modules of the agent's crate that each module may import.
-const AGENT: &[(&str, &[&str])] = &[
-    ("whoami", &[]),
-    ("advice", &[]),
-    ("client", &["advice"]),
-    ("terminal", &[]),
-    ("log", &["advice", "terminal"]),
-    ("reload", &["log"]),
-    ("agent", &["advice", "log", "reload"]),
-    ("cli", &["advice", "agent", "client", "log", "reload", "terminal", "whoami"]),
-];
-
-/// The other parts of the daemon that each part may import.
-const DAEMON: &[(&str, &[&str])] = &[
-    ("process", &[]),
-    ("kernel", &[]),
-    ("errands", &[]),
-    ("identity", &[]),
-    ("sources", &[]),
-    ("monitor", &["kernel"]),
-    ("runner", &["kernel", "monitor"]),
-    ("shared", &["identity", "kernel", "monitor", "runner"]),
-    ("serve", &["identity", "kernel", "monitor", "runner", "shared", "sources"]),
-    ("start", &["identity", "runner", "serve"]),
-    ("systemd", &["shared"]),
-    ("address", &["kernel", "systemd"]),
-    ("supervise", &["address", "kernel", "runner", "shared", "systemd"]),
-];
-
-/// The words by which code changes the kernel. In the daemon, only `kernel/` has them.
+/// The words by which code changes the kernel.
 const CHANGES_THE_KERNEL: &[&str] = &[
     "EbpfPlane::open",
     "Overlay::open",
@@ -213,6 +202,17 @@ fn crates_depend_in_one_direction() -> Result<()> {
     let allowed: BTreeMap<&str, &[&str]> = ALLOWED.iter().copied().collect();
     ensure!(found.len() >= allowed.len(), "too few crates: {:?}", found.keys());
     for (name, dependencies) in &found {
+        // These join the other crates, and cargo refuses circles among them.
+        if name.starts_with("portolan-agent") || name == "portolan-fixtures" {
+            let uses_commands = ["cli", "command", "installer"]
+                .iter()
+                .any(|it| dependencies.contains(&format!("portolan-{it}")));
+            ensure!(
+                name == "portolan-agent" || !uses_commands,
+                "{name} must not depend on commands"
+            );
+            continue;
+        }
         let may =
             allowed.get(name.as_str()).with_context(|| format!("{name} has no line in ALLOWED"))?;
         for dependency in dependencies.iter().filter(|d| d.starts_with("portolan-")) {
@@ -272,164 +272,87 @@ fn rust_files() -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Returns every path in the tree of a `use`: `a::{b, c::d}` has `a::b` and `a::c::d`.
-fn expand(tree: &str) -> Vec<String> {
-    let Some((prefix, rest)) = tree.split_once('{') else {
-        return vec![tree.trim().to_owned()];
-    };
-    let (mut depth, mut branches) = (0, vec![String::new()]);
-    for c in rest.chars() {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        if depth < 0 {
-            break;
-        }
-        if c == ',' && depth == 0 {
-            branches.push(String::new());
-        } else if let Some(branch) = branches.last_mut() {
-            branch.push(c);
-        }
-    }
-    let paths = branches.iter().filter(|branch| !branch.trim().is_empty());
-    paths.flat_map(|branch| expand(branch)).map(|path| prefix.trim().to_owned() + &path).collect()
-}
-
 /// Returns the text of a file without its tests.
 fn code(text: &str) -> &str {
     text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
 }
 
-/// Returns the paths from the crate's root that a module imports, without those in its tests.
-fn imports(module: &[&str], text: &str) -> Vec<Vec<String>> {
-    let trees = code(text).split(';').filter_map(|statement| {
-        let (before, tree) = statement.rsplit_once("use ")?;
-        let line = before.rsplit('\n').next()?;
-        (line.is_empty() || line.starts_with("pub")).then_some(tree)
-    });
-    let own = trees.flat_map(expand).filter(|path| {
-        ["crate::", "super::", "self::"].iter().any(|prefix| path.starts_with(prefix))
-    });
-    own.map(|path| {
-        let mut at: Vec<String> = module.iter().map(|&name| name.to_owned()).collect();
-        for name in path.split("::") {
-            match name {
-                "crate" => at.clear(),
-                "super" => drop(at.pop()),
-                "self" => {}
-                name => at.push(name.to_owned()),
-            }
+/// Returns the program's source files by their paths from the root, without comments, empty lines and tests.
+fn product_code() -> Result<BTreeMap<String, String>> {
+    let mut all = BTreeMap::new();
+    for file in rust_files()? {
+        let path = file.strip_prefix(root())?.to_string_lossy().into_owned();
+        let is_test = path.split(['/', '.']).any(|it| ["bench", "tests", "testing"].contains(&it));
+        if path.contains("/src/") && !is_test {
+            let text = std::fs::read_to_string(&file)?;
+            let lines =
+                code(&text).lines().filter(|it| !it.is_empty() && !it.trim().starts_with("//"));
+            all.insert(path, lines.collect::<Vec<_>>().join("\n"));
         }
-        at
+    }
+    Ok(all)
+}
+
+/// Fails if one of the selected files has one of these words.
+fn forbid(words: &[&str], is_selected: impl Fn(&str) -> bool) -> Result<()> {
+    let mut files = product_code()?;
+    files.retain(|path, _| is_selected(path));
+    ensure!(files.len() > 20, "only {} files found", files.len());
+    for (path, text) in files {
+        let found = words.iter().find(|word| text.contains(**word));
+        ensure!(found.is_none(), "{path} must not have {found:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_agents_core_and_the_probes_do_not_change_the_kernel() -> Result<()> {
+    forbid(CHANGES_THE_KERNEL, |path| {
+        let core = path.strip_prefix("mesh/agent/src/");
+        core.is_some_and(|file| !["clean.rs", "reload.rs"].contains(&file))
+            || path.starts_with("mesh/components/probes")
     })
-    .collect()
 }
 
 #[test]
-fn the_agents_modules_depend_in_one_direction() -> Result<()> {
-    let source = root().join("mesh/agent/src");
-    let allowed: BTreeMap<&str, &[&str]> = AGENT.iter().copied().collect();
-    let mut parts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for file in rust_files()? {
-        let Ok(module) = file.strip_prefix(&source) else {
-            continue;
-        };
-        let module = module.with_extension("");
-        let module: Vec<&str> = module.iter().filter_map(|name| name.to_str()).collect();
-        if ["lib", "main"].contains(&module[0])
-            || module.iter().any(|name| name.starts_with("test"))
-        {
-            continue;
-        }
-        let may = allowed.get(module[0]);
-        let may = may.with_context(|| format!("{} has no line in AGENT", module[0]))?;
-        for path in imports(&module, &std::fs::read_to_string(&file)?) {
-            let crosses = path[0] != module[0];
-            ensure!(!crosses || may.contains(&&*path[0]), "{module:?} must not import {path:?}");
-            // Items of the daemon's root, such as `now_ms`, are for all its parts.
-            if let (false, "agent", [_, part, ..], [_, other, ..]) =
-                (crosses, module[0], &module[..], &path[..])
-                && source.join(format!("agent/{other}.rs")).exists()
-            {
-                let may = DAEMON.iter().find(|(name, _)| name == part);
-                let (_, may) = may.with_context(|| format!("{part} has no line in DAEMON"))?;
-                ensure!(
-                    part == other || may.contains(&&**other),
-                    "{module:?} must not import {path:?}"
-                );
-                if let ([_, _, file, ..], [_, _, sibling, ..]) = (&module[..], &path[..])
-                    && part == other
-                    && file != sibling
-                {
-                    let imported = parts.entry(format!("{part}/{file}")).or_default();
-                    imported.insert(format!("{part}/{sibling}"));
-                }
-            }
-        }
-    }
-    ensure!(parts.len() > 10, "only {} parts of the daemon found", parts.len());
-    let parts = circles(parts);
-    ensure!(parts.is_empty(), "these parts of the daemon import one another: {parts:#?}");
-    Ok(())
+fn only_one_component_finds_namespaces() -> Result<()> {
+    forbid(
+        &["on_docker_overlays", "ContainerNetns::open", "DOCKER_SANDBOXES", "SandboxKey"],
+        |path| {
+            !["mesh/components/sandboxes", "mesh/docker", "mesh/overlay"]
+                .iter()
+                .any(|it| path.starts_with(it))
+        },
+    )
+}
+
+/// A service of a Swarm has no flags and no unit, so advice that names them has to be a `Remedy`.
+#[test]
+fn the_agents_messages_fit_every_deployment() -> Result<()> {
+    let exempt = [
+        "cli",
+        "command",
+        "config",
+        "demo",
+        "installer",
+        "model/src/remedy.rs",
+        "plugin",
+        "provider",
+    ];
+    forbid(&["--new-cluster", "--name", "--join-token", "LimitNOFILE", "systemctl"], |path| {
+        !exempt.iter().any(|it| path.starts_with(&format!("mesh/{it}")))
+    })
 }
 
 #[test]
-fn no_files_of_the_command_line_import_one_another() -> Result<()> {
-    let source = root().join("mesh/agent/src");
-    let is_file = |path: &String| source.join(format!("{path}.rs")).exists();
-    let mut files: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for file in rust_files()? {
-        let Ok(name) = file.strip_prefix(&source) else { continue };
-        let name = name.with_extension("").to_string_lossy().into_owned();
-        let module: Vec<&str> = name.split('/').collect();
-        if module[0] != "cli" || module.contains(&"tests") {
-            continue;
-        }
-        let text = std::fs::read_to_string(&file)?;
-        // An item is in the file with the longest path that leads to it.
-        let imported = imports(&module, &text).into_iter().filter_map(|path| {
-            (1..=path.len()).rev().map(|length| path[..length].join("/")).find(is_file)
-        });
-        let children = code(&text).lines().filter_map(|line| {
-            Some(format!("{name}/{}", line.strip_suffix(';')?.split_once("mod ")?.1))
-        });
-        let used = imported.chain(children).filter(|other| *other != name).collect();
-        files.insert(name, used);
+fn no_crate_has_more_than_a_fifth_of_the_code() -> Result<()> {
+    let (files, mut crates) = (product_code()?, BTreeMap::<&str, usize>::new());
+    for (path, text) in &files {
+        *crates.entry(path.split("/src/").next().unwrap_or(path)).or_default() +=
+            text.lines().count();
     }
-    ensure!(files.len() > 30, "only {} files of the command line found", files.len());
-    let files = circles(files);
-    ensure!(files.is_empty(), "these files import one another: {files:#?}");
-    Ok(())
-}
-
-/// Returns the modules that lie on circles of imports, or between them.
-fn circles(mut modules: BTreeMap<String, BTreeSet<String>>) -> BTreeMap<String, BTreeSet<String>> {
-    loop {
-        let names: BTreeSet<String> = modules.keys().cloned().collect();
-        let used: BTreeSet<String> = modules.values().flatten().cloned().collect();
-        modules.retain(|name, imported| used.contains(name) && !imported.is_disjoint(&names));
-        if modules.len() == names.len() {
-            return modules;
-        }
-    }
-}
-
-#[test]
-fn only_one_folder_changes_the_kernel() -> Result<()> {
-    let daemon = root().join("mesh/agent/src/agent");
-    let mut read = 0;
-    for file in rust_files()? {
-        let Ok(module) = file.strip_prefix(&daemon) else { continue };
-        let module = module.to_string_lossy();
-        if module.starts_with("kernel") || module.contains("test") {
-            continue;
-        }
-        read += 1;
-        let text = std::fs::read_to_string(&file)?;
-        for line in code(&text).lines().filter(|line| !line.trim_start().starts_with("//")) {
-            let found = CHANGES_THE_KERNEL.iter().find(|word| line.contains(**word));
-            ensure!(found.is_none(), "{module} must not use {found:?}: {line}");
-        }
-    }
-    ensure!(read > 20, "only {read} files of the daemon found");
+    let all: usize = crates.values().sum();
+    ensure!(crates.values().all(|lines| lines * 5 <= all), "{crates:#?}");
     Ok(())
 }
 
@@ -445,7 +368,7 @@ fn only_one_crate_runs_the_programs_of_the_packet_filter() -> Result<()> {
                 module
                     .iter()
                     .next()
-                    .filter(|_| module.iter().nth(1) == Some("src".as_ref()))
+                    .filter(|_| module.iter().any(|it| it == "src"))
                     .map(ToOwned::to_owned),
             );
         }

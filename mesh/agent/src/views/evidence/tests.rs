@@ -1,14 +1,15 @@
+use std::sync::Arc;
+
 use portolan_api::{Arrived, Code, Problem};
 use portolan_config::{Config, Seed};
-use portolan_firewall::{Clients, Family, Link, Rules};
-use portolan_gossip::{Blocked, Failure, MemberState};
+use portolan_firewall::{Clients, Family, Firewall, Link, Rules};
+use portolan_fixtures::config;
+use portolan_gossip::{Blocked, Failure, FailureKind, MemberState};
 use portolan_model::{NodeId, Reach};
+use probes::reach::Lost;
 
 use super::*;
-use crate::agent::{
-    monitor::reach::Lost,
-    serve::views::testing::{config, facts},
-};
+use crate::views::testing::facts;
 
 fn line(facts: &Facts, code: Code) -> String {
     let problems = facts.problems();
@@ -17,7 +18,7 @@ fn line(facts: &Facts, code: Code) -> String {
 }
 
 fn fail(facts: &mut Facts, node: u8, kind: FailureKind) {
-    facts.failures.insert(([10, 77, 0, node], 7946).into(), Failure { kind, at: facts.now });
+    facts.failures.insert(([10, 77, 0, node], 7946).into(), Failure { kind, at: facts.cx.now });
 }
 
 fn close_gossip(facts: &mut Facts) {
@@ -28,18 +29,19 @@ fn close_gossip(facts: &mut Facts) {
     );
     let links = vec![Link { name: "eth0".to_owned(), clients: Clients::all() }];
     let node = portolan_firewall::Node { links, ..Default::default() };
-    facts.planes.as_mut().unwrap().firewall = Arc::new(Firewall::new(rules, node));
+    facts.components.forwarding.planes.as_mut().unwrap().firewall =
+        Arc::new(Firewall::new(rules, node));
 }
 
 fn block(facts: &mut Facts, datagrams: bool, streams: bool) {
-    let members = &mut Arc::make_mut(&mut facts.view).members;
+    let members = &mut Arc::make_mut(&mut facts.cx.view).members;
     members.get_mut(&NodeId::of_name("n2")).unwrap().blocked = Blocked { datagrams, streams };
 }
 
 #[test]
 fn a_member_that_is_down_is_behind_a_firewall_only_by_this_nodes_rules() {
     let mut facts = facts();
-    Arc::make_mut(&mut facts.view).members.remove(&NodeId::of_name("n2"));
+    Arc::make_mut(&mut facts.cx.view).members.remove(&NodeId::of_name("n2"));
     assert!(!line(&facts, Code::MemberDown).contains("firewall"));
     close_gossip(&mut facts);
     let command = "iptables -I INPUT -s 10.77.0.3 -p udp --dport 7946 -j ACCEPT";
@@ -76,8 +78,13 @@ fn a_living_member_that_loses_one_protocol_is_behind_a_firewall() {
 fn a_living_member_that_refuses_this_node_is_behind_no_firewall() {
     let mut facts = facts();
     block(&mut facts, true, false);
-    facts.lost_peers.insert(NodeId::of_name("n2"), Lost::All);
-    facts.silence.reach.insert(NodeId::of_name("n2"), Reach::Silent { counted_ms: None });
+    facts.components.probes.lost_peers.insert(NodeId::of_name("n2"), Lost::All);
+    facts
+        .components
+        .probes
+        .silence
+        .reach
+        .insert(NodeId::of_name("n2"), Reach::Silent { counted_ms: None });
     assert!(line(&facts, Code::OverlayPacketsLost).contains("firewall"));
     fail(&mut facts, 2, FailureKind::Refused);
     assert!(!facts.status().problems.concat().contains("firewall"));
@@ -86,9 +93,10 @@ fn a_living_member_that_refuses_this_node_is_behind_no_firewall() {
 #[test]
 fn a_seed_is_described_by_its_answer() {
     let mut facts = facts();
-    facts.config = Arc::new(Config { join: vec![Seed::Name("n9".to_owned(), 7946)], ..config() });
-    let me = facts.view.me;
-    Arc::make_mut(&mut facts.view).members.retain(|node, _| *node == me);
+    facts.cx.config =
+        Arc::new(Config { join: vec![Seed::Name("n9".to_owned(), 7946)], ..config() });
+    let me = facts.cx.view.me;
+    Arc::make_mut(&mut facts.cx.view).members.retain(|node, _| *node == me);
     fail(&mut facts, 8, FailureKind::Unreachable);
     assert!(!line(&facts, Code::JoinFailed).contains("firewall"));
     fail(&mut facts, 7, FailureKind::OtherKey);
@@ -111,7 +119,7 @@ fn a_node_is_refused_only_by_more_members_than_it_still_has() {
     let is_refused = |facts: &Facts| facts.problems().iter().any(|it| it.code == "node_refused");
     let mut facts = facts();
     let set_state = |facts: &mut Facts, state| {
-        Arc::make_mut(&mut facts.view).members.get_mut(&NodeId::of_name("n2")).unwrap().state =
+        Arc::make_mut(&mut facts.cx.view).members.get_mut(&NodeId::of_name("n2")).unwrap().state =
             state;
     };
     for stranger_or_member in [3, 8, 9] {

@@ -1,12 +1,12 @@
 use std::sync::Arc;
 
+use forwarding::{VipsStatus, planes::PlanesStats};
 use portolan_docker::{EngineLink, EngineState, EngineView, LabelPolicy, Observed, observed::read};
 use portolan_model::{Catalog, DockerAddress, NodeState, Record, Service};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::agent::kernel::{docker_vips::VipsStatus, planes::PlanesStats};
-use crate::agent::serve::views::{Subject, testing};
+use crate::views::{Subject, testing};
 
 /// Ten seconds before the time of [`testing::facts`].
 const JUST_NOW: &str = "1970-01-01T00:04:50Z";
@@ -40,7 +40,7 @@ fn manager(mut facts: Facts, others: &[Value], service: Value, failure: Option<&
     observed.services[0].failure = failure.map(str::to_owned);
     let wanted = portolan_docker::translate(&observed, &LabelPolicy::default());
     let known = Some(Arc::new(EngineState { observed, wanted }));
-    facts.docker = Some(EngineView { link: EngineLink::Up, known });
+    facts.cx.docker = Some(EngineView { link: EngineLink::Up, known });
     facts.swarm = facts.swarm_report();
     facts
 }
@@ -50,12 +50,15 @@ fn named(task: Option<TaskState>) -> Facts {
     let facts = testing::facts();
     let mut web = Service::new("web".parse().unwrap());
     web.docker_vips = vec![DockerAddress { network: "net".to_owned(), ip: [10, 0, 1, 2].into() }];
-    let task =
-        task.map(|state| Record::Task(testing::task("t1", Some("web"), 1, "10.208.1.2", state)));
-    let records = [testing::node("n1", NodeState::Up), Record::Service(web)];
-    let mut catalog = Catalog::new(facts.snapshot.me);
-    catalog.set_owner(facts.snapshot.me, true, records.into_iter().chain(task));
-    Facts { snapshot: Arc::new(catalog.snapshot(true)), docker_vips: VipsStatus::Served, ..facts }
+    let task = task.map(|state| {
+        Record::Task(portolan_fixtures::task("t1", Some("web"), 1, "10.208.1.2", state))
+    });
+    let records = [portolan_fixtures::node("n1", NodeState::Up), Record::Service(web)];
+    let mut catalog = Catalog::new(facts.cx.snapshot.me);
+    catalog.set_owner(facts.cx.snapshot.me, true, records.into_iter().chain(task));
+    let mut facts = facts.with_catalog(&mut catalog);
+    facts.components.forwarding.docker_vips = VipsStatus::Served;
+    facts
 }
 
 #[test]
@@ -81,7 +84,7 @@ fn nodes_that_are_new_drained_down_or_renamed_are_no_problem() {
     assert_eq!(manager(started, &[node(4)], web(3, 3), None).status().problems, usual);
 
     let mut renamed = testing::facts();
-    let mut members = Arc::make_mut(&mut renamed.view).members.values_mut();
+    let mut members = Arc::make_mut(&mut renamed.cx.view).members.values_mut();
     let member = members.find(|member| member.name == "n2").unwrap();
     (member.name, member.addr) = ("other".to_owned(), "192.0.2.2:7946".parse().unwrap());
     assert_eq!(manager(renamed, &[], web(3, 3), None).swarm_problems().count(), 0);
@@ -145,11 +148,8 @@ fn a_worker_says_if_no_manager_has_an_agent() {
             Observed { engine: read(json!({"Swarm": swarm})).unwrap(), ..Observed::default() };
         let wanted = portolan_docker::translate(&observed, &LabelPolicy::default());
         let known = Some(Arc::new(EngineState { observed, wanted }));
-        let facts = Facts {
-            docker: Some(EngineView { link: EngineLink::Up, known }),
-            deployment: Deployment::Service,
-            ..testing::facts()
-        };
+        let mut facts = Facts { deployment: Deployment::Service, ..testing::facts() };
+        facts.cx.docker = Some(EngineView { link: EngineLink::Up, known });
         facts
             .status()
             .problems
@@ -167,6 +167,6 @@ fn a_worker_says_if_no_manager_has_an_agent() {
 fn advice_fits_an_agent_that_is_a_service() {
     let mut facts = Facts { deployment: Deployment::Service, ..testing::facts() };
     let (clone, at) = (portolan_model::NodeId::of_name("n2"), "10.77.0.9:7946".parse().unwrap());
-    Arc::make_mut(&mut facts.view).namesakes.insert(clone, at);
+    Arc::make_mut(&mut facts.cx.view).namesakes.insert(clone, at);
     assert!(facts.status().problems[1].ends_with("give it a host name of its own"));
 }

@@ -3,21 +3,21 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{Code, Problem};
-use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId};
+use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, Snapshot};
 
-use super::{Facts, encryption::is_public};
+use super::{Report, is_public};
 
 const TURN_ON: &str = "run `portolan encryption on --docker`";
 
-impl Facts {
-    /// Returns true if the operator has turned it on.
-    pub(super) fn encrypts_docker(&self) -> bool {
-        self.snapshot.docker_setting().goal == DockerGoal::On
+impl Report<'_> {
+    /// Returns true if the operator has turned on the encryption of Docker's networks.
+    pub fn encrypts_docker(&self) -> bool {
+        self.cx.snapshot.docker_setting().goal == DockerGoal::On
     }
 
     /// Lists the networks that Docker carries in clear text, with remedies.
-    pub(super) fn unencrypted(&self) -> Vec<String> {
-        let known = self.known().filter(|_| !self.encrypts_docker());
+    pub fn unencrypted(&self) -> Vec<String> {
+        let known = self.cx.known().filter(|_| !self.encrypts_docker());
         let networks = known.into_iter().flat_map(|known| &known.observed.networks);
         let plain = networks.filter(|network| {
             network.driver == "overlay"
@@ -31,24 +31,9 @@ impl Facts {
         lines.collect()
     }
 
-    /// Names the nodes that have said that they are not. `is_complete` is true if all have answered.
-    pub(crate) fn obstacles_to_docker_encryption(&self, is_complete: bool) -> Vec<String> {
-        let parts = || self.snapshot.nodes.values().filter_map(|it| Some((it, it.docker_part()?)));
-        let mut lines: Vec<String> = parts()
-            .filter_map(|(node, part)| {
-                let (cause, remedy) = unfit(part.unfit?)?;
-                Some(format!("node {}: {cause}; {remedy}", node.name))
-            })
-            .collect();
-        if is_complete && lines.is_empty() && parts().all(|(_, part)| part.end.is_none()) {
-            lines.push("no node is in a Docker Swarm; leave out --docker".to_owned());
-        }
-        lines
-    }
-
     pub(super) fn docker_encryption_problems(&self) -> Vec<Problem> {
         let mut problems: Vec<Problem> = self.cut_off_pairs().collect();
-        match self.snapshot.docker_setting().goal {
+        match self.cx.snapshot.docker_setting().goal {
             DockerGoal::On => problems.extend(self.plain_pairs()),
             DockerGoal::Unset => problems.extend(self.exposed_networks()),
             DockerGoal::Survey | DockerGoal::Off => {}
@@ -61,7 +46,7 @@ impl Facts {
     }
 
     fn exposed_networks(&self) -> Option<Problem> {
-        let known = self.known().filter(|_| !self.unencrypted().is_empty())?;
+        let known = self.cx.known().filter(|_| !self.unencrypted().is_empty())?;
         let own = known.observed.engine.swarm.as_ref()?.address?;
         let other = known.wanted.peers.iter().find(|other| is_public(own) || is_public(**other))?;
         let observed = format!(
@@ -78,29 +63,29 @@ impl Facts {
         let problem = |other: &str, (cause, remedy): (&str, &str)| {
             let observed = format!(
                 "Docker's networks are in clear text between {} and {other}: {cause}",
-                self.config.name
+                self.cx.config.name
             );
             Problem::new(Code::DockerPairInClearText, "encryption", observed).remedy(remedy)
         };
-        let (me, remotes) = (self.snapshot.me, &self.docker_overlays.remotes);
-        if self.snapshot.own_docker_part().phase < DockerPhase::Sending {
-            let own = self.snapshot.node(&me).filter(|_| !remotes.is_empty());
+        let (me, remotes) = (self.cx.snapshot.me, &self.docker_overlays.remotes);
+        if self.cx.snapshot.own_docker_part().phase < DockerPhase::Sending {
+            let own = self.cx.snapshot.node(&me).filter(|_| !remotes.is_empty());
             return own
                 .map(|own| problem("all other nodes", self.why_plain(&me, own)))
                 .into_iter()
                 .collect();
         }
-        let peers = self.snapshot.docker_peers();
+        let peers = self.cx.snapshot.docker_peers();
         let encrypted = peers.values().filter(|(_, phase)| *phase >= DockerPhase::Sending);
         let encrypted: BTreeSet<IpAddr> = encrypted.map(|(address, _)| (*address).into()).collect();
         let plain = remotes.difference(&encrypted).map(|address| {
-            let member = self.snapshot.all_nodes().find(|(id, node)| {
+            let member = self.cx.snapshot.all_nodes().find(|(id, node)| {
                 node.underlay == *address || peers.get(id).is_some_and(|(own, _)| own == address)
             });
             if let Some((id, node)) = member {
                 return problem(&node.name, self.why_plain(id, node));
             }
-            let mut listed = self.known().into_iter().flat_map(|known| &known.observed.nodes);
+            let mut listed = self.cx.known().into_iter().flat_map(|known| &known.observed.nodes);
             let name = listed.find(|node| node.ready && node.address == Some(*address));
             let name =
                 name.map_or(address.to_string(), |node| format!("{} ({address})", node.name));
@@ -111,7 +96,7 @@ impl Facts {
 
     /// Returns the cause and the remedy.
     fn why_plain(&self, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
-        if self.snapshot.away.contains_key(id) {
+        if self.cx.snapshot.away.contains_key(id) {
             return (
                 "that node is drained, or its agent has ended",
                 "activate the node, or start its agent",
@@ -125,14 +110,14 @@ impl Facts {
 
     /// Describes the nodes that one end expects in the tunnel, and the other does not reach there.
     fn cut_off_pairs(&self) -> impl Iterator<Item = Problem> {
-        let own = self.snapshot.own_docker_part().phase;
-        let peers = self.snapshot.docker_peers();
-        self.snapshot.all_nodes().filter_map(move |(id, node)| {
+        let own = self.cx.snapshot.own_docker_part().phase;
+        let peers = self.cx.snapshot.docker_peers();
+        self.cx.snapshot.all_nodes().filter_map(move |(id, node)| {
             node.docker_part().filter(|part| part.phase >= DockerPhase::Sending)?;
-            let answers = !self.snapshot.silent.contains(id)
-                && self.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some());
+            let answers = !self.cx.snapshot.silent.contains(id)
+                && self.forwarding.status.tunnel_peers.get(id).is_some_and(|peer| peer.handshake_s.is_some());
             let is_used = own >= DockerPhase::Sending && peers.contains_key(id);
-            let (cause, remedy) = match (is_used, answers, self.snapshot.away.contains_key(id)) {
+            let (cause, remedy) = match (is_used, answers, self.cx.snapshot.away.contains_key(id)) {
                 (true, false, true) => (
                     "it has no agent and does not answer in the tunnel, as after a boot",
                     "start its agent, or go back to clear text with `portolan encryption off --docker --force`",
@@ -145,7 +130,7 @@ impl Facts {
             };
             let observed = format!(
                 "no packet of Docker's networks passes between {} and {}: {cause}",
-                self.config.name, node.name
+                self.cx.config.name, node.name
             );
             Some(Problem::new(Code::DockerPairCutOff, "encryption", observed).remedy(remedy))
         })
@@ -169,4 +154,19 @@ const fn unfit(reason: DockerUnfit) -> Option<(&'static str, &'static str)> {
             "join all nodes with a --data-path-addr on one network",
         ),
     })
+}
+
+/// Names the nodes that have said that they cannot encrypt. `is_complete` is true if all have answered.
+pub(crate) fn unfit_nodes(snapshot: &Snapshot, is_complete: bool) -> Vec<String> {
+    let parts = || snapshot.nodes.values().filter_map(|it| Some((it, it.docker_part()?)));
+    let mut lines: Vec<String> = parts()
+        .filter_map(|(node, part)| {
+            let (cause, remedy) = unfit(part.unfit?)?;
+            Some(format!("node {}: {cause}; {remedy}", node.name))
+        })
+        .collect();
+    if is_complete && lines.is_empty() && parts().all(|(_, part)| part.end.is_none()) {
+        lines.push("no node is in a Docker Swarm; leave out --docker".to_owned());
+    }
+    lines
 }

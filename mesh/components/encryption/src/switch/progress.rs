@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use portolan_api::Obstacles;
 
-use crate::agent::serve::encryption_trial::Outcome;
+use crate::trial::Outcome;
 
 /// The longest wait without progress for a node that prepares. A busy machine takes long to load a kernel module and
 /// programs.

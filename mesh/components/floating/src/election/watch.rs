@@ -21,7 +21,7 @@ const LINK_RECOVERY_WINDOW: Duration = Duration::from_secs(10);
 const WITNESSES: usize = 3;
 
 /// The means to ask other machines.
-pub(in super::super) trait Asker {
+pub(crate) trait Asker {
     /// Asks the link for one of some addresses, in turn. Returns false if the node has sent too much lately.
     fn ask(&mut self, group: &[IpAddr]) -> bool;
     /// Sends an echo request.

@@ -2,15 +2,15 @@
 
 use std::path::Path;
 
+use base::bpf_fs;
 use portolan_ebpf::{EbpfError, EbpfPlane, OpenOptions, Stamps, pins};
-
-use crate::agent::{kernel::bpf_fs, with_causes};
+use portolan_model::with_causes;
 
 /// Removes all pins below a directory, and the file system if an agent mounted it for them.
 ///
 /// # Errors
 /// Returns what could not be removed.
-pub(in crate::agent) fn clean(dir: &Path) -> Result<(), String> {
+pub(crate) fn clean(dir: &Path) -> Result<(), String> {
     remove_all(dir)?;
     Stamps::clean(dir).map_err(|e| with_causes(&e))?;
     bpf_fs::release(dir).map_err(|e| format!("{e:#}"))

@@ -15,7 +15,7 @@ use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
 use portolan_netfilter::{list, map};
 
-use crate::agent::kernel::fast_path::LEASE_DURATION;
+use crate::fast_path::LEASE_DURATION;
 
 pub(super) const TABLE: &str = "inet portolan_gate";
 const NAME: &str = "portolan_gate";

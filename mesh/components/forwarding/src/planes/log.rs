@@ -53,7 +53,7 @@ fn failures(before: &Failures<'_>, now: &Failures<'_>, what: &str) {
 }
 
 /// Formats a sorted list of frontends as a short text.
-pub(in crate::agent) fn summary(frontends: &[&Frontend]) -> String {
+pub(crate) fn summary(frontends: &[&Frontend]) -> String {
     match frontends {
         [] => String::new(),
         [only] => only.to_string(),

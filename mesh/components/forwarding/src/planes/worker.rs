@@ -9,7 +9,7 @@ use std::{
 use portolan_config::Config;
 use portolan_ebpf::EbpfPlane;
 use portolan_firewall::Firewall;
-use portolan_model::{Protocol, Snapshot};
+use portolan_model::{Protocol, Snapshot, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{Looks, NodeNetwork};
 use portolan_plane::{DataPlane, FrontendSpec, PlaneKind, Planes};
@@ -17,9 +17,7 @@ use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
 use super::{Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log};
-use crate::agent::kernel::{
-    fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
-};
+use crate::{fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus};
 
 /// The interval at which the thread asks whether the node's network has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -287,9 +285,7 @@ impl Worker {
 
     fn differences(&self) -> Vec<String> {
         let found = self.planes.fast_path().map(EbpfPlane::differences);
-        found
-            .unwrap_or(Ok(Vec::new()))
-            .unwrap_or_else(|error| vec![crate::agent::with_causes(&error)])
+        found.unwrap_or(Ok(Vec::new())).unwrap_or_else(|error| vec![with_causes(&error)])
     }
 
     fn stats(&self) -> PlanesStats {

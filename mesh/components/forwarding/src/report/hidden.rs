@@ -2,11 +2,11 @@
 
 use portolan_plane::{BackendState, FrontendAddress, FrontendStatus, PlaneKind, Server};
 
-use super::Facts;
+use super::Report;
 
-impl Facts {
+impl Report<'_> {
     /// Returns why the tasks of a published port do not see the addresses of some clients, with the remedy.
-    pub(in crate::agent) fn hidden(&self, status: &FrontendStatus) -> Option<String> {
+    pub(crate) fn hidden(&self, status: &FrontendStatus) -> Option<String> {
         let spec = &status.spec;
         let has_tasks = spec.backends.iter().any(|backend| backend.state == BackendState::Active);
         let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));
@@ -14,7 +14,7 @@ impl Facts {
         if is_vip || !has_tasks || spec.policy.proxy_protocol.is_some() {
             return None;
         }
-        if !self.planes.as_ref()?.fast.serves {
+        if !self.status.planes.as_ref()?.fast.serves {
             return Some("the fast path does not serve on this node".to_owned());
         }
         if status.left_to_relay.is_some() {
@@ -34,7 +34,7 @@ impl Facts {
 
     /// Names the links whose clients need the gate and do not get there, with the settings that change this.
     fn links_without_gate(&self, status: &FrontendStatus) -> Option<String> {
-        let node = self.overlay.node_network.as_ref()?;
+        let node = self.status.overlay.node_network.as_ref()?;
         let cards = node.uplinks.iter().filter(|_| status.needs_gate());
         let links = cards.chain(&node.without_ethernet);
         let links = links.filter_map(|name| Some((name, node.cards.get(name)?)));

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use base::service_problem;
 use portolan_api::{Code, Problem};
 use portolan_plane::{Backend, BackendState, FrontendAddress, FrontendSpec, PlaneKind};
 
-use super::{Facts, of_service};
+use super::Report;
 
-impl Facts {
+impl Report<'_> {
     /// Returns the plane that serves new flows of IPv6 clients, or `None` if the port takes none.
     /// `plane` serves the port's other clients. The second value is the reason why the relay serves
     /// IPv6 clients although the service wants the fast path.
@@ -26,7 +27,7 @@ impl Facts {
         if plane != PlaneKind::Ebpf.to_string() {
             return (relay, None);
         }
-        let service = self.snapshot.services.get(&spec.service);
+        let service = self.cx.snapshot.services.get(&spec.service);
         if !service.is_some_and(|view| view.service.ipv6) {
             return (relay, None);
         }
@@ -41,26 +42,26 @@ impl Facts {
     }
 
     fn why_no_ipv6(&self, backend: &Backend) -> String {
-        let node = self.snapshot.node(&backend.node);
+        let node = self.cx.snapshot.node(&backend.node);
         if node.is_some_and(|node| node.ipv6) {
             "has no IPv6 address, because it has no link of its own".to_owned()
         } else {
-            let name = self.snapshot.node_name(&backend.node);
+            let name = self.cx.snapshot.node_name(&backend.node);
             format!("has no IPv6 address, because {name} gives its tasks none")
         }
     }
 
     /// Returns why this node cannot give its tasks the IPv6 addresses that their services want.
     pub(super) fn ipv6_problem(&self) -> Option<Problem> {
-        let reason = self.overlay.no_ipv6.as_ref()?;
-        let tasks = self.snapshot.tasks.values();
+        let reason = self.status.overlay.no_ipv6.as_ref()?;
+        let tasks = self.cx.snapshot.tasks.values();
         let mut services = tasks
-            .filter(|task| task.node == self.snapshot.me)
-            .filter_map(|task| self.snapshot.services.get(task.task.service.as_ref()?));
+            .filter(|task| task.node == self.cx.snapshot.me)
+            .filter_map(|task| self.cx.snapshot.services.get(task.task.service.as_ref()?));
         let view = services.find(|view| view.service.ipv6)?;
         let observed = format!(
             "it needs IPv6 addresses for its tasks, but tasks on this node cannot have any: {reason}; the relay serves its IPv6 clients on all nodes"
         );
-        Some(of_service(Code::Ipv6Unavailable, view, observed))
+        Some(service_problem(Code::Ipv6Unavailable, view, observed))
     }
 }

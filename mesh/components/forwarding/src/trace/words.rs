@@ -7,12 +7,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use base::Inputs;
 use portolan_api::{TraceHop, TraceSide, TraceVerdict};
 use portolan_ebpf::{Counter, Program, TaskLocation, TraceEvent, Verdict};
 use portolan_model::{Snapshot, ipv6_of};
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::agent::shared::Shared;
 
 /// The TCP flags and their bits.
 const FLAGS: [(u8, &str); 6] =
@@ -29,18 +28,18 @@ pub(super) struct Names {
 }
 
 impl Names {
-    pub(super) fn new(shared: &Shared) -> Self {
-        Self::of(shared.config.name.clone(), shared.snapshot(), began())
+    pub(super) fn new(inputs: &Inputs) -> Self {
+        Self::of(inputs.config.name.clone(), inputs.snapshot(), began())
     }
 
     /// Updates the names and the clock.
-    pub(super) fn renew(&mut self, shared: &Shared) {
-        let snapshot = shared.snapshot();
+    pub(super) fn renew(&mut self, inputs: &Inputs) {
+        let snapshot = inputs.snapshot();
         if Arc::ptr_eq(&snapshot, &self.snapshot) {
             // The wall clock may have been set.
             self.began = began();
         } else {
-            *self = Self::new(shared);
+            *self = Self::new(inputs);
         }
     }
 
@@ -197,5 +196,4 @@ fn date(days: u64) -> (u64, u64, u64) {
 }
 
 #[cfg(test)]
-#[path = "words/tests.rs"]
 mod tests;

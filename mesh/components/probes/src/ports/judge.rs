@@ -9,7 +9,7 @@ use portolan_model::NodeId;
 use portolan_plane::port_test::{Passage, Passages};
 
 use super::{Obstacle, Target, TaskEnd};
-use crate::agent::monitor::half_open::Reply;
+use crate::half_open::Reply;
 
 /// The addresses at which a client has been answered. If it gets no answer there later, no obstacle explains that.
 pub(crate) type Worked = BTreeSet<(SocketAddr, Option<NodeId>)>;

@@ -5,12 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
+use forwarding::planes::PlanesStatus;
 use portolan_model::{AddressMode, NodeId, NodeState, Protocol, PublishMode, Snapshot, TaskState};
 use portolan_plane::{
     Backend, BackendState, Frontend, FrontendAddress, FrontendStatus, PlaneKind, Server,
 };
 
-use crate::agent::{kernel::planes::PlanesStatus, monitor::half_open::Syn};
+use crate::half_open::Syn;
 
 /// The number of nodes among which a client is sought.
 const CLIENTS: usize = 8;

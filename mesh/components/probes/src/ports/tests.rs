@@ -10,7 +10,10 @@ use super::{
     Weight::*,
     *,
 };
-use crate::agent::monitor::half_open::Reply::{self as Answer, Accepted, Refused, Silent, Unsent};
+use crate::half_open::{
+    Reply as Answer,
+    Reply::{Accepted, Refused, Silent, Unsent},
+};
 
 fn target(port: u16, obstacle: Obstacle) -> Target {
     let task = |host: u8| TaskEnd {

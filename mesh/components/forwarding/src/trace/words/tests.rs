@@ -6,7 +6,6 @@ use portolan_ebpf::{Ends, Target, TaskLocation};
 use portolan_model::Protocol;
 
 use super::*;
-use crate::agent::serve::views::testing;
 
 fn ends(from: &str, to: &str) -> Ends {
     let end = |text: &str| text.parse::<SocketAddr>().unwrap();
@@ -44,7 +43,7 @@ fn times_are_those_of_the_day() {
 #[test]
 fn nodes_and_tasks_have_their_names() {
     let began = SystemTime::UNIX_EPOCH + Duration::from_hours(1);
-    let names = Names::of("n1".to_owned(), testing::facts().snapshot, began);
+    let names = Names::of("n1".to_owned(), portolan_fixtures::context().snapshot, began);
     let target =
         Target { service: "web".to_owned(), task: "t2".to_owned(), name: "web.2".to_owned() };
     let n2 = Ipv4Addr::new(10, 77, 0, 2);
@@ -73,7 +72,8 @@ fn nodes_and_tasks_have_their_names() {
 
 #[test]
 fn reasons_are_told_by_code_and_in_words() {
-    let names = Names::of("n1".to_owned(), testing::facts().snapshot, SystemTime::UNIX_EPOCH);
+    let names =
+        Names::of("n1".to_owned(), portolan_fixtures::context().snapshot, SystemTime::UNIX_EPOCH);
     let counter =
         portolan_ebpf::COUNTERS.iter().find(|counter| counter.name == "drop_no_flow").copied();
     let hop = names.hop(TraceEvent {

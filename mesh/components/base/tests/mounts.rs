@@ -1,15 +1,12 @@
 //! The file systems that the agent mounts. These tests need root, so they are not among the unit tests.
 #![cfg(test)]
 
-#[path = "../../components/base/src/bpf_fs.rs"]
-mod bpf_fs;
-#[path = "../../components/base/src/cgroup.rs"]
-#[expect(dead_code, reason = "the agent uses the rest")]
-mod cgroup;
-
 use std::{fs, os::fd::AsRawFd};
 
-use bpf_fs::{prepare, release};
+use portolan_agent_base::{
+    bpf_fs::{prepare, release},
+    cgroup,
+};
 
 #[test]
 fn a_file_system_is_mounted_where_none_is_and_unmounted_when_empty() {

@@ -1,30 +1,22 @@
-//! The commands that start and stop an agent.
+//! The command `portolan agent`: reads the configuration, starts the log and the runtime, and runs the agent.
 
 use std::{sync::Once, time::Duration};
 
-use portolan_api::{IdentityList, Leave};
-use portolan_config::{Config, ConfigKey, Flags};
-
-use super::{
-    args::{AgentArgs, LeaveArgs},
-    check::stack_file,
-    configuration::{Sources, configuration},
-    connection::{client, runtime},
+use portolan_cli::{AgentArgs, stack_file};
+use portolan_command::{
+    configuration::configuration,
+    connection::runtime,
     failure::Failure,
     machine::ThisMachine,
     output::{complain, print},
 };
+use portolan_config::Config;
+
 use crate::{
-    agent,
-    client::ClientError,
-    log,
+    agent, log,
     reload::{self, Inheritance},
+    start, systemd,
 };
-
-/// The time limit for leaving. The agent waits for the drain times of the node's services.
-const LEAVE_TIMEOUT: Duration = Duration::from_hours(1);
-
-const LAST_SIGNER: &str = "this deletes the key of the cluster's only signer; the other nodes go on, but can admit and remove nobody until you run `portolan identity recover NAME` on each of them";
 
 /// Runs the agent until a signal or `portolan leave` stops it.
 pub(crate) fn agent(socket: Option<String>, args: AgentArgs) -> Result<(), Failure> {
@@ -33,7 +25,7 @@ pub(crate) fn agent(socket: Option<String>, args: AgentArgs) -> Result<(), Failu
         let config = configuration(socket, args.sources, ThisMachine::default())?;
         check_stacks(&config)?;
         log::filter(&config).map_err(Failure::input)?;
-        let checked = runtime()?.block_on(async { agent::check_start(&config, &held) });
+        let checked = runtime()?.block_on(async { start::check_start(&config, &held) });
         return checked.map_err(|error| Failure::failed(format!("{error:#}")));
     }
     let inheritance = Inheritance::take();
@@ -90,51 +82,6 @@ fn wait_for_network() {
             "advertise: not given, and this machine has no IPv4 address yet; waiting for one";
         complain(&[missing.to_owned()]);
     });
-    agent::report_waiting("waiting for an IPv4 address");
+    systemd::report_waiting("waiting for an IPv4 address");
     std::thread::park_timeout(Duration::from_secs(1));
-}
-
-/// Leaves the cluster. With `--clean` this also works if no agent runs.
-pub(crate) fn leave(socket: Option<String>, args: LeaveArgs) -> Result<(), Failure> {
-    let client = client(socket.clone()).with_timeout(LEAVE_TIMEOUT);
-    let body = Leave { clean: args.clean };
-    let left = runtime()?.block_on(async {
-        if args.clean && client.get("/v1/identity").await.is_ok_and(|list| is_last_signer(&list)) {
-            complain(&[LAST_SIGNER.to_owned()]);
-        }
-        client.post::<serde_json::Value>("/v1/leave", &body).await
-    });
-    match left {
-        Ok(_) => print("left\n"),
-        Err(ClientError::Unreachable { source, .. })
-            if args.clean && source.kind() != std::io::ErrorKind::PermissionDenied =>
-        {
-            let mut flags = Flags::default();
-            // The removal needs neither a key nor an address, and both may no longer exist.
-            flags.0.set_flag(ConfigKey::Insecure, "true");
-            flags.0.set_flag(ConfigKey::Advertise, "127.0.0.1");
-            for (key, dir) in
-                [(ConfigKey::StateDir, args.state_dir), (ConfigKey::BpfDir, args.bpf_dir)]
-            {
-                if let Some(dir) = dir {
-                    flags.0.set_flag(key, &dir);
-                }
-            }
-            let config = configuration(
-                socket,
-                Sources { config: args.config, flags },
-                ThisMachine::default(),
-            )?;
-            if agent::has_last_signer(&config) {
-                complain(&[LAST_SIGNER.to_owned()]);
-            }
-            agent::clean(&config).map_err(Failure::Failed)?;
-            print("no agent was running; removed what an earlier agent had left behind\n")
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn is_last_signer(list: &IdentityList) -> bool {
-    list.nodes.len() > 1 && list.nodes.iter().all(|node| node.signer == node.me)
 }

@@ -1,0 +1,43 @@
+//! Removes what an agent has left on a node.
+
+use std::path::Path;
+
+use portolan_command::connection::runtime;
+use portolan_config::Config;
+use portolan_model::with_causes;
+use portolan_netfilter::Watch;
+
+use crate::{components, runner::state_dir::StateDir, start::overlay_config};
+
+/// Removes everything of Portolan from the kernel and the disk. An error does not stop the removal of
+/// the rest.
+///
+/// # Errors
+/// Returns everything that could not be removed. Removes nothing if an agent runs.
+pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
+    let _exclusive =
+        StateDir::new(&config.state_dir).lock().map_err(|error| vec![with_causes(&error)])?;
+    let mut errors = Vec::new();
+    match portolan_overlay::Overlay::open(overlay_config(config, None), Watch::default()) {
+        Ok(mut overlay) => {
+            if let Err(failed) = overlay.clean() {
+                errors.extend(failed.iter().map(|e| with_causes(e)));
+            }
+        }
+        Err(error) => errors.push(with_causes(&error)),
+    }
+    errors.extend(components::clean_without_agent(config));
+    if let Err(error) = StateDir::remove(&config.state_dir) {
+        errors.push(with_causes(&error));
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// Removes the rules from all containers of an engine. It needs no state directory.
+pub(crate) fn rules_of_engine(socket: &Path) -> Result<(), String> {
+    let runtime = runtime().map_err(|failure| failure.lines().join("; "))?;
+    let namespaces = runtime.block_on(sandboxes::list_engine(socket)).map_err(|error| {
+        format!("cannot list the containers, to remove their rules: {}", with_causes(&error))
+    })?;
+    policy::remove_filters(namespaces)
+}

@@ -1,0 +1,197 @@
+//! The list of the agent's components: their start, their problems and metrics, and their clean-up. A new component is added
+//! here. Each lives in a folder of `mesh/components`.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use admission::Identities;
+use base::{Context, Inputs, Tasks, metrics::Exposition};
+use encryption::{DockerOverlays, Encryption};
+use floating::Floating;
+use forwarding::{
+    Forwarding,
+    overlay::OverlayHandle,
+    planes::{PlaneHandle, PlanesStats},
+};
+use peers::Peers;
+use portolan_api::{MapRow, Problem};
+use portolan_config::Config;
+use portolan_gossip::{Call, Gossip, View};
+use portolan_overlay::Counters;
+use probes::Probes;
+use sandboxes::Sandboxes;
+use service_map::ServiceMap;
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
+
+/// The time for which a scrape waits for a thread that programs the kernel.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The metrics of all components.
+#[cfg(test)]
+pub(crate) const METRICS: &[&[base::metrics::Definition]] = &[
+    admission::METRICS,
+    encryption::METRICS,
+    floating::METRICS,
+    forwarding::METRICS,
+    service_map::METRICS,
+];
+
+/// The handles to all components. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Components {
+    pub identities: Arc<Identities>,
+    pub sandboxes: Sandboxes,
+    pub forwarding: Forwarding,
+    pub probes: Probes,
+    pub encryption: Encryption,
+    pub floating: Floating,
+    pub policy: watch::Receiver<policy::Status>,
+    pub service_map: ServiceMap,
+}
+
+/// The parts of components that exist before the others, because the node's stored state and they depend on each other.
+pub(crate) struct Early {
+    pub identities: Arc<Identities>,
+    pub calls: mpsc::Receiver<Call>,
+    pub overlay: OverlayHandle,
+    pub plane: PlaneHandle,
+    pub floating: Floating,
+}
+
+/// The state of all components at one moment.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Statuses {
+    pub identity: admission::Summary,
+    pub forwarding: forwarding::Status,
+    pub probes: probes::Status,
+    docker_overlays: DockerOverlays,
+    policy: policy::Status,
+    refusing_unknown: BTreeSet<String>,
+}
+
+/// The counters of components, which only a scrape reads.
+#[derive(Debug, Clone)]
+pub(crate) struct Readings {
+    /// The packets that the overlay's packet filter has dropped.
+    pub dropped: Counters,
+    pub plane: PlanesStats,
+    pub calls: Vec<MapRow>,
+}
+
+impl Components {
+    /// Creates the components, and adds their tasks.
+    pub(crate) fn new(inputs: &Inputs, gossip: &Gossip, early: Early, tasks: &mut Tasks) -> Self {
+        let Early { identities, calls, overlay, plane, floating } = early;
+        let (peers, docker) = (Peers::new(gossip.clone()), inputs.docker.clone());
+        let task = Arc::clone(&identities).follow(gossip.clone(), calls, docker, tasks.ends());
+        tasks.add("the identities", task);
+        let sandboxes = Sandboxes::new(inputs, tasks);
+        let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
+        let probes = Probes::new(inputs, gossip, &forwarding, tasks);
+        let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
+        let policy = policy::add(inputs, &sandboxes, tasks);
+        let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.clone(), tasks);
+        Self {
+            identities,
+            sandboxes,
+            forwarding,
+            probes,
+            encryption,
+            floating,
+            policy,
+            service_map,
+        }
+    }
+
+    pub(crate) fn statuses(&self, view: &View) -> Statuses {
+        Statuses {
+            identity: self.identities.summary(view),
+            forwarding: self.forwarding.status(),
+            probes: self.probes.status(),
+            docker_overlays: self.encryption.docker_overlays.borrow().clone(),
+            policy: self.policy.borrow().clone(),
+            refusing_unknown: self.service_map.refusing_unknown(),
+        }
+    }
+
+    pub(crate) async fn readings(&self) -> Readings {
+        let Forwarding { overlay, plane, .. } = &self.forwarding;
+        Readings {
+            dropped: overlay.counters(THREAD_TIMEOUT).await,
+            plane: timeout(THREAD_TIMEOUT, plane.stats()).await.unwrap_or_default(),
+            calls: self.service_map.of_node().await.rows,
+        }
+    }
+
+    /// Removes the programs that nobody would tell about new and removed tasks once the node has left. Returns the failures.
+    pub(crate) async fn take_down(&self, config: &Config, tasks: &mut Tasks) -> Vec<String> {
+        tasks.stop(forwarding::VIPS_TASK).await;
+        let mut failed = Vec::from_iter(forwarding::clean_vips(&config.bpf_dir).err());
+        tasks.stop(service_map::TASK).await;
+        failed.extend(service_map::clean(&config.bpf_dir).err());
+        failed.extend(self.forwarding.plane.take_down().await.err());
+        tasks.stop(policy::TASK).await;
+        failed
+    }
+}
+
+/// Removes what stays after [`Components::take_down`], apart from the overlay. Blocks, and returns the failures.
+pub(crate) fn clean(config: &Config) -> Vec<String> {
+    let mut failed = forwarding::clean(&config.bpf_dir);
+    failed.extend(policy::clean(&config.state_dir).err());
+    failed
+}
+
+/// Does the same after an agent that may have ended without leaving.
+pub(crate) fn clean_without_agent(config: &Config) -> Vec<String> {
+    let results = [
+        service_map::clean(&config.bpf_dir),
+        forwarding::clean_vips(&config.bpf_dir),
+        encryption::clean(),
+        forwarding::clean_gate(),
+    ];
+    results.into_iter().filter_map(Result::err).chain(clean(config)).collect()
+}
+
+impl Statuses {
+    pub(crate) const fn forwarding<'a>(&'a self, cx: &'a Context) -> forwarding::Report<'a> {
+        forwarding::Report { cx, status: &self.forwarding }
+    }
+
+    pub(crate) const fn probes<'a>(&'a self, cx: &'a Context) -> probes::Report<'a> {
+        probes::Report { cx, forwarding: self.forwarding(cx), status: &self.probes }
+    }
+
+    pub(crate) const fn encryption<'a>(&'a self, cx: &'a Context) -> encryption::Report<'a> {
+        encryption::Report {
+            cx,
+            forwarding: self.forwarding(cx),
+            docker_overlays: &self.docker_overlays,
+        }
+    }
+
+    /// Returns the problems of this node's data path.
+    pub(crate) fn node_problems(&self, cx: &Context) -> Vec<Problem> {
+        [self.forwarding(cx).problems(), self.probes(cx).problems()].concat()
+    }
+
+    /// Returns the problems of the features that span the cluster. `without_agent` names the Swarm's nodes that have no agent.
+    pub(crate) fn cluster_problems(&self, cx: &Context, without_agent: &[String]) -> Vec<Problem> {
+        [
+            self.encryption(cx).problems(),
+            floating::Report { cx }.problems().collect(),
+            policy::problems(&cx.snapshot, &self.policy, without_agent, &self.refusing_unknown),
+        ]
+        .concat()
+    }
+
+    pub(crate) fn expose(&self, cx: &Context, readings: &Readings, to: &mut Exposition) {
+        self.identity.expose(to);
+        self.forwarding(cx).expose(&readings.plane, &readings.dropped, to);
+        self.encryption(cx).expose(to);
+        floating::Report { cx }.expose(to);
+        service_map::expose(&readings.calls, to);
+    }
+}

@@ -1,0 +1,92 @@
+//! The requests to other agents that concern several components.
+
+use std::time::Duration;
+
+use peers::Request;
+use portolan_api::{NodeService, Problem, TraceFrontend};
+use portolan_model::ServiceId;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    record_diff::Table,
+    shared::Shared,
+    views::{Facts, SwarmReport},
+};
+
+/// The time for which a command on a worker waits for a manager.
+const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which a manager waits for its engine. A worker's question must end within [`MANAGER_TIMEOUT`].
+const ENGINE_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// Asks how a node serves a service.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ServiceRequest {
+    /// The service.
+    pub(crate) id: ServiceId,
+    /// The only port of interest.
+    pub(crate) port: Option<TraceFrontend>,
+}
+
+impl Request for ServiceRequest {
+    const NAME: &'static str = "service";
+    type Response = NodeService;
+}
+
+/// Asks for a node's records.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RecordsRequest {
+    /// The hash of the asking node's records.
+    pub(crate) hash: u64,
+}
+
+impl Request for RecordsRequest {
+    const NAME: &'static str = "records";
+    type Response = Table;
+}
+
+/// Asks a manager for the state of its Swarm.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SwarmRequest;
+
+impl Request for SwarmRequest {
+    const NAME: &'static str = "swarm";
+    const TIMEOUT: Duration = MANAGER_TIMEOUT;
+    type Response = SwarmReport;
+}
+
+/// Asks for a node's problems.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ProblemsRequest {
+    /// The state of the Swarm, which saves each worker its own request to a manager.
+    pub(crate) swarm: SwarmReport,
+}
+
+impl Request for ProblemsRequest {
+    const NAME: &'static str = "problems";
+    type Response = Vec<Problem>;
+}
+
+/// Collects the facts. On a manager that misses agents, adds the errors with which Swarm fails to start them.
+pub(crate) async fn facts_with_start_errors(shared: &Shared) -> Facts {
+    let mut facts = Facts::gather(shared).await;
+    if let Some((service, socket)) =
+        facts.incomplete_agent_service().zip(shared.inputs.config.docker.socket())
+    {
+        let errors = portolan_docker::task_errors(socket, service);
+        if let Ok(Ok(errors)) = tokio::time::timeout(ENGINE_TIMEOUT, errors).await {
+            facts.set_start_errors(&errors);
+        }
+    }
+    facts
+}
+
+/// Collects the facts. On a worker, adds what a manager knows of the Swarm, unless the manager's agent is silent.
+pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
+    let mut facts = facts_with_start_errors(shared).await;
+    if let Some(manager) = facts.manager_to_ask()
+        && let Ok(report) = shared.peers.ask(manager, &SwarmRequest).await
+    {
+        facts.swarm = report;
+    }
+    facts
+}

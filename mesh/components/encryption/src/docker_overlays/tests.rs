@@ -1,0 +1,91 @@
+use std::{cell::Cell, io};
+
+use portolan_docker::{EngineState, LabelPolicy, Observed, observed::read};
+use portolan_model::{DockerPart, Encryption};
+use serde_json::json;
+
+use super::*;
+
+const END: Vtep = Vtep { address: std::net::Ipv4Addr::new(10, 77, 0, 1), port: 4789 };
+
+#[derive(Default)]
+struct FakeKernel {
+    fails: bool,
+    mtu: Cell<Option<u32>>,
+}
+
+impl Kernel for FakeKernel {
+    fn links(&self) -> DockerLinks {
+        DockerLinks::default()
+    }
+
+    fn set_mtu(&self, _: &DockerLinks, mtu: Option<u32>) -> io::Result<()> {
+        if self.fails {
+            return Err(io::Error::other("no memory"));
+        }
+        self.mtu.set(mtu);
+        Ok(())
+    }
+
+    fn has_address(&self, ip: IpAddr) -> bool {
+        ip == END.address
+    }
+
+    fn source(&self, _: IpAddr) -> Option<IpAddr> {
+        None
+    }
+}
+
+/// Returns the snapshot of a node that encrypts Docker's networks.
+fn sealed() -> Snapshot {
+    let mut snapshot = (*portolan_fixtures::context().snapshot).clone();
+    let setting = DockerSetting::default().next(DockerGoal::On);
+    let docker = Some(DockerPart {
+        setting,
+        phase: DockerPhase::Sealed,
+        end: Some(END),
+        ..DockerPart::default()
+    });
+    Arc::make_mut(snapshot.nodes.get_mut(&snapshot.me).unwrap()).encryption =
+        Some(Encryption { docker, ..Encryption::default() });
+    snapshot
+}
+
+fn engine_at(address: &str) -> EngineView {
+    let swarm = json!({"NodeID": "id1", "LocalNodeState": "active", "NodeAddr": address});
+    let observed =
+        Observed { engine: read(json!({"Swarm": swarm})).unwrap(), ..Observed::default() };
+    let wanted = portolan_docker::translate(&observed, &LabelPolicy::default());
+    EngineView { link: EngineLink::Up, known: Some(Arc::new(EngineState { observed, wanted })) }
+}
+
+#[test]
+fn a_missing_engine_leaves_the_nodes_end_unknown_and_so_encrypted() {
+    let end = |engine| {
+        Scanner::new(Instant::now()).scan(&FakeKernel::default(), &sealed(), &engine, 1390).end
+    };
+    for link in [EngineLink::Absent("no socket".into()), EngineLink::Down("refused".into())] {
+        assert_eq!(end(EngineView { link, known: None }), None);
+    }
+    assert_eq!(end(engine_at("10.77.0.1")), Some(Ok(END)));
+    assert_eq!(end(engine_at("192.0.2.1")), Some(Err(DockerUnfit::Translated)));
+}
+
+#[test]
+fn a_refused_mtu_is_reported_and_tried_again_ever_more_slowly() {
+    let (snapshot, engine, mut now) = (sealed(), engine_at("10.77.0.1"), Instant::now());
+    let (mut scanner, mut kernel) =
+        (Scanner::new(now), FakeKernel { fails: true, ..FakeKernel::default() });
+    assert!(!scanner.is_due(&portolan_fixtures::context().snapshot, now), "never encrypted");
+    for wait_ms in [80, 320, 1280, 5120, 20_000, 20_000] {
+        assert!(scanner.is_due(&snapshot, now) && !scanner.is_due(&snapshot, now));
+        assert!(
+            scanner.scan(&kernel, &snapshot, &engine, 1390).no_mtu.is_some() && scanner.is_active
+        );
+        now += Duration::from_millis(wait_ms);
+        assert_eq!(scanner.scan_at, now);
+    }
+    kernel.fails = false;
+    assert_eq!(scanner.scan(&kernel, &snapshot, &engine, 1390).no_mtu, None);
+    assert_eq!(kernel.mtu.get(), Some(1390));
+}

@@ -1,0 +1,23 @@
+//! The metrics of encryption.
+
+use base::metrics::Exposition;
+
+use crate::report::Report;
+
+base::define_metrics! {
+    OVERLAY_ENCRYPTED = Gauge "portolan_overlay_encrypted" []
+        "1 while this node sends overlay packets only through WireGuard.";
+    TUNNEL_PEERS = Gauge "portolan_tunnel_peers" ["state"]
+        "The other nodes, by the state of the way to them through WireGuard.";
+}
+
+impl Report<'_> {
+    /// Adds the component's samples.
+    pub fn expose(&self, to: &mut Exposition) {
+        to.add(&OVERLAY_ENCRYPTED, &[], self.is_encrypted());
+        let peers = self.summary().nodes;
+        let connected = peers.iter().filter(|peer| peer.connected).count();
+        to.add(&TUNNEL_PEERS, &["connected"], connected);
+        to.add(&TUNNEL_PEERS, &["unreachable"], peers.len() - connected);
+    }
+}

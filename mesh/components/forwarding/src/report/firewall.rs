@@ -1,0 +1,46 @@
+//! The remedies for lost packets that name a firewall.
+//!
+//! A firewall gets the blame in two cases only: this node's own rules close the port, or the other agent lives and just
+//! one port or protocol is lost.
+
+use std::{net::IpAddr, sync::Arc};
+
+use portolan_firewall::Firewall;
+use portolan_model::Protocol;
+
+use super::Report;
+
+impl Report<'_> {
+    /// Says how to open a port of this node, or returns `None` if its rules certainly let the sender in.
+    pub fn opening(&self, from: IpAddr, protocol: Protocol, port: u16) -> Option<String> {
+        let firewall = self.firewall();
+        let verdict = firewall.verdict(protocol, port);
+        let closed = [&verdict.closed_beside_docker, &verdict.dropped_early];
+        let rule =
+            verdict.closing.first().filter(|_| closed.iter().any(|some| some.contains(from)));
+        let name = protocol.to_string().to_uppercase();
+        if let Some(rule) = rule.filter(|rule| !firewall.opener_overrides(rule)) {
+            return Some(format!(
+                "this node's rule `{rule}` drops {name} port {port}; let {from} through"
+            ));
+        }
+        (!verdict.let_in.contains(from)).then(|| {
+            let command = firewall.opener_to(from, protocol, port);
+            format!("let {name} port {port} from {from} through this node's firewall: {command}")
+        })
+    }
+
+    /// Returns the remedy for a living member of which only the packets to one UDP port are lost.
+    pub fn let_in(&self, from: IpAddr, port: u16) -> String {
+        self.opening(from, Protocol::Udp, port).unwrap_or_else(|| {
+            format!(
+                "its agent answers, and this node knows no rule of its own that closes UDP port {port}; let that port from {from} through the network between the nodes, such as a cloud's firewall"
+            )
+        })
+    }
+
+    /// Returns the node's firewall, or one without rules until it has been read.
+    pub fn firewall(&self) -> Arc<Firewall> {
+        self.status.planes.as_ref().map(|planes| Arc::clone(&planes.firewall)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,90 @@
+//! The problems of rules.
+
+use std::collections::BTreeSet;
+
+use portolan_api::{Code, Problem};
+use portolan_model::{Directory, Peer, Rules, Side, Snapshot};
+use sandboxes::NetnsError;
+
+use crate::enforcer::{Enforcement, Status};
+
+/// Returns the rules that are not enforced, and those that may refuse allowed callers. `without_agent` names the Swarm's nodes
+/// without an agent, and `refusing_unknown` the services that have lately refused an address which no agent reports.
+pub fn problems(
+    snapshot: &Snapshot,
+    status: &Status,
+    without_agent: &[String],
+    refusing_unknown: &BTreeSet<String>,
+) -> Vec<Problem> {
+    let open = |name: &str, why: &str| {
+        Problem::new(
+            Code::RulesNotEnforced,
+            format!("task {name}"),
+            format!("its rules are not enforced: {why}"),
+        )
+    };
+    let mut problems = Vec::new();
+    for (id, Enforcement { name, failure }) in status {
+        let task = snapshot.tasks.get(id).map(|view| snapshot.task_name(&view.task));
+        problems.extend(failure.as_ref().map(|why| open(task.as_ref().unwrap_or(name), why)));
+    }
+    let services = snapshot.services.values().map(|view| &view.service);
+    let services: Vec<_> =
+        services.filter(|it| it.rules.as_ref().is_some_and(Rules::restricts)).collect();
+    for view in services.iter().flat_map(|service| snapshot.tasks_of(&service.id)) {
+        let name = snapshot.task_name(&view.task);
+        let is_process = view.task.endpoints.iter().any(|it| it.mac.is_none());
+        if is_process && view.node == snapshot.me && !status.contains_key(&view.task.id) {
+            problems.push(open(&name, &NetnsError::HostNetwork.to_string()));
+        }
+    }
+    let away = snapshot.away.values().map(|node| node.name.clone());
+    let unattended: Vec<String> = away.chain(without_agent.iter().cloned()).collect();
+    if !unattended.is_empty() && !services.is_empty() {
+        let observed = format!(
+            "containers that start on {} have no rules, and services with `from` refuse them, because no agent runs there",
+            unattended.join(", ")
+        );
+        problems.push(Problem::new(Code::RulesMissCallers, "the cluster", observed));
+    }
+    if !services.is_empty() {
+        problems.extend(hidden_callers(snapshot));
+    }
+    problems.extend(refusing_unknown.iter().map(|name| {
+            let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
+            Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
+        }));
+    problems
+}
+
+/// Names the allowed callers that reach a virtual address through a balancer which hides them.
+fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
+    let has_any = snapshot.containers.values().any(|it| it.has_own_kernel);
+    let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
+    let services =
+        directory.workloads().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
+    let problems = services.filter_map(|service| {
+        let rules = service.rules.as_ref().filter(|it| !it.audit)?.of(Side::From)?;
+        let callers = rules.iter().flat_map(|rule| match &rule.peer {
+            Peer::Name(name) => directory.named(service.project.as_deref(), name),
+            _ => Vec::new(),
+        });
+        let hidden = callers.filter_map(|caller| {
+            let node = caller.node().filter(|_| caller.has_own_kernel)?;
+            Some(format!(
+                "{} on {} with a kernel of its own",
+                caller.name(),
+                snapshot.node_name(&node)
+            ))
+        });
+        let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
+        let observed = format!(
+            "a balancer hides these callers, so its rules refuse them: {}",
+            hidden.join(", ")
+        );
+        (!hidden.is_empty()).then(|| {
+            Problem::new(Code::RulesMissCallers, format!("service {}", service.name()), observed)
+        })
+    });
+    problems.collect()
+}
