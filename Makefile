@@ -167,10 +167,13 @@ previous: previous-source build
 	CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false $(CARGO) $(PROGRAMS) \
 	    --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml --target-dir $(PREVIOUS_DIR)
 
-.PHONY: test-upgrade
-test-upgrade: root ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
+.PHONY: test-upgrade test-unsupported
+test-upgrade: ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
+test-unsupported: ## Check that agents of 0.2 are reported, and that their Swarm is not upgraded
+test-unsupported: PREVIOUS = 5d6d6446
+test-upgrade test-unsupported: root
 	@.ci/deps build demo test
-	@$(MAKE) --no-print-directory previous
+	@$(MAKE) --no-print-directory previous PREVIOUS=$(PREVIOUS)
 	@PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan PORTOLAN_PREVIOUS_SOURCE=$(PREVIOUS_DIR)/source $(RUN_TIER)
 
 # The length of `make test-chaos`, and the seed of its schedule. Without a seed, each run draws another one.

@@ -46,6 +46,7 @@ jobs:
           - test-engines TEST_DOCKER=newest
           - test-nft TEST_DOCKER=newest
           - test-upgrade
+          - test-unsupported
           - test-chaos
           - test-second-day TEST_DOCKER=newest
           - test-load

@@ -70,7 +70,7 @@ pub(super) async fn run<'a>(
         refuse_other_agents(&outcomes)?;
     }
     refuse_missing_image(&lacking_image(&outcomes, image), image, args)?;
-    refuse_unsupported_versions(&outcomes, image)?;
+    refuse_unsupported_image(&outcomes, image)?;
     let plan = sort(outcomes, image, running)?;
     // Managers that keep their agents will do.
     let keeps =
@@ -177,11 +177,8 @@ pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Res
     Ok(())
 }
 
-/// Fails if the image or a running agent is older than 0.3.
-fn refuse_unsupported_versions(
-    outcomes: &[(&Node, Outcome<Checked>)],
-    image: &Image,
-) -> Result<()> {
+/// Fails if the image is older than 0.3.
+fn refuse_unsupported_image(outcomes: &[(&Node, Outcome<Checked>)], image: &Image) -> Result<()> {
     for checked in outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()) {
         ensure!(
             !version::is_unsupported(&checked.version),
@@ -189,10 +186,6 @@ fn refuse_unsupported_versions(
             image.name,
             checked.version
         );
-        if let Some(obstacle) = checked.obstacle.as_ref().filter(|_| checked.has_unsupported_member)
-        {
-            bail!("{obstacle}; {UNCHANGED}");
-        }
     }
     Ok(())
 }
@@ -206,7 +199,7 @@ fn sort<'a>(
     let (mut plan, mut endangered, mut silent) = (Plan::default(), Vec::new(), Vec::new());
     for (node, outcome) in outcomes {
         let outcome = outcome.and_then(|checked| {
-            checked.obstacle.clone().map_or(Ok(checked), |error| Err(NoAnswer::Failed(error)))
+            checked.nft_error.clone().map_or(Ok(checked), |error| Err(NoAnswer::Failed(error)))
         });
         match outcome {
             Ok(checked) => {

@@ -12,7 +12,7 @@ const PACKAGED: &str = "bin/portolan";
 const RECEIPT: &str = "local/bin/.portolan.sha256";
 const PARTIAL: &str = "local/bin/.portolan.part";
 
-/// Does [`install`] with the running program, in a job or an helper. One of them waits for the other.
+/// Does [`install`] with the running program, in a job or a helper container. One of them waits for the other.
 pub(super) fn install_own() -> io::Result<()> {
     let usr = fs::File::open(NODE_USR)?;
     usr.lock()?;

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use portolan_api::{ClosedPorts, Code, IdentityList, NodeRow, PeerRow, PortRow, Problem, Status};
+use portolan_api::{ClosedPorts, Code, IdentityList, PeerRow, PortRow, Problem, Status};
 use portolan_command::{
     Host,
     client::Client,
@@ -53,12 +53,8 @@ pub(super) struct Checked {
     /// True if an agent runs that is not a task of the service.
     pub(super) has_other_agent: bool,
     pub(super) firewall: ClosedPorts,
-    /// The reason why this version's agent must not start on the node. The installers of earlier versions heed this field too,
-    /// and the program on a manager is an earlier one during an upgrade.
-    #[serde(rename = "nft_error")]
-    pub(super) obstacle: Option<String>,
-    /// True if the obstacle is the version of a running agent.
-    pub(super) has_unsupported_member: bool,
+    /// The reason why an agent could not program its packet filter.
+    pub(super) nft_error: Option<String>,
     /// True if the node's agent encrypts Docker's networks.
     pub(super) encrypts_docker: bool,
 }
@@ -99,25 +95,16 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
     let answer = match step {
         Step::Check { image, peers } => {
             let (checked, own) = runtime.block_on(check(&engine, &config, image))?;
+            let client = Client::new(&config.socket);
+            // Only an installation names peers, and a removal must go on.
+            if !peers.is_empty() && !checked.has_other_agent {
+                runtime.block_on(version::refuse_unsupported(&engine, &client))?;
+            }
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = (host.closed_ports)(&config, &peers);
-            let client = Client::new(&config.socket);
-            let (encrypts_docker, members) = runtime.block_on(async {
-                tokio::join!(
-                    encryption::covers_docker(&client),
-                    client.get::<Vec<NodeRow>>("/v1/nodes")
-                )
-            });
-            // An upgrade must be able to replace an agent that hangs. The agents on other nodes report its version.
-            let unsupported = version::obstacle(&members.unwrap_or_default());
-            serde_json::to_string(&Checked {
-                firewall,
-                has_unsupported_member: unsupported.is_some(),
-                obstacle: unsupported.or(nft_error),
-                encrypts_docker,
-                ..checked
-            })?
+            let encrypts_docker = runtime.block_on(encryption::covers_docker(&client));
+            serde_json::to_string(&Checked { firewall, nft_error, encrypts_docker, ..checked })?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);

@@ -1,9 +1,20 @@
 //! The versions from which a Swarm can be upgraded.
 
+use std::time::Duration;
+
+use anyhow::{Result, bail};
 use portolan_api::NodeRow;
+use portolan_command::client::Client;
+use portolan_config::swarm_service::SERVICE;
+use portolan_docker::Control;
+use serde_json::Value;
+
+use crate::{clean::agents, spec::Spec};
 
 /// The oldest version with which this one works in one cluster.
 const OLDEST_SUPPORTED: [u64; 2] = [0, 3];
+/// The wait for the node's agent.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the numbers with which a version begins.
 pub(super) fn numbers(version: &str) -> Vec<u64> {
@@ -16,14 +27,32 @@ pub(super) fn is_unsupported(version: &str) -> bool {
     !numbers.is_empty() && numbers.as_slice() < OLDEST_SUPPORTED.as_slice()
 }
 
-/// Returns the refusal of an upgrade if an agent lists running members of an unsupported version.
-pub(super) fn obstacle(members: &[NodeRow]) -> Option<String> {
+/// Fails if an agent of an unsupported version runs. The check on each node calls this, because the installer of an upgrade is
+/// usually the old program, which knows only that a step has failed.
+pub(super) async fn refuse_unsupported(engine: &Control, client: &Client) -> Result<()> {
+    let members = client.clone().with_timeout(AGENT_TIMEOUT).get::<Vec<NodeRow>>("/v1/nodes").await;
+    let found = match members {
+        Ok(members) => unsupported_member(&members).map(|it| (it.name.clone(), it.version.clone())),
+        Err(_) if agents(engine).await?.is_empty() => None,
+        // The agent hangs or starts. The engine of a manager knows the version of the service.
+        Err(_) => {
+            let service =
+                engine.get::<Value>(&format!("/services/{SERVICE}")).await.unwrap_or_default();
+            let spec = Spec(service.get("Spec").cloned().unwrap_or_default());
+            is_unsupported(spec.version()).then(|| ("this node".into(), spec.version().into()))
+        }
+    };
+    if let Some((node, version)) = found {
+        bail!(
+            "the agent on {node} runs version {version}, which is too old for this image; upgrade by way of 0.3: first run `portolan swarm install --image IMAGE` with the image of that release"
+        );
+    }
+    Ok(())
+}
+
+fn unsupported_member(members: &[NodeRow]) -> Option<&NodeRow> {
     let mut running = members.iter().filter(|row| ["alive", "suspect"].contains(&&*row.membership));
-    let old = running.find(|row| is_unsupported(&row.version))?;
-    Some(format!(
-        "the agent on {} runs version {}, and this image works only with 0.3 and later; go by way of 0.3: run `portolan swarm install --image IMAGE` with the image of 0.3 first",
-        old.name, old.version
-    ))
+    running.find(|row| is_unsupported(&row.version))
 }
 
 #[cfg(test)]
@@ -44,8 +73,12 @@ mod tests {
                 "id": "", "name": "n2", "address": "", "state": "up", "tasks": 0, "me": false,
                 "version": version, "membership": membership,
             });
-            let refusal = obstacle(&[serde_json::from_value(row).unwrap()]);
-            assert_eq!(refusal.is_some(), is_refused, "{version} {membership}");
+            let members = [serde_json::from_value(row).unwrap()];
+            assert_eq!(
+                unsupported_member(&members).is_some(),
+                is_refused,
+                "{version} {membership}"
+            );
         }
     }
 }
