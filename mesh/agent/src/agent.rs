@@ -108,7 +108,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
 
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
     let (docker_watcher, docker) = docker::watcher(&config, state.images.clone()).unzip();
-    let (keeper, floating) = floating::Keeper::new(Arc::clone(&config), &state.address_parts)?;
+    let (elector, floating) = floating::Elector::new(Arc::clone(&config), &state.address_parts)?;
     let mut node = start::node(&config, state, port_limit);
     node.recover(unknown_links);
     let (plane, plane_thread) = planes::start(
@@ -170,7 +170,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
         refused_reload: watch::Sender::default(),
     };
     let own = shared.clone();
-    tasks.add("the floating addresses", keeper.run(inputs, move || readiness(&own), tasks.ends()));
+    tasks.add("the floating addresses", elector.run(inputs, move || readiness(&own), tasks.ends()));
     tasks.add(
         "the server for other agents",
         answers::follow(shared.clone(), requests, tasks.ends()),

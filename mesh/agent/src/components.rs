@@ -51,7 +51,7 @@ pub(crate) struct Components {
     pub service_map: ServiceMap,
 }
 
-/// The parts of components that exist before the others, because the node's stored state and they depend on each other.
+/// The parts of components that exist before the others, because the start needs them to restore the node's state.
 pub(crate) struct Early {
     pub identities: Arc<Identities>,
     pub calls: mpsc::Receiver<Call>,
@@ -144,7 +144,7 @@ pub(crate) fn clean(config: &Config) -> Vec<String> {
     failed
 }
 
-/// Does the same after an agent that may have ended without leaving.
+/// Removes all that the components have left, apart from the overlay. The last agent may have ended without leaving.
 pub(crate) fn clean_without_agent(config: &Config) -> Vec<String> {
     let results = [
         service_map::clean(&config.bpf_dir),

@@ -84,7 +84,7 @@ async fn attach_running(socket: &Path, arrivals: &mut watch::Receiver<Arrivals>)
 /// Tells the server its clients. If there are new ones, their names and their first connections have to work before that.
 async fn update(shared: &Shared, arrivals: &watch::Receiver<Arrivals>, has_new: bool) {
     if has_new {
-        shared.components.forwarding.overlay.looked().await;
+        shared.components.forwarding.overlay.observed().await;
         shared.components.forwarding.plane.configured().await;
         shared.dns.catch_up(&shared.inputs.snapshots).await;
     }

@@ -413,7 +413,7 @@ impl Runner {
         if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
             let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
             self.first_contact.begin(async move {
-                overlay.looked().await;
+                overlay.observed().await;
                 plane.configured().await;
             });
         }

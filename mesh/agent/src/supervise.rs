@@ -77,12 +77,13 @@ pub(super) async fn run_until_stopped(
     tracing::info!("leaving the cluster");
     // Tell systemd before the drain, so that it gives the agent time.
     systemd::send(&[sd_notify::NotifyState::Stopping]);
+    let floating = &shared.components.floating;
     tokio::select! {
-        _ = async { tokio::join!(drain(&shared), shared.components.floating.hand_over(), open_docker(&shared)) } => {}
+        _ = async { tokio::join!(drain(&shared), floating.hand_over(), open_docker(&shared)) } => {}
         () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
         ended = tasks.next() => return Err(ended),
     }
-    shared.components.floating.release().await;
+    floating.release().await;
     tokio::select! {
         () = shared.gossip.leave() => {}
         () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
@@ -196,7 +197,7 @@ async fn open_docker(shared: &Shared) {
         )
         .await,
     );
-    shared.components.forwarding.overlay.looked().await;
+    shared.components.forwarding.overlay.observed().await;
 }
 
 async fn clean(shared: &Shared) -> Vec<String> {

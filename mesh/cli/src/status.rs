@@ -87,10 +87,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
 }
 
 fn ready(status: &Status, paint: Paint) -> String {
-    let reasons = status.not_ready.clone().unwrap_or_else(|| {
-        let waits = status.waiting_for.iter().map(|what| format!("waiting for {what}"));
-        waits.chain(status.served_elsewhere.iter().cloned()).collect()
-    });
+    let reasons = status.not_ready.clone().unwrap_or_else(|| status.waiting_for.clone());
     match reasons.as_slice() {
         [] => paint.good("yes"),
         _ if status.is_starting => {

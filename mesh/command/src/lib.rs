@@ -1,4 +1,4 @@
-//! The ground that the command line and the Swarm's installer share: the client of the admin API, the configuration, output,
+//! The code that the command line and the Swarm's installer share: the client of the admin API, the configuration, output,
 //! tables and exit codes.
 //!
 //! Commands do not link the agent. [`Host`] gives them the few things that they do on a node without one.

@@ -12,7 +12,7 @@ pub const NODE_USR: &str = "/host/usr";
 pub const HELPER_LABEL: &str = "org.portolan.errand";
 /// The label of a service that `portolan swarm install` has deployed, with the version of its agents.
 pub const VERSION_LABEL: &str = "org.portolan.version";
-/// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so the command runs there.
+/// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so `address_command` runs there.
 pub const NODE_ROOT: &str = "/host/node";
 
 /// Paths that exist together only in a container of `deploy/portolan-stack.yml`.

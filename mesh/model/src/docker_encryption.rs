@@ -1,6 +1,6 @@
 //! Encryption of Docker's own overlay networks: the cluster's goal, and each node's way to it.
 //!
-//! Nodes come and go while their containers talk, so there are no stages of the whole cluster. Each node climbs the
+//! Nodes come and go while their containers talk, so there are no stages of the whole cluster. Each node passes the
 //! [phases](DockerPhase) by itself, and a pair of nodes behaves as the lower of its two phases says. Only a node's own word
 //! lowers its phase, so silence never leads to clear text.
 

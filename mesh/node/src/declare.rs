@@ -45,11 +45,11 @@ pub enum DeclareError {
     )]
     TooManyRecords { wanted: usize, most: usize, node: String, remedy: &'static str },
     #[error(
-        "network {name}: subnet {subnet} overlaps {other_subnet} of network {other}; choose another subnet"
+        "network {name}: {}", self.without_subject()
     )]
     SubnetTaken { name: String, subnet: String, other: String, other_subnet: String },
     #[error(
-        "network {name}: subnet {subnet} is within {range}, to which node {node} has a route; choose another subnet"
+        "network {name}: {}", self.without_subject()
     )]
     SubnetOfNodes { name: String, subnet: String, node: String, range: String },
     #[error(
@@ -72,6 +72,31 @@ pub enum DeclareError {
     Exhausted(#[from] claims::Exhausted),
     #[error(transparent)]
     Encode(#[from] EncodeError),
+}
+
+impl DeclareError {
+    /// Returns the object with which the message begins, if there is one.
+    pub(crate) fn subject(&self) -> Option<String> {
+        match self {
+            Self::SubnetTaken { name, .. } | Self::SubnetOfNodes { name, .. } => {
+                Some(format!("network {name}"))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the rest of the message.
+    pub(crate) fn without_subject(&self) -> String {
+        match self {
+            Self::SubnetTaken { subnet, other, other_subnet, .. } => format!(
+                "subnet {subnet} overlaps {other_subnet} of network {other}; choose another subnet"
+            ),
+            Self::SubnetOfNodes { subnet, node, range, .. } => format!(
+                "subnet {subnet} is within {range}, to which node {node} has a route; choose another subnet"
+            ),
+            other => portolan_model::with_causes(other),
+        }
+    }
 }
 
 impl Node {

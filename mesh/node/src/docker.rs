@@ -114,8 +114,8 @@ impl Node {
         if let Err(error) = declared {
             self.docker_refusals.push(Finding {
                 service: service.cloned(),
-                subject: None,
-                text: portolan_model::with_causes(&error),
+                subject: error.subject(),
+                text: error.without_subject(),
             });
         }
     }

@@ -59,7 +59,7 @@ pub use crate::{
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},
         container::ContainerNetns,
-        netns::{NetnsRef, processes},
+        netns::{NetnsRef, is_missing_netns, processes},
         plug::Plug,
         policy::Refused,
     },

@@ -64,11 +64,11 @@ fn callers(
     service: &Service,
     network: &str,
 ) -> Vec<(Ports, Clients)> {
-    let party = Workload::of_service(service);
+    let workload = Workload::of_service(service);
     let rules = service.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
     let allowed = rules.into_iter().map(|rule| match rule.peer {
         Peer::Range(range) => (rule.ports, range.into()),
-        peer => (rule.ports, directory.meant(&party, &peer).into_iter().collect()),
+        peer => (rule.ports, directory.meant(&workload, &peer).into_iter().collect()),
     });
     let own = snapshot.addresses_of_node(network, &snapshot.me);
     allowed.chain([(Ports::ALL, own.into_iter().collect())]).collect()

@@ -40,10 +40,12 @@ impl Facts {
 
     /// Names the members whose agents are older than 0.3.
     fn unsupported_members(&self) -> impl Iterator<Item = Problem> {
-        self.cx.snapshot.nodes.values().filter(|node| !node.is_supported()).map(|node| {
-  let observed = format!("it runs version {}, and this agent works only with 0.3 and later, so ports, rules and encryption may fail there", node.version);
-  Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
- })
+        const EFFECT: &str = "this agent works only with 0.3 and later, so ports, rules and encryption may fail there";
+        self.cx.snapshot.all_nodes().filter(|(_, node)| !node.is_supported()).map(|(_, node)| {
+            let observed = format!("it runs version {}, and {EFFECT}", node.version);
+            Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
+                .remedy("upgrade it to 0.3, and then to this version")
+        })
     }
 
     /// Describes a member that is down. Other living members would tell this node if they reached it.
@@ -221,8 +223,8 @@ impl Facts {
     fn overlay_problems(&self) -> impl Iterator<Item = Problem> {
         self.components.probes.lost_peers.iter().filter_map(|(node, lost)| {
             // The kernel answers probes, and the agent sends the packets that are missed.
-            let is_probed = self.cx.snapshot.node(node).is_some();
-            let slow = (is_probed && !self.components.probes.silence.is_silent(node)).then_some(
+            let is_known = self.cx.snapshot.node(node).is_some();
+            let slow = (is_known && !self.components.probes.silence.is_silent(node)).then_some(
                 "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
             );
             let member = self.cx.view.members.get(node)?;

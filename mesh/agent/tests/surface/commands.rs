@@ -6,8 +6,10 @@ use std::{collections::BTreeSet, path::Path, process::Command};
 use anyhow::{Result, ensure};
 
 pub(crate) fn of(program: &Path) -> Result<BTreeSet<String>> {
-    // The help hides `swarm node`, which the installers of other versions run.
-    let mut pending = vec!["portolan".to_owned(), "portolan swarm node".to_owned()];
+    // The help hides these. The installers, the packages and the reloads of other versions run them.
+    let hidden = ["portolan swarm node", "portolan man", "portolan agent --check-reload=1"];
+    let mut pending: Vec<String> =
+        hidden.into_iter().chain(["portolan"]).map(str::to_owned).collect();
     let mut facts = BTreeSet::new();
     while let Some(command) = pending.pop() {
         let output = Command::new(program)

@@ -16,18 +16,21 @@ use anyhow::{Context, Result, ensure};
 
 type Surface = BTreeSet<String>;
 
-/// The released names of Rust types, each with its present name. No format contains the name of a type.
-const RENAMED: &[(&str, &str)] = &[
-    ("DockerEnd", "Vtep"),
-    ("Question::Address.", "AddressRequest."),
-    ("Question::Dial.", "DialRequest."),
-    ("Question::Packets.", "PacketsRequest."),
-    ("Question::Ports.", "PortsRequest."),
-    ("Question::Problems.", "ProblemsRequest."),
-    ("Question::Records.", "RecordsRequest."),
-    ("Question::Service.", "ServiceRequest."),
-    ("Question::Trial.", "TrialRequest."),
-];
+/// For a release's file, its names of Rust types with their present names. No format contains the name of a type.
+const RENAMED: &[(&str, &[(&str, &str)])] = &[(
+    "c872df73.txt",
+    &[
+        ("DockerEnd", "Vtep"),
+        ("Question::Address.", "AddressRequest."),
+        ("Question::Dial.", "DialRequest."),
+        ("Question::Packets.", "PacketsRequest."),
+        ("Question::Ports.", "PortsRequest."),
+        ("Question::Problems.", "ProblemsRequest."),
+        ("Question::Records.", "RecordsRequest."),
+        ("Question::Service.", "ServiceRequest."),
+        ("Question::Trial.", "TrialRequest."),
+    ],
+)];
 
 #[test]
 fn the_surface_of_each_release_still_exists() -> Result<()> {
@@ -48,8 +51,10 @@ fn the_surface_of_each_release_still_exists() -> Result<()> {
     ensure!(releases.join("c872df73.txt").exists(), "the surface of 0.3 is missing");
     for release in fs::read_dir(releases)? {
         let path = release?.path();
-        let released: Surface =
-            fs::read_to_string(&path)?.lines().map(with_present_names).collect();
+        let released: Surface = fs::read_to_string(&path)?
+            .lines()
+            .map(|fact| with_present_names(&path, fact))
+            .collect();
         ensure!(released.len() > 1000, "{} is incomplete", path.display());
         let breaks = breaks(&released, &surface);
         ensure!(breaks.is_empty(), "this breaks with {}:\n{}", path.display(), breaks.join("\n"));
@@ -91,8 +96,11 @@ fn breaks(released: &Surface, present: &Surface) -> Vec<String> {
         .collect()
 }
 
-fn with_present_names(fact: &str) -> String {
-    RENAMED.iter().fold(fact.to_owned(), |fact, (old, new)| fact.replace(old, new))
+fn with_present_names(release: &Path, fact: &str) -> String {
+    let renamed = RENAMED.iter().filter(|(file, _)| release.ends_with(file));
+    renamed
+        .flat_map(|(_, names)| *names)
+        .fold(fact.to_owned(), |fact, (old, new)| fact.replace(old, new))
 }
 
 /// Returns the Rust files below a path, without tests and without the code that reads the formats of other programs.

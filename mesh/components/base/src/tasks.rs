@@ -1,62 +1,62 @@
-//! The long-running parts of the agent, each a tokio task with a name.
+//! The agent's long-running tokio tasks, each with a name.
 
 use std::{collections::HashMap, pin::Pin, time::Duration};
 
 use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// The time that the parts have to end.
+/// The time that the tasks have to end.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-type Part = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
+type BoxedTask = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
-/// The parts of the agent. None runs before [`Self::start`], so an agent that fails to start has changed nothing through them.
+/// The tasks of the agent. None runs before [`Self::start`], so an agent that fails to start has changed nothing through them.
 #[derive(Default)]
 pub struct Tasks {
-    pending: Vec<(&'static str, Part)>,
+    pending: Vec<(&'static str, BoxedTask)>,
     running: JoinSet<anyhow::Result<()>>,
     names: HashMap<Id, (&'static str, AbortHandle)>,
     ends: CancellationToken,
 }
 
 impl Tasks {
-    /// Returns the token that tells the parts to end.
+    /// Returns the token that tells the tasks to end.
     pub fn ends(&self) -> CancellationToken {
         self.ends.clone()
     }
 
-    /// Adds a part whose end also ends the agent.
+    /// Adds a task whose end also ends the agent.
     pub fn add(
         &mut self,
         name: &'static str,
-        part: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+        task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        self.pending.push((name, Box::pin(part)));
+        self.pending.push((name, Box::pin(task)));
     }
 
-    /// Starts the added parts.
+    /// Starts the added tasks.
     pub fn start(&mut self) {
-        for (name, part) in self.pending.drain(..) {
-            let handle = self.running.spawn(part);
+        for (name, task) in self.pending.drain(..) {
+            let handle = self.running.spawn(task);
             self.names.insert(handle.id(), (name, handle));
         }
     }
 
-    /// Adds a part that needs no notice of the agent's end, and whose own end is harmless.
+    /// Adds a task that needs no notice of the agent's end, and whose own end is harmless.
     pub fn add_endless(
         &mut self,
         name: &'static str,
-        part: impl Future<Output = ()> + Send + 'static,
+        task: impl Future<Output = ()> + Send + 'static,
     ) {
         let ends = self.ends.clone();
         self.add(name, async move {
-            ends.run_until_cancelled(part).await;
+            ends.run_until_cancelled(task).await;
             ends.cancelled().await;
             Ok(())
         });
     }
 
-    /// Waits for the end of a part. Returns it as an error that names the part.
+    /// Waits for the end of a task. Returns it as an error that names the task.
     pub async fn next(&mut self) -> anyhow::Error {
         let Some(ended) = self.running.join_next_with_id().await else {
             return anyhow::anyhow!("the agent has no parts to run");
@@ -73,11 +73,11 @@ impl Tasks {
         }
     }
 
-    /// Ends one part at once, whatever it is doing. Other parts may end meanwhile, because they
+    /// Ends one task at once, whatever it is doing. Other tasks may end meanwhile, because they
     /// were told to.
-    pub async fn stop(&mut self, part: &str) {
+    pub async fn stop(&mut self, task: &str) {
         let handles = self.names.values();
-        let Some((_, handle)) = handles.into_iter().find(|(name, _)| *name == part) else {
+        let Some((_, handle)) = handles.into_iter().find(|(name, _)| *name == task) else {
             return;
         };
         let handle = handle.clone();
@@ -85,7 +85,7 @@ impl Tasks {
         while !handle.is_finished() && self.running.join_next().await.is_some() {}
     }
 
-    /// Tells all parts to end, and aborts those that take too long.
+    /// Tells all tasks to end, and aborts those that take too long.
     pub async fn end(&mut self) {
         self.ends.cancel();
         let all = async { while self.running.join_next().await.is_some() {} };

@@ -131,12 +131,13 @@ impl Scanner {
         let is_used = part.phase > DockerPhase::Plain;
         // The MTU is 0 until the overlay's first pass.
         let limited = (!is_used || mtu > 0).then(|| kernel.set_mtu(&links, is_used.then_some(mtu)));
-        self.is_active =
-            is_used || matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
-        if !self.is_active {
+        let no_mtu = limited.and_then(Result::err).map(|error| error.to_string());
+        let is_asked = is_used || matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
+        // A limit that could not be lifted costs only a little speed, and is tried again.
+        self.is_active = is_asked || no_mtu.is_some();
+        if !is_asked {
             return DockerOverlays::default();
         }
-        let no_mtu = limited.and_then(Result::err).map(|error| error.to_string());
         DockerOverlays {
             end: own_end(kernel, snapshot, engine, &links),
             remotes: links.remotes,

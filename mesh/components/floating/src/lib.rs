@@ -1,6 +1,6 @@
 //! Floating addresses: the check of a new one, the election of its holder, and their report.
 //!
-//! They have a thread of their own because a lease ends if its renewal is two seconds
+//! The election has a thread of its own because a lease ends if its renewal is two seconds
 //! late. The runner publishes the node's parts, and the snapshot brings those of the others.
 
 mod check;
@@ -126,7 +126,7 @@ impl Floating {
 }
 
 /// The state of the thread.
-pub struct Keeper {
+pub struct Elector {
     config: Arc<Config>,
     leases: Leases,
     wires: Wires,
@@ -143,7 +143,7 @@ pub struct Keeper {
     withdrawn: Instant,
 }
 
-impl Keeper {
+impl Elector {
     /// Adopts the addresses that an earlier agent has left in the kernel. `remembered` are that agent's parts.
     pub fn new(config: Arc<Config>, remembered: &Parts) -> anyhow::Result<(Self, Floating)> {
         let (leases, now) = (Leases::open(config.advertise)?, Instant::now());
@@ -158,7 +158,7 @@ impl Keeper {
             parts.insert(ip, part);
         }
         let ((requests, inbox), (sender, parts)) = (mpsc::channel(4), watch::channel(parts));
-        let keeper = Self {
+        let elector = Self {
             config,
             leases,
             wires: Wires::default(),
@@ -171,8 +171,8 @@ impl Keeper {
             is_leaving: false,
             withdrawn: now,
         };
-        let limiter = keeper.wires.limiter.clone();
-        Ok((keeper, Floating { requests, limiter, parts }))
+        let limiter = elector.wires.limiter.clone();
+        Ok((elector, Floating { requests, limiter, parts }))
     }
 
     /// Runs the thread until `ends` is cancelled.

@@ -88,9 +88,13 @@ fn callers(
     namespaces: &DockerNamespaces,
     lost: &[DockerAddress],
 ) -> Vec<(Option<NetnsRef>, BTreeSet<Ipv4Addr>)> {
-    let containers = (!lost.is_empty()).then(|| {
-let unread = |error: &std::io::Error| tracing::warn!(%error, "cannot list Docker's containers, so their connections to a node that is down stay open");
-namespaces.on_overlays().inspect_err(unread).unwrap_or_default() });
+    if lost.is_empty() {
+        return Vec::new();
+    }
+    let containers = namespaces.on_overlays();
+    if let Err(error) = &containers {
+        tracing::warn!(%error, "cannot list Docker's containers, so their connections to a node that is down stay open");
+    }
     let callers = containers.into_iter().flatten().map(|(netns, networks)| {
         let near = lost.iter().filter(|it| networks.iter().any(|id| it.network.starts_with(id)));
         (Some(NetnsRef::Path(netns)), near.map(|it| it.ip).collect())

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use crate::ipvs::has_ipvs;
 use backends::{Balancers, Peers};
 
-/// The name of the task that serves them.
+/// The name of the task that serves Docker's virtual addresses.
 pub const TASK: &str = "Docker's virtual addresses";
 /// The wait before another search for containers after links have changed. A container's link
 /// appears a moment after the notification, and its process about ten milliseconds later.

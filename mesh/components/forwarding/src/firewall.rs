@@ -232,8 +232,9 @@ fn node(node_network: Option<&NodeNetwork>, subnets: &Subnets) -> Node {
         name: gate.near_end.clone(),
         clients: gate.ranges.iter().copied().collect(),
     });
-    let forwarding = node_network.cards.iter().map(|(name, card)| {
-        let versions = [(card.forwards_ipv4, Family::V4), (card.forwards_ipv6, Family::V6)];
+    let forwarding = node_network.cards.iter().map(|(name, interface)| {
+        let versions =
+            [(interface.forwards_ipv4, Family::V4), (interface.forwards_ipv6, Family::V6)];
         let versions = versions.into_iter().filter(|(forwards, _)| *forwards);
         (name.clone(), versions.map(|(_, family)| family.clients()).collect())
     });
@@ -274,7 +275,7 @@ mod tests {
         let others = Clients::all().less(&near);
         assert_eq!(node.links, [link("docker0", near), link("eth0", others)]);
         assert_eq!(node.own, "192.0.2.7".parse().unwrap());
-        // So a rule for the network card applies to all clients from outside and to no containers.
+        // So a rule for the network interface applies to all clients from outside and to no containers.
         let mut rules = Rules::default();
         let example = "*filter\n:FORWARD DROP [0:0]\n:DOCKER-USER - [0:0]\n-A FORWARD -j DOCKER-USER\n\
                        -A DOCKER-USER ! -s 192.0.2.0/24 -i eth0 -j DROP\nCOMMIT\n";

@@ -162,7 +162,8 @@ impl Gate {
             format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4")
         });
         let mut cards = node.cards.values();
-        let has_clients = cards.any(|card| card.forwards_ipv4 && !card.has_containers);
+        let has_clients =
+            cards.any(|interface| interface.forwards_ipv4 && !interface.has_containers);
         if self.applied.is_some() && has_clients { frontends } else { BTreeSet::new() }
     }
 
@@ -271,8 +272,9 @@ fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
 
 /// Returns true if the fast path leaves all clients of some link to the kernel, which forwards their packets.
 fn has_links_for_the_kernel(node: &NodeNetwork) -> bool {
-    let mut forwarding = node.cards.iter().filter(|(_, card)| card.forwards());
-    forwarding.any(|(name, card)| card.has_containers || node.without_ethernet.contains(name))
+    let mut forwarding = node.cards.iter().filter(|(_, interface)| interface.forwards());
+    forwarding
+        .any(|(name, interface)| interface.has_containers || node.without_ethernet.contains(name))
 }
 
 /// Returns the node's addresses that clients can dial.

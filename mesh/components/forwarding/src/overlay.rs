@@ -48,7 +48,7 @@ enum Request {
     Detach(TaskId, oneshot::Sender<Result<(), String>>),
     Compare(oneshot::Sender<Vec<String>>),
     Count(oneshot::Sender<()>),
-    Look(oneshot::Sender<()>),
+    Observe(oneshot::Sender<()>),
     Clean(oneshot::Sender<Result<(), Vec<String>>>),
 }
 
@@ -212,8 +212,8 @@ impl OverlayHandle {
     }
 
     /// Waits until the status has the node's present links and addresses.
-    pub async fn looked(&self) {
-        self.mailbox.ask(Request::Look).await;
+    pub async fn observed(&self) {
+        self.mailbox.ask(Request::Observe).await;
     }
 
     /// Returns the differences between the kernel and the last snapshot.
@@ -269,7 +269,7 @@ struct Worker {
     peers: watch::Sender<TunnelPeers>,
     last_peers: Instant,
     stamps: StampPrograms,
-    /// The cards that those programs know.
+    /// The interfaces that those programs know.
     guarded: BTreeSet<String>,
     snapshot: Option<Arc<Snapshot>>,
     /// The failures of the last pass.
@@ -295,7 +295,7 @@ impl Worker {
             if dirty {
                 self.reconcile();
             } else if self.looks.are_due() {
-                self.look();
+                self.observe();
                 if self.overlay.needs_repair() {
                     tracing::warn!(
                         "another program has changed the overlay's links or addresses; restoring them; make that program ignore links whose names begin with pt"
@@ -304,12 +304,12 @@ impl Worker {
                 }
             }
             let phase = self.status.borrow().encryption.docker_applied;
-            if phase == DockerPhase::Sealed && self.guarded != self.cards() {
+            if phase == DockerPhase::Sealed && self.guarded != self.interfaces() {
                 self.reconcile();
             }
             if dirty || self.last_peers.elapsed() >= TUNNEL_POLL_INTERVAL {
                 self.last_peers = Instant::now();
-                // If the link is gone, the next look repairs it.
+                // If the link is gone, the next observation repairs it.
                 self.peers.send_replace(self.overlay.follow_tunnel().unwrap_or_default());
             }
             for request in requests {
@@ -325,25 +325,25 @@ impl Worker {
                 self.counters.send_replace(self.overlay.counters());
                 let _unheard = reply.send(());
             }
-            Request::Look(reply) => {
-                self.look();
+            Request::Observe(reply) => {
+                self.observe();
                 let _unheard = reply.send(());
             }
             // Update the status before the answer. Otherwise the caller could read an older status
             // that reports a vanished namespace.
             Request::Attach(attachment, reply) => {
                 let attached = self.overlay.attach(&attachment);
-                self.look();
+                self.observe();
                 drop(reply.send(attached.map_err(|e| with_causes(&e))));
             }
             Request::Plug(plug, reply) => {
                 let plugged = self.overlay.plug(&plug);
-                self.look();
+                self.observe();
                 drop(reply.send(plugged.map_err(|e| with_causes(&e))));
             }
             Request::Detach(id, reply) => {
                 let detached = self.overlay.detach(&id);
-                self.look();
+                self.observe();
                 drop(reply.send(detached.map_err(|e| with_causes(&e))));
             }
             Request::Clean(reply) => {
@@ -386,7 +386,7 @@ impl Worker {
             status.failures.clone_from(&self.failures);
         });
         // The planes wait for the result.
-        self.look();
+        self.observe();
     }
 
     /// Attaches the programs that encryption needs after a pass, and returns the new status.
@@ -399,9 +399,9 @@ impl Worker {
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
             if self.status.borrow().node_network.is_none() {
-                self.look();
+                self.observe();
             }
-            self.guarded = self.cards();
+            self.guarded = self.interfaces();
             status.no_stamps = self.stamps.follow(snapshot, key.is_some(), &self.guarded).err();
             if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;
@@ -416,13 +416,13 @@ impl Worker {
         status
     }
 
-    /// Returns the links by which packets come from outside, as of the last look.
-    fn cards(&self) -> BTreeSet<String> {
+    /// Returns the links by which packets come from outside, as of the last observation.
+    fn interfaces(&self) -> BTreeSet<String> {
         let status = self.status.borrow();
         status.node_network.iter().flat_map(|node| node.cards.keys().cloned()).collect()
     }
 
-    fn look(&mut self) {
+    fn observe(&mut self) {
         // Values that cannot be read now stay as they were.
         let has_stamps = self.stamps.is_stamping;
         let node_network = self.overlay.node_network().ok();

@@ -31,7 +31,7 @@ impl StampPrograms {
     }
 
     /// Attaches or removes the programs as a snapshot needs them. `has_link` is true while the WireGuard link exists.
-    /// `cards` are the links at which Docker's plain packets may arrive.
+    /// `interfaces` are the links at which Docker's plain packets may arrive.
     ///
     /// # Errors
     /// Returns the reason why only the packet filter refuses plain packets.
@@ -39,7 +39,7 @@ impl StampPrograms {
         &mut self,
         snapshot: &Snapshot,
         has_link: bool,
-        cards: &BTreeSet<String>,
+        interfaces: &BTreeSet<String>,
     ) -> Result<(), String> {
         let stage = snapshot.encryption().stage;
         self.is_stamping = false;
@@ -65,7 +65,7 @@ impl StampPrograms {
             ways.at_least(DockerPhase::Sealed).map(|ip| SocketAddrV4::new(ip, ways.own.port))
         });
         stamps
-            .attach(wireguard, vxlan, (cards, &sealed.collect()))
+            .attach(wireguard, vxlan, (interfaces, &sealed.collect()))
             .map_err(|error| with_causes(&error))?;
         self.is_stamping = has_link;
         Ok(())

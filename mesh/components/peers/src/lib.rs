@@ -79,6 +79,7 @@ impl Peers {
                 serde_json::from_slice(&answer.bytes).map_err(|_| StreamError::Closed)?;
             Ok((response, answer.round_trip))
         };
+        let failure = |reason: String| format!("member {name} ({}): {reason}", at.ip());
         let (error, is_heard) = match timeout(R::TIMEOUT, exchange).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error @ StreamError::Closed)) => {
@@ -88,13 +89,14 @@ impl Peers {
             Ok(Err(error)) => {
                 (error, gossip.last_heard(node).await.is_some_and(|age| age < LIVENESS_WINDOW))
             }
-            Err(_) => (StreamError::Timeout, false),
+            Err(_) => {
+                return Err(failure(format!(
+                    "no answer within {:?}; check the load of both machines",
+                    R::TIMEOUT
+                )));
+            }
         };
-        Err(format!(
-            "member {name} ({}): {}",
-            at.ip(),
-            diagnosis::no_answer(at.port(), &error, is_heard)
-        ))
+        Err(failure(diagnosis::no_answer(at.port(), &error, is_heard)))
     }
 
     /// Sends a request to the other members that have not left and that `is_asked` selects. Returns each one's name and answer.

@@ -90,7 +90,8 @@ impl Enforcer {
         let filtered = self.filters.values().filter(|it| {
             it.policy.is_some() || it.failure.is_some() && before.contains(&it.netns.at.path())
         });
-        let unknown = before.iter().filter(|_| !inventory.is_complete);
+        let is_unknown = !inventory.is_complete || inventory.has_failures();
+        let unknown = before.iter().filter(|_| is_unknown);
         filtered.map(|it| it.netns.at.path()).chain(unknown.cloned()).collect()
     }
 

@@ -51,9 +51,9 @@ pub fn problems(
         problems.extend(hidden_callers(snapshot));
     }
     problems.extend(refusing_unknown.iter().map(|name| {
-            let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
-            Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
-        }));
+        let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
+        Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
+    }));
     problems
 }
 

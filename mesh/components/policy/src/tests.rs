@@ -178,6 +178,9 @@ fn a_container_that_cannot_have_a_filter_is_reported() {
     Arc::make_mut(&mut node.inventory.all)[0].netns = Err(NetnsError::HostNetwork);
     node.step();
     assert!(node.problems().ends_with("the node's own network"));
+    Arc::make_mut(&mut node.inventory.all)[0].netns = Err(NetnsError::Failed("no memory".into()));
+    node.step();
+    assert!(node.problems().ends_with("no memory") && node.lists_db());
 }
 
 #[test]

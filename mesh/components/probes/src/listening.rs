@@ -30,7 +30,7 @@ const RECHECK_WINDOW: Duration = Duration::from_mins(1);
 /// The time that a new task has to open a port.
 const START_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of ports in one look.
-const AT_ONCE: usize = 512;
+const MAX_BATCH: usize = 512;
 
 /// The closed ports of this node's tasks.
 pub type Closed = BTreeMap<TaskId, Vec<ClosedPorts>>;
@@ -137,7 +137,7 @@ impl Ports {
     fn due(&self, now: Instant) -> Vec<(Key, Syn)> {
         let mut due: Vec<_> = self.all.iter().filter(|(_, port)| port.due <= now).collect();
         due.sort_by_key(|(_, port)| port.due);
-        let first = due.into_iter().take(AT_ONCE);
+        let first = due.into_iter().take(MAX_BATCH);
         first.map(|(key, port)| (key.clone(), Syn { to: port.address, task: None })).collect()
     }
 

@@ -1,6 +1,6 @@
 //! The test of this node's published TCP ports, without I/O: what to try, what the answers mean, and which failures last.
 //!
-//! Another node plays the client, so that the test passes the network, the card, the firewall and the gate. The fast path
+//! Another node plays the client, so that the test passes the network, the interface, the firewall and the gate. The fast path
 //! carries it on to each task. Where the relay answers, this node tries the tasks on the relay's way.
 
 mod judge;

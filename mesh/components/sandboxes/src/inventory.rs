@@ -30,6 +30,13 @@ pub struct Inventory {
     pub is_complete: bool,
 }
 
+impl Inventory {
+    /// Returns true if a namespace could not be entered.
+    pub fn has_failures(&self) -> bool {
+        self.all.iter().any(|it| matches!(it.netns, Err(NetnsError::Failed(_))))
+    }
+}
+
 /// A container or a task, or several containers that share a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
@@ -110,9 +117,10 @@ impl Scanner {
             engine.and_then(|it| it.known.as_ref()).filter(|it| !it.observed.awaits_containers);
         let containers = known.map_or(&[][..], |it| &it.wanted.containers);
         let all = read(read_netns, containers, tasks, &mut self.found);
-        let has_failures = all.iter().any(|it| matches!(it.netns, Err(NetnsError::Failed(_))));
-        self.retry_at = has_failures.then(|| now + RETRY_DELAY);
-        Inventory { all: Arc::new(all), is_complete: engine.is_none() || known.is_some() }
+        let inventory =
+            Inventory { all: Arc::new(all), is_complete: engine.is_none() || known.is_some() };
+        self.retry_at = inventory.has_failures().then(|| now + RETRY_DELAY);
+        inventory
     }
 }
 

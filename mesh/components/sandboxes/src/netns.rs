@@ -4,8 +4,7 @@ use std::io;
 
 use ipnetwork::IpNetwork;
 use portolan_api::TaskLocator;
-use portolan_overlay::{ContainerNetns, NetnsRef};
-use rustix::io::Errno;
+use portolan_overlay::{ContainerNetns, NetnsRef, is_missing_netns};
 
 /// A network namespace that the inventory has entered. This value does not keep it alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,11 +74,7 @@ pub fn locate(place: &TaskLocator) -> Option<NetnsRef> {
 }
 
 pub(crate) fn classify(at: &NetnsRef, error: &io::Error) -> NetnsError {
-    match Errno::from_io_error(error) {
-        // Docker unmounts a namespace before it removes the file, and setns(2) answers EINVAL in between.
-        Some(Errno::NOENT | Errno::SRCH | Errno::INVAL) => NetnsError::Ended,
-        _ => unreadable(at, error),
-    }
+    if is_missing_netns(error) { NetnsError::Ended } else { unreadable(at, error) }
 }
 
 fn unreadable(at: &NetnsRef, error: &io::Error) -> NetnsError {

@@ -114,6 +114,9 @@ impl Collector {
         let open = (lists && self.attached == Some(Ok(()))).then(Vec::new);
         let mut reading = Reading { counted: kernel.counters(), open, ..Reading::default() };
         for Sandbox { id, netns, .. } in node.sandboxes.iter() {
+            if let Err(NetnsError::Failed(reason)) = netns {
+                self.failure = Some(format!("container {id}: {reason}"));
+            }
             let Ok(netns) = netns else { continue };
             if let Some((open, cookie)) = reading.open.as_mut().zip(netns.cookie) {
                 match kernel.connections(netns) {

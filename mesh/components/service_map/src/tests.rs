@@ -127,6 +127,8 @@ fn a_container_that_cannot_be_read_is_named_and_nothing_counts_twice() {
     assert_eq!(node.map_after(LIST_INTERVAL), before);
     node.kernel.fault = Some(NetnsError::Ended);
     assert_eq!(node.map_after(LIST_INTERVAL), before);
+    Arc::make_mut(&mut node.state.sandboxes)[0].netns = Err(NetnsError::Failed("hidden".into()));
+    assert_eq!(node.map_after(LIST_INTERVAL).off.as_deref(), Some("container c0: hidden"));
 }
 
 #[test]

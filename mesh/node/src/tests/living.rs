@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn each_container_has_its_own_port_unless_a_member_is_older() {
+fn each_container_has_its_own_port() {
     let mut nodes = [node("n1"), node("n2")];
     run(&mut nodes[0], &[container("web", 10, (8080, 80))]);
     run(&mut nodes[1], &[container("web", 20, (8080, 81))]);

@@ -71,7 +71,7 @@ pub struct Looks {
 /// was detached.
 const REST: Duration = Duration::from_secs(10);
 /// The time after a change in which each call asks for a look.
-const UNREST: Duration = Duration::from_secs(5);
+const SETTLE_WINDOW: Duration = Duration::from_secs(5);
 
 impl Looks {
     /// Follows the namespace of the calling thread.
@@ -103,7 +103,7 @@ impl Looks {
         if self.changes.clear() || filters_changed {
             self.last_change = now;
         }
-        let due = now.duration_since(self.last_change) < UNREST
+        let due = now.duration_since(self.last_change) < SETTLE_WINDOW
             || now.duration_since(self.last_look) >= REST;
         if due {
             self.last_look = now;

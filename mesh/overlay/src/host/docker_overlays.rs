@@ -15,7 +15,7 @@ use crate::{
         Kind, Netlink, NetlinkError,
         docker::{RouteTable, SizedRoute},
     },
-    tasks::netns::{Netns, NetnsRef},
+    tasks::netns::{Netns, NetnsRef, if_present},
 };
 
 /// The bytes that Docker reserves for IPsec on a network with `--opt encrypted`.
@@ -71,8 +71,9 @@ impl DockerLinks {
                 on.iter().filter_map(|id| self.subnets.get(id)).flatten().collect();
             // The container may have ended.
             let inside = Netns::open(&NetnsRef::Path(path.clone())).and_then(|it| it.netlink());
-            let Ok(mut netlink) = inside else { continue };
-            let limited = limit(&mut netlink, &subnets, mtu);
+            let Some(inside) = if_present(inside).transpose() else { continue };
+            let limited =
+                inside.and_then(|mut it| limit(&mut it, &subnets, mtu).map_err(io::Error::other));
             let named = |error| io::Error::other(format!("{}: {error}", path.display()));
             done = done.and(limited.map_err(named));
         }

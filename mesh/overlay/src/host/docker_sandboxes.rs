@@ -12,7 +12,7 @@ use std::{
 
 use crate::{
     netlink::Netlink,
-    tasks::netns::{Netns, NetnsRef},
+    tasks::netns::{Netns, NetnsRef, if_present},
 };
 
 /// Docker's default directory for network namespaces. `--exec-root` changes it.
@@ -24,7 +24,7 @@ pub const DOCKER_SANDBOXES: &str = "/var/run/docker/netns";
 /// Docker attaches a container before its first process starts, and reports it later.
 ///
 /// # Errors
-/// Fails if the directory cannot be read. If it does not exist, there are no containers.
+/// Fails if the directory or a namespace cannot be opened. If the directory does not exist, there are no containers.
 pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<String>>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeMap::new()),
@@ -36,13 +36,14 @@ pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<S
         match network_of(&path) {
             Some(id) => overlays.push((id, path)),
             // A file that is not a namespace belongs to a container that is starting or has ended.
-            None => containers.extend(File::open(&path).map(|file| (path, file))),
+            None => containers.extend(if_present(File::open(&path))?.map(|file| (path, file))),
         }
     }
     let mut found = BTreeMap::<PathBuf, BTreeSet<String>>::new();
     for (id, path) in overlays {
         // The network may have ended with its last container meanwhile.
-        for container in linked(&path, &containers).unwrap_or_default() {
+        let Some(network) = if_present(Netns::open(&NetnsRef::Path(path)))? else { continue };
+        for container in linked(network.netlink()?, &containers).unwrap_or_default() {
             found.entry(container.clone()).or_default().insert(id.clone());
         }
     }
@@ -74,8 +75,7 @@ fn network_of(path: &Path) -> Option<String> {
 }
 
 /// Returns the containers to which links from a network's namespace lead.
-fn linked<'a>(network: &Path, containers: &'a [(PathBuf, File)]) -> io::Result<Vec<&'a PathBuf>> {
-    let mut inside = Netns::open(&NetnsRef::Path(network.to_owned()))?.netlink()?;
+fn linked(mut inside: Netlink, containers: &[(PathBuf, File)]) -> io::Result<Vec<&PathBuf>> {
     let peers = inside.peer_namespaces().map_err(io::Error::other)?;
     let linked = containers.iter().filter(|(_, file)| {
         let number = inside.namespace_number(file.as_fd()).ok().flatten();

@@ -23,7 +23,7 @@ use crate::names::{DOCKER_RULE_PRIORITY, DOCKER_TABLE};
 /// `NUD_PERMANENT`.
 const PERMANENT: u16 = 0x80;
 
-/// The table of some routes.
+/// A routing table that has routes for Docker's packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouteTable {
     /// The node's table for Docker's packets.

@@ -26,6 +26,20 @@ pub fn processes() -> &'static Path {
     if machines.join("1").exists() { machines } else { Path::new("/proc") }
 }
 
+/// Returns true if an error of opening a namespace means that it does not exist. Docker creates the file before it mounts the
+/// namespace there, and removes it afterwards; setns(2) answers EINVAL in between.
+pub fn is_missing_netns(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ESRCH | libc::EINVAL))
+}
+
+/// Turns the error of a namespace that does not exist into `None`.
+pub(crate) fn if_present<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
+    match opened {
+        Err(error) if is_missing_netns(&error) => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
 /// A reference to a network namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetnsRef {

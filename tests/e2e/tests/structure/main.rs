@@ -61,6 +61,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "portolan-config",
             "portolan-docker",
             "portolan-overlay",
+            "portolan-provider",
         ],
     ),
     (
@@ -89,6 +90,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "portolan-identity",
             "portolan-installer",
             "portolan-provider",
+            "portolan-relay",
         ],
     ),
     ("portolan-e2e", &["portolan-testbed"]),
@@ -274,7 +276,7 @@ fn rust_files() -> Result<Vec<PathBuf>> {
 
 /// Returns the text of a file without its tests.
 fn code(text: &str) -> &str {
-    text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
+    text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
 }
 
 /// Returns the program's source files by their paths from the root, without comments, empty lines and tests.
@@ -317,7 +319,7 @@ fn the_agents_core_and_the_probes_do_not_change_the_kernel() -> Result<()> {
 #[test]
 fn only_one_component_finds_namespaces() -> Result<()> {
     forbid(
-        &["on_docker_overlays", "ContainerNetns::open", "DOCKER_SANDBOXES", "SandboxKey"],
+        &["on_docker_overlays", "ContainerNetns::open", "DOCKER_SANDBOXES", "/SandboxKey"],
         |path| {
             !["mesh/components/sandboxes", "mesh/docker", "mesh/overlay"]
                 .iter()
@@ -339,9 +341,21 @@ fn the_agents_messages_fit_every_deployment() -> Result<()> {
         "plugin",
         "provider",
     ];
-    forbid(&["--new-cluster", "--name", "--join-token", "LimitNOFILE", "systemctl"], |path| {
-        !exempt.iter().any(|it| path.starts_with(&format!("mesh/{it}")))
-    })
+    forbid(
+        &[
+            "--new-cluster",
+            "--name",
+            "--join-token",
+            "LimitNOFILE",
+            "systemctl",
+            "--cluster",
+            "--gossip-port",
+            "--data-path-port",
+            "--wireguard-port",
+            "--http",
+        ],
+        |path| !exempt.iter().any(|it| path.starts_with(&format!("mesh/{it}"))),
+    )
 }
 
 #[test]

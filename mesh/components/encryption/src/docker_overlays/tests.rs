@@ -88,4 +88,9 @@ fn a_refused_mtu_is_reported_and_tried_again_ever_more_slowly() {
     kernel.fails = false;
     assert_eq!(scanner.scan(&kernel, &snapshot, &engine, 1390).no_mtu, None);
     assert_eq!(kernel.mtu.get(), Some(1390));
+    for fails in [true, false] {
+        kernel.fails = fails;
+        scanner.scan(&kernel, &portolan_fixtures::context().snapshot, &engine, 1390);
+        assert_eq!((scanner.is_active, kernel.mtu.get().is_some()), (fails, fails), "turned off");
+    }
 }

@@ -108,7 +108,9 @@ impl Rules {
             let _ = writeln!(arriving, "{ip} daddr {range} drop");
             let _ = writeln!(own, "{ip} daddr {range} goto renewal");
             let pairs = || self.addresses.iter().filter(|(own, _)| own.is_ipv4() == v4);
-            let forwards = |card: &Card| if v4 { card.forwards_ipv4 } else { card.forwards_ipv6 };
+            let forwards = |interface: &Card| {
+                if v4 { interface.forwards_ipv4 } else { interface.forwards_ipv6 }
+            };
             let types = format!("{ip} daddr : {ip} daddr");
             let (Some(there), Some(back)) = (
                 map(&format!("there_{ip}"), &types, pairs()),
@@ -120,7 +122,7 @@ impl Rules {
             // A server may speak after connection tracking has forgotten its UDP flow.
             let _ = writeln!(leaving, "iifname {gate} snat {ip} to {ip} saddr map @back_{ip}");
             // Every engine hands out the same addresses, so a task may have that of its client.
-            if let Some(bridges) = self.links_that(|card| card.has_containers) {
+            if let Some(bridges) = self.links_that(|interface| interface.has_containers) {
                 let underlay = self.underlay.filter(|underlay| underlay.is_ipv4() == v4);
                 let node = underlay.map_or(format!("ct original {ip} daddr"), |ip| ip.to_string());
                 let _ =
@@ -177,9 +179,10 @@ chain output {{\ntype nat hook output priority -101\n{own}}}
         let (ip, GateLinks { near_end, mtu, ranges, .. }) = (header(v4), &self.links);
         let ports = self.leading_to(v4, true, &format!("goto screen_{ip}"));
         let gate = ranges.iter().find(|range| range.is_ipv4() == v4 && !ports.is_empty())?.ip();
-        let mark = |card: &Card| format!("{:#x}", SCREENED_MARK | card.index);
-        let marks = list(self.links().map(|(_, card)| mark(card)))?;
-        let by_link = self.links().map(|(name, card)| (format!("\"{name}\""), mark(card)));
+        let mark = |interface: &Card| format!("{:#x}", SCREENED_MARK | interface.index);
+        let marks = list(self.links().map(|(_, interface)| mark(interface)))?;
+        let by_link =
+            self.links().map(|(name, interface)| (format!("\"{name}\""), mark(interface)));
         let by_link = map(&format!("marks_{ip}"), "iifname : meta mark", by_link)?;
         let address = if v4 { "ipv4_addr" } else { "ipv6_addr" };
         let (flow, passed) =
@@ -204,14 +207,16 @@ meta mark {marks} ct state new dup to {gate} device {near_end} drop\n}}\n}}\n",
 
     fn links(&self) -> impl Iterator<Item = (&String, &Card)> {
         // `nft` has no way to write these characters in a name, and a mark has room for 24 bits of an index.
-        self.cards
-            .iter()
-            .filter(|(name, card)| !name.contains(['"', '*', '\\']) && card.index >> 24 == 0)
+        self.cards.iter().filter(|(name, interface)| {
+            !name.contains(['"', '*', '\\']) && interface.index >> 24 == 0
+        })
     }
 
     fn links_that(&self, is_wanted: impl Fn(&Card) -> bool) -> Option<String> {
         list(
-            self.links().filter(|(_, card)| is_wanted(card)).map(|(name, _)| format!("\"{name}\"")),
+            self.links()
+                .filter(|(_, interface)| is_wanted(interface))
+                .map(|(name, _)| format!("\"{name}\"")),
         )
     }
 }

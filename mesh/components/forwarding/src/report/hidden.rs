@@ -39,11 +39,11 @@ impl Report<'_> {
         let links = cards.chain(&node.without_ethernet);
         let links = links.filter_map(|name| Some((name, node.cards.get(name)?)));
         // In the name of a setting, `/` stands for a dot in the name of a link.
-        let ipv4 = links.clone().filter(|(_, card)| !card.forwards_ipv4);
+        let ipv4 = links.clone().filter(|(_, interface)| !interface.forwards_ipv4);
         let ipv4 =
             ipv4.map(|(name, _)| format!("net.ipv4.conf.{}.forwarding=1", name.replace('.', "/")));
-        let lacks_ipv6 =
-            status.spec.has_ipv6_backends() && links.clone().any(|(_, card)| !card.forwards_ipv6);
+        let lacks_ipv6 = status.spec.has_ipv6_backends()
+            && links.clone().any(|(_, interface)| !interface.forwards_ipv6);
         let ipv6 = lacks_ipv6.then(|| "net.ipv6.conf.all.forwarding=1".to_owned());
         let settings: Vec<String> = ipv4.chain(ipv6).collect();
         (!settings.is_empty()).then(|| {
