@@ -367,7 +367,7 @@ pub struct Applied {
     pub tasks: Vec<String>,
     /// Compose keys that were ignored because they do not concern the network.
     pub ignored: Vec<String>,
-    /// Settings that may be missing because they are in other files.
+    /// Settings that may be missing because they are in other files, or in labels.
     #[serde(default)]
     pub warnings: Vec<String>,
     /// Published ports that Portolan chose, such as `web: 30123:80/tcp`.

@@ -425,6 +425,9 @@ pub(crate) struct KeygenArgs {
 pub(crate) struct CheckArgs {
     #[command(flatten)]
     pub(crate) sources: Sources,
+    /// Treat mistakes in portolan.* labels as errors
+    #[arg(long)]
+    pub(crate) strict: bool,
     /// Stack files to check
     #[arg(value_name = "STACK.yml")]
     pub(crate) stacks: Vec<PathBuf>,

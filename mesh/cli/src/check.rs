@@ -9,6 +9,7 @@ use std::{
 use portolan_command::{
     configuration::configuration, failure::Failure, machine::ThisMachine, output::print,
 };
+use portolan_provider::{FileLabels, Stack};
 
 use crate::args::CheckArgs;
 
@@ -31,7 +32,7 @@ pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failu
         }
     }
     for stack in &stacks {
-        match stack_file(stack) {
+        match report(stack, args.strict) {
             Ok(line) => good.push_str(&line),
             Err(failure) => wrong.extend(failure.lines()),
         }
@@ -40,11 +41,25 @@ pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failu
     if wrong.is_empty() { Ok(()) } else { Err(Failure::Input(wrong)) }
 }
 
-/// Checks a stack file. Returns a line that counts its services, networks and tasks.
-pub fn stack_file(file: &Path) -> Result<String, Failure> {
+/// Checks that a stack file can be applied.
+pub fn stack_file(file: &Path) -> Result<(), Failure> {
     let (text, source) = read_stack(file)?;
-    let stack = portolan_provider::parse(&text, &source, None)
-        .map_err(|wrong| Failure::Input(wrong.iter().map(ToString::to_string).collect()))?;
+    parse(&text, &source).map(drop)
+}
+
+fn parse(text: &str, source: &str) -> Result<Stack, Failure> {
+    portolan_provider::parse(text, source, None)
+        .map_err(|wrong| Failure::Input(wrong.iter().map(ToString::to_string).collect()))
+}
+
+/// Checks a stack file and its labels. Returns a line that counts its services, networks and tasks, and the warnings.
+fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
+    let (text, source) = read_stack(file)?;
+    let stack = parse(&text, &source)?;
+    let mistakes = FileLabels::check(&text, &source, &stack).mistakes;
+    if is_strict && !mistakes.is_empty() {
+        return Err(Failure::Input(mistakes.iter().map(ToString::to_string).collect()));
+    }
     let mut line = format!(
         "{source}: ok, services {}, networks {}, tasks {}",
         stack.services.len(),
@@ -56,6 +71,9 @@ pub fn stack_file(file: &Path) -> Result<String, Failure> {
     }
     for warning in &stack.warnings {
         let _ = write!(line, "\n{source}: warning: {warning}");
+    }
+    for mistake in mistakes {
+        let _ = write!(line, "\nwarning: {mistake}");
     }
     line.push('\n');
     Ok(line)

@@ -273,7 +273,7 @@ impl Field<'_> {
 
 /// Returns true if Compose would substitute a variable: `$NAME` or `${NAME...}`. `$$` is an escaped
 /// `$`.
-fn has_variable(text: &str) -> bool {
+pub(crate) fn has_variable(text: &str) -> bool {
     let parts = text.split("$$").flat_map(|part| part.split('$').skip(1));
     let mut after = parts.filter_map(|part| part.chars().next());
     after.any(|first| first == '{' || first == '_' || first.is_ascii_alphabetic())

@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeSet, fmt};
 use serde::Serialize;
 
 /// The maximum number of problems that are listed for one file.
-const MAX_LISTED: usize = 200;
+pub(crate) const MAX_LISTED: usize = 200;
 
 /// A line and a column of a file, both from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -9,7 +9,7 @@ use portolan_model::{
 
 use crate::{
     cursor::{At, Field, instead},
-    diagnostic::{Diagnostic, Report},
+    diagnostic::{Diagnostic, Position, Report},
     port::parse_port,
     stack::{floating, options, rules, service},
     yaml::{Key, Node, Value},
@@ -77,6 +77,15 @@ impl Labels {
     /// 0.
     pub fn apply<'a>(
         labels: impl IntoIterator<Item = (&'a str, &'a str)>,
+        source: &str,
+        service: &mut Service,
+    ) -> Self {
+        Self::apply_at(labels.into_iter().map(|(name, text)| (name, text, None)), source, service)
+    }
+
+    /// Does the same for labels with their positions in a file.
+    pub(crate) fn apply_at<'a>(
+        labels: impl IntoIterator<Item = (&'a str, &'a str, Option<Position>)>,
         source: &str,
         service: &mut Service,
     ) -> Self {
@@ -213,45 +222,42 @@ fn join(at: &At<'_>, service: &mut Service) {
 
 /// Converts the labels to the tree of a file with the top-level key `portolan`: `health.http`
 /// becomes the key `http` of the map `health`.
-fn tree<'a>(labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> Node {
+fn tree<'a>(labels: impl IntoIterator<Item = (&'a str, &'a str, Option<Position>)>) -> Node {
     let mut keys: BTreeMap<String, Node> = BTreeMap::new();
     let mut maps: BTreeMap<String, BTreeMap<String, Node>> = BTreeMap::new();
-    for (name, text) in labels {
+    for (name, text, place) in labels {
         let Some(key) = name.strip_prefix(LABEL_PREFIX) else {
             continue;
         };
         let key = key.replace('-', "_");
         if let Some((map, key)) = key.split_once('.') {
             let map = maps.entry(map.to_owned()).or_default();
-            map.insert(key.to_owned(), node(scalar(text)));
+            map.insert(key.to_owned(), Node { place, value: scalar(text) });
         } else {
-            let value = value(&key, text);
-            keys.insert(key, node(value));
+            let value = value(&key, text, place);
+            keys.insert(key, Node { place, value });
         }
     }
-    keys.extend(maps.into_iter().map(|(key, map)| (key, node(to_map(map)))));
+    keys.extend(maps.into_iter().map(|(key, map)| (key, to_map(map))));
     if keys.is_empty() {
-        return node(Value::Null);
+        return Node { place: None, value: Value::Null };
     }
-    let root = BTreeMap::from([("portolan".to_owned(), node(to_map(keys)))]);
-    node(to_map(root))
+    let root = BTreeMap::from([("portolan".to_owned(), to_map(keys))]);
+    to_map(root)
 }
 
-fn node(value: Value) -> Node {
-    Node { place: None, value }
+fn to_map(map: BTreeMap<String, Node>) -> Node {
+    let place = map.values().find_map(|node| node.place);
+    let entries = map.into_iter().map(|(name, node)| (Key { place: node.place, name }, node));
+    Node { place, value: Value::Map(entries.collect()) }
 }
 
-fn to_map(map: BTreeMap<String, Node>) -> Value {
-    let entries = map.into_iter();
-    Value::Map(entries.map(|(name, node)| (Key { place: None, name }, node)).collect())
-}
-
-fn value(key: &str, text: &str) -> Value {
+fn value(key: &str, text: &str, place: Option<Position>) -> Value {
     if !LISTS.contains(&key) {
         return scalar(text);
     }
     let items = text.split(',').map(str::trim).filter(|t| !t.is_empty());
-    Value::List(items.map(|t| node(Value::Text(t.to_owned()))).collect())
+    Value::List(items.map(|t| Node { place, value: Value::Text(t.to_owned()) }).collect())
 }
 
 fn scalar(text: &str) -> Value {

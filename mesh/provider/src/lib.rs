@@ -15,6 +15,7 @@
 mod cursor;
 mod diagnostic;
 mod duration;
+mod file_labels;
 mod labels;
 mod port;
 mod stack;
@@ -23,6 +24,7 @@ mod yaml;
 
 pub use diagnostic::Diagnostic;
 pub use duration::{DurationError, parse_duration};
+pub use file_labels::FileLabels;
 pub use labels::{LABEL_PREFIX, Labels, check_alias, is_rule_label, label_names};
 pub use port::{PortError, parse_port};
 pub use stack::{Stack, StackNetwork, StaticTask, TaskLocator, parse};

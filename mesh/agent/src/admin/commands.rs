@@ -13,6 +13,7 @@ use portolan_api::{
 };
 use portolan_gossip::{KeyEntry, KeyId};
 use portolan_model::{NodeState, Snapshot, TaskId, TaskState};
+use portolan_provider::FileLabels;
 use tokio::{sync::oneshot, time::timeout};
 
 use super::refusal::{Answer, Body, Refusal, ask};
@@ -35,9 +36,13 @@ pub(super) async fn apply(
             Refusal::all(StatusCode::BAD_REQUEST, wrong.iter().map(ToString::to_string).collect())
         })?;
     super::addresses::check_services(&shared, &stack.services).await?;
+    let labels = Vec::from_iter(FileLabels::check(&apply.text, &apply.source, &stack).names);
     drop(stack);
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
     let mut applied = applied.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
+    if !labels.is_empty() {
+        applied.warnings.push(format!("these labels are ignored, because they count only when Docker deploys the file: {}; a stack file has rules and most other options under x-portolan (docs/stack-file.md)", labels.join(", ")));
+    }
     applied.problems.extend(shared.disk.problem());
     Ok(Json(applied))
 }

@@ -88,6 +88,16 @@ fn check_says_what_is_right() {
 }
 
 #[test]
+fn a_wrong_label_is_a_warning_and_with_strict_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let stack = file(dir.path(), "s.yml", "services:\n  db:\n    labels: {portolan.form: api}\n");
+    let (lenient, strict) = (run(&["check", &stack]), run(&["check", "--strict", &stack]));
+    assert_eq!((lenient.code, strict.code), (0, 2));
+    assert!(strict.stderr.starts_with(&format!("{stack}:3:")), "{}", strict.stderr);
+    assert!(lenient.stdout.ends_with(&format!("warning: {}", strict.stderr)), "{}", lenient.stdout);
+}
+
+#[test]
 fn check_says_all_that_is_wrong_in_all_files() {
     let dir = tempfile::tempdir().unwrap();
     let config = file(dir.path(), "p.toml", "advertise = '10.0.0.5'\nlog_format = 'xml'\n");

@@ -35,7 +35,7 @@ pub(crate) const KEYS: &[&str] = &[
     "udp_idle_timeout",
     "zone_first",
 ];
-const HEALTH_KEYS: &[&str] =
+pub(crate) const HEALTH_KEYS: &[&str] =
     &["fall", "http", "interval", "port", "rise", "status", "tcp", "timeout"];
 
 pub(super) fn read(at: &At<'_>, service: &mut Service, read_tasks: &mut dyn FnMut(&At<'_>)) {

@@ -186,3 +186,11 @@ fn the_map_counts_what_the_clients_count() -> Result<()> {
     ensure!(!cluster.bpf_dir(1).join("map-v1").exists());
     Ok(())
 }
+
+#[test]
+fn apply_names_the_labels_that_it_ignores() -> Result<()> {
+    let cluster = Cluster::start("label", Options::nodes(1))?;
+    let applied = cluster.apply(0, "services: {db: {deploy: {labels: [portolan.from=api]}}}")?;
+    ensure!(format!("{applied:?}").contains("deploys the file: portolan.from;"), "{applied:?}");
+    Ok(())
+}
