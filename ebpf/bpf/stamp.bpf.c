@@ -55,4 +55,36 @@ int refuse_plain(struct __sk_buff *skb)
 	return key > 0 && bpf_map_lookup_elem(&sealed, &key) ? TCX_DROP : TCX_NEXT;
 }
 
+/* The destination and the id of the last datagram that was dropped on its way out. Its fragments follow on the same CPU. */
+MAP(BPF_MAP_TYPE_PERCPU_ARRAY, last_dropped, __u32, __u64, 1);
+
+/* On the same interfaces. Drops the node's own plain packets to those members. The name selects the direction (pins.rs). */
+SEC("classifier")
+int to_outside(struct __sk_buff *skb)
+{
+	struct iphdr ip;
+	struct udphdr udp;
+	__u32 only = 0;
+	/* The kernel has written the headers of its own packets, so they can be read. */
+	if (skb->protocol != htons(ETH_P_IP) || skb->ingress_ifindex ||
+	    bpf_skb_load_bytes_relative(skb, 0, &ip, sizeof(ip), BPF_HDR_START_NET) || ip.protocol != IPPROTO_UDP)
+		return TCX_NEXT;
+	__u64 *last = bpf_map_lookup_elem(&last_dropped, &only), to = (__u64)ntohl(ip.daddr) << 16;
+	if (!last)
+		return TCX_NEXT;
+	if (ip.frag_off & htons(0x1fff))
+		return *last == (to | ip.id) ? TCX_DROP : TCX_NEXT;
+	if (bpf_skb_load_bytes_relative(skb, ip.ihl * 4, &udp, sizeof(udp), BPF_HDR_START_NET))
+		return TCX_NEXT;
+	__u64 key = to | ntohs(udp.dport);
+	if (bpf_map_lookup_elem(&sealed, &key)) {
+		*last = to | ip.id;
+		return TCX_DROP;
+	}
+	/* Ids repeat. */
+	if (*last == (to | ip.id))
+		*last = 0;
+	return TCX_NEXT;
+}
+
 char licence[] SEC("license") = "Dual BSD/GPL";

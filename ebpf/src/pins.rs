@@ -19,7 +19,7 @@ use portolan_plane::OpError;
 
 use crate::{ABI, error::Doing, hooks, layout::Host, netdev};
 
-/// The only program on the way out.
+/// The name of the programs on the way out.
 pub(crate) const TO_OUTSIDE: &str = "to_outside";
 
 /// Returns the pins of this build below `root`. Those that attach programs come first.

@@ -42,7 +42,7 @@ impl Stamps {
     }
 
     /// Stamps the packets of the WireGuard link. If a VXLAN link is given, it drops packets without the stamp. The cards
-    /// drop the datagrams from the addresses in `sealed` to the ports there.
+    /// drop the datagrams from the addresses in `sealed` to the ports there, and the node's own datagrams to these addresses and ports.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -51,6 +51,7 @@ impl Stamps {
         wireguard: Option<&str>,
         vxlan: Option<&str>,
         (cards, sealed): (&BTreeSet<String>, &BTreeSet<SocketAddrV4>),
+        without_egress_filters: &BTreeSet<String>,
     ) -> Result<(), EbpfError> {
         let key = |it: &SocketAddrV4| u64::from(it.ip().to_bits()) << 16 | u64::from(it.port());
         let keys = sealed.iter().map(|sender| (key(sender), 1)).collect();
@@ -60,6 +61,11 @@ impl Stamps {
         let wanted = BTreeMap::from([
             ("add_stamp", on(wireguard)),
             ("check_stamp", on(vxlan)),
+            // On those links, this filter would replace the next one.
+            (
+                pins::TO_OUTSIDE,
+                if self.by_tcx { cards.clone() } else { &cards - without_egress_filters },
+            ),
             ("refuse_plain", cards),
         ]);
         let errors =

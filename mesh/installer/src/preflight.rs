@@ -228,7 +228,7 @@ fn sort<'a>(
     }
     ensure!(
         endangered.is_empty(),
-        "the image does not run on {}, where an agent works now; {UNCHANGED}",
+        "the image does not run on {}, where an agent works now; remove the cause above; {UNCHANGED}",
         names(endangered)
     );
     ensure!(

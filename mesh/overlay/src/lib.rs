@@ -63,5 +63,5 @@ pub use crate::{
         plug::Plug,
         policy::Refused,
     },
-    tunnel::{Tunnel, TunnelPeer},
+    tunnel::{Diversion, Tunnel, TunnelPeer},
 };

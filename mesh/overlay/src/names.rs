@@ -30,7 +30,7 @@ const TASK_TABLE_BASE: u32 = 0x7100_0000;
 /// The priority of the overlay's rules (ip-rule(8)). They come after the rule for local addresses, 0. They come before
 /// the rules of VPNs and of source routing, which would redirect packets to tasks.
 pub(crate) const RULE_PRIORITY: u32 = 1120;
-/// The priority of the rule that leads Docker's VXLAN packets to [`DOCKER_TABLE`].
+/// The priority of the rule that leads Docker's VXLAN packets to [`DOCKER_TABLE`], unless another program's rule would precede it.
 pub(crate) const DOCKER_RULE_PRIORITY: u32 = RULE_PRIORITY - 1;
 /// The routing table that leads those packets into the tunnel.
 pub(crate) const DOCKER_TABLE: u32 = 0x7200_0000;

@@ -11,6 +11,7 @@ mod link;
 mod namespace;
 mod neighbour;
 mod port;
+mod qdisc;
 mod raw;
 mod route;
 mod rule;

@@ -13,6 +13,7 @@ use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr},
     path::Path,
+    time::Instant,
 };
 
 use ipnetwork::IpNetwork;
@@ -24,6 +25,7 @@ use crate::{
     packet_filter::{
         rules::Rules,
         senders::{SenderFilter, Senders},
+        tunnel::DropHistory,
     },
 };
 
@@ -31,6 +33,9 @@ const TABLE: &str = "inet portolan_overlay";
 const NON_MEMBER: &str = "non_member";
 const MISDIRECTED: &str = "misdirected";
 const FORGED_SOURCE: &str = "forged_source";
+const CLEAR_TEXT: &str = "clear_text";
+/// The set of the addresses to which a packet in clear text was dropped lately.
+const DIVERTED: &str = "diverted";
 
 /// The shortest time for which a packet filter remembers a UDP flow after its last packet, in seconds.
 pub(crate) const FLOW_SECONDS: u32 = 60;
@@ -52,6 +57,8 @@ pub struct Counters {
     /// Packets of tasks whose source address is not the task's, and packets on a network whose source address does
     /// not belong to the network.
     pub forged_source_packets: u64,
+    /// VXLAN packets that should have taken the tunnel, and were about to leave the node in clear text.
+    pub clear_text_packets: u64,
 }
 
 /// The packet filter, as it was last programmed.
@@ -67,6 +74,7 @@ pub(crate) struct PacketFilter {
     /// The rules as `nft` listed them when they were programmed.
     listed: Option<String>,
     counters: Counters,
+    drops: DropHistory,
     /// True once the node has had a bridge.
     pub(crate) has_bridge: bool,
     /// True if the fast path's programs are on the tasks' links. They lead packets past `br_netfilter`.
@@ -88,6 +96,7 @@ impl PacketFilter {
             sender_filter: SenderFilter::new(),
             listed: None,
             counters: Counters::default(),
+            drops: DropHistory::default(),
             has_bridge: false,
             has_fast_path: false,
             gate: None,
@@ -188,15 +197,32 @@ impl PacketFilter {
 
     /// Returns the counters. If they cannot be read, returns the last ones.
     pub(crate) fn counters(&mut self) -> Counters {
-        let counted = self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE]);
-        if let Ok([non_member_packets, misdirected_packets, forged]) = counted
+        let counted = self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE, CLEAR_TEXT]);
+        if let Ok([non_member_packets, misdirected_packets, forged, clear_text_packets]) = counted
             && let Ok(of_tasks) = self.sender_filter.forged_packets()
         {
             let forged_source_packets = forged + of_tasks;
-            self.counters =
-                Counters { non_member_packets, misdirected_packets, forged_source_packets };
+            self.counters = Counters {
+                non_member_packets,
+                misdirected_packets,
+                forged_source_packets,
+                clear_text_packets,
+            };
         }
         self.counters
+    }
+
+    /// Returns the addresses to which packets keep bypassing the tunnel. Runs no program.
+    pub(crate) fn diverted(&mut self, now: Instant) -> Result<BTreeSet<Ipv4Addr>, OverlayError> {
+        if self.applied.as_ref().is_none_or(|(rules, _)| rules.tunnel.is_none()) {
+            return Ok(BTreeSet::new());
+        }
+        let elements = portolan_netfilter::counters(TABLE, DIVERTED)
+            .map_err(|error| OverlayError::Filter(error.to_string()))?;
+        if !self.drops.continue_at(elements.iter().map(|(_, packets)| packets).sum(), now) {
+            return Ok(BTreeSet::new());
+        }
+        Ok(elements.iter().filter_map(|(key, _)| Some((*key.first_chunk::<4>()?).into())).collect())
     }
 
     /// Asks for the gate's exceptions while its link exists. Their places depend on Docker's bridges.

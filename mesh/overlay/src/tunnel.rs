@@ -8,7 +8,7 @@ pub(crate) mod docker;
 mod endpoints;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Instant,
 };
@@ -53,6 +53,15 @@ pub struct TunnelPeer {
     pub received: u64,
     /// The bytes that went to the node.
     pub sent: u64,
+}
+
+/// VXLAN packets that another program keeps out of the tunnel.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diversion {
+    /// The addresses of other nodes, in the tunnel or in Docker.
+    pub destinations: BTreeSet<Ipv4Addr>,
+    /// The priorities of the routing rules that precede Portolan's.
+    pub rules: BTreeSet<u32>,
 }
 
 impl Tunnel {

@@ -156,6 +156,7 @@ codes! {
     SubnetOverlapsRoute = "subnet_overlaps_route", Error, Text, "`portolan networks` shows the subnets";
     EncryptionExcludesNode = "encryption_excludes_node", Error, Text, "`portolan encryption` lists the nodes";
     EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log tells why the kernel refuses the eBPF program";
+    TunnelBypassed = "tunnel_bypassed", Error, Text, "`ip rule` lists the routing rules (docs/encryption.md)";
     NetworkNotEncrypted = "network_not_encrypted", Error, Subject, "`portolan encryption` shows the state";
     OverlayExposed = "overlay_exposed", Error, Subject, "`portolan encryption` shows the state";
     DockerNetworksExposed = "docker_networks_exposed", Warning, Subject, "`portolan encryption` lists the networks";

@@ -2,7 +2,7 @@
 
 pub(crate) mod docker;
 
-use std::{net::IpAddr, time::UNIX_EPOCH};
+use std::{collections::BTreeSet, net::IpAddr, time::UNIX_EPOCH};
 
 use base::{Context, member_subject};
 use portolan_api::{Code, EncryptionReport, Problem, TunnelRow};
@@ -140,7 +140,39 @@ impl Report<'_> {
 
     /// Returns the problems of both kinds of encryption.
     pub fn problems(&self) -> Vec<Problem> {
-        [self.overlay_problems(), self.docker_encryption_problems()].concat()
+        [
+            Vec::from_iter(self.diversion()),
+            self.overlay_problems(),
+            self.docker_encryption_problems(),
+        ]
+        .concat()
+    }
+
+    /// Describes the packets that another program keeps out of the tunnel.
+    fn diversion(&self) -> Option<Problem> {
+        let (snapshot, diversion) =
+            (&self.cx.snapshot, self.forwarding.status.overlay.encryption.diversion.as_ref()?);
+        let ends = snapshot.tunnel_ends();
+        let names = diversion.destinations.iter().map(|ip| {
+            let owner = ends.iter().find(|(_, end)| end.sources().contains(ip));
+            owner.map_or_else(|| ip.to_string(), |(node, _)| snapshot.node_name(node))
+        });
+        let names = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
+        let observed = format!("packets to {names} bypass the tunnel, so this node drops them");
+        let rules: Vec<String> = diversion.rules.iter().map(u32::to_string).collect();
+        let port =
+            snapshot.own_docker_part().end.map_or(self.cx.config.data_path_port, |end| end.port);
+        // After such a rule the kernel looks the route up again, and then ignores UDP ports.
+        let mut remedy = format!(
+            "exempt UDP port {port} from the firewall's output rules that set a mark or DSCP (docs/encryption.md)"
+        );
+        if !rules.is_empty() {
+            remedy = format!(
+                "in `ip rule`, change the priority {} to a number greater than 1120, or {remedy}",
+                rules.join(", ")
+            );
+        }
+        Some(Problem::new(Code::TunnelBypassed, "encryption", observed).remedy(remedy))
     }
 
     fn overlay_problems(&self) -> Vec<Problem> {

@@ -14,8 +14,8 @@ use portolan_api::{Code, Problem};
 use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{
-    Attachment, Counters, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError, Plug,
-    Subject, TunnelPeer,
+    Attachment, Counters, Diversion, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError,
+    Plug, Subject, TunnelPeer,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -118,6 +118,8 @@ pub struct EncryptionStatus {
     pub flaw: Option<(Setting, String)>,
     /// The reason why only the packet filter refuses plain packets.
     pub no_stamps: Option<String>,
+    /// The packets that have lately been dropped because they missed the tunnel.
+    pub diversion: Option<Diversion>,
 }
 
 /// The state of the way through the tunnel to each node.
@@ -402,7 +404,7 @@ impl Worker {
                 self.observe();
             }
             self.guarded = self.interfaces();
-            status.no_stamps = self.stamps.follow(snapshot, key.is_some(), &self.guarded).err();
+            status.no_stamps = self.stamps.follow(snapshot, &mut self.overlay, &self.guarded).err();
             if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;
                 if key.is_some() && failures.iter().all(|it| it.subject != Subject::DOCKER) {
@@ -429,12 +431,16 @@ impl Worker {
         let node_network = node_network.map(|seen| NodeNetwork { has_stamps, ..seen });
         let vanished = self.overlay.vanished();
         let ranges = self.overlay.ranges().ok();
+        let diversion = self.overlay.diversion(Instant::now());
         let (mtu, problems, no_ipv6) =
             (self.overlay.mtu(), self.overlay.problems(), self.overlay.no_ipv6());
         self.status.send_if_modified(|status| {
             let before = status.clone();
             status.problems = problems;
             (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
+            if let Ok(diversion) = diversion {
+                status.encryption.diversion = diversion;
+            }
             if let Some(ranges) = ranges {
                 status.ranges = ranges;
             }

@@ -11,7 +11,7 @@ use std::{
 use base::bpf_fs;
 use portolan_ebpf::Stamps;
 use portolan_model::{DockerPhase, Snapshot, Stage, with_causes};
-use portolan_overlay::{TUNNEL_LINK, VXLAN_LINK};
+use portolan_overlay::{Overlay, TUNNEL_LINK, VXLAN_LINK};
 
 /// The wait before another attempt to load the programs.
 const LOAD_RETRY_DELAY: Duration = Duration::from_mins(5);
@@ -30,18 +30,18 @@ impl StampPrograms {
         Self { pins, loaded: None, is_stamping: false }
     }
 
-    /// Attaches or removes the programs as a snapshot needs them. `has_link` is true while the WireGuard link exists.
-    /// `interfaces` are the links at which Docker's plain packets may arrive.
+    /// Attaches or removes the programs as a snapshot needs them.
+    /// `interfaces` are the links at which Docker's plain packets may arrive or leave.
     ///
     /// # Errors
     /// Returns the reason why only the packet filter refuses plain packets.
     pub(super) fn follow(
         &mut self,
         snapshot: &Snapshot,
-        has_link: bool,
+        overlay: &mut Overlay,
         interfaces: &BTreeSet<String>,
     ) -> Result<(), String> {
-        let stage = snapshot.encryption().stage;
+        let (stage, has_link) = (snapshot.encryption().stage, overlay.tunnel_key().is_some());
         self.is_stamping = false;
         if !stage.has_tunnel() {
             self.loaded = None;
@@ -64,8 +64,13 @@ impl StampPrograms {
         let sealed = ways.iter().flat_map(|ways| {
             ways.at_least(DockerPhase::Sealed).map(|ip| SocketAddrV4::new(ip, ways.own.port))
         });
+        let shaped = ways
+            .as_ref()
+            .map(|_| overlay.links_without_egress_filters())
+            .transpose()
+            .map_err(|error| with_causes(&error))?;
         stamps
-            .attach(wireguard, vxlan, (interfaces, &sealed.collect()))
+            .attach(wireguard, vxlan, (interfaces, &sealed.collect()), &shaped.unwrap_or_default())
             .map_err(|error| with_causes(&error))?;
         self.is_stamping = has_link;
         Ok(())

@@ -10,11 +10,11 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 
 use crate::netlink::is_renewal;
 
-/// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
+/// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_RULE` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
 /// `forwarding` (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
-const GROUPS: u32 = 0x1 | 0x10 | 0x100 | 1 << 23 | 1 << 24;
+const GROUPS: u32 = 0x1 | 0x10 | 0x80 | 0x100 | 1 << 23 | 1 << 24;
 
-/// Becomes readable when links or addresses of a network namespace change. Docker creates the links of containers in
+/// Becomes readable when links, addresses or routing rules of a network namespace change. Docker creates the links of containers in
 /// its own namespace, and moves them from there.
 #[derive(Debug)]
 pub struct Changes(Socket);

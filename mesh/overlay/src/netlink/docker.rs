@@ -17,9 +17,16 @@ use netlink_packet_route::{
     rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange},
 };
 
-use super::{MAIN_TABLE, Netlink, NetlinkError, PROTOCOL, route::NEW_ROUTE};
+use super::{
+    MAIN_TABLE, Netlink, NetlinkError, PROTOCOL,
+    route::NEW_ROUTE,
+    rule::{docker_port_of, is_foreign, priority_of},
+};
 use crate::names::{DOCKER_RULE_PRIORITY, DOCKER_TABLE};
 
+/// The lowest priority that the rule takes. The kernel gives a rule without a priority the one before the first rule, and
+/// wg-quick relies on that for the order of its two rules.
+const MIN_PRIORITY: u32 = 10;
 /// `NUD_PERMANENT`.
 const PERMANENT: u16 = 0x80;
 
@@ -99,11 +106,11 @@ impl SizedRoute {
 }
 
 /// Returns the rule for the node's own packets to a UDP port. VXLAN looks its routes up with the ports.
-fn rule(port: u16) -> RuleMessage {
+fn rule(port: u16, priority: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
     (message.header.family, message.header.action) = (AddressFamily::Inet, RuleAction::ToTable);
     message.attributes = vec![
-        RuleAttribute::Priority(DOCKER_RULE_PRIORITY),
+        RuleAttribute::Priority(priority),
         RuleAttribute::Table(DOCKER_TABLE),
         RuleAttribute::Protocol(RouteProtocol::Kernel),
         RuleAttribute::Iifname("lo".to_owned()),
@@ -111,15 +118,6 @@ fn rule(port: u16) -> RuleMessage {
         RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
     ];
     message
-}
-
-/// Returns the port of such a rule, or `None` for any other rule.
-pub(super) fn port_of(rule: &RuleMessage) -> Option<u16> {
-    let is_ours = rule.attributes.contains(&RuleAttribute::Table(DOCKER_TABLE));
-    rule.attributes.iter().find_map(|attribute| match attribute {
-        RuleAttribute::DestinationPortRange(ports) if is_ours => Some(ports.start),
-        _ => None,
-    })
 }
 
 impl Netlink {
@@ -160,21 +158,32 @@ impl Netlink {
 
     /// Returns the UDP ports that rules lead to the table for Docker's packets.
     pub(crate) fn docker_rules(&mut self) -> Result<Vec<u16>, NetlinkError> {
-        Ok(self.rule_messages(super::Family::V4)?.iter().filter_map(port_of).collect())
+        Ok(self.rule_messages(super::Family::V4)?.iter().filter_map(docker_port_of).collect())
     }
 
-    /// Leads a port to that table. `is_complete` also removes the rules of other ports.
+    /// Leads a port to that table, ahead of other programs' rules. `is_complete` also removes the rules of other ports.
     pub(crate) fn set_docker_rule(
         &mut self,
         port: Option<u16>,
         is_complete: bool,
     ) -> Result<(), NetlinkError> {
-        let present = self.docker_rules()?;
-        if let Some(port) = port.filter(|port| !present.contains(port)) {
-            self.change(RouteNetlinkMessage::NewRule(rule(port)), NLM_F_CREATE | NLM_F_EXCL)?;
+        let all = self.rule_messages(super::Family::V4)?;
+        let ahead =
+            all.iter().filter(|it| is_foreign(it)).map(|it| priority_of(it).saturating_sub(1));
+        let priority = ahead.filter(|it| *it >= MIN_PRIORITY).fold(DOCKER_RULE_PRIORITY, u32::min);
+        let mut present: Vec<(u16, u32)> =
+            all.iter().filter_map(|it| Some((docker_port_of(it)?, priority_of(it)))).collect();
+        if let Some(port) = port.filter(|port| !present.contains(&(*port, priority))) {
+            self.change(
+                RouteNetlinkMessage::NewRule(rule(port, priority)),
+                NLM_F_CREATE | NLM_F_EXCL,
+            )?;
         }
-        let mut others = present.into_iter().filter(|other| is_complete && Some(*other) != port);
-        others.try_for_each(|other| self.change(RouteNetlinkMessage::DelRule(rule(other)), 0))
+        present
+            .retain(|(other, at)| if Some(*other) == port { *at != priority } else { is_complete });
+        present
+            .into_iter()
+            .try_for_each(|(port, at)| self.change(RouteNetlinkMessage::DelRule(rule(port, at)), 0))
     }
 
     /// Lists the addresses to which the permanent entries of VXLAN links lead.

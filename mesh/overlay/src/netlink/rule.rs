@@ -16,7 +16,10 @@ use netlink_packet_route::{
 use portolan_model::Protocol;
 
 use super::{Family, MAIN_TABLE, Netlink, NetlinkError, PROTOCOL};
-use crate::{PortRange, names::RULE_PRIORITY};
+use crate::{
+    PortRange,
+    names::{DOCKER_TABLE, RULE_PRIORITY},
+};
 
 const NEW_RULE: u16 = 32;
 const LOCAL_TABLE: u32 = 255;
@@ -201,14 +204,27 @@ fn is_own(message: &RuleMessage) -> bool {
 }
 
 /// Returns true if another program added the rule.
-fn is_foreign(message: &RuleMessage) -> bool {
+pub(super) fn is_foreign(message: &RuleMessage) -> bool {
+    !is_own(message)
+        && docker_port_of(message).is_none()
+        && !KERNEL_PRIORITIES.contains(&priority_of(message))
+}
+
+pub(super) fn priority_of(message: &RuleMessage) -> u32 {
     let priority = message.attributes.iter().find_map(|attribute| match attribute {
         RuleAttribute::Priority(number) => Some(*number),
         _ => None,
     });
-    !is_own(message)
-        && super::docker::port_of(message).is_none()
-        && !KERNEL_PRIORITIES.contains(&priority.unwrap_or_default())
+    priority.unwrap_or_default()
+}
+
+/// Returns the port of the rule for Docker's packets, or `None` for any other rule.
+pub(super) fn docker_port_of(rule: &RuleMessage) -> Option<u16> {
+    let is_ours = rule.attributes.contains(&RuleAttribute::Table(DOCKER_TABLE));
+    rule.attributes.iter().find_map(|attribute| match attribute {
+        RuleAttribute::DestinationPortRange(ports) if is_ours => Some(ports.start),
+        _ => None,
+    })
 }
 
 fn served(ip: IpAddr, carries: IpProtocol, ports: Option<RulePortRange>) -> Option<Selector> {
@@ -232,6 +248,25 @@ impl Netlink {
     /// Lists the overlay's rules.
     pub(crate) fn rules(&mut self, family: Family) -> Result<Vec<Rule>, NetlinkError> {
         Ok(self.rule_messages(family)?.iter().filter_map(Rule::parse).collect())
+    }
+
+    /// Returns the priorities of other programs' IPv4 rules that may precede ours: that for Docker's packets, or else those for
+    /// the overlay's.
+    pub(crate) fn preceding_rules(
+        &mut self,
+        of_docker: bool,
+    ) -> Result<BTreeSet<u32>, NetlinkError> {
+        let all = self.rule_messages(Family::V4)?;
+        let own = all
+            .iter()
+            .find(|it| of_docker && docker_port_of(it).is_some())
+            .map_or(RULE_PRIORITY, priority_of);
+        Ok(all
+            .iter()
+            .filter(|it| is_foreign(it))
+            .map(priority_of)
+            .filter(|it| *it <= own)
+            .collect())
     }
 
     /// Adds a rule.

@@ -1,13 +1,13 @@
 //! Reads the node's links and addresses, and follows their changes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Instant};
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{Card, GateLinks, INGRESS_VNI, Stage};
+use portolan_model::{Card, GateLinks, INGRESS_VNI, Stage, TUNNEL_RANGE};
 
 use super::{Overlay, count};
 use crate::{
-    NodeNetwork, OverlayError,
+    Diversion, NodeNetwork, OverlayError,
     error::Doing,
     gate,
     host::{ipsec, node_address, underlay::Underlay},
@@ -61,6 +61,35 @@ impl Overlay {
         self.read_next(&links);
         node_network.addresses.clone_from(&self.addresses);
         Ok(node_network)
+    }
+
+    /// Returns the packets that the filter keeps dropping because they bypass the tunnel, until 20 seconds after the last one.
+    ///
+    /// # Errors
+    /// Fails if the filter or the routing rules cannot be read.
+    pub fn diversion(&mut self, now: Instant) -> Result<Option<Diversion>, OverlayError> {
+        let destinations = self.filter.diverted(now)?;
+        if destinations.is_empty() {
+            return Ok(None);
+        }
+        let of_docker = !destinations.iter().any(|ip| TUNNEL_RANGE.contains(*ip));
+        let rules = self.netlink.preceding_rules(of_docker).doing("list", || "rules".into())?;
+        Ok(Some(Diversion { destinations, rules }))
+    }
+
+    /// Returns the links that have the qdisc `ingress` in place of `clsact`, as traffic shapers set it up. The kernel takes a filter
+    /// for their outgoing packets as one for incoming packets.
+    ///
+    /// # Errors
+    /// Fails if links or qdiscs cannot be listed.
+    pub fn links_without_egress_filters(&mut self) -> Result<BTreeSet<String>, OverlayError> {
+        let indexes = self.netlink.ingress_qdiscs().doing("list", || "qdiscs".into())?;
+        Ok(self
+            .links()?
+            .into_iter()
+            .filter(|link| indexes.contains(&link.index))
+            .map(|link| link.name)
+            .collect())
     }
 
     /// Returns the private ranges to which the node's own routes lead, read some seconds ago at most.

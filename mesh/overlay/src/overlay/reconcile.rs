@@ -57,6 +57,11 @@ impl Overlay {
         if let Err(error) = links::set_groups(&mut self.netlink, &links) {
             failures.push(Subject::Part("links").failed(error));
         }
+        // The filter drops Docker's packets that miss the tunnel, so new routes come before it, and old ones go after it. The second
+        // call below reports the errors.
+        if let Some(ways) = self.tunnel.docker.as_ref().filter(|_| self.filter.is_in_force()) {
+            drop(self.docker_routes.ensure(&mut self.netlink, Some(ways), false));
+        }
         // Program the filter before the networks, so that none is unprotected for a moment.
         let mut rules = self.filter_rules(vnis);
         rules.members.extend(&desired.members);

@@ -62,8 +62,10 @@ use ipnetwork::Ipv4Network;
 use portolan_netfilter::list;
 
 use super::{
-    FLOW_SECONDS, FORGED_SOURCE, MISDIRECTED, NON_MEMBER, TABLE, exclusive::Exclusive,
-    mask::AddressMask, tunnel::TunnelRules,
+    CLEAR_TEXT, FLOW_SECONDS, FORGED_SOURCE, MISDIRECTED, NON_MEMBER, TABLE,
+    exclusive::Exclusive,
+    mask::AddressMask,
+    tunnel::{TunnelRules, egress_script},
 };
 use crate::{
     PROBE_PORT, VipSockets,
@@ -176,6 +178,7 @@ impl Rules {
             r"add counter {TABLE} {NON_MEMBER}
 add counter {TABLE} {MISDIRECTED}
 add counter {TABLE} {FORGED_SOURCE}
+add counter {TABLE} {CLEAR_TEXT}
 add set {TABLE} members4 {{ typeof ip saddr; }}
 add set {TABLE} members6 {{ typeof ip6 saddr; }}
 add set {TABLE} resolvers {{ typeof ip daddr; }}
@@ -402,7 +405,7 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
         if complete {
             script += &self.exclusive.script();
         }
-        script + &self.networks()
+        script + &egress_script(self.tunnel.as_ref(), port, complete) + &self.networks()
     }
 
     /// Returns all addresses of the overlay, including those of its servers on the node.

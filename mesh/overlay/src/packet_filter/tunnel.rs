@@ -1,9 +1,15 @@
 //! The rules for the tunnel of encryption. A node without one has none of them.
 
+use std::time::{Duration, Instant};
+
 use portolan_model::{DockerPhase, DockerWays, TUNNEL_RANGE, Vtep};
 use portolan_netfilter::list;
 
+use super::{CLEAR_TEXT, DIVERTED, TABLE};
 use crate::names::TUNNEL;
+
+/// The time in which the overlay mends its routes after the first dropped packet, as when a VPN starts.
+const REPAIR_WINDOW: Duration = Duration::from_secs(2);
 
 /// The input from which these rules are made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,5 +62,63 @@ impl TunnelRules {
         );
         let outer = self.is_required.then(|| format!("iifname != {TUNNEL} iif != lo {refuse}"));
         [prerouting, from_wireguard, outer.unwrap_or_default(), output]
+    }
+}
+
+/// Returns the commands for the chain that drops VXLAN packets which should take the tunnel, and are about to leave by another
+/// link. Other programs can override any route, so the chain runs after the last routing decision. It exists only with a tunnel,
+/// because a hook slows all packets. Unless `complete` is true, the rules of an earlier agent stay.
+pub(super) fn egress_script(
+    tunnel: Option<&TunnelRules>,
+    vxlan_port: u16,
+    complete: bool,
+) -> String {
+    let verbs = ["add", "flush", "delete"].into_iter().filter(|_| complete);
+    let removal: String = verbs.map(|verb| format!("{verb} chain {TABLE} leaving\n")).collect();
+    let Some(tunnel) = tunnel else { return removal };
+    // Networks with `--opt encrypted` have IPsec, and the node may be the router of other nodes.
+    let of_docker = tunnel.docker.as_ref().and_then(|ways| {
+        let (peers, port) = (list(ways.at_least(DockerPhase::Sending))?, ways.own.port);
+        Some(format!("udp dport {port} ip daddr {peers} oifname != {TUNNEL} rt ipsec missing fib saddr type local goto in_clear_text"))
+    });
+    format!(
+        "{removal}add set {TABLE} {DIVERTED} {{ typeof ip daddr; size 1024; flags dynamic,timeout; timeout 20s; }}
+        add chain {TABLE} in_clear_text
+        flush chain {TABLE} in_clear_text
+        table {TABLE} {{
+            chain in_clear_text {{
+                # The verdict has a rule of its own, because a full set ends this one.
+                update @{DIVERTED} {{ ip daddr counter }}
+                counter name {CLEAR_TEXT} drop
+            }}
+            chain leaving {{
+                type filter hook postrouting priority raw;
+                udp dport {vxlan_port} ip daddr {TUNNEL_RANGE} oifname != {TUNNEL} oif != lo goto in_clear_text
+                {}
+            }}
+        }}
+        ",
+        of_docker.unwrap_or_default()
+    )
+}
+
+/// Tells lasting drops of that chain from those that a repair has ended.
+#[derive(Debug, Default)]
+pub(super) struct DropHistory {
+    first_seen: Option<Instant>,
+    /// The number of packets at the first reading after [`REPAIR_WINDOW`].
+    baseline: Option<u64>,
+    are_lasting: bool,
+}
+
+impl DropHistory {
+    /// Takes the number of recently dropped packets. Returns true once it has risen after the time for a repair, until it is 0.
+    pub(super) fn continue_at(&mut self, packets: u64, now: Instant) -> bool {
+        if packets == 0 {
+            *self = Self::default();
+        } else if now >= *self.first_seen.get_or_insert(now) + REPAIR_WINDOW {
+            self.are_lasting |= packets > *self.baseline.get_or_insert(packets);
+        }
+        self.are_lasting
     }
 }

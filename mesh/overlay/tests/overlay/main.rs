@@ -9,6 +9,7 @@
 )]
 
 mod attach;
+mod clear_text;
 mod cluster;
 mod ipv6;
 mod isolation;

@@ -12,6 +12,9 @@ use super::Shop;
 const QUERY: &str = "select nextval($$turns$$), repeat($$a secret $$, 1000)";
 const MARKER: &[u8] = b"a secret a secret ";
 
+/// The routing rule that wg-quick adds for a default route.
+const VPN_RULE: &str = "table main suppress_prefixlength 0";
+
 /// One connection of `pgbench`, which ends if that breaks.
 struct Bench(Process);
 
@@ -78,9 +81,9 @@ fn accepts_plain(shop: &Shop) -> Result<bool> {
         add rule inet seen in udp sport 999 udp dport 9 counter comment control";
     to.run(["nft", count])?;
     for port in [4789, 9] {
-        let address =
-            format!("UDP-SENDTO:{},sp=999,so-bindtodevice={}", to.at(port), from.underlay());
-        from.run(["sh", "-c", &format!("echo plain | socat -u - {address}")])?;
+        let address = format!("UDP-SENDTO:{},bind={},ip-transparent", to.at(port), from.at(999));
+        // n1 itself would drop the datagram.
+        shop.cluster.client.run(["sh", "-c", &format!("echo plain | socat -u - {address}")])?;
     }
     let listed = wait_until(PATIENCE, "the second datagram arrives", || {
         let listed = to.run(["nft", "list table inet seen"])?.stdout;
@@ -88,6 +91,25 @@ fn accepts_plain(shop: &Shop) -> Result<bool> {
     })?;
     to.run(["nft", "delete table inet seen"])?;
     Ok(listed.contains("dport 4789 counter packets 1"))
+}
+
+/// Other programs on the database's node reroute Docker's packets.
+fn nothing_leaves_past_the_tunnel(shop: &Shop, bench: &Bench) -> Result<()> {
+    let (node, capture) = (shop.cluster.node(1), Capture::start(&shop.cluster)?);
+    node.run(["sh", "-c", &format!("ip rule add {VPN_RULE}")])?;
+    wait_until(PATIENCE, "calls pass beside a VPN", || shop.sql("client", QUERY).map(Some))?;
+    passes_ipsec(shop).context("beside a VPN")?;
+    node.run(["sh", "-c", &format!("ip rule del {VPN_RULE}")])?;
+    is_whole(shop)?;
+    node.run(["nft", "add table ip qos; add chain ip qos out { type route hook output priority mangle; }; add rule ip qos out udp dport 4789 ip dscp set ef"])?;
+    shop.say(&shop.cluster.wait_problem(1, "packets to n1 bypass the tunnel")?);
+    node.run(["nft", "delete table ip qos"])?;
+    is_whole(shop)?;
+    ensure!(
+        !capture.finds(&shop.cluster, MARKER)? && !bench.is_readable(shop)?,
+        "the marker is on the wire beside other programs' rules"
+    );
+    Ok(())
 }
 
 pub(super) fn goes_on_and_off(shop: &mut Shop) -> Result<()> {
@@ -103,6 +125,8 @@ pub(super) fn goes_on_and_off(shop: &mut Shop) -> Result<()> {
     is_whole(shop)?;
     shop.say(&shop.cluster.cli(0, &["status"])?);
 
+    nothing_leaves_past_the_tunnel(shop, &bench)?;
+
     switch(shop, "off --docker")?;
     ensure!(bench.is_readable(shop)? && accepts_plain(shop)?);
     let routes = shop.cluster.docker(0, "exec client ip route")?;
@@ -116,6 +140,13 @@ pub(super) fn goes_on_and_off(shop: &mut Shop) -> Result<()> {
     shop.cluster.node(1).run(["nft", "flush ruleset"])?;
     ensure!(!accepts_plain(shop)?, "a plain packet is accepted without the packet filter");
     ensure!(!bench.is_readable(shop)?, "the marker is on the wire without an agent");
+    let capture = Capture::start(&shop.cluster)?;
+    let send = format!(
+        "ip rule add {VPN_RULE}; yes a secret | head -c 4000 | tr '\\n' ' ' | socat -u - UDP-SENDTO:{}; ip rule del {VPN_RULE}",
+        shop.cluster.node(0).at(4789)
+    );
+    shop.cluster.node(1).run(["sh", "-ec", &send])?;
+    ensure!(!capture.finds(&shop.cluster, MARKER)?, "a fragment leaves without the packet filter");
     shop.cluster.node(1).run(["iptables-restore", &rules.to_string_lossy()])?;
     let capture = Capture::start(&shop.cluster)?;
     shop.cluster.start_agent(1)?;
