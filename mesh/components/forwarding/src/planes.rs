@@ -150,7 +150,7 @@ impl PlaneHandle {
         self.mailbox.update(|desired| desired.configure = true);
     }
 
-    /// Does the same as [`Self::configure`], and waits until that is done or has failed.
+    /// Configures the fast path for the node's current state, and waits until that is done or has failed.
     pub async fn configured(&self) {
         self.mailbox.ask(Request::Configure).await;
     }
