@@ -75,13 +75,8 @@ pub(super) fn egress_script(
 ) -> String {
     let verbs = ["add", "flush", "delete"].into_iter().filter(|_| complete);
     let removal: String = verbs.map(|verb| format!("{verb} chain {TABLE} leaving\n")).collect();
-    let Some(tunnel) = tunnel else { return removal };
-    // Networks with `--opt encrypted` have IPsec, and the node may be the router of other nodes.
-    let of_docker = tunnel.docker.as_ref().and_then(|ways| {
-        let (peers, port) = (list(ways.at_least(DockerPhase::Sending))?, ways.own.port);
-        Some(format!("udp dport {port} ip daddr {peers} oifname != {TUNNEL} rt ipsec missing fib saddr type local goto in_clear_text"))
-    });
-    format!(
+    // These have no hook, so every node has them, and the table is the same before and after a tunnel.
+    let common = format!(
         "{removal}add set {TABLE} {DIVERTED} {{ typeof ip daddr; size 1024; flags dynamic,timeout; timeout 20s; }}
         add chain {TABLE} in_clear_text
         flush chain {TABLE} in_clear_text
@@ -91,6 +86,17 @@ pub(super) fn egress_script(
                 update @{DIVERTED} {{ ip daddr counter }}
                 counter name {CLEAR_TEXT} drop
             }}
+        }}
+        "
+    );
+    let Some(tunnel) = tunnel else { return common };
+    // Networks with `--opt encrypted` have IPsec, and the node may be the router of other nodes.
+    let of_docker = tunnel.docker.as_ref().and_then(|ways| {
+        let (peers, port) = (list(ways.at_least(DockerPhase::Sending))?, ways.own.port);
+        Some(format!("udp dport {port} ip daddr {peers} oifname != {TUNNEL} rt ipsec missing fib saddr type local goto in_clear_text"))
+    });
+    format!(
+        "{common}table {TABLE} {{
             chain leaving {{
                 type filter hook postrouting priority raw;
                 udp dport {vxlan_port} ip daddr {TUNNEL_RANGE} oifname != {TUNNEL} oif != lo goto in_clear_text
