@@ -64,15 +64,16 @@ impl StampPrograms {
         let sealed = ways.iter().flat_map(|ways| {
             ways.at_least(DockerPhase::Sealed).map(|ip| SocketAddrV4::new(ip, ways.own.port))
         });
-        let shaped = ways
-            .as_ref()
-            .map(|_| overlay.links_without_egress_filters())
-            .transpose()
-            .map_err(|error| with_causes(&error))?;
+        // If the qdiscs are unknown, no link gets a filter for outgoing packets, but the peers are still brought up to date.
+        let listed = ways.as_ref().map(|_| overlay.links_without_egress_filters()).transpose();
+        let shaped = match &listed {
+            Ok(links) => links.clone().unwrap_or_default(),
+            Err(_) => interfaces.clone(),
+        };
         stamps
-            .attach(wireguard, vxlan, (interfaces, &sealed.collect()), &shaped.unwrap_or_default())
+            .attach(wireguard, vxlan, (interfaces, &sealed.collect()), &shaped)
             .map_err(|error| with_causes(&error))?;
         self.is_stamping = has_link;
-        Ok(())
+        listed.map(drop).map_err(|error| with_causes(&error))
     }
 }

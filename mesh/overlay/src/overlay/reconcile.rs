@@ -70,7 +70,9 @@ impl Overlay {
         let processes = desired.networks.values().flat_map(|network| &network.processes);
         rules.open.processes.extend(processes);
         let rules = rules.sparing(&underlay.addresses);
-        if let Err(error) = self.filter.apply(rules, snapshot.synced) {
+        let filtered = self.filter.apply(rules, snapshot.synced);
+        let may_remove_routes = snapshot.synced && filtered.is_ok();
+        if let Err(error) = filtered {
             failures.push(Subject::All.failed(error));
             if !self.filter.is_in_force() {
                 return failures;
@@ -95,7 +97,7 @@ impl Overlay {
         let routed = self.docker_routes.ensure(
             &mut self.netlink,
             self.tunnel.docker.as_ref(),
-            snapshot.synced,
+            may_remove_routes,
         );
         failures.extend(routed.err().map(|error| Subject::DOCKER.failed(error)));
         let settings = self.settings();

@@ -1,4 +1,4 @@
-//! The rules for the tunnel of encryption. A node without one has none of them.
+//! The rules for the tunnel of encryption. On a node without one, no packet passes them.
 
 use std::time::{Duration, Instant};
 
@@ -112,8 +112,8 @@ pub(super) fn egress_script(
 #[derive(Debug, Default)]
 pub(super) struct DropHistory {
     first_seen: Option<Instant>,
-    /// The number of packets at the first reading after [`REPAIR_WINDOW`].
-    baseline: Option<u64>,
+    /// The number of packets at the last reading after [`REPAIR_WINDOW`]. It falls when a destination expires.
+    previous: Option<u64>,
     are_lasting: bool,
 }
 
@@ -123,8 +123,23 @@ impl DropHistory {
         if packets == 0 {
             *self = Self::default();
         } else if now >= *self.first_seen.get_or_insert(now) + REPAIR_WINDOW {
-            self.are_lasting |= packets > *self.baseline.get_or_insert(packets);
+            self.are_lasting |=
+                self.previous.replace(packets).is_some_and(|before| packets > before);
         }
         self.are_lasting
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_that_has_ended_does_not_hide_lasting_drops() {
+        let (mut history, start) = (DropHistory::default(), Instant::now());
+        let reported = [(0, 900), (10, 900), (25, 1), (35, 2), (60, 0)].map(|(second, packets)| {
+            history.continue_at(packets, start + Duration::from_secs(second))
+        });
+        assert_eq!(reported, [false, false, false, true, false]);
     }
 }
