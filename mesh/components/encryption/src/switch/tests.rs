@@ -9,11 +9,11 @@ use super::*;
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     None,
-    /// Its kernel needs this long to set up the trial.
+    /// The node's kernel needs this long to set up the trial.
     Slow(Duration),
     NoWireGuard,
     LosesPackets,
-    /// Its kernel passes the trial, and applies nothing afterwards.
+    /// The node's kernel passes the trial, and applies nothing afterwards.
     Hangs,
     EngineIsSilent,
     BehindNat,
