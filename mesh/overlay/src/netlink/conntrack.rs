@@ -55,8 +55,14 @@ impl Tracker {
             none => none.insert(Socket::new(NETLINK_NETFILTER)?),
         };
         let family = if client.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-        let named =
-            [vec![family as u8, 0, 0, 0], tuple(ORIGINAL, protocol, client, dialled)].concat();
+        let name =
+            |from, to| [vec![family as u8, 0, 0, 0], tuple(ORIGINAL, protocol, from, to)].concat();
+        let named = name(client, dialled);
+        // A reply may have been tracked on its own. The kernel would change a port to avoid that entry.
+        match exchange(socket, (DELETE, ACK), &name((to, dialled.port()).into(), client), |_| ()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            deleted => deleted?,
+        }
         // The kernel's default timeouts. The flow's next packet sets the node's own.
         let (seconds, state) = match protocol {
             Protocol::Tcp => (432_000_u32, nested(PROTOCOL_STATE, &[established_tcp()])),

@@ -124,6 +124,9 @@ fn a_ban_reaches_connections_that_have_moved_with_an_address() -> Result<()> {
             "iptables-nft -A DOCKER-USER -m set --match-set banned src -j DROP",
         ],
     )?;
+    wait_until(PATIENCE, "n2 has read its firewall", || {
+        Ok(cluster.cli(1, &["status"])?.contains("take the gate").then_some(()))
+    })?;
     cluster.cli(0, &["address", "add", "10.77.0.200", "--nodes", "n1"])?;
     cluster.answered_by(SocketAddr::new(ip, 8080), Protocol::Tcp, "web")?;
     let stream = tcp_from(&cluster.client, 4000, SocketAddr::new(ip, 7007))?;

@@ -121,6 +121,9 @@ impl Rules {
             chains += &(there + &back);
             // A server may speak after connection tracking has forgotten its UDP flow.
             let _ = writeln!(leaving, "iifname {gate} snat {ip} to {ip} saddr map @back_{ip}");
+            // The fast path learns a new address before the map does. An untranslated reply would be tracked, and would keep
+            // its client out of the gate for good.
+            let _ = writeln!(leaving, "iifname {gate} {ip} saddr {range} drop");
             // Every engine hands out the same addresses, so a task may have that of its client.
             if let Some(bridges) = self.links_that(|interface| interface.has_containers) {
                 let underlay = self.underlay.filter(|underlay| underlay.is_ipv4() == v4);
