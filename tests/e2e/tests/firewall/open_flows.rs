@@ -113,6 +113,16 @@ fn flows_of_the_gate_outlive_their_entries_in_connection_tracking() -> Result<()
 
 #[test]
 fn a_ban_reaches_connections_that_have_moved_with_an_address() -> Result<()> {
+    moves_and_is_banned(true)
+}
+
+#[test]
+fn a_busy_connection_moves_before_the_gate_knows_the_address() -> Result<()> {
+    moves_and_is_banned(false)
+}
+
+/// A connection that is idle during the move takes the gate with its first packet, and a busy one after the next sweep.
+fn moves_and_is_banned(is_idle: bool) -> Result<()> {
     require(&["conntrack"])?;
     let (cluster, _tasks) = started(1)?;
     let (n2, ip): (_, IpAddr) = (cluster.node(1), "10.77.0.200".parse()?);
@@ -132,12 +142,20 @@ fn a_ban_reaches_connections_that_have_moved_with_an_address() -> Result<()> {
     let stream = tcp_from(&cluster.client, 4000, SocketAddr::new(ip, 7007))?;
     echoes(&stream, 5)?;
     cluster.cli(0, &["address", "add", "10.77.0.200", "--nodes", "n2"])?;
+    wait_until(PATIENCE, "the gate of n2 has the address", || {
+        Ok((!is_idle
+            || n2.run(["nft", "list table inet portolan_gate"])?.stdout.contains("10.77.0.200"))
+        .then_some(()))
+    })?;
     wait_until(PATIENCE, "n2 learns the connection", || {
         echoes(&stream, 5)?;
         Ok((cluster.counter(1, "moved_flow")? > 0).then_some(()))
     })?;
     echoes(&stream, 5)?;
-    ensure!(cluster.counter(1, "to_gate")? > 0, "the flow does not take the gate at once");
+    ensure!(
+        !is_idle || cluster.counter(1, "to_gate")? > 0,
+        "the flow does not take the gate at once"
+    );
     wait_tracked(&cluster, 1, &[4000])?;
     echoes(&stream, 300_000)?;
     run(n2, &[&format!("ipset add banned {}", cluster.client.ipv4())])?;
