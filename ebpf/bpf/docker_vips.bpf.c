@@ -54,6 +54,37 @@ static __always_inline int is_udp(const struct bpf_sock_addr *ctx)
 	return ctx->type == SOCK_DGRAM && ctx->protocol == IPPROTO_UDP;
 }
 
+/* Notes that a UDP socket sends to a task through a VIP. If this fails, the process sees the task as its peer. */
+static __always_inline void note_vip(struct bpf_sock_addr *ctx, __be32 task, __be32 vip)
+{
+	struct talk talk = {.socket = bpf_get_socket_cookie(ctx), .ip = task};
+	bpf_map_update_elem(&udp_vips, &talk, &vip, BPF_ANY);
+	talk.direct_port = ctx->user_port;
+	if (talk.direct_port && bpf_map_lookup_elem(&udp_vips, &talk))
+		bpf_map_delete_elem(&udp_vips, &talk);
+}
+
+/* Notes that a UDP socket sends directly to a task that it has also reached through a VIP, so that the answers from this
+ * port keep the task's address. */
+static __always_inline void note_direct(struct bpf_sock_addr *ctx, __be32 ip)
+{
+	struct talk talk = {.socket = bpf_get_socket_cookie(ctx), .ip = ip};
+	if (!bpf_map_lookup_elem(&udp_vips, &talk))
+		return;
+	talk.direct_port = ctx->user_port;
+	bpf_map_update_elem(&udp_vips, &talk, &ip, BPF_ANY);
+}
+
+static __always_inline void count_without_task(struct bpf_sock_addr *ctx, __be32 ip)
+{
+	struct vip_call call = {.netns = bpf_get_netns_cookie(ctx), .ip = ip, .port = ntohs(ctx->user_port)};
+	__u64 none = 0;
+	bpf_map_update_elem(&without_task, &call, &none, BPF_NOEXIST);
+	__u64 *count = bpf_map_lookup_elem(&without_task, &call);
+	if (count)
+		__sync_fetch_and_add(count, 1);
+}
+
 /* Chooses the address to which a socket really connects. Returns 0 to leave the address as it is. */
 static __always_inline __be32 connect(struct bpf_sock_addr *ctx, __be32 ip)
 {
@@ -62,12 +93,16 @@ static __always_inline __be32 connect(struct bpf_sock_addr *ctx, __be32 ip)
 		return 0;
 	struct overlay_ip at = {};
 	struct vip *vip = dialled_vip(ctx, ip, &at);
-	if (!vip)
+	if (!vip) {
+		if (udp)
+			note_direct(ctx, ip);
 		return 0;
+	}
 	__be32 task = take_turn(vip);
 	if (!task) {
 		if (udp)
 			return 0;
+		count_without_task(ctx, ip);
 		/* The service has no task. The VIP would not answer for seconds. Nobody can listen on port 0 of the
 		 * container itself, so the process learns at once that the connection is refused. */
 		ctx->user_port = 0;
@@ -76,7 +111,7 @@ static __always_inline __be32 connect(struct bpf_sock_addr *ctx, __be32 ip)
 	struct talk talk = {.socket = bpf_get_socket_cookie(ctx), .ip = task};
 	/* If this fails, the process sees the task as its peer. That is better than no connection. */
 	if (udp)
-		bpf_map_update_elem(&udp_vips, &talk, &ip, BPF_ANY);
+		note_vip(ctx, task, ip);
 	else
 		bpf_map_update_elem(&tcp_vips, &talk, &ip, BPF_ANY);
 	return task;
@@ -122,8 +157,10 @@ int sendmsg4(struct bpf_sock_addr *ctx)
 	__be32 ip = ctx->user_ip4;
 	struct overlay_ip at = {};
 	struct vip *vip = is_udp(ctx) ? dialled_vip(ctx, ip, &at) : 0;
-	if (!vip)
+	if (!vip) {
+		note_direct(ctx, ip);
 		return ALLOW;
+	}
 	__u64 now = bpf_ktime_get_ns();
 	struct talk to_vip = {.socket = bpf_get_socket_cookie(ctx), .ip = ip};
 	struct partner *partner = bpf_map_lookup_elem(&partners, &to_vip);
@@ -143,8 +180,7 @@ int sendmsg4(struct bpf_sock_addr *ctx)
 		bpf_map_update_elem(&partners, &to_vip, &new, BPF_ANY);
 	}
 	/* Write this each time, because the kernel evicts the oldest entries first. */
-	struct talk to_task = {.socket = to_vip.socket, .ip = task};
-	bpf_map_update_elem(&udp_vips, &to_task, &ip, BPF_ANY);
+	note_vip(ctx, task, ip);
 	ctx->user_ip4 = task;
 	return ALLOW;
 }
@@ -157,7 +193,10 @@ static __always_inline __be32 dialled(struct bpf_sock_addr *ctx, __be32 ip)
 		return ip;
 	struct talk talk = {.socket = bpf_get_socket_cookie(ctx), .ip = ip};
 	__be32 *vip = ctx->type == SOCK_STREAM ? bpf_map_lookup_elem(&tcp_vips, &talk) : bpf_map_lookup_elem(&udp_vips, &talk);
-	return vip ? *vip : ip;
+	if (!vip)
+		return ip;
+	talk.direct_port = ctx->user_port;
+	return ctx->type != SOCK_STREAM && bpf_map_lookup_elem(&udp_vips, &talk) ? ip : *vip;
 }
 
 static __always_inline int restore4(struct bpf_sock_addr *ctx)

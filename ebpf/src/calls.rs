@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     net::{IpAddr, Ipv6Addr},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use aya::{
@@ -13,7 +13,7 @@ use aya::{
 };
 
 use crate::{
-    CALLS, EbpfError,
+    CALLS, DockerVips, EbpfError,
     error::{Cause, Doing},
     layout,
     maps::{self, Hash},
@@ -47,7 +47,11 @@ pub struct CallCounts {
 }
 
 /// The program that counts. It is pinned, and keeps counting without an agent.
-pub struct Calls(Hash<layout::Call, layout::CallCounts>);
+pub struct Calls {
+    calls: Hash<layout::Call, layout::CallCounts>,
+    /// The directory of all pins.
+    root: PathBuf,
+}
 
 impl Calls {
     /// The name of the directory of the pins. Its number increases with every change of the maps' layouts.
@@ -59,7 +63,7 @@ impl Calls {
     /// # Errors
     /// The kernel refuses it, or this build has none.
     pub fn open(pins: &Path, cgroup: &Path) -> Result<Self, EbpfError> {
-        let pins = pins.join(Self::DIR);
+        let (root, pins) = (pins.to_owned(), pins.join(Self::DIR));
         let own = syscall::netns_cookie().doing("read the cookie of a namespace")?;
         let mut object = maps::load(CALLS, &pins, &[("calls", sizes::of_sockets())])?;
         let mut node: Array<MapData, u64> = maps::take(&mut object, "node_netns")?;
@@ -75,13 +79,14 @@ impl Calls {
             Ok(())
         };
         attach(&pins.join("count_calls")).doing("attach program count_calls to the cgroup")?;
-        Ok(Self(maps::take(&mut object, "calls")?))
+        Ok(Self { calls: maps::take(&mut object, "calls")?, root })
     }
 
     /// Reads all counters. One may be missing if the kernel drops an entry meanwhile.
     pub fn read(&self) -> BTreeMap<Call, CallCounts> {
         // The walk begins anew at a dropped entry, so it needs a bound.
-        let entries = self.0.iter().take(2 * sizes::of_sockets() as usize).flatten();
+        let limit = 2 * sizes::of_sockets() as usize;
+        let entries = self.calls.iter().take(limit).flatten();
         let entries = entries.map(|(key, it)| {
             let peer = Some(Ipv6Addr::from(key.peer)).filter(|ip| !ip.is_unspecified());
             let call = Call {
@@ -93,12 +98,33 @@ impl Calls {
             let (volume, rtt) = ([it.sent, it.received, it.retransmissions], [it.rtt_us, it.rtts]);
             (call, CallCounts { connections: it.connections, failures: it.failures, volume, rtt })
         });
-        entries.collect()
+        let mut all: BTreeMap<Call, CallCounts> = entries.collect();
+        if let Some(refused) = DockerVips::without_task(&self.root) {
+            for (key, count) in refused.iter().take(limit).flatten().collect::<BTreeMap<_, _>>() {
+                let call = Call {
+                    netns: key.netns,
+                    peer: Some(key.ip.into()),
+                    port: key.port as u16,
+                    is_incoming: false,
+                };
+                all.entry(call).or_default().failures += count;
+            }
+        }
+        all
     }
 
     /// Removes the counters of a call, if the kernel still has them.
     pub fn forget(&mut self, call: &Call) {
-        let _ = self.0.remove(&layout::Call {
+        if let (Some(IpAddr::V4(ip)), Some(mut refused)) =
+            (call.peer, DockerVips::without_task(&self.root))
+        {
+            let _ = refused.remove(&layout::VipCall {
+                netns: call.netns,
+                ip: ip.octets(),
+                port: call.port.into(),
+            });
+        }
+        let _ = self.calls.remove(&layout::Call {
             netns: call.netns,
             peer: call.peer.map_or([0; 16], layout::address),
             port: call.port.into(),

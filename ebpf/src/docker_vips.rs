@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    net::{Ipv4Addr, UdpSocket},
+    net::{Ipv4Addr, SocketAddrV4, UdpSocket},
     os::fd::AsFd,
     path::{Path, PathBuf},
     thread,
@@ -12,7 +12,7 @@ use std::{
 
 use aya::{
     Ebpf,
-    maps::{Array, MapData},
+    maps::{Array, Map, MapData},
 };
 use rustix::{
     io::Errno,
@@ -24,7 +24,7 @@ use rustix::{
 use crate::{
     DOCKER_VIPS, EbpfError,
     error::Doing,
-    layout::{Container, MAX_TASKS, OverlayIp, Vip, array},
+    layout::{Container, MAX_TASKS, OverlayIp, Talk, Vip, VipCall, array},
     maps::{self, Hash, fill, read},
     pins,
     round::round,
@@ -55,6 +55,7 @@ pub struct DockerVips {
     ready: Hash<OverlayIp, u32>,
     unleased: Hash<OverlayIp, u32>,
     asked: Hash<u64, u64>,
+    udp_vips: Hash<Talk, [u8; 4]>,
     lease: Array<MapData, u64>,
     pins: PathBuf,
 }
@@ -77,6 +78,7 @@ impl DockerVips {
             ready: maps::take(&mut object, "ready")?,
             unleased: maps::take(&mut object, "unleased")?,
             asked: maps::take(&mut object, "asked")?,
+            udp_vips: maps::take(&mut object, "udp_vips")?,
             lease: maps::take(&mut object, "vip_lease")?,
             object,
             pins,
@@ -154,6 +156,22 @@ impl DockerVips {
         });
         fill(&mut self.containers, &values.collect(), "Docker's containers")?;
         Ok(())
+    }
+
+    /// Returns the VIP through which the UDP socket with this cookie has reached a task.
+    pub fn dialled(&self, socket: u64, task: SocketAddrV4) -> Option<Ipv4Addr> {
+        let get = |port: u16| {
+            self.udp_vips
+                .get(&Talk { socket, ip: task.ip().octets(), direct_port: port.to_be().into() }, 0)
+                .ok()
+        };
+        get(0).filter(|_| get(task.port()).is_none()).map(Ipv4Addr::from)
+    }
+
+    /// Opens the counters of connections to VIPs without tasks, if the programs are pinned below a directory.
+    pub(crate) fn without_task(pins: &Path) -> Option<Hash<VipCall, u64>> {
+        let map = MapData::from_pin(pins.join(Self::DIR).join("without_task")).ok()?;
+        Map::LruHashMap(map).try_into().ok()
     }
 
     /// Returns the cookie of the network namespace at a path. The programs have to be attached, because before Linux

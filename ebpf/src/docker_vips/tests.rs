@@ -110,6 +110,10 @@ fn a_service_without_tasks_refuses_connections_at_once() {
         for to in [IpAddr::from(VIP), VIP.to_ipv6_mapped().into()] {
             assert_eq!(dial(to).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{to}");
         }
+        let counted = DockerVips::without_task(vips.pins.parent().unwrap()).unwrap();
+        let counted: Vec<_> =
+            counted.iter().flatten().map(|(call, n)| (call.ip, call.port, n)).collect();
+        assert_eq!(counted, [(VIP.octets(), 80, 2)]);
         let _task = listen(TASKS[0], 80);
         serve(vips, &TASKS[..1]);
         dial(VIP).unwrap();
@@ -191,5 +195,20 @@ fn programs_tell_a_namespace_where_sockets_cannot() {
                 assert_ne!(vips.ask_programs().unwrap(), own);
             });
         });
+    });
+}
+
+#[test]
+fn an_answer_comes_from_the_address_that_was_dialled() {
+    in_container(&TASKS[..1], |vips| {
+        let (task, client) = (udp(&TASKS[0].to_string(), 53), udp("0.0.0.0", 0));
+        for to in [VIP, TASKS[0], VIP] {
+            client.send_to(b"?", (to, 53)).unwrap();
+            task.send_to(b"!", task.recv_from(&mut [0]).unwrap().1).unwrap();
+            assert_eq!(client.recv_from(&mut [0]).unwrap().1.ip(), to);
+            let dialled =
+                vips.dialled(socket_cookie(&client).unwrap(), SocketAddrV4::new(TASKS[0], 53));
+            assert_eq!(dialled, (to == VIP).then_some(VIP));
+        }
     });
 }

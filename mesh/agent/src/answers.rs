@@ -3,6 +3,7 @@
 use encryption::TrialRequest;
 use floating::AddressRequest;
 use peers::Request;
+use policy::FiltersRequest;
 use portolan_model::NodeId;
 use probes::{
     path_test::{self, PacketsRequest, Reached},
@@ -36,6 +37,7 @@ enum Question {
     Swarm,
     Problems(ProblemsRequest),
     Map,
+    Filters(FiltersRequest),
     Trial(TrialRequest),
     Address(AddressRequest),
     Ports(PortsRequest),
@@ -73,7 +75,7 @@ pub(crate) async fn follow(
 }
 
 async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
-    let Components { encryption, floating, forwarding, probes, service_map, .. } =
+    let Components { encryption, floating, forwarding, policy, probes, service_map, .. } =
         &shared.components;
     let answer = match serde_json::from_slice(question).ok()? {
         Question::Service(request) => {
@@ -92,6 +94,9 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             request.respond(&problems)
         }
         Question::Map => MapRequest.respond(&service_map.of_node().await),
+        Question::Filters(request) => {
+            request.respond(&policy.inspect(&request, forwarding.serves_docker_vips()))
+        }
         Question::Trial(request) => request.respond(&encryption.take_part(request.setting).await),
         Question::Address(request) => {
             request.respond(&floating.survey(&shared.inputs.config, &request).await)

@@ -1,8 +1,5 @@
 //! Removes what an agent has left on a node.
 
-use std::path::Path;
-
-use portolan_command::connection::runtime;
 use portolan_config::Config;
 use portolan_model::with_causes;
 use portolan_netfilter::Watch;
@@ -31,13 +28,4 @@ pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
         errors.push(with_causes(&error));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
-}
-
-/// Removes the rules from all containers of an engine. It needs no state directory.
-pub(crate) fn rules_of_engine(socket: &Path) -> Result<(), String> {
-    let runtime = runtime().map_err(|failure| failure.lines().join("; "))?;
-    let namespaces = runtime.block_on(sandboxes::list_engine(socket)).map_err(|error| {
-        format!("cannot list the containers, to remove their rules: {}", with_causes(&error))
-    })?;
-    policy::remove_filters(namespaces)
 }

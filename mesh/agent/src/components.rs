@@ -1,7 +1,7 @@
 //! The list of the agent's components: their start, their problems and metrics, and their clean-up. A new component is added
 //! here. Each lives in a folder of `mesh/components`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::Identities;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
@@ -13,6 +13,7 @@ use forwarding::{
     planes::{PlaneHandle, PlanesStats},
 };
 use peers::Peers;
+use policy::Policy;
 use portolan_api::{MapRow, Problem};
 use portolan_config::Config;
 use portolan_gossip::{Call, Gossip, View};
@@ -20,10 +21,7 @@ use portolan_overlay::Counters;
 use probes::Probes;
 use sandboxes::Sandboxes;
 use service_map::ServiceMap;
-use tokio::{
-    sync::{mpsc, watch},
-    time::timeout,
-};
+use tokio::{sync::mpsc, time::timeout};
 
 /// The time for which a scrape waits for a thread that programs the kernel.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
@@ -47,7 +45,7 @@ pub(crate) struct Components {
     pub probes: Probes,
     pub encryption: Encryption,
     pub floating: Floating,
-    pub policy: watch::Receiver<policy::Status>,
+    pub policy: Policy,
     pub service_map: ServiceMap,
 }
 
@@ -67,7 +65,7 @@ pub(crate) struct Statuses {
     pub forwarding: forwarding::Status,
     pub probes: probes::Status,
     docker_overlays: DockerOverlays,
-    policy: policy::Status,
+    policy: Arc<policy::Status>,
     refusing_unknown: BTreeSet<String>,
 }
 
@@ -91,8 +89,8 @@ impl Components {
         let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
         let probes = Probes::new(inputs, gossip, &forwarding, tasks);
         let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
-        let policy = policy::add(inputs, &sandboxes, tasks);
-        let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.clone(), tasks);
+        let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
+        let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
         Self {
             identities,
             sandboxes,
@@ -111,7 +109,7 @@ impl Components {
             forwarding: self.forwarding.status(),
             probes: self.probes.status(),
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
-            policy: self.policy.borrow().clone(),
+            policy: self.policy.status.borrow().clone(),
             refusing_unknown: self.service_map.refusing_unknown(),
         }
     }
@@ -133,14 +131,16 @@ impl Components {
         failed.extend(service_map::clean(&config.bpf_dir).err());
         failed.extend(self.forwarding.plane.take_down().await.err());
         tasks.stop(policy::TASK).await;
+        tasks.stop(sandboxes::SAVING_TASK).await;
         failed
     }
 }
 
 /// Removes what stays after [`Components::take_down`], apart from the overlay. Blocks, and returns the failures.
-pub(crate) fn clean(config: &Config) -> Vec<String> {
+pub(crate) fn clean(config: &Config, filtered: BTreeSet<PathBuf>) -> Vec<String> {
     let mut failed = forwarding::clean(&config.bpf_dir);
-    failed.extend(policy::clean(&config.state_dir).err());
+    failed.extend(policy::clean(config, filtered).err());
+    failed.extend(sandboxes::clean(&config.state_dir).err());
     failed
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn clean_without_agent(config: &Config) -> Vec<String> {
         encryption::clean(),
         forwarding::clean_gate(),
     ];
-    results.into_iter().filter_map(Result::err).chain(clean(config)).collect()
+    results.into_iter().filter_map(Result::err).chain(clean(config, BTreeSet::new())).collect()
 }
 
 impl Statuses {

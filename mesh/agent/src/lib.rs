@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
         has_last_signer: admission::has_last_signer,
         closed_ports: installation::closed_ports,
         release_ports: installation::release_ports,
-        remove_rules: clean::rules_of_engine,
+        remove_rules: policy::clean_engine,
     };
     portolan_cli::main(launch::agent, &host)
 }

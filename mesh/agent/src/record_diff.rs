@@ -60,6 +60,7 @@ fn key_name(key: &RecordKey) -> String {
         RecordKey::Container(id) => format!("container {id}"),
         RecordKey::Ended(id) => format!("end of task {id}"),
         RecordKey::Floating(ip) => format!("address {ip}"),
+        RecordKey::Unserved(id) => format!("unserved service {id}"),
         RecordKey::Placement(node) => format!("zone of node {node}"),
         RecordKey::Repeat(key) => format!("repeated {}", key_name(key)),
     }

@@ -203,7 +203,8 @@ async fn open_docker(shared: &Shared) {
 async fn clean(shared: &Shared) -> Vec<String> {
     let mut failed = shared.components.forwarding.overlay.clean().await.err().unwrap_or_default();
     let config = Arc::clone(&shared.inputs.config);
-    let cleaned = tokio::task::spawn_blocking(move || components::clean(&config)).await;
+    let filtered = shared.components.policy.namespaces();
+    let cleaned = tokio::task::spawn_blocking(move || components::clean(&config, filtered)).await;
     failed.extend(cleaned.unwrap_or_else(|error| vec![with_causes(&error)]));
     if let Err(error) = StateDir::remove(&shared.inputs.config.state_dir) {
         failed.push(with_causes(&error));

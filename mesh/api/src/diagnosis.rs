@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use portolan_model::Rules;
 use serde::{Deserialize, Serialize};
 
 use super::{PortRow, ServiceRow, TaskRow};
@@ -29,6 +30,9 @@ pub struct ExplainedService {
     /// True if its packets between nodes go through WireGuard.
     #[serde(default)]
     pub encrypted: bool,
+    /// The rules of its tasks. There are several if the labels of its containers differ.
+    #[serde(default)]
+    pub rules: Vec<Rules>,
 }
 
 /// A service on one node.

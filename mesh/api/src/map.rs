@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portolan_model::{Ports, Protocol, Rule, Side};
+use portolan_model::{Ports, Protocol, Rule, Rules, Side};
 use serde::{Deserialize, Serialize};
 
 use crate::Unanswered;
@@ -17,7 +17,7 @@ pub struct MapRow {
     pub to: String,
     /// The port of the destination. 0 stands for those that have no room.
     pub port: u16,
-    /// `tcp` or `udp`.
+    /// `tcp`, `udp`, or the number of a protocol whose ports rules do not know.
     pub protocol: String,
     /// The connections that were established.
     pub connections: u64,
@@ -44,10 +44,18 @@ pub struct MapRow {
 impl MapRow {
     /// The name of all callers and destinations that are no containers or tasks.
     pub const OUTSIDE: &str = "(outside)";
-    /// The name of an address on a network between nodes that no agent reports, such as that of Docker's balancer.
+    /// The name of a container that cannot be told, or of an address that no agent reports, such as that of Docker's balancer.
     pub const UNKNOWN: &str = "(unknown)";
     /// The name of the pairs that have no room.
     pub const OTHER: &str = "(other)";
+
+    /// The number of ends outside that a node lists in a row.
+    pub const MAX_OUTSIDE: usize = 8;
+
+    /// Returns true for TCP and UDP.
+    pub fn has_ports(&self) -> bool {
+        matches!(&*self.protocol, "tcp" | "udp")
+    }
 
     /// Adds the same row of another node.
     fn add(&mut self, other: Self) {
@@ -141,6 +149,44 @@ impl ClusterMap {
         };
         all.into_iter().map(|(name, all)| (name.clone(), lists(all).into())).collect()
     }
+
+    /// Returns the ways in which [`Self::labels`] would refuse calls that were seen, or allow more than these.
+    pub fn label_warnings(&self) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        for row in self.rows.iter().filter(|it| it.connections + it.would_refuse > 0) {
+            let MapRow { from, to, .. } = row;
+            if from == MapRow::OTHER {
+                all.insert(
+                    "a node had no room for some calls, so any list may lack them".to_owned(),
+                );
+            } else if from == MapRow::UNKNOWN || to == MapRow::UNKNOWN {
+                all.insert(format!(
+                    "the lists lack the calls from {from} to {to}; add that end's name yourself"
+                ));
+            } else if row.port == 0 {
+                let cause = if row.has_ports() {
+                    "the map has no room for so many".to_owned()
+                } else {
+                    format!("protocol {} needs a rule without ports", row.protocol)
+                };
+                all.insert(format!(
+                    "the lists open all ports from {from} to {to}, because {cause}"
+                ));
+            }
+            if row.outside.len() >= MapRow::MAX_OUTSIDE {
+                all.insert(format!(
+                    "the lists may lack addresses of the calls from {from} to {to}; write a range"
+                ));
+            }
+        }
+        for (name, lists) in self.labels() {
+            let rules = lists.values().filter(|it| *it != "none").flat_map(|it| it.split(", "));
+            if rules.map(|it| it.len() + 1).sum::<usize>() > Rules::MAX_BYTES + 1 {
+                all.insert(format!("the lists of {name} have more than {} characters, so their last rules would allow nothing; use patterns, such as shop_*", Rules::MAX_BYTES));
+            }
+        }
+        all
+    }
 }
 
 /// The answer to `portolan explain CALLER DESTINATION:PORT`.
@@ -154,6 +200,40 @@ pub struct CallVerdict {
     pub port: String,
     /// True if no rule drops the call.
     pub allowed: bool,
+    /// True if the packet filter of an end is unknown. `allowed` then follows from the declared rules.
+    #[serde(default)]
+    pub unknown: bool,
     /// The reasons.
     pub reasons: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings(calls: impl IntoIterator<Item = (&'static str, u16)>) -> String {
+        let rows = calls.into_iter().map(|(from, port)| MapRow {
+            from: from.into(),
+            to: "db".into(),
+            port,
+            protocol: "tcp".into(),
+            connections: 1,
+            ..MapRow::default()
+        });
+        ClusterMap { rows: rows.collect(), missing: Vec::new() }
+            .label_warnings()
+            .into_iter()
+            .collect()
+    }
+
+    #[test]
+    fn labels_that_differ_from_the_calls_come_with_a_warning() {
+        assert_eq!(warnings((1000..1057).map(|port| ("api", port))), "");
+        assert!(
+            warnings((1000..1058).map(|port| ("api", port))).contains("of db have more than 512")
+        );
+        assert!(warnings([("api", 0)]).contains("open all ports from api to db"));
+        assert!(warnings([(MapRow::UNKNOWN, 80)]).contains("lack the calls from (unknown) to db"));
+        assert!(warnings([(MapRow::OTHER, 0)]).contains("no room"));
+    }
 }

@@ -81,6 +81,16 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     }
     let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
     let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
+    for rules in &explained.rules {
+        let [from, to] = [&rules.from, &rules.to].map(|list| match list.as_deref() {
+            None => "anybody".to_owned(),
+            Some([]) => "nobody".to_owned(),
+            Some(all) => all.join(", "),
+        });
+        let audit =
+            if rules.audit { "; `policy` is audit, so other calls are only counted" } else { "" };
+        let _ = writeln!(text, "Its rules allow calls from {from} and to {to}{audit}");
+    }
     status::problems(text, &by_problem(explained), paint);
 }
 

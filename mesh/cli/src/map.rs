@@ -25,7 +25,9 @@ pub(super) fn table(map: &ClusterMap) -> String {
         table.row([
             row.from.clone(),
             row.to.clone(),
-            if row.port == 0 {
+            if !row.has_ports() {
+                format!("protocol {}", row.protocol)
+            } else if row.port == 0 {
                 "others".to_owned()
             } else {
                 format!("{}/{}", row.port, row.protocol)
@@ -67,8 +69,9 @@ pub(super) fn missing(map: &ClusterMap) -> Vec<String> {
 
 pub(super) fn verdicts(all: &[CallVerdict], paint: Paint) -> String {
     let mut text = String::new();
-    for CallVerdict { from, to, port, allowed, reasons } in all {
+    for CallVerdict { from, to, port, allowed, unknown, reasons } in all {
         let word = if *allowed { paint.good("allowed") } else { paint.bad("refused") };
+        let word = if *unknown { format!("unknown; by the declared rules, {word}") } else { word };
         let _ = writeln!(text, "{from} to {to}, port {port}: {word}");
         for reason in reasons {
             let _ = writeln!(text, "  {reason}");

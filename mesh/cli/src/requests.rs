@@ -83,6 +83,12 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let all: ClusterMap = client.get("/v1/map").await?;
             complain(&map::missing(&all));
             if args.labels {
+                complain(
+                    &all.label_warnings()
+                        .iter()
+                        .map(|it| format!("warning: {it}"))
+                        .collect::<Vec<_>>(),
+                );
                 show(args.listing.format, &all.labels(), map::labels)
             } else {
                 show(args.listing.format, &all, map::table)

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use portolan_provider::LABEL_PREFIX;
 use serde::{Deserialize, Serialize};
 
-use crate::observed::Container;
+use crate::{NOMAD_LABEL, compose::PROJECT_LABEL, observed::Container};
 
 /// The number of images that are kept although no running container uses them. A stopped one may start again.
 const MAX_UNUSED: usize = 256;
@@ -23,7 +23,9 @@ impl KnownImages {
     pub fn learn(&mut self, containers: &[Container]) {
         let is_labelled = |container: &&Container| {
             !container.image_id.is_empty()
-                && container.labels.keys().any(|name| name.starts_with(LABEL_PREFIX))
+                && container.labels.keys().any(|name| {
+                    name.starts_with(LABEL_PREFIX) || name == PROJECT_LABEL || name == NOMAD_LABEL
+                })
         };
         let used = containers.iter().filter(is_labelled);
         let used: BTreeSet<_> =

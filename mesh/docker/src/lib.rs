@@ -13,6 +13,7 @@
 //! A small client of its own reads the engine's API. The generated models of bollard parse a list
 //! of objects as a whole: a single unknown value in one service makes all services unreadable.
 
+mod compose;
 mod engine;
 mod images;
 pub mod observed;

@@ -8,13 +8,13 @@ mod time;
 mod wire;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
-use portolan_model::{MacAddress, Protocol};
+use portolan_model::{MacAddress, PublishedPort};
 
 pub(crate) use read::Listed;
 pub use read::{Readable, read, read_list};
@@ -36,6 +36,8 @@ pub struct Observed {
     pub containers: Vec<Container>,
     /// True while the first answers about some containers are awaited. None of these is a task.
     pub awaits_containers: bool,
+    /// The projects and services of Compose that have a container, running or not.
+    pub compose_services: BTreeSet<(String, String)>,
     /// The objects that could not be parsed.
     pub unreadable: Vec<Unreadable>,
 }
@@ -277,8 +279,8 @@ pub struct Container {
     pub stop_timeout_s: Option<u32>,
     /// The name of its runtime, such as `runc`.
     pub runtime: String,
-    /// The container's ports to which the engine itself leads ports of the node.
-    pub published: Vec<(Protocol, u16)>,
+    /// The ports of the node that the engine or Nomad leads to the container.
+    pub published: Vec<PublishedPort>,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,
     /// True if the container has received its stop signal and has not ended yet. The engine does

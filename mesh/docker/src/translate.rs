@@ -34,6 +34,8 @@ pub struct DesiredState {
     /// The services that this engine declares: those of the Swarm if it is a manager, and those
     /// that the labels of its own containers describe.
     pub services: Vec<DesiredService>,
+    /// The other services of the Swarm. They have no rules, and are left to Docker.
+    pub unserved: Vec<Service>,
     /// The networks of Portolan's driver that this engine declares. A manager includes those of the
     /// Swarm.
     pub networks: Vec<DesiredDriverNetwork>,
@@ -208,18 +210,16 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     let networks = Networks::new(observed, &mut wanted);
     let mut services: BTreeMap<ServiceId, DesiredService> = BTreeMap::new();
     for service in &observed.services {
-        let read = service::of_swarm(service, &networks, &mut wanted.diagnostics);
+        let read =
+            service::of_swarm(service, &networks, &mut wanted.unserved, &mut wanted.diagnostics);
         services.extend(read.map(|read| (read.service.id.clone(), read)));
     }
+    wanted.unserved.sort_by(|one, other| one.id.cmp(&other.id));
     let mut containers: Vec<Container> = Vec::new();
     for container in &observed.containers {
         let mut judged = labels::judge(container, policy, &mut wanted.diagnostics);
         let rules = containers::take_rules(&mut judged, &container.labels, &mut wanted.diagnostics);
-        wanted.containers.extend(containers::named(
-            &judged,
-            rules,
-            (&observed.networks, &networks),
-        ));
+        wanted.containers.extend(containers::named(&judged, rules, observed, &networks));
         containers.push(judged);
     }
     wanted.containers.sort_by(|one, other| one.record.id.cmp(&other.record.id));

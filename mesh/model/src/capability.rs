@@ -21,6 +21,8 @@ pub enum Capability {
     OwnLabels = 4,
     /// The agent names its containers, enforces [`crate::Rules`] in them and in its relay, and has a part of the map.
     Rules = 5,
+    /// The agent tells the verdicts of its packet filters. On a manager it publishes [`crate::Record::Unserved`].
+    FilterVerdicts = 6,
 }
 
 impl Capability {
@@ -32,6 +34,7 @@ impl Capability {
         Self::PortTests,
         Self::OwnLabels,
         Self::Rules,
+        Self::FilterVerdicts,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

@@ -54,6 +54,7 @@ enum Held {
     Container(Arc<Container>),
     Floating(Box<Floating>),
     Placement(Arc<Placement>),
+    Unserved(Arc<Service>),
     /// A record whose key says everything.
     Key,
 }
@@ -68,6 +69,7 @@ impl From<Record> for Held {
             Record::Task(task) => Self::Task(Arc::new(task)),
             Record::Container(container) => Self::Container(Arc::new(container)),
             Record::Floating(floating) => Self::Floating(Box::new(floating)),
+            Record::Unserved(service) => Self::Unserved(Arc::new(service)),
             Record::Placement(placement) => Self::Placement(Arc::new(placement)),
             Record::Ended(_) | Record::Repeat(_) => Self::Key,
         }

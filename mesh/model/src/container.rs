@@ -61,15 +61,36 @@ pub struct Container {
     /// True if its sockets are not those of the node's kernel, as under gVisor.
     #[n(7)]
     pub has_own_kernel: bool,
+    /// The names in its rules that are services of its own project, even while they have no running container.
+    #[n(8)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub project_services: Vec<String>,
 }
 
 impl Container {
+    /// Creates a record without names, addresses and rules.
+    pub const fn new(id: TaskId) -> Self {
+        Self {
+            id,
+            names: Vec::new(),
+            project: None,
+            service: None,
+            started_ms: 0,
+            addresses: Vec::new(),
+            rules: None,
+            has_own_kernel: false,
+            project_services: Vec::new(),
+        }
+    }
+
     /// Returns a copy that fits into a record. Other nodes need its rules only to explain them, so these go first.
     #[must_use]
     pub fn shortened(&self) -> Self {
         let mut short = self.clone();
         while Record::Container(short.clone()).encode().is_err() {
             let has_dropped = short.rules.take().is_some()
+                || short.project_services.pop().is_some()
                 || short.names.len() > 2 && short.names.pop().is_some()
                 || short.addresses.pop().is_some();
             if !has_dropped {

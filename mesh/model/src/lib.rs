@@ -58,7 +58,7 @@ pub use record::{
 pub use remedy::{Deployment, Remedy};
 pub use rules::{
     Beyond, CompiledPolicy, Directory, Grant, NOT_INTERNET, NetworkContext, Peer, Ports, Rule,
-    RuleError, Rules, Side, Subnet, Workload, is_internet,
+    RuleError, Rules, Side, Subnet, Target, Workload, is_internet, is_workload_name,
 };
 pub use service::{
     Balancing, EndpointMode, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service,

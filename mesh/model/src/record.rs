@@ -368,6 +368,8 @@ pub enum RecordKey {
     NodeSlices(NetworkName),
     /// A declaration of a service.
     Service(ServiceId),
+    /// A service of the Swarm that Portolan does not serve.
+    Unserved(ServiceId),
     /// A task.
     Task(TaskId),
     /// A container.
@@ -397,6 +399,7 @@ impl RecordKey {
             Self::Network(name) => (b'w', name.as_str()),
             Self::NodeSlices(name) => (b'a', name.as_str()),
             Self::Service(id) => (b's', id.as_str()),
+            Self::Unserved(id) => (b'u', id.as_str()),
             Self::Task(id) => (b't', id.as_str()),
             Self::Container(id) => (b'c', id.as_str()),
             Self::Ended(id) => (b'e', id.as_str()),
@@ -421,6 +424,7 @@ impl RecordKey {
             b'w' => Self::Network(parse(name)?),
             b'a' => Self::NodeSlices(parse(name)?),
             b's' => Self::Service(parse(name)?),
+            b'u' => Self::Unserved(parse(name)?),
             b't' => Self::Task(parse(name)?),
             b'c' => Self::Container(parse(name)?),
             b'e' => Self::Ended(parse(name)?),
@@ -451,6 +455,9 @@ pub enum Record {
     NodeSlices(NodeSlices),
     /// A declaration of a service.
     Service(Service),
+    /// A service of the Swarm that Portolan does not serve. Rules need its name and its virtual addresses, and the statement
+    /// that it has no rules.
+    Unserved(Service),
     /// A task.
     Task(Task),
     /// A container.
@@ -477,6 +484,7 @@ impl Record {
             Self::Network(network) => RecordKey::Network(network.name.clone()),
             Self::NodeSlices(attach) => RecordKey::NodeSlices(attach.network.clone()),
             Self::Service(service) => RecordKey::Service(service.id.clone()),
+            Self::Unserved(service) => RecordKey::Unserved(service.id.clone()),
             Self::Task(task) => RecordKey::Task(task.id.clone()),
             Self::Container(container) => RecordKey::Container(container.id.clone()),
             Self::Floating(floating) => RecordKey::Floating(floating.ip),
@@ -499,7 +507,7 @@ impl Record {
             Self::Node(node) => minicbor::to_vec(node),
             Self::Network(network) => minicbor::to_vec(network),
             Self::NodeSlices(attach) => minicbor::to_vec(attach),
-            Self::Service(service) => minicbor::to_vec(service),
+            Self::Service(service) | Self::Unserved(service) => minicbor::to_vec(service),
             Self::Task(task) => minicbor::to_vec(task),
             Self::Container(container) => minicbor::to_vec(container),
             Self::Floating(floating) => minicbor::to_vec(floating),
@@ -523,6 +531,7 @@ impl Record {
             RecordKey::Network(_) => Self::Network(minicbor::decode(value)?),
             RecordKey::NodeSlices(_) => Self::NodeSlices(minicbor::decode(value)?),
             RecordKey::Service(_) => Self::Service(minicbor::decode(value)?),
+            RecordKey::Unserved(_) => Self::Unserved(minicbor::decode(value)?),
             RecordKey::Task(_) => Self::Task(minicbor::decode(value)?),
             RecordKey::Container(_) => Self::Container(minicbor::decode(value)?),
             RecordKey::Floating(_) => Self::Floating(minicbor::decode(value)?),

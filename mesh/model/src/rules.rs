@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Protocol, PublishedPort, ServiceId};
+use crate::{Protocol, PublishedPort};
 pub use directory::{Directory, Workload};
 pub use policy::{Beyond, CompiledPolicy, Grant, NetworkContext, Subnet};
 
@@ -39,6 +39,13 @@ pub fn is_internet(ip: IpAddr) -> bool {
             .all(|(start, bits)| (ip.to_bits() ^ u32::from_be_bytes(*start)) >> (32 - bits) != 0),
         IpAddr::V6(ip) => ip.to_bits() >> 125 == 1,
     }
+}
+
+/// Returns true if rules can call a container by this name. It may be longer than that of a service, and is safe to print.
+pub fn is_workload_name(name: &str) -> bool {
+    name.len() <= 255
+        && name.starts_with(|it: char| it.is_ascii_alphanumeric())
+        && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it))
 }
 
 /// The rules of a service or a container. The lists hold texts, so that a later version can add forms. One that this version
@@ -79,10 +86,19 @@ impl Side {
 }
 
 impl Rules {
+    /// The length of both lists together, with one separator for each rule. It leaves room for the rest of a service's record.
+    pub const MAX_BYTES: usize = 512;
+
     /// Returns the rules of one side, or `None` if it allows everything.
     pub fn of(&self, side: Side) -> Option<Vec<Rule>> {
         let texts = if side == Side::From { &self.from } else { &self.to };
         Some(texts.as_ref()?.iter().filter_map(|text| text.parse().ok()).collect())
+    }
+
+    /// Returns the names and patterns in the list of one side.
+    pub fn names(&self, side: Side) -> impl Iterator<Item = String> + use<> {
+        let rules = self.of(side).into_iter().flatten();
+        rules.filter_map(|rule| if let Peer::Name(name) = rule.peer { Some(name) } else { None })
     }
 
     /// Returns true if there is a list.
@@ -102,6 +118,15 @@ pub enum Peer {
     Internet,
 }
 
+/// The port or the protocol at which a call arrives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    /// A port of TCP or UDP.
+    Port(Protocol, u16),
+    /// Another protocol, by its number in the IP header.
+    Protocol(u8),
+}
+
 /// The ports that a rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ports {
@@ -114,12 +139,20 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// All ports of TCP and UDP.
+    /// All ports of TCP and UDP, and all other protocols.
     pub const ALL: Self = Self { first: 0, last: u16::MAX, protocol: None };
 
     /// Returns true if a port is one of these.
     pub fn contains(self, (protocol, port): (Protocol, u16)) -> bool {
         (self.first..=self.last).contains(&port) && self.protocol.is_none_or(|it| it == protocol)
+    }
+
+    /// Returns true if a rule with these ports allows a call.
+    pub fn allows(self, target: Target) -> bool {
+        match target {
+            Target::Port(protocol, port) => self.contains((protocol, port)),
+            Target::Protocol(_) => self == Self::ALL,
+        }
     }
 
     /// Returns the ports in a task to which published ones lead.
@@ -186,7 +219,7 @@ fn parse_peer(text: &str) -> Result<Peer, RuleError> {
         let is_network = range.ip() == range.network();
         return if is_network { Ok(Peer::Range(range)) } else { Err(RuleError::Host(range)) };
     }
-    let is_name = text.replace('*', "x").parse::<ServiceId>().is_ok();
+    let is_name = is_workload_name(&text.replace('*', "x"));
     let is_number = text.bytes().all(|it| it.is_ascii_digit() || it == b'.')
         || text.replace('*', "0").parse::<Ipv4Addr>().is_ok();
     if is_name && !is_number { Ok(Peer::Name(text.to_owned())) } else { Err(RuleError::Peer) }

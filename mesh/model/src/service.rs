@@ -325,6 +325,34 @@ impl Service {
         self.rules.as_ref().is_some_and(|rules| rules.from.is_some())
     }
 
+    /// Returns true if a Swarm declares the service.
+    pub const fn is_of_swarm(&self) -> bool {
+        self.spec_version >= Self::FIRST_OF_SWARM
+    }
+
+    /// Returns true if the service has a list of callers or of destinations.
+    pub fn has_rules(&self) -> bool {
+        self.rules.as_ref().is_some_and(Rules::restricts)
+    }
+
+    /// Returns the part of the declaration that rules need. It asks Portolan to serve no port and no network.
+    #[must_use]
+    pub fn for_rules(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            endpoint_mode: self.endpoint_mode,
+            spec_version: self.spec_version,
+            turn: self.turn,
+            created_ms: self.created_ms,
+            removed: self.removed,
+            stack: self.stack.clone(),
+            docker_vips: self.docker_vips.clone(),
+            docker_ports: [&self.ports[..], &self.docker_ports].concat(),
+            rules: self.rules.clone(),
+            ..Self::new(self.id.clone())
+        }
+    }
+
     /// Returns true if the tasks need an endpoint on the ingress network.
     pub fn on_ingress(&self) -> bool {
         !self.ports.is_empty()

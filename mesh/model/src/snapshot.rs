@@ -81,6 +81,13 @@ pub struct ServiceView {
     pub problems: Vec<Problem>,
 }
 
+impl ServiceView {
+    /// Returns the view of a service that has no ports and no tasks in Portolan.
+    pub const fn unserved(service: Arc<Service>, declared_by: BTreeSet<NodeId>) -> Self {
+        Self { service, declared_by, ports: Vec::new(), tasks: Vec::new(), problems: Vec::new() }
+    }
+}
+
 /// A task and its current state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskView {
@@ -130,6 +137,8 @@ pub struct Snapshot {
     pub containers: OrdMap<(TaskId, NodeId), Arc<Container>>,
     /// Removed services whose declarations nodes still publish.
     pub removed_services: OrdMap<ServiceId, Arc<Service>>,
+    /// The services that only rules need. See [`crate::Record::Unserved`].
+    pub unserved_services: OrdMap<ServiceId, ServiceView>,
     /// Removed networks whose declarations nodes still publish.
     pub removed_networks: BTreeMap<NetworkName, Arc<Network>>,
     /// All claimed slices, including those of absent nodes. New claims avoid all of them.
@@ -154,6 +163,7 @@ impl Snapshot {
             tasks: OrdMap::new(),
             containers: OrdMap::new(),
             removed_services: OrdMap::new(),
+            unserved_services: OrdMap::new(),
             removed_networks: BTreeMap::new(),
             claimed: BTreeMap::new(),
             addresses: BTreeMap::new(),
@@ -201,6 +211,12 @@ impl Snapshot {
                 .filter(|v| !name.is_empty() && v.service.id.as_str().starts_with(name));
             starting.next().filter(|_| starting.next().is_none())
         })
+    }
+
+    /// Returns the latest declaration of a service, whether Portolan serves it or not.
+    pub fn declaration(&self, id: &ServiceId) -> Option<&ServiceView> {
+        let both = [self.unserved_services.get(id), self.services.get(id)];
+        both.into_iter().flatten().max_by_key(|view| view.service.version())
     }
 
     /// Returns the tasks of a service.

@@ -21,6 +21,7 @@ const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
 /// The attribute of tables, rules and sets that has the table's name.
 const TABLE_NAME: u16 = 1;
 const TABLE_HANDLE: u16 = 4;
+const RULE_USER_DATA: u16 = 7;
 const SET_USER_DATA: u16 = 13;
 const GENERATION: u16 = 1;
 const ELEMENTS_SET: u16 = 2;
@@ -75,6 +76,20 @@ pub(crate) fn instance(table: &str) -> io::Result<Option<Instance>> {
 /// The kernel has no nftables.
 pub fn has_rules(table: &str) -> io::Result<bool> {
     Ok(instance(table)?.is_some_and(|it| it.has_rules))
+}
+
+/// Returns the comments of a table's rules, in their order.
+///
+/// # Errors
+/// The kernel has no nftables.
+pub fn comments(table: &str) -> io::Result<Vec<String>> {
+    let rules = exchange(&open()?, &message(GET_RULE, NLM_F_DUMP, Some(table))?, usize::MAX)?;
+    // A comment is an item of kind 0, with a length and a final zero (`libnftnl/udata.h`).
+    let comments = rules.iter().filter_map(|rule| match &attribute(rule, RULE_USER_DATA)?[..] {
+        [0, _, text @ .., 0] => String::from_utf8(text.into()).ok(),
+        _ => None,
+    });
+    Ok(comments.collect())
 }
 
 /// Returns the keys of a set whose elements have counters, each with its packets. A missing set is empty.

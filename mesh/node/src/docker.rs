@@ -91,17 +91,24 @@ impl Node {
             let declared = self.declare_labelled_network(name, now_ms);
             self.note(declared, None);
         }
-        let mut taken = Taken::new(&self.snapshot);
+        let (mut taken, mut unserved) = (Taken::new(&self.snapshot), wanted.unserved.clone());
         for service in &wanted.services {
             if self.yields(service, wanted) {
                 self.state.docker.services.remove(&service.service.id);
                 continue;
             }
             let declared = self.declare_service(service, &mut taken);
+            if declared.is_err() && service.origin == Origin::Swarm {
+                // Docker runs its tasks nevertheless.
+                unserved.push(service.service.for_rules());
+            }
             self.note(declared, Some(&service.service.id));
             let by = declarer(service.origin, swarm);
             let marks = &mut self.state.docker.services;
             marks.insert(service.service.id.clone(), by);
+        }
+        if !is_nameless(swarm) {
+            self.state.unserved = unserved.into_iter().map(shortened).collect();
         }
         self.withdraw_services(wanted, swarm, now_ms);
         self.withdraw_networks(wanted, swarm, now_ms);
@@ -423,6 +430,14 @@ impl Node {
         services.any(|view| view.service.networks.iter().any(|n| n.name == *name))
             || tasks.any(|view| view.endpoint(name.as_str()).is_some())
     }
+}
+
+/// Drops ports and then virtual addresses of an unserved service until it fits into a record.
+fn shortened(mut service: Service) -> Service {
+    while Record::Unserved(service.clone()).encode().is_err()
+        && (service.docker_ports.pop().is_some() || service.docker_vips.pop().is_some())
+    {}
+    service
 }
 
 /// Returns the [`Service::turn`] of a declaration by Docker. Labels take over a service that an

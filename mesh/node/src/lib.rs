@@ -337,6 +337,7 @@ impl Node {
             .chain(self.repeats())
             .chain(self.address_records())
             .chain(self.state.placements.iter().cloned().map(Record::Placement))
+            .chain(self.state.unserved.iter().cloned().map(Record::Unserved))
             .chain(self.state.containers.iter().cloned().map(Record::Container))
             .chain(self.ended.iter().cloned().map(Record::Ended))
             .chain(tasks)

@@ -268,6 +268,9 @@ pub struct LocalState {
     /// On a manager, the nodes that have a zone in the Swarm or are drained there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placements: Vec<Placement>,
+    /// On a manager, the services of the Swarm that it does not declare.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unserved: Vec<Service>,
     /// The containers of this node. A new agent publishes them until the engine has listed its own, or rules would refuse them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<Container>,
@@ -306,6 +309,7 @@ impl Default for LocalState {
             floating: BTreeMap::new(),
             address_parts: BTreeMap::new(),
             placements: Vec::new(),
+            unserved: Vec::new(),
             containers: Vec::new(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),

@@ -51,7 +51,7 @@ pub use crate::{
     netlink::{
         NetlinkError,
         conntrack::{Tracker, forget_udp_flows},
-        sock_diag::{TcpSocket, abort_connections},
+        sock_diag::{ConnectedUdp, TcpSocket, abort_connections},
     },
     overlay::{Overlay, leftovers::LeftLink},
     packet_filter::Counters,
@@ -59,9 +59,11 @@ pub use crate::{
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},
         container::ContainerNetns,
+        engine_mounts::visible_netns,
         netns::{NetnsRef, is_missing_netns, processes},
         plug::Plug,
         policy::Refused,
+        udp_redirects::UdpRedirects,
     },
     tunnel::{Diversion, Tunnel, TunnelPeer},
 };

@@ -4,6 +4,8 @@ pub(crate) mod alias;
 pub(crate) mod attach;
 pub(crate) mod configure;
 pub(crate) mod container;
+pub(crate) mod engine_mounts;
 pub(crate) mod netns;
 pub(crate) mod plug;
 pub(crate) mod policy;
+pub(crate) mod udp_redirects;

@@ -10,6 +10,7 @@
     reason = "what is not there fails the test, which prints its report"
 )]
 
+mod callers;
 mod check;
 mod holders;
 mod promises;

@@ -19,6 +19,7 @@ use portolan_testbed::{Engine, wait_until};
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::SliceRandom};
 
 use crate::{
+    callers::{self, Callers},
     check::{self, NOTICE, Promises, START, during},
     holders::ADDRESS,
     schedule::{Chore, Event, Fault},
@@ -26,6 +27,8 @@ use crate::{
 };
 
 const NODES: usize = 3;
+/// The number of services whose tasks Portolan lists.
+const SERVED: usize = 3;
 /// The entry of the clients of the floating address.
 const FLOATING: usize = NODES;
 /// The place of the proxy among the services. The application comes first.
@@ -118,9 +121,15 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
         } else {
             "a worker"
         };
-        let from = traffic.now();
-        let done = swarm.carry_out(chore, node);
-        let (begun, done) = (traffic.now(), done.and_then(|()| swarm.is_whole()));
+        let callers =
+            Callers::find(&swarm.cluster, swarm.manager).with_context(|| swarm.state())?;
+        let changing = [node, if chore == Chore::Promotion { swarm.manager } else { node }];
+        let (from, mut begun) = (traffic.now(), traffic.now());
+        let done = callers.during(&changing, || {
+            swarm.carry_out(chore, node)?;
+            begun = traffic.now();
+            swarm.is_whole()
+        });
         // The earlier manager joins anew as a worker. If that takes three heartbeats, Swarm replaces its tasks.
         let node = swarm.demoted.unwrap_or(node);
         let event = Event { fault: Fault::Chore(chore), node, from, begun, until: traffic.now() };
@@ -134,6 +143,7 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
             println!("The traffic began at {started:?}.\n{}", swarm.state());
         }
     }
+    Callers::find(&swarm.cluster, swarm.manager).with_context(|| swarm.state())?;
     let (record, end) = traffic.stop()?;
     println!("{}", check::summary(&PROMISES, &record, &events));
     check::verdict(&check::broken_promises(&PROMISES, &record, &events, end))
@@ -145,7 +155,7 @@ impl Swarm {
         cluster.load_programs(&["haproxy"], &[("haproxy:lts", HAPROXY)])?;
         fs::write(cluster.file(0, "haproxy.cfg"), HAPROXY_CFG)?;
         let stack = cluster.file(0, "shop.yml");
-        fs::write(&stack, STACK)?;
+        fs::write(&stack, STACK.replace("services:", &format!("services:{}", callers::SERVICES)))?;
         cluster.docker(0, "swarm update --dispatcher-heartbeat 2s")?;
         cluster.docker(
             0,
@@ -202,7 +212,7 @@ impl Swarm {
         wait_until(2 * NOTICE, "the other nodes drop the node's tasks", || {
             for other in (0..NODES).filter(|other| *other != node) {
                 let tasks = ask(self.engine(other)?, "tasks")?;
-                ensure!(rows(&tasks).count() == 2 * (NODES - 1), "n{}: {tasks:#}", other + 1);
+                ensure!(rows(&tasks).count() == SERVED * (NODES - 1), "n{}: {tasks:#}", other + 1);
             }
             let addresses = ask(self.engine((node + 1) % NODES)?, "addresses")?;
             let is_planned = node != self.held || addresses[0]["moved"]["reason"] != "silent";
@@ -311,7 +321,7 @@ impl Swarm {
                 let healthy = rows(&tasks).filter(|task| task["state"] == "healthy").count();
                 let ports = rows(&status["ports"]).filter(|port| port["plane"] == "ebpf").count();
                 ensure!(
-                    healthy == 2 * NODES && ports >= 3,
+                    healthy == SERVED * NODES && ports >= 3,
                     "n{}: {tasks:#} {:#}",
                     node + 1,
                     status["ports"]

@@ -5,12 +5,13 @@ use std::{
     fmt::Write as _,
     io::{Read as _, Write as _},
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    sync::atomic::{AtomicU32, Ordering},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_testbed::{Namespace, wait_until};
+use portolan_testbed::{Engine, Namespace, wait_until};
 use serde_json::Value;
 
 use crate::{Cluster, PATIENCE, rows};
@@ -74,6 +75,7 @@ pub fn verdicts(cluster: &Cluster, node: usize, members: &[Member]) -> Result<Ve
                 let verdict = rows(&answer).find(|it| it["to"] == member.name.as_str());
                 let verdict =
                     verdict.with_context(|| format!("{} is missing in {answer}", member.name))?;
+                ensure!(verdict["unknown"] != true, "{verdict}");
                 all.insert((from, to, (port, protocol)), verdict["allowed"] == true);
             }
         }
@@ -119,10 +121,64 @@ pub fn wait_enforced(cluster: &Cluster, members: &[Member]) -> Result<Verdicts> 
     })
 }
 
-fn answers(at: SocketAddr, protocol: &str) -> std::io::Result<()> {
+/// Returns true if a namespace can open a connection.
+pub fn connects(from: &Namespace, to: SocketAddr) -> Result<bool> {
+    from.enter(|| Ok(TcpStream::connect_timeout(&to, SILENCE).is_ok()))
+}
+
+/// A running container of Docker on one network.
+pub struct Running {
+    /// The container's network namespace.
+    pub netns: Namespace,
+    /// The container's address.
+    pub ip: IpAddr,
+}
+
+impl Running {
+    /// Waits until an engine runs exactly one container with these words in its name.
+    pub fn find(engine: &Engine, name: &str) -> Result<Self> {
+        static COUNT: AtomicU32 = AtomicU32::new(0);
+        wait_until(PATIENCE, format!("{name} runs"), || {
+            let id = engine.docker(&["ps", "-qf", &format!("name={name}")])?;
+            let facts = engine.docker(&[
+                "inspect",
+                "-f",
+                "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}",
+                &id,
+            ])?;
+            let (pid, ip) = facts.split_once(' ').context("no address")?;
+            let label =
+                format!("{}-{}", engine.node().name(), COUNT.fetch_add(1, Ordering::Relaxed));
+            Ok(Some(Self { netns: Namespace::of_process(&label, pid.parse()?)?, ip: ip.parse()? }))
+        })
+    }
+
+    /// Returns true if it can connect to port 80 of another container.
+    pub fn reaches(&self, other: &Self) -> Result<bool> {
+        connects(&self.netns, (other.ip, 80).into())
+    }
+
+    /// Returns true if it has a table of Portolan.
+    pub fn has_table(&self) -> Result<bool> {
+        Ok(self.netns.run(["nft", "list tables"])?.stdout.contains("portolan"))
+    }
+
+    /// Waits until it has such a table, or none.
+    pub fn wait_table(&self, exists: bool) -> Result<()> {
+        wait_until(PATIENCE, format!("{} has a table: {exists}", self.ip), || {
+            Ok((self.has_table()? == exists).then_some(()))
+        })
+    }
+}
+
+/// Calls a server by `tcp` or `udp`, and waits for the first byte of its answer. On port 80 it asks for a page.
+pub fn answers(at: SocketAddr, protocol: &str) -> std::io::Result<()> {
     if protocol == "tcp" {
         let mut stream = TcpStream::connect_timeout(&at, SILENCE)?;
         stream.set_read_timeout(Some(SILENCE))?;
+        if at.port() == 80 {
+            stream.write_all(b"GET /page HTTP/1.0\r\n\r\n")?;
+        }
         return stream.read_exact(&mut [0]);
     }
     let socket = UdpSocket::bind((if at.is_ipv4() { "0.0.0.0" } else { "::" }, 0))?;

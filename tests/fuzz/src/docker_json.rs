@@ -33,6 +33,7 @@ pub(crate) fn run(data: &[u8]) {
         networks: list(&engine, "networks", &mut bad),
         containers: list(&engine, "inspect", &mut bad),
         awaits_containers: false,
+        compose_services: [].into(),
         unreadable: bad,
     };
     let policy = LabelPolicy { source: LabelSource::Images, ..LabelPolicy::default() };

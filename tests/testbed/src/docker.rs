@@ -223,11 +223,20 @@ impl Engine {
 
     /// Starts the engine after [`Engine::stop`] or [`Engine::kill`]. Waits until it answers.
     pub fn start_again(&mut self) -> Result<()> {
+        self.start_unshared(&[])
+    }
+
+    /// Like [`Engine::start_again`], in a mount namespace of its own, as Ubuntu's snap has.
+    pub fn start_with_own_mounts(&mut self) -> Result<()> {
+        self.start_unshared(&["--mount", "--propagation", "slave"])
+    }
+
+    fn start_unshared(&mut self, options: &[&str]) -> Result<()> {
         ensure!(self.daemon.is_none(), "the engine runs");
         let host = |path: &Path| format!("unix://{}", path.display());
         let mut command = self.command("unshare");
         let name = self.host_name.as_deref().unwrap_or(self.node.label());
-        command.args([
+        command.args(options).args([
             "--uts",
             "sh",
             "-c",

@@ -66,7 +66,8 @@ pub(super) async fn explain_call(
     query: Result<Query<CallQuery>, QueryRejection>,
 ) -> Result<Json<Vec<CallVerdict>>, Refusal> {
     let Query(query) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
-    let verdicts = policy::verdicts(&shared.snapshot(), &query.from, &query.to);
+    let serves_vips = shared.components.forwarding.serves_docker_vips();
+    let verdicts = shared.components.policy.explain(&query.from, &query.to, serves_vips).await;
     verdicts.map(Json).map_err(Refusal::bad_input)
 }
 

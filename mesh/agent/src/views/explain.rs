@@ -8,7 +8,7 @@ use portolan_api::{ExplainedClient, ExplainedService, NodeService, PortRow, Trac
 use portolan_docker::is_of_swarm;
 use portolan_ebpf::DockerOverlay;
 use portolan_model::{
-    DockerAddress, PublishMode, PublishedPort, ServiceId, ServiceView, TaskState,
+    DockerAddress, PublishMode, PublishedPort, Rules, ServiceId, ServiceView, TaskState, Workload,
 };
 use portolan_plane::{FrontendAddress, PlaneKind, Way};
 
@@ -72,7 +72,26 @@ impl Facts {
         let service = services.find(|row| row.id == id.as_str())?;
         let tasks = self.cx.snapshot.services.get(id).into_iter().flat_map(|view| &view.tasks);
         let tasks = tasks.filter_map(|id| self.task(id)).collect();
+        let snapshot = &self.cx.snapshot;
+        let mut rules: Vec<_> = snapshot
+            .tasks_of(id)
+            .filter_map(|view| {
+                let place = (view.task.id.clone(), view.node);
+                let container = snapshot.containers.get(&place).map(AsRef::as_ref);
+                Workload::of(snapshot, place, container).rules
+            })
+            .collect();
+        if rules.is_empty() {
+            rules.extend(
+                snapshot
+                    .declaration(id)
+                    .and_then(|it| it.service.rules.clone())
+                    .filter(Rules::restricts),
+            );
+        }
+        rules.dedup();
         Some(ExplainedService {
+            rules,
             service,
             tasks,
             nodes: Vec::new(),

@@ -166,6 +166,10 @@ codes! {
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
     RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
     RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/rules.md)";
+    RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
+    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; if the service is gone for good, stop the container";
+    RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";
+    UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the module udp_diag, or restart the senders after an update";
     ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";
     ServiceTasksFail = "service_tasks_fail", Error, Subject, "`portolan explain SERVICE` tells more";
     ServiceTasksUnreported = "service_tasks_unreported", Error, Subject, "`portolan nodes` lists the nodes with an agent";

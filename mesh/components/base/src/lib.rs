@@ -4,6 +4,7 @@
 //! This crate knows no component, and decides nothing.
 
 pub mod bpf_fs;
+pub mod cache;
 pub mod cgroup;
 mod inputs;
 mod link_changes;

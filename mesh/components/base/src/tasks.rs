@@ -73,16 +73,13 @@ impl Tasks {
         }
     }
 
-    /// Ends one task at once, whatever it is doing. Other tasks may end meanwhile, because they
+    /// Ends the tasks with a name at once, whatever they are doing. Other tasks may end meanwhile, because they
     /// were told to.
     pub async fn stop(&mut self, task: &str) {
-        let handles = self.names.values();
-        let Some((_, handle)) = handles.into_iter().find(|(name, _)| *name == task) else {
-            return;
-        };
-        let handle = handle.clone();
-        handle.abort();
-        while !handle.is_finished() && self.running.join_next().await.is_some() {}
+        for (_, handle) in self.names.values().filter(|(name, _)| *name == task) {
+            handle.abort();
+            while !handle.is_finished() && self.running.join_next().await.is_some() {}
+        }
     }
 
     /// Tells all tasks to end, and aborts those that take too long.

@@ -14,11 +14,11 @@ use std::{
     time::Duration,
 };
 
-use base::{Inputs, LinkChanges, bpf_fs, cgroup::Cgroup};
+use base::{Inputs, LinkChanges, bpf_fs, cgroup::Cgroup, publish};
 use portolan_config::VipChoice;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Snapshot, with_causes};
-use portolan_overlay::{ipvs_tables, is_docker_balancer};
+use portolan_overlay::{ipvs_tables, is_docker_balancer, visible_netns};
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ipvs::has_ipvs;
 use backends::{Balancers, Peers};
+use connected::Redirects;
 
 /// The name of the task that serves Docker's virtual addresses.
 pub const TASK: &str = "Docker's virtual addresses";
@@ -73,6 +74,7 @@ pub(crate) async fn follow(
     Inputs { config, mut snapshots, .. }: Inputs,
     sandboxes: Sandboxes,
     status: watch::Sender<VipsStatus>,
+    udp_failure: watch::Sender<Option<String>>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
@@ -114,7 +116,9 @@ pub(crate) async fn follow(
             if looks {
                 server.look(&sandboxes.of_docker());
             }
-            server.serve(&snapshot)
+            let now = server.serve(&snapshot);
+            publish(&udp_failure, server.redirect_sockets());
+            now
         });
         // A removal that failed needs another attempt.
         searches = is_needed || matches!(now, VipsStatus::Lost(_) | VipsStatus::Failed(_));
@@ -166,6 +170,7 @@ struct Server {
     /// The last contents of the programs' maps.
     programmed: Option<Programmed>,
     peers: Peers,
+    redirects: Redirects,
     unleased: Vips,
     /// The tables of IPVS, or `None` if the kernel has no IPVS.
     ipvs: Option<Balancers>,
@@ -204,6 +209,7 @@ impl Server {
             cookies: BTreeMap::new(),
             programmed: None,
             peers: Peers::default(),
+            redirects: Redirects::default(),
             unleased: Vips::new(),
             ipvs: None,
             read_at: Instant::now(),
@@ -285,6 +291,15 @@ impl Server {
         clean(&self.pins).err().map_or(status, failed)
     }
 
+    /// Moves the connected UDP sockets of the addresses that IPVS does not serve. Returns the reason of a failure.
+    fn redirect_sockets(&mut self) -> Option<String> {
+        let Seen::Containers(containers) = self.seen.as_ref()? else { return None };
+        let mut vips = self.programmed.as_ref()?.0.clone();
+        vips.retain(|vip, _| self.ipvs.is_none() || self.unleased.contains(vip));
+        let is_needed = !vips.is_empty();
+        self.redirects.update(self.programs.as_ref()?, containers, vips).filter(|_| is_needed)
+    }
+
     fn program(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {
         if let Some((reason, until)) = &self.refused
             && Instant::now() < *until
@@ -325,7 +340,7 @@ impl Server {
             let cookie = match self.cookies.get(netns) {
                 Some(cookie) => *cookie,
                 // A container that has just ended has no cookie.
-                None => match programs.cookie(netns) {
+                None => match programs.cookie(&visible_netns(netns)) {
                     Ok(cookie) => *self.cookies.entry(netns.clone()).or_insert(cookie),
                     Err(_) => continue,
                 },
@@ -352,14 +367,6 @@ impl Server {
         programs.set_unleased(&wanted.2).map_err(failed)?;
         programs.set_containers(&wanted.1).map_err(failed)?;
         programs.set_lease(lease).map_err(failed)?;
-        let with_udp = |vips: &VipTasks| -> VipTasks {
-            let vips = vips.iter().filter(|(vip, _)| lease.is_none() || wanted.2.contains(vip));
-            vips.map(|(vip, tasks)| (*vip, tasks.clone())).collect()
-        };
-        let now = with_udp(&wanted.0);
-        if before.map(|(vips, ..)| with_udp(&vips)).unwrap_or_default() != now {
-            connected::renew(containers.keys(), &now);
-        }
         self.programmed = Some(wanted);
         Ok(())
     }

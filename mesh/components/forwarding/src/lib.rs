@@ -48,6 +48,7 @@ pub struct Forwarding {
     /// The planes' thread.
     pub plane: PlaneHandle,
     docker_vips: watch::Receiver<VipsStatus>,
+    udp_failure: watch::Receiver<Option<String>>,
     /// The client of the running trace. There can be only one at a time, because the programs have one filter.
     tracing: Arc<Mutex<Option<TraceClient>>>,
 }
@@ -62,17 +63,29 @@ impl Forwarding {
         tasks: &mut Tasks,
     ) -> Self {
         let (sender, docker_vips) = watch::channel(VipsStatus::default());
+        let (failures, udp_failure) = watch::channel(None);
         if inputs.docker.is_some() {
             tasks.add(
                 VIPS_TASK,
-                docker_vips::follow(inputs.clone(), sandboxes.clone(), sender, tasks.ends()),
+                docker_vips::follow(
+                    inputs.clone(),
+                    sandboxes.clone(),
+                    sender,
+                    failures,
+                    tasks.ends(),
+                ),
             );
         }
         tasks.add(
             "the planes",
             planes::follow_overlay(plane.clone(), overlay.clone(), tasks.ends()),
         );
-        Self { overlay, plane, docker_vips, tracing: Arc::default() }
+        Self { overlay, plane, docker_vips, udp_failure, tracing: Arc::default() }
+    }
+
+    /// Returns false if the agent fails to serve Docker's virtual addresses.
+    pub fn serves_docker_vips(&self) -> bool {
+        !matches!(*self.docker_vips.borrow(), VipsStatus::Failed(_) | VipsStatus::Lost(_))
     }
 
     /// Returns the current status.
@@ -84,6 +97,7 @@ impl Forwarding {
             tunnel_peers: self.overlay.tunnel_peers(),
             planes: self.plane_status(),
             docker_vips,
+            udp_failure: self.udp_failure.borrow().clone(),
         }
     }
 

@@ -31,6 +31,8 @@ pub struct Status {
     pub planes: Option<PlanesStatus>,
     /// The status of Docker's own virtual addresses.
     pub docker_vips: VipsStatus,
+    /// The reason why the connected UDP sockets of a container cannot follow the tasks.
+    pub udp_failure: Option<String>,
 }
 
 /// The rows, problems and metrics of forwarding at one moment.
@@ -65,6 +67,22 @@ impl Report<'_> {
                     "containers on this node cannot reach services of the Swarm by name: {reason}"
                 ),
             )),
+            VipsStatus::Failed(reason)
+                if self
+                    .cx
+                    .snapshot
+                    .services
+                    .values()
+                    .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty()) =>
+            {
+                let observed = format!(
+                    "services with `from` refuse the containers of this node, because IPVS hides them: {reason}"
+                );
+                Some(
+                    Problem::new(Code::DockerNamesUnserved, "docker", observed)
+                        .remedy("remove that cause, or give those services `endpoint_mode: dnsrr`"),
+                )
+            }
             VipsStatus::Failed(reason) => Some(Problem::new(
                 Code::DockerVipsLeftToIpvs,
                 "docker",
@@ -75,7 +93,12 @@ impl Report<'_> {
             VipsStatus::Unused
             | VipsStatus::Docker
             | VipsStatus::Served
-            | VipsStatus::Beside(_) => None,
+            | VipsStatus::Beside(_) => self.status.udp_failure.as_ref().map(|reason| {
+                let observed = format!(
+                    "connected UDP sockets may keep sending to tasks that have ended: {reason}"
+                );
+                Problem::new(Code::UdpSocketsNotMoved, "docker", observed)
+            }),
         }
     }
 

@@ -1,158 +1,255 @@
 //! Decides which filters to program, and when to check them again.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     num::NonZero,
-    path::PathBuf,
+    sync::Arc,
     thread,
     time::Duration,
 };
 
-use portolan_model::{CompiledPolicy, Directory, Snapshot, TaskId};
-use sandboxes::{Inventory, Netns, NetnsError, Sandbox};
+use portolan_model::{Directory, Scope, ServiceId, Snapshot, TaskId};
+use sandboxes::{Inventory, Netns, Sandbox};
 use tokio::time::Instant;
 
-use crate::kernel::Kernel;
+use crate::{
+    filter::{Filter, Installed},
+    findings::{self, Findings},
+    kernel::{Contents, Kernel},
+    memory::Memory,
+    resolve::{self, Resolved, Source},
+    status::{Enforcement, Obstacle, Status},
+};
 
 /// The interval at which lost filters are found, and failed ones are tried again.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const OWN_KERNEL: &str = "its runtime has a kernel of its own";
-
-/// The sandboxes of this node that have rules.
-pub type Status = BTreeMap<TaskId, Enforcement>;
-
-/// The state of one sandbox's rules.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Enforcement {
-    /// The name of the container or its service.
-    pub name: String,
-    /// The reason why the rules are not enforced.
-    pub failure: Option<String>,
-}
+/// The interval of the search for sandboxes that route packets.
+pub(crate) const ROUTER_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The filters of this node's sandboxes.
 pub(crate) struct Enforcer {
+    pub(crate) memory: Memory,
+    /// The undeclared services that a manager of 0.3 still lists.
+    listed: BTreeSet<ServiceId>,
     filters: BTreeMap<TaskId, Filter>,
+    findings: Findings,
+    routers: BTreeSet<TaskId>,
     check_at: Instant,
-}
-
-/// The desired filter of a namespace, with the result of the last attempt to program it.
-struct Filter {
-    netns: Netns,
-    policy: Option<CompiledPolicy>,
-    failure: Option<String>,
+    find_routers_at: Option<Instant>,
 }
 
 impl Enforcer {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self { filters: BTreeMap::new(), check_at: now + CHECK_INTERVAL }
+    pub(crate) fn new(memory: Memory, now: Instant) -> Self {
+        Self {
+            memory,
+            listed: BTreeSet::new(),
+            filters: BTreeMap::new(),
+            findings: Findings::default(),
+            routers: BTreeSet::new(),
+            check_at: now + CHECK_INTERVAL,
+            find_routers_at: None,
+        }
     }
 
-    /// Returns the time of the next step if no input changes. A node without filters needs none.
+    /// Returns the time of the next step if no input changes. A node in a cluster without rules needs none.
     pub(crate) fn next_check(&self) -> Option<Instant> {
-        self.filters
-            .values()
-            .any(|it| it.policy.is_some() || it.failure.is_some())
-            .then_some(self.check_at)
+        let check_at = self.filters.values().any(needs_checks).then_some(self.check_at);
+        [check_at, self.find_routers_at, self.findings.next_due].into_iter().flatten().min()
     }
 
-    /// Programs the filters that differ. Changes nothing and returns `None` until the snapshot is complete, because an
-    /// incomplete one would refuse callers that the last agent has allowed.
+    /// Notes that the Swarm has services for which its manager of 0.3 publishes no record. They have no rules.
+    pub(crate) fn note_listed(&mut self, services: BTreeSet<ServiceId>) {
+        for id in services {
+            self.memory.end_rules(&id);
+            self.listed.insert(id);
+        }
+    }
+
+    /// Programs the filters that differ.
     pub(crate) fn step(
         &mut self,
         kernel: &impl Kernel,
         snapshot: &Snapshot,
         inventory: &Inventory,
         now: Instant,
-    ) -> Option<Status> {
-        let is_check_due = self.check_at <= now;
-        if is_check_due {
+    ) -> Status {
+        self.read_filters(kernel, inventory, now);
+        self.find_routers(kernel, snapshot, inventory, now);
+        let (completed, all) = self.resolve(snapshot, inventory);
+        let directory = LazyCell::new(|| Directory::of(&completed));
+        let mut changed = Vec::new();
+        for (id, filter) in &mut self.filters {
+            let Some(it) = all.get(id).filter(|it| may_change(filter, it, snapshot, inventory))
+            else {
+                continue;
+            };
+            let contents =
+                it.workload.rules.as_ref().and_then(|_| it.contents(&completed, &directory));
+            if !filter.has(contents.as_ref()) {
+                changed.push((filter, contents));
+            }
+        }
+        program(kernel, changed);
+
+        let (mut status, mut found) =
+            (Status { routers: self.routers.clone(), ..Status::default() }, Vec::new());
+        for (id, it) in &all {
+            let missing = match &it.source {
+                Source::Unknown(id) => Some(id),
+                Source::Remembered(service) if service.has_rules() => Some(&service.id),
+                _ => None,
+            };
+            let missing = missing.filter(|id| {
+                it.sandbox.swarm_rules.is_some()
+                    && it.sandbox.netns.is_ok()
+                    && !self.listed.contains(id)
+            });
+            status.undeclared.extend(missing.filter(|_| snapshot.synced).cloned());
+            let enforcement = Enforcement {
+                rules: it.workload.rules.clone(),
+                is_unknown: missing.is_some() && it.is_unknown() && self.memory.expects_rules(),
+                network: it.network.clone(),
+                filter: netns(it.sandbox).map(|netns| {
+                    self.filters.get(id).cloned().unwrap_or_else(|| Filter::new(netns.clone()))
+                }),
+            };
+            found.extend(findings::of_sandbox(snapshot, it, &enforcement));
+            if snapshot.synced && it.workload.rules.is_some() {
+                found.extend(findings::of_names(
+                    &directory,
+                    &it.workload,
+                    &mut self.memory.matched,
+                ));
+            }
+            status.sandboxes.insert(id.clone(), enforcement);
+        }
+        status.problems = self.findings.update(found, now);
+        status
+    }
+
+    fn read_filters(&mut self, kernel: &impl Kernel, inventory: &Inventory, now: Instant) {
+        let is_due = self.check_at <= now;
+        if is_due {
             self.check_at = now + CHECK_INTERVAL;
         }
-        if !snapshot.synced {
-            return None;
+        let mut before = std::mem::take(&mut self.filters);
+        for sandbox in inventory.all.iter() {
+            let Ok(netns) = netns(sandbox) else { continue };
+            let known = before.remove(&sandbox.id).filter(|it| it.netns == *netns);
+            let is_checked = known.as_ref().is_none_or(|it| is_due && needs_checks(it));
+            let mut filter = known.unwrap_or_else(|| Filter::new(netns.clone()));
+            if is_checked {
+                filter.check(kernel);
+            }
+            self.filters.insert(sandbox.id.clone(), filter);
         }
-        if is_check_due {
-            self.filters.retain(|_, it| {
-                it.failure.is_none()
-                    && (it.policy.is_none() || kernel.has_filter(&it.netns) == Ok(true))
-            });
-        }
-        Some(self.enforce(kernel, snapshot, &inventory.all))
     }
 
-    /// Returns the namespaces that may have a filter. Those in `before` stay while their state is unknown.
-    pub(crate) fn filtered_namespaces(
-        &self,
-        inventory: &Inventory,
-        before: &BTreeSet<PathBuf>,
-    ) -> BTreeSet<PathBuf> {
-        let filtered = self.filters.values().filter(|it| {
-            it.policy.is_some() || it.failure.is_some() && before.contains(&it.netns.at.path())
-        });
-        let is_unknown = !inventory.is_complete || inventory.has_failures();
-        let unknown = before.iter().filter(|_| is_unknown);
-        filtered.map(|it| it.netns.at.path()).chain(unknown.cloned()).collect()
-    }
-
-    fn enforce(
+    fn find_routers(
         &mut self,
         kernel: &impl Kernel,
         snapshot: &Snapshot,
-        sandboxes: &[Sandbox],
-    ) -> Status {
-        let (mut before, mut directory) = (std::mem::take(&mut self.filters), None);
-        let (mut status, mut changed) = (Status::new(), Vec::new());
-        for sandbox in sandboxes {
-            let (id, workload) = (&sandbox.id, sandbox.workload(snapshot));
-            let netns = match &sandbox.netns {
-                Ok(_) if workload.has_own_kernel => Err(OWN_KERNEL.to_owned()),
-                netns => netns.clone().map_err(|error| error.to_string()),
-            };
-            if workload.rules.is_some() {
-                let (name, failure) = (workload.name().to_owned(), netns.as_ref().err().cloned());
-                status.insert(id.clone(), Enforcement { name, failure });
-            }
-            let Ok(netns) = netns else { continue };
-            let policy = workload.rules.as_ref().and_then(|_| {
-                let directory = directory.get_or_insert_with(|| Directory::of(snapshot));
-                let network = sandbox.network.completed(snapshot, &workload);
-                CompiledPolicy::of((snapshot, directory), &workload, &network)
+        inventory: &Inventory,
+        now: Instant,
+    ) {
+        if !snapshot
+            .services
+            .values()
+            .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty())
+        {
+            self.find_routers_at = None;
+        } else if self.find_routers_at.is_none_or(|at| at <= now) {
+            let on_overlays = inventory.all.iter().filter(|it| {
+                it.network.subnets.iter().any(|it| matches!(it.scope, Scope::Docker(_)))
             });
-            match before.remove(id).filter(|it| it.netns == netns && it.policy == policy) {
-                Some(same) => drop(self.filters.insert(id.clone(), same)),
-                None => changed.push((id.clone(), Filter { netns, policy, failure: None })),
+            let routers =
+                on_overlays.filter(|it| it.netns.as_ref().is_ok_and(|it| kernel.has_forwarded(it)));
+            self.routers = routers.map(|it| it.id.clone()).collect();
+            self.find_routers_at = Some(now + ROUTER_INTERVAL);
+        }
+    }
+
+    /// Returns the snapshot with all that this node knows besides, and the rules of each sandbox.
+    fn resolve<'a>(
+        &mut self,
+        snapshot: &Snapshot,
+        inventory: &'a Inventory,
+    ) -> (Snapshot, BTreeMap<TaskId, Resolved<'a>>) {
+        let origin = |it: &Sandbox| {
+            self.filters.get(&it.id)?.origin().filter(|origin| origin.sandbox == it.id)
+        };
+        let records: Vec<_> =
+            inventory.all.iter().map(|it| resolve::record(snapshot, it, origin(it))).collect();
+        let used = records.iter().filter_map(|it| it.service.as_ref()).collect();
+        self.memory.update(snapshot, &used, inventory.is_complete);
+        self.listed.retain(|id| used.contains(id) && snapshot.declaration(id).is_none());
+        let (mut completed, mut all) = (self.memory.complete(snapshot), BTreeMap::new());
+        for (sandbox, record) in inventory.all.iter().zip(records) {
+            all.insert(
+                sandbox.id.clone(),
+                Resolved::new(snapshot, &completed, sandbox, &record, origin(sandbox)),
+            );
+            // The runner publishes the node's own containers only after the engine has listed all of them.
+            if let Some(record) = &sandbox.record {
+                completed
+                    .containers
+                    .insert((record.id.clone(), snapshot.me), Arc::new(record.clone()));
             }
         }
-        // `nft` waits for the kernel most of the time.
-        let threads = 4 * thread::available_parallelism().map_or(1, NonZero::get).min(4);
-        let share = changed.len().div_ceil(threads).max(1);
-        thread::scope(|scope| {
-            for part in changed.chunks_mut(share) {
-                scope.spawn(|| part.iter_mut().for_each(|(_, filter)| filter.program(kernel)));
-            }
-        });
-        self.filters.extend(changed);
-        for (id, enforcement) in &mut status {
-            if let Some(filter) = self.filters.get(id) {
-                enforcement.failure.clone_from(&filter.failure);
-            }
-        }
-        status
+        (completed, all)
     }
 }
 
-impl Filter {
-    fn program(&mut self, kernel: &impl Kernel) {
-        let attempt = || {
-            if self.policy.is_some() || kernel.has_filter(&self.netns)? {
-                kernel.set_filter(&self.netns, self.policy.as_ref())?;
-            }
-            Ok(())
-        };
-        self.failure = match attempt() {
-            Ok(()) | Err(NetnsError::Ended) => None,
-            Err(error) => Some(error.to_string()),
-        };
+fn netns(sandbox: &Sandbox) -> Result<&Netns, Obstacle> {
+    let netns = sandbox.netns.as_ref().map_err(|error| Obstacle::Netns(error.clone()))?;
+    if sandbox.record.as_ref().is_some_and(|it| it.has_own_kernel) {
+        Err(Obstacle::OwnKernel)
+    } else {
+        Ok(netns)
     }
+}
+
+const fn needs_checks(filter: &Filter) -> bool {
+    filter.exists() || filter.failure.is_some()
+}
+
+/// Returns false if a filter must stay as it is, because this node knows too little. A missing filter is always added.
+fn may_change(filter: &Filter, it: &Resolved, snapshot: &Snapshot, inventory: &Inventory) -> bool {
+    // Without the records of other nodes, a new filter would refuse callers that the last agent has allowed.
+    let is_cut_off = snapshot.all_nodes().all(|(id, _)| *id == snapshot.me)
+        && matches!(&it.source, Source::Remembered(service) if !service.removed);
+    let is_of_labels = filter.origin().is_none_or(|it| it.service.is_none())
+        && it.sandbox.swarm_rules.is_none()
+        && it.sandbox.record.is_some();
+    let may_remove = snapshot.synced && !it.is_unknown() && (inventory.is_current || !is_of_labels);
+    match &filter.installed {
+        // The next check clears the failure.
+        _ if filter.failure.is_some() => false,
+        Installed::Unknown => false,
+        Installed::Absent => true,
+        _ if it.workload.rules.is_none() => may_remove,
+        Installed::Own(_) => true,
+        Installed::Adopted(origin) => {
+            snapshot.synced && !is_cut_off && (origin.is_some() || !it.is_unknown())
+        }
+    }
+}
+
+fn program(kernel: &impl Kernel, mut changed: Vec<(&mut Filter, Option<Contents>)>) {
+    if changed.is_empty() {
+        return;
+    }
+    // `nft` waits for the kernel most of the time.
+    let threads = 4 * thread::available_parallelism().map_or(1, NonZero::get).min(4);
+    let share = changed.len().div_ceil(threads);
+    thread::scope(|scope| {
+        for part in changed.chunks_mut(share) {
+            scope.spawn(|| {
+                for (filter, contents) in part {
+                    filter.program(kernel, contents.take());
+                }
+            });
+        }
+    });
 }

@@ -1,103 +1,280 @@
-//! The verdict of the rules on a call.
+//! The verdict on a call. The filters at its ends decide, and the declarations only if an end has no task or does not answer.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+};
 
 use portolan_api::CallVerdict;
 use portolan_model::{
-    Capability, Directory, NodeId, Peer, Ports, Protocol, Rule, Side, Snapshot, Workload,
-    is_internet,
+    Directory, NetworkContext, NodeId, Peer, Ports, Protocol, Rule, Rules, Side, Snapshot, Target,
+    Workload, is_internet,
+};
+use sandboxes::NetnsError;
+
+use crate::{
+    findings::{has_address, is_ingress},
+    inspect::{FilterState, FiltersRequest, NodeFilters, SandboxFilter},
 };
 
-/// Judges the calls of a caller to `DESTINATION:PORT`. Each is a name, or an address outside.
-///
-/// # Errors
-/// Returns what is wrong with the words, and the remedy.
-pub fn verdicts(snapshot: &Snapshot, from: &str, to: &str) -> Result<Vec<CallVerdict>, String> {
-    let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
-    let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
-    if ports.first != ports.last {
-        return Err("the destination needs one port; write it as in db:5432".to_owned());
+/// The address that stands for `internet` (RFC 5737). Nothing is sent to it.
+const PUBLIC_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
+
+/// The answers of the nodes, or the reasons why there are none.
+pub(crate) type Answers = BTreeMap<NodeId, Result<NodeFilters, String>>;
+
+/// The calls of a caller to `DESTINATION:PORT`.
+pub(crate) struct Calls<'a> {
+    snapshot: &'a Snapshot,
+    directory: &'a Directory,
+    pairs: Vec<[End<'a>; 2]>,
+    port: (Protocol, u16),
+    /// True if the user has named the destination, so that the call goes to its virtual address.
+    is_by_name: bool,
+}
+
+impl<'a> Calls<'a> {
+    /// Each end is a name or an address. An error says what is wrong with the words, and has the remedy.
+    pub(crate) fn parse(
+        snapshot: &'a Snapshot,
+        directory: &'a Directory,
+        from: &str,
+        to: &str,
+    ) -> Result<Self, String> {
+        let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
+        let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
+        if ports.first != ports.last {
+            return Err("the destination needs one port; write it as in db:5432".to_owned());
+        }
+        let mut pairs = Vec::new();
+        for caller in ends(directory, None, &from)? {
+            let project = caller.workload().and_then(|it| it.project.as_deref());
+            pairs.extend(ends(directory, project, &to)?.into_iter().map(|it| [caller.clone(), it]));
+        }
+        Ok(Self {
+            snapshot,
+            directory,
+            pairs,
+            port: (ports.protocol.unwrap_or(Protocol::Tcp), ports.first),
+            is_by_name: matches!(to, Peer::Name(_)),
+        })
     }
-    let directory = Directory::of(snapshot);
-    let mut all = Vec::new();
-    for caller in ends(&directory, None, &from)? {
-        let project = caller.workload().and_then(|it| it.project.as_deref());
-        for destination in ends(&directory, project, &to)? {
-            let verdict = verdict(snapshot, &directory, [&caller, &destination], ports);
+
+    /// Returns the questions to the nodes of both ends.
+    pub(crate) fn requests(&self) -> BTreeMap<NodeId, FiltersRequest> {
+        let mut all = BTreeMap::new();
+        for (own, other) in self.pairs.iter().flat_map(|[from, to]| [(from, to), (to, from)]) {
+            let End::Workload(owner @ Workload { place: Some((id, node)), .. }) = own else {
+                continue;
+            };
+            let request = all.entry(*node).or_insert_with(|| FiltersRequest {
+                sandboxes: BTreeSet::new(),
+                peers: BTreeSet::new(),
+                port: self.port,
+            });
+            request.sandboxes.insert(id.clone());
+            request.peers.extend(other.addresses_for(owner));
+        }
+        all
+    }
+
+    /// Returns each different verdict once.
+    pub(crate) fn verdicts(&self, answers: &Answers) -> Vec<CallVerdict> {
+        let mut all = Vec::new();
+        for [from, to] in &self.pairs {
+            let mut verdict = CallVerdict {
+                from: from.name(),
+                to: to.name(),
+                port: format!("{}/{}", self.port.1, self.port.0),
+                allowed: true,
+                unknown: false,
+                reasons: Vec::new(),
+            };
+            let mut is_surely_refused = false;
+            for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
+                let End::Workload(owner) = own else { continue };
+                let filter = self.filter(owner, answers);
+                let allows = self.judge(
+                    (owner, side),
+                    other,
+                    filter.clone().ok().flatten(),
+                    &mut verdict.reasons,
+                );
+                verdict.allowed &= allows;
+                is_surely_refused |= !allows && filter.is_ok();
+                if let Err(why) = filter {
+                    verdict.unknown = true;
+                    verdict
+                        .reasons
+                        .push(format!("the packet filter of {} is unknown: {why}", owner.name()));
+                }
+            }
+            verdict.unknown &= !is_surely_refused;
+            if let (End::Workload(from), End::Workload(to)) = (from, to) {
+                self.add_path(from, to, answers, &mut verdict);
+            }
             if !all.contains(&verdict) {
                 all.push(verdict);
             }
         }
+        all
     }
-    Ok(all)
-}
 
-fn verdict(
-    snapshot: &Snapshot,
-    directory: &Directory,
-    [from, to]: [&End; 2],
-    ports: Ports,
-) -> CallVerdict {
-    let port = (ports.protocol.unwrap_or(Protocol::Tcp), ports.first);
-    let (mut allowed, mut reasons) = (true, Vec::new());
-    for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
-        let Some(owner) = own.workload() else { continue };
-        let (name, key) = (owner.name(), side.key());
-        let rules = owner.rules.as_ref().and_then(|it| it.of(side));
-        let judged = match other {
-            End::Workload(other) => directory.judge((owner, side), other, port),
-            End::Outside(peer) => rules.clone().map(|all| {
-                all.into_iter().find(|rule| rule.ports.contains(port) && covers(&rule.peer, peer))
-            }),
+    /// Returns `None` for a service without tasks and for a process of a node, and the reason if the filter is unknown.
+    fn filter<'b>(
+        &self,
+        owner: &Workload,
+        answers: &'b Answers,
+    ) -> Result<Option<&'b SandboxFilter>, String> {
+        let Some((id, node)) = owner.place.as_ref().filter(|_| !self.is_process(owner)) else {
+            return Ok(None);
         };
-        let service = owner.service.as_ref().and_then(|id| snapshot.services.get(id));
-        let mut published =
-            service.iter().flat_map(|it| it.service.ports.iter().chain(&it.service.docker_ports));
+        match answers.get(node).ok_or("its node was not asked")?.as_ref()?.sandboxes.get(id) {
+            None => Err("its node does not list it".to_owned()),
+            Some(SandboxFilter { state: FilterState::Unknown(why), .. }) => Err(why.clone()),
+            known => Ok(known),
+        }
+    }
+
+    fn is_process(&self, workload: &Workload) -> bool {
+        let task = workload.place.as_ref().and_then(|(id, _)| self.snapshot.tasks.get(id));
+        task.is_some_and(|it| it.task.endpoints.iter().any(|it| it.mac.is_none()))
+    }
+
+    /// Returns true if one end lets the call pass, and adds the reason.
+    fn judge(
+        &self,
+        (owner, side): (&Workload, Side),
+        other: &End,
+        filter: Option<&SandboxFilter>,
+        reasons: &mut Vec<String>,
+    ) -> bool {
+        let owner = &Workload {
+            rules: filter.map_or(&owner.rules, |it| &it.rules).clone(),
+            ..owner.clone()
+        };
+        let (name, key) = (owner.name(), side.key());
+        let open = match filter.map(|it| &it.state) {
+            Some(FilterState::Open(why)) => why.clone(),
+            _ => (owner.rules.is_some() && self.is_process(owner))
+                .then(|| NetnsError::HostNetwork.to_string()),
+        };
+        let Some(rules) = owner.rules.as_ref().and_then(|it| it.of(side)) else {
+            reasons.push(match open.filter(|_| owner.rules.is_none()) {
+                Some(why) => format!("{name} is open, because {why}"),
+                None => format!("{name} has no `{key}`"),
+            });
+            return true;
+        };
+        let rule = match other {
+            End::Workload(other) => self
+                .directory
+                .judge((owner, side), other, Target::Port(self.port.0, self.port.1))
+                .flatten(),
+            End::Outside(peer) => rules
+                .iter()
+                .find(|it| it.ports.contains(self.port) && covers(&it.peer, peer))
+                .cloned(),
+        };
         let is_free = other.workload().is_none()
             && if side == Side::To {
-                port.1 == 53
+                self.port.1 == 53
             } else {
-                published.any(|it| Ports::targets_of(it).contains(port))
+                filter.map_or_else(|| self.is_published(owner), |it| !it.published.is_empty())
             };
-        reasons.push(match judged {
-            None => format!("{name} has no `{key}`"),
-            Some(Some(rule)) => format!("`{key}` of {name} has {rule}"),
-            Some(None) if is_free => {
-                format!("`{key}` of {name} leaves DNS and published ports open")
+        let allows = filter
+            .and_then(|it| in_kernel(it, (owner, side), other))
+            .unwrap_or(rule.is_some() || is_free);
+        let has = match (&rule, allows) {
+            (Some(rule), true) => format!("has {rule}"),
+            (Some(rule), false) => {
+                format!("has {rule}, but its packet filter has no address of {}", other.name())
             }
-            Some(None) => {
-                let listed: Vec<String> = rules.iter().flatten().map(ToString::to_string).collect();
-                let listed = if listed.is_empty() {
-                    "nothing".into()
-                } else {
-                    format!("only {}", listed.join(", "))
-                };
-                let audits = owner.rules.as_ref().is_some_and(|it| it.audit);
-                let is_open =
-                    owner.has_own_kernel || owner.node().is_some_and(|it| !enforces(snapshot, it));
-                allowed &= audits || is_open;
-                let but = match (audits, is_open) {
-                    (_, true) => ", but is not enforced",
-                    (true, _) => ", but `policy` is audit",
-                    _ => "",
-                };
-                format!("`{key}` of {name} allows {listed}{but}")
+            (None, true) if is_free => "leaves DNS and published ports open".to_owned(),
+            (None, true) => {
+                format!("does not name {}, but its packet filter allows that address", other.name())
             }
-        });
+            (None, false) if rules.is_empty() => "allows nothing".to_owned(),
+            (None, false) => format!(
+                "allows only {}",
+                rules.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            ),
+        };
+        let audit = owner
+            .rules
+            .as_ref()
+            .filter(|it| it.audit)
+            .map(|_| ", but `policy` is audit".to_owned());
+        let exception =
+            open.map(|why| format!(", but is not enforced: {why}")).or(audit).filter(|_| !allows);
+        reasons
+            .push(format!("`{key}` of {name} {has}{}", exception.as_deref().unwrap_or_default()));
+        let passes = allows || exception.is_some();
+        for port in
+            filter.iter().flat_map(|it| &it.published).filter(|_| !passes && side == Side::From)
+        {
+            reasons.push(format!("the published port {port}/{} leads there too, and `from` does not limit its clients; unpublish it, or close it with `allow` or the firewall", self.port.0));
+        }
+        passes
     }
-    CallVerdict {
-        from: from.name(),
-        to: to.name(),
-        port: format!("{}/{}", port.1, port.0),
-        allowed,
-        reasons,
+
+    fn is_published(&self, workload: &Workload) -> bool {
+        NetworkContext::default()
+            .completed(self.snapshot, workload)
+            .targets()
+            .iter()
+            .any(|it| it.contains(self.port))
+    }
+
+    /// Adds the obstacles between two containers.
+    fn add_path(
+        &self,
+        from: &Workload,
+        to: &Workload,
+        answers: &Answers,
+        verdict: &mut CallVerdict,
+    ) {
+        let (Some(node), Some(_)) = (from.node(), to.node()) else { return };
+        if has_address(from) && has_address(to) && End::Workload(from).addresses_for(to).is_empty()
+        {
+            verdict.reasons.push("they share no network".to_owned());
+        }
+        let service = to.service.as_ref().and_then(|id| self.snapshot.declaration(id));
+        let needs_caller = service.is_some_and(|it| !it.service.docker_vips.is_empty())
+            && matches!(to.rules, Some(Rules { from: Some(_), audit: false, .. }));
+        let is_hidden =
+            from.has_own_kernel || matches!(answers.get(&node), Some(Ok(it)) if !it.serves_vips);
+        if verdict.allowed && self.is_by_name && needs_caller && is_hidden {
+            verdict.allowed = false;
+            verdict.reasons.push(format!(
+                "Docker's balancer hides {} on {}, so only calls to tasks.{} pass",
+                from.name(),
+                self.snapshot.node_name(&node),
+                to.name()
+            ));
+        }
     }
 }
 
-fn enforces(snapshot: &Snapshot, node: NodeId) -> bool {
-    snapshot.node(&node).is_none_or(|node| node.has(Capability::Rules))
+/// Returns true if a filter's list has the other end of a call. Returns `None` without a filter, or if that end has no task.
+fn in_kernel(
+    filter: &SandboxFilter,
+    (owner, side): (&Workload, Side),
+    other: &End,
+) -> Option<bool> {
+    let FilterState::Allows { from, to } = &filter.state else { return None };
+    let is_listed = |ip: &IpAddr| if side == Side::From { from } else { to }.contains(ip);
+    let addresses = other.addresses_for(owner);
+    let End::Workload(other) = other else { return Some(addresses.iter().all(is_listed)) };
+    let is_on_node = other.node()? == owner.node()? && !has_address(other);
+    // A container calls its own address through loopback.
+    Some(
+        other.place == owner.place
+            || if is_on_node { &filter.gateways } else { &addresses }.iter().any(is_listed),
+    )
 }
 
+#[derive(Clone)]
 enum End<'a> {
     Workload(&'a Workload),
     Outside(Peer),
@@ -106,6 +283,20 @@ enum End<'a> {
 impl End<'_> {
     const fn workload(&self) -> Option<&Workload> {
         if let Self::Workload(workload) = self { Some(workload) } else { None }
+    }
+
+    /// Returns the addresses that this end has for a workload. Those of a range are its first and its last.
+    fn addresses_for(&self, viewer: &Workload) -> Vec<IpAddr> {
+        match self {
+            Self::Workload(it) => it
+                .addresses
+                .iter()
+                .filter(|(scope, _)| !is_ingress(scope) && it.shares(scope, viewer))
+                .map(|(_, ip)| *ip)
+                .collect(),
+            Self::Outside(Peer::Range(range)) => vec![range.network(), range.broadcast()],
+            Self::Outside(_) => vec![PUBLIC_ADDRESS],
+        }
     }
 
     fn name(&self) -> String {

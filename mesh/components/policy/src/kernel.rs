@@ -1,17 +1,39 @@
 //! The packet filters inside containers.
 
-use std::path::PathBuf;
-
-use portolan_model::CompiledPolicy;
-use portolan_overlay::{ContainerNetns, NetnsRef};
+use portolan_model::{CompiledPolicy, Rules, Service, TaskId};
+use portolan_overlay::ContainerNetns;
 use sandboxes::{Netns, NetnsError};
+use serde::{Deserialize, Serialize};
 
-/// The operations on the filter of a namespace. They block.
+const UNREADABLE: &str = "its packet filter cannot be read";
+
+/// The source of a filter's rules. The filter stores its JSON, so that an agent without state can go on resolving the names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FilterOrigin {
+    pub sandbox: TaskId,
+    pub service: Option<Service>,
+}
+
+/// The contents of a filter.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Contents {
+    pub origin: FilterOrigin,
+    pub rules: Rules,
+    pub policy: CompiledPolicy,
+}
+
+/// The operations in a namespace. They block.
 pub(crate) trait Kernel: Sync {
     fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError>;
 
+    /// Returns `None` if the filter has no origin that this version can read.
+    fn origin(&self, netns: &Netns) -> Result<Option<FilterOrigin>, NetnsError>;
+
     /// Replaces the filter, or with `None` removes it. After an error the filter is unchanged.
-    fn set_filter(&self, netns: &Netns, policy: Option<&CompiledPolicy>) -> Result<(), NetnsError>;
+    fn set_filter(&self, netns: &Netns, contents: Option<&Contents>) -> Result<(), NetnsError>;
+
+    /// Returns true if the namespace is known to route packets for others.
+    fn has_forwarded(&self, netns: &Netns) -> bool;
 }
 
 /// The real kernel.
@@ -19,31 +41,21 @@ pub(crate) struct Nftables;
 
 impl Kernel for Nftables {
     fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError> {
-        netns.with("its packet filter cannot be read", ContainerNetns::has_policy)
+        netns.with(UNREADABLE, ContainerNetns::has_policy)
     }
 
-    fn set_filter(&self, netns: &Netns, policy: Option<&CompiledPolicy>) -> Result<(), NetnsError> {
-        netns.with("its packet filter cannot be changed", |inside| inside.set_policy(policy))
+    fn origin(&self, netns: &Netns) -> Result<Option<FilterOrigin>, NetnsError> {
+        Ok(serde_json::from_slice(&netns.with(UNREADABLE, ContainerNetns::policy_note)?).ok())
     }
-}
 
-/// Removes the filters of these network namespaces.
-///
-/// # Errors
-/// Returns the last namespace in which a filter may remain.
-pub fn remove_filters(namespaces: impl IntoIterator<Item = PathBuf>) -> Result<(), String> {
-    let mut done = Ok(());
-    for path in namespaces {
-        let removed = match sandboxes::enter(&NetnsRef::Path(path.clone())) {
-            Ok(inside) if inside.has_policy().unwrap_or(true) => {
-                inside.set_policy(None).map_err(|error| error.to_string())
-            }
-            Ok(_) | Err(NetnsError::Ended | NetnsError::HostNetwork) => Ok(()),
-            Err(NetnsError::Failed(reason)) => Err(reason),
-        };
-        if let Err(reason) = removed {
-            done = Err(format!("cannot remove the rules in {}: {reason}", path.display()));
-        }
+    fn set_filter(&self, netns: &Netns, contents: Option<&Contents>) -> Result<(), NetnsError> {
+        netns.with("its packet filter cannot be changed", |inside| match contents {
+            Some(it) => inside.set_policy(&it.policy, &serde_json::to_vec(&it.origin)?),
+            None => inside.remove_policy(),
+        })
     }
-    done
+
+    fn has_forwarded(&self, netns: &Netns) -> bool {
+        netns.with("its counters cannot be read", ContainerNetns::has_forwarded) == Ok(true)
+    }
 }

@@ -1,93 +1,176 @@
 //! The rules between services: their enforcement in this node's containers, their problems, and `portolan explain` for a call.
 //!
-//! Each container with rules has a packet filter, which outlives the agent. `enforcer.rs` decides, and `kernel.rs` changes the
+//! Each container with rules has a packet filter, which outlives the agent. It ends only with its container, by a declaration
+//! without rules, or by a clean-up. `resolve.rs` finds a container's rules, `enforcer.rs` decides, and `kernel.rs` changes the
 //! filters. The meaning of rules is in `portolan_model`, because the relay applies them too.
 
+mod clean;
 mod enforcer;
 mod explain;
+mod filter;
+mod findings;
+mod inspect;
 mod kernel;
+mod memory;
+mod old_managers;
 mod problems;
+mod resolve;
+mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
-use base::{Inputs, Tasks, publish};
+use base::{Inputs, Tasks, cache, publish};
+use peers::{Peers, fan_out};
+use portolan_api::CallVerdict;
+use portolan_model::{Capability, Directory, NodeId, ServiceId, Snapshot};
 use sandboxes::{Inventory, Sandboxes};
 use tokio::{
-    sync::watch,
+    sync::{mpsc, watch},
     task::block_in_place,
     time::{Instant, sleep_until},
 };
 
-pub use enforcer::{Enforcement, Status};
-pub use explain::verdicts;
-pub use kernel::remove_filters;
+pub use clean::{clean, clean_engine};
+pub use inspect::{FiltersRequest, NodeFilters};
 pub use problems::problems;
+pub use status::Status;
 
 use enforcer::Enforcer;
+use explain::Calls;
 use kernel::Nftables;
+use memory::Memory;
 
-/// The name of the component's task.
+/// The name of the component's tasks.
 pub const TASK: &str = "the rules";
-/// The file in the state directory that lists the namespaces with filters, for [`clean`].
-const LIST: &str = "guarded.json";
 
-/// Adds the component's task, and returns the channel of its status.
-pub fn add(inputs: &Inputs, sandboxes: &Sandboxes, tasks: &mut Tasks) -> watch::Receiver<Status> {
-    let (sender, status) = watch::channel(Status::new());
-    tasks.add_endless(TASK, follow(inputs.clone(), sandboxes.inventory.clone(), sender));
-    status
+/// The handle to this component.
+#[derive(Clone)]
+pub struct Policy {
+    /// The latest state of the filters.
+    pub status: watch::Receiver<Arc<Status>>,
+    namespaces: watch::Receiver<BTreeSet<PathBuf>>,
+    inputs: Inputs,
+    peers: Peers,
 }
 
-/// Removes all filters, because nobody would add new callers to them.
-///
-/// # Errors
-/// Returns the last filter that could not be removed.
-pub fn clean(state_dir: &Path) -> Result<(), String> {
-    let file = state_dir.join(LIST);
-    // Most nodes have no such file.
-    remove_filters(load(&file)).inspect(|()| drop(fs::remove_file(file)))
+/// The channels into which the enforcer's task writes.
+struct Outputs {
+    status: watch::Sender<Arc<Status>>,
+    memory: watch::Sender<Memory>,
+    namespaces: watch::Sender<BTreeSet<PathBuf>>,
+}
+
+impl Policy {
+    /// Adds the component's tasks.
+    pub fn new(inputs: &Inputs, peers: &Peers, sandboxes: &Sandboxes, tasks: &mut Tasks) -> Self {
+        let (sender, status) = watch::channel(Arc::default());
+        let (remembered, memory, writer) = cache::open(inputs.config.state_dir.join(clean::MEMORY));
+        tasks.add_endless(TASK, writer);
+        let (_, namespaces, writer) = cache::open(inputs.config.state_dir.join(clean::LIST));
+        tasks.add_endless(TASK, writer);
+        let (answers, listed) = mpsc::channel(1);
+        tasks.add_endless(
+            TASK,
+            old_managers::follow(inputs.clone(), peers.clone(), status.clone(), answers),
+        );
+        let filtered = namespaces.subscribe();
+        let outputs = Outputs { status: sender, memory, namespaces };
+        tasks.add_endless(
+            TASK,
+            follow(
+                remembered,
+                inputs.snapshots.clone(),
+                sandboxes.inventory.clone(),
+                listed,
+                outputs,
+            ),
+        );
+        Self { status, namespaces: filtered, inputs: inputs.clone(), peers: peers.clone() }
+    }
+
+    /// Returns the namespaces that may have a filter, for [`clean()`]. The list on disk may lack the latest.
+    pub fn namespaces(&self) -> BTreeSet<PathBuf> {
+        self.namespaces.borrow().clone()
+    }
+
+    /// Answers for this node's filters. `serves_vips` is false if the agent fails to serve Docker's virtual addresses.
+    pub fn inspect(&self, request: &FiltersRequest, serves_vips: bool) -> NodeFilters {
+        let status = Arc::clone(&self.status.borrow());
+        block_in_place(|| request.answer(&Nftables, &status, serves_vips))
+    }
+
+    /// Judges the calls of a caller to `DESTINATION:PORT`, with the help of their nodes.
+    ///
+    /// # Errors
+    /// Returns what is wrong with the words, and the remedy.
+    pub async fn explain(
+        &self,
+        from: &str,
+        to: &str,
+        serves_vips: bool,
+    ) -> Result<Vec<CallVerdict>, String> {
+        let snapshot = self.inputs.snapshot();
+        let directory = Directory::of(&snapshot);
+        let calls = Calls::parse(&snapshot, &directory, from, to)?;
+        let answers = calls.requests().into_iter().map(|(node, request)| async move {
+            (node, self.ask(node, &request, serves_vips).await)
+        });
+        Ok(calls.verdicts(&fan_out(answers).await.into_iter().collect()))
+    }
+
+    async fn ask(
+        &self,
+        node: NodeId,
+        request: &FiltersRequest,
+        serves_vips: bool,
+    ) -> Result<NodeFilters, String> {
+        let (snapshot, view) = (self.inputs.snapshot(), self.inputs.view());
+        match snapshot.nodes.get(&node).zip(view.members.get(&node)) {
+            _ if node == snapshot.me => Ok(self.inspect(request, serves_vips)),
+            Some((it, member)) if it.has(Capability::FilterVerdicts) => {
+                self.peers.ask(member, request).await
+            }
+            Some((it, _)) => Err(format!("the agent of {} is too old to tell", it.name)),
+            None => Err(format!("the agent of {} is away", snapshot.node_name(&node))),
+        }
+    }
 }
 
 async fn follow(
-    mut inputs: Inputs,
+    memory: Memory,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
     mut inventories: watch::Receiver<Inventory>,
-    status: watch::Sender<Status>,
+    mut listed: mpsc::Receiver<BTreeSet<ServiceId>>,
+    outputs: Outputs,
 ) {
-    let file = inputs.config.state_dir.join(LIST);
-    let (mut enforcer, mut listed) = (Enforcer::new(Instant::now()), load(&file));
+    let mut enforcer = Enforcer::new(memory, Instant::now());
     loop {
         let check_at = enforcer.next_check();
         let changed = tokio::select! {
-            changed = inputs.snapshots.changed() => changed,
+            changed = snapshots.changed() => changed,
             changed = inventories.changed() => changed,
             () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => Ok(()),
+            Some(services) = listed.recv() => {
+                enforcer.note_listed(services);
+                Ok(())
+            }
         };
         if changed.is_err() {
             return;
         }
-        let snapshot = Arc::clone(&inputs.snapshots.borrow_and_update());
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let inventory = inventories.borrow_and_update().clone();
         block_in_place(|| {
-            let Some(now) = enforcer.step(&Nftables, &snapshot, &inventory, Instant::now()) else {
-                return;
-            };
-            let paths = enforcer.filtered_namespaces(&inventory, &listed);
-            let save = || fs::write(&file, serde_json::to_vec(&paths)?);
-            if listed != paths && save().is_ok() {
-                listed = paths;
-            }
-            publish(&status, now);
+            let status = enforcer.step(&Nftables, &snapshot, &inventory, Instant::now());
+            // A namespace keeps its filter after it has left the inventory.
+            let mut paths = outputs.namespaces.borrow().clone();
+            paths.retain(|it| it.try_exists().unwrap_or(true));
+            paths.extend(status.namespaces());
+            publish(&outputs.namespaces, paths);
+            publish(&outputs.memory, enforcer.memory.clone());
+            publish(&outputs.status, Arc::new(status));
         });
     }
-}
-
-fn load(file: &Path) -> BTreeSet<PathBuf> {
-    serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default()
 }

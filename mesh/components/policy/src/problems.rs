@@ -1,12 +1,12 @@
-//! The problems of rules.
+//! The problems of rules that follow from the state of the cluster.
 
 use std::collections::BTreeSet;
 
 use portolan_api::{Code, Problem};
-use portolan_model::{Directory, Peer, Rules, Side, Snapshot};
+use portolan_model::{Directory, Side, Snapshot};
 use sandboxes::NetnsError;
 
-use crate::enforcer::{Enforcement, Status};
+use crate::status::Status;
 
 /// Returns the rules that are not enforced, and those that may refuse allowed callers. `without_agent` names the Swarm's nodes
 /// without an agent, and `refusing_unknown` the services that have lately refused an address which no agent reports.
@@ -23,18 +23,13 @@ pub fn problems(
             format!("its rules are not enforced: {why}"),
         )
     };
-    let mut problems = Vec::new();
-    for (id, Enforcement { name, failure }) in status {
-        let task = snapshot.tasks.get(id).map(|view| snapshot.task_name(&view.task));
-        problems.extend(failure.as_ref().map(|why| open(task.as_ref().unwrap_or(name), why)));
-    }
+    let mut problems = status.problems.clone();
     let services = snapshot.services.values().map(|view| &view.service);
-    let services: Vec<_> =
-        services.filter(|it| it.rules.as_ref().is_some_and(Rules::restricts)).collect();
+    let services: Vec<_> = services.filter(|it| it.has_rules()).collect();
     for view in services.iter().flat_map(|service| snapshot.tasks_of(&service.id)) {
         let name = snapshot.task_name(&view.task);
         let is_process = view.task.endpoints.iter().any(|it| it.mac.is_none());
-        if is_process && view.node == snapshot.me && !status.contains_key(&view.task.id) {
+        if is_process && view.node == snapshot.me && !status.sandboxes.contains_key(&view.task.id) {
             problems.push(open(&name, &NetnsError::HostNetwork.to_string()));
         }
     }
@@ -48,7 +43,7 @@ pub fn problems(
         problems.push(Problem::new(Code::RulesMissCallers, "the cluster", observed));
     }
     if !services.is_empty() {
-        problems.extend(hidden_callers(snapshot));
+        problems.extend(hidden_callers(snapshot, status));
     }
     problems.extend(refusing_unknown.iter().map(|name| {
         let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
@@ -58,24 +53,26 @@ pub fn problems(
 }
 
 /// Names the allowed callers that reach a virtual address through a balancer which hides them.
-fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
-    let has_any = snapshot.containers.values().any(|it| it.has_own_kernel);
+fn hidden_callers(snapshot: &Snapshot, status: &Status) -> Vec<Problem> {
+    let has_any =
+        !status.routers.is_empty() || snapshot.containers.values().any(|it| it.has_own_kernel);
     let directory = if has_any { Directory::of(snapshot) } else { Directory::default() };
     let services =
         directory.workloads().iter().filter(|it| it.place.is_none() && !it.addresses.is_empty());
     let problems = services.filter_map(|service| {
-        let rules = service.rules.as_ref().filter(|it| !it.audit)?.of(Side::From)?;
-        let callers = rules.iter().flat_map(|rule| match &rule.peer {
-            Peer::Name(name) => directory.named(service.project.as_deref(), name),
-            _ => Vec::new(),
-        });
+        let names = service.rules.as_ref().filter(|it| !it.audit)?.names(Side::From);
+        let callers = names.flat_map(|name| directory.named(service.project.as_deref(), &name));
         let hidden = callers.filter_map(|caller| {
-            let node = caller.node().filter(|_| caller.has_own_kernel)?;
-            Some(format!(
-                "{} on {} with a kernel of its own",
-                caller.name(),
-                snapshot.node_name(&node)
-            ))
+            let (id, node) = caller.place.as_ref()?;
+            let name = format!("{} on {}", caller.name(), snapshot.node_name(node));
+            if caller.has_own_kernel {
+                Some(format!("{name} with a kernel of its own"))
+            } else {
+                status
+                    .routers
+                    .contains(id)
+                    .then(|| format!("the clients whose packets {name} forwards"))
+            }
         });
         let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
         let observed = format!(
@@ -84,6 +81,7 @@ fn hidden_callers(snapshot: &Snapshot) -> Vec<Problem> {
         );
         (!hidden.is_empty()).then(|| {
             Problem::new(Code::RulesMissCallers, format!("service {}", service.name()), observed)
+                .remedy("let them dial `tasks.NAME`, or give the service `endpoint_mode: dnsrr`")
         })
     });
     problems.collect()

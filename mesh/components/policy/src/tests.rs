@@ -1,191 +1,206 @@
-use std::{collections::BTreeMap, net::IpAddr, sync::Mutex, time::Duration};
+mod histories;
+mod world;
 
-use portolan_fixtures::{context, sandbox};
-use portolan_model::{CompiledPolicy, Snapshot};
-use sandboxes::{Netns, NetnsError};
+use portolan_api::Code;
+use portolan_model::{DockerAddress, Protocol, PublishedPort, Service, Side, Target};
+use sandboxes::NetnsError;
 
-use super::{enforcer::CHECK_INTERVAL, kernel::Kernel, *};
+use crate::{
+    enforcer::{CHECK_INTERVAL, ROUTER_INTERVAL},
+    findings::{DECLARATION_TIMEOUT, START_TIMEOUT, STOP_TIMEOUT},
+};
+use world::{CALLERS, World, no_memory, only_from};
 
-/// The last numbers of the containers' addresses.
-const DB: u8 = 2;
-const API: u8 = 3;
-const ADMIN: u8 = 4;
-
-#[derive(Default)]
-struct FakeKernel {
-    filters: Mutex<BTreeMap<u64, CompiledPolicy>>,
-    /// The error of all operations.
-    fault: Option<NetnsError>,
-}
-
-impl Kernel for FakeKernel {
-    fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError> {
-        self.fault.clone().map_or(Ok(self.filters.lock().unwrap().contains_key(&netns.inode)), Err)
-    }
-
-    fn set_filter(&self, netns: &Netns, policy: Option<&CompiledPolicy>) -> Result<(), NetnsError> {
-        self.has_filter(netns)?;
-        let mut filters = self.filters.lock().unwrap();
-        filters.remove(&netns.inode);
-        filters.extend(policy.map(|policy| (netns.inode, policy.clone())));
-        Ok(())
-    }
-}
-
-/// A node with the containers `db`, `api` and `admin`.
-struct Node {
-    kernel: FakeKernel,
-    enforcer: Enforcer,
-    snapshot: Snapshot,
-    inventory: Inventory,
-    status: Status,
-    now: Instant,
-}
-
-impl Node {
-    /// Returns a node on which only `api` may call `db`.
-    fn new() -> Self {
-        let now = Instant::now();
-        let mut node = Self {
-            kernel: FakeKernel::default(),
-            enforcer: Enforcer::new(now),
-            snapshot: (*context().snapshot).clone(),
-            inventory: Inventory::default(),
-            status: Status::new(),
-            now,
-        };
-        node.declare(Some("api"));
-        assert_eq!((node.callers(), node.problems()), (Some(vec![API]), String::new()));
-        node
-    }
-
-    fn declare(&mut self, from: Option<&str>) {
-        let all =
-            [sandbox("db", DB, from), sandbox("api", API, None), sandbox("admin", ADMIN, None)];
-        for record in all.iter().filter_map(|it| it.record.clone()) {
-            self.snapshot
-                .containers
-                .insert((record.id.clone(), self.snapshot.me), Arc::new(record));
-        }
-        self.inventory = Inventory { all: Arc::new(all.into()), is_complete: true };
-        self.step();
-    }
-
-    fn step(&mut self) {
-        if let Some(status) =
-            self.enforcer.step(&self.kernel, &self.snapshot, &self.inventory, self.now)
-        {
-            self.status = status;
-        }
-    }
-
-    /// Lets time pass without news. The enforcer runs only if it has asked for it.
-    fn wait(&mut self, time: Duration) {
-        self.now += time;
-        if self.enforcer.next_check().is_some_and(|at| at <= self.now) {
-            self.step();
-        }
-    }
-
-    /// Returns the callers that the filter of `db` allows, or `None` without a filter.
-    fn callers(&self) -> Option<Vec<u8>> {
-        let grants = self.kernel.filters.lock().unwrap().get(&DB.into())?.from.clone()?;
-        let is_allowed = |last: &u8| {
-            grants.iter().any(|it| it.known.contains(&IpAddr::from([172, 17, 0, *last])))
-        };
-        Some([API, ADMIN].into_iter().filter(is_allowed).collect())
-    }
-
-    fn problems(&self) -> String {
-        problems(&self.snapshot, &self.status, &[], &BTreeSet::new())
-            .iter()
-            .map(ToString::to_string)
-            .collect()
-    }
-
-    /// Returns true if a clean-up would still visit `db`.
-    fn lists_db(&self) -> bool {
-        let before = [PathBuf::from(format!("/netns/{DB}"))].into();
-        self.enforcer.filtered_namespaces(&self.inventory, &before) == before
-    }
+fn add_vip(service: &mut Service) {
+    service
+        .docker_vips
+        .push(DockerAddress { network: "back".into(), ip: [172, 17, 0, 200].into() });
 }
 
 #[test]
 fn a_change_that_fails_is_reported_and_tried_until_it_works() {
-    let mut node = Node::new();
-    node.kernel.fault = Some(NetnsError::Failed("no memory".into()));
-    node.declare(Some("admin"));
-    for _ in 0..3 {
-        assert_eq!(node.callers(), Some(vec![API]));
-        assert_eq!(node.problems(), "task db: its rules are not enforced: no memory");
-        node.wait(CHECK_INTERVAL);
+    for (from, words, allowed) in [
+        (Some("admin"), "its rules are not enforced", &["admin"][..]),
+        (None, "it keeps its earlier rules", &CALLERS),
+    ] {
+        let mut world = World::new();
+        world.kernel.write_fault = Some(no_memory());
+        world.declare("db", from);
+        world.wait(3 * CHECK_INTERVAL);
+        assert_eq!(world.allowed("db"), ["api"]);
+        assert!(world.problems().starts_with(&format!("task db: {words}: no memory")));
+        world.kernel.write_fault = None;
+        world.wait(CHECK_INTERVAL);
+        assert_eq!((&world.allowed("db")[..], &*world.problems()), (allowed, ""));
+        assert_eq!(
+            world.enforcer.next_check().is_some(),
+            from.is_some(),
+            "a node without rules is idle"
+        );
     }
-    node.kernel.fault = None;
-    node.wait(CHECK_INTERVAL);
-    assert_eq!((node.callers(), node.problems()), (Some(vec![ADMIN]), String::new()));
-}
-
-#[test]
-fn a_removal_that_fails_is_tried_again_and_not_forgotten() {
-    let mut node = Node::new();
-    node.kernel.fault = Some(NetnsError::Failed("no memory".into()));
-    node.declare(None);
-    assert!(node.callers().is_some() && node.lists_db());
-    node.kernel.fault = None;
-    node.wait(CHECK_INTERVAL);
-    assert!(node.callers().is_none() && !node.lists_db());
-    assert_eq!(node.enforcer.next_check(), None, "a node without rules is idle");
 }
 
 #[test]
 fn a_container_that_has_ended_is_no_problem() {
-    let mut node = Node::new();
-    node.kernel.fault = Some(NetnsError::Ended);
-    node.declare(Some("admin"));
-    assert_eq!(node.problems(), "");
+    let mut world = World::new();
+    world.kernel.write_fault = Some(NetnsError::Ended);
+    world.declare("db", Some("admin"));
+    assert_eq!(world.problems(), "");
 }
 
 #[test]
-fn a_lost_filter_returns_at_the_next_check() {
-    let mut node = Node::new();
-    node.kernel.filters.lock().unwrap().clear();
-    node.step();
-    assert_eq!(node.callers(), None, "other steps do not enter the namespaces");
-    node.wait(CHECK_INTERVAL);
-    assert_eq!(node.callers(), Some(vec![API]));
-}
-
-#[test]
-fn a_new_agent_keeps_the_filters_until_it_knows_the_engine_and_the_cluster() {
-    let mut node = Node::new();
-    (node.enforcer, node.inventory) = (Enforcer::new(node.now), Inventory::default());
-    node.step();
-    assert!(node.callers().is_some() && node.lists_db());
-    node.snapshot.synced = false;
-    node.declare(None);
-    assert!(node.callers().is_some());
-    node.snapshot.synced = true;
-    node.step();
-    assert_eq!(node.callers(), None);
+fn a_lost_filter_is_explained_and_returns_at_the_next_check() {
+    let mut world = World::new();
+    world.kernel.filters.lock().unwrap().clear();
+    world.step();
+    assert!(world.explain("admin", "db").allowed);
+    world.wait(CHECK_INTERVAL);
+    assert_eq!(world.allowed("db"), ["api"]);
 }
 
 #[test]
 fn a_container_that_cannot_have_a_filter_is_reported() {
-    let mut node = Node::new();
-    Arc::make_mut(&mut node.inventory.all)[0].record.as_mut().unwrap().has_own_kernel = true;
-    node.step();
-    assert!(node.problems().ends_with("a kernel of its own"));
-    Arc::make_mut(&mut node.inventory.all)[0].netns = Err(NetnsError::HostNetwork);
-    node.step();
-    assert!(node.problems().ends_with("the node's own network"));
-    Arc::make_mut(&mut node.inventory.all)[0].netns = Err(NetnsError::Failed("no memory".into()));
-    node.step();
-    assert!(node.problems().ends_with("no memory") && node.lists_db());
+    let mut world = World::new();
+    world.tasks.get_mut("db").unwrap().record.as_mut().unwrap().has_own_kernel = true;
+    world.step();
+    assert!(world.problems().ends_with("a kernel of its own"));
+    for error in [NetnsError::HostNetwork, no_memory()] {
+        world.tasks.get_mut("db").unwrap().netns = Err(error.clone());
+        world.step();
+        assert!(world.problems().ends_with(&error.to_string()));
+    }
 }
 
 #[test]
-fn explain_agrees_with_the_filter() {
-    let node = Node::new();
-    let is_allowed = |from| verdicts(&node.snapshot, from, "db:5432").unwrap()[0].allowed;
-    assert!(is_allowed("api") && !is_allowed("admin"));
+fn a_removed_service_keeps_its_rules_unless_an_old_manager_still_lists_it() {
+    let mut world = World::new();
+    world.remove("db");
+    world.move_caller("api");
+    assert_eq!((world.allowed("db"), &*world.problems()), (vec!["api"], ""));
+    world.wait(STOP_TIMEOUT);
+    assert!(world.reports("db", Code::RulesOutdated));
+    world.enforcer.note_listed(world.status.undeclared.clone());
+    world.step();
+    assert_eq!(world.allowed("db"), CALLERS);
+    world.restart(true);
+    assert_eq!(world.allowed("db"), CALLERS);
+}
+
+#[test]
+fn without_a_manager_known_services_get_their_rules_and_others_are_reported() {
+    let mut world = World::new();
+    world.declare("nightly", Some("api"));
+    world.declare("plain", None);
+    world.has_manager = false;
+    world.restart(true);
+    for name in ["nightly", "plain", "fresh"] {
+        world.start(name);
+    }
+    assert_eq!(world.allowed("nightly"), ["api"]);
+    world.wait(DECLARATION_TIMEOUT);
+    assert!(world.reports("fresh", Code::RulesUnknown) && world.status.problems.len() == 1);
+    world.tasks.get_mut("fresh").unwrap().swarm_rules = Some(only_from("admin"));
+    world.step();
+    assert_eq!(world.allowed("fresh"), ["admin"]);
+}
+
+#[test]
+fn an_unknown_service_is_no_problem_in_a_cluster_without_rules() {
+    let mut world = World::new();
+    world.declare("db", None);
+    world.has_manager = false;
+    world.start("fresh");
+    world.wait(STOP_TIMEOUT);
+    assert_eq!(world.problems(), "");
+}
+
+#[test]
+fn an_agent_without_state_takes_the_rules_from_the_filter() {
+    let mut world = World::new();
+    (world.has_manager, world.has_peers) = (false, false);
+    world.restart(false);
+    world.wait(START_TIMEOUT);
+    assert!(world.allowed("db") == ["api"] && world.reports("db", Code::RulesOutdated));
+    world.has_peers = true;
+    world.move_caller("api");
+    assert_eq!(world.allowed("db"), ["api"]);
+}
+
+#[test]
+fn a_filter_of_0_3_stays_until_its_service_is_known() {
+    let mut world = World::new();
+    world.kernel.filters.lock().unwrap().values_mut().for_each(|it| it.1.clear());
+    world.has_manager = false;
+    world.restart(false);
+    world.wait(START_TIMEOUT);
+    assert!(world.allowed("db") == ["api"] && world.reports("db", Code::RulesOutdated));
+    assert!(world.explain("admin", "db").unknown);
+    world.has_manager = true;
+    world.declare("db", None);
+    assert_eq!(world.allowed("db"), CALLERS);
+}
+
+#[test]
+fn to_allows_the_virtual_address_of_an_unserved_service_also_without_a_manager() {
+    let mut world = World::new();
+    world.declare("plain", None);
+    world.change("plain", add_vip);
+    world.change("db", |it| it.rules.as_mut().unwrap().to = Some(vec!["plain".into()]));
+    for has_manager in [true, false] {
+        world.has_manager = has_manager;
+        world.step();
+        let filters = world.kernel.filters.lock().unwrap();
+        assert!(filters.values().next().unwrap().0.allows(
+            Side::To,
+            [172, 17, 0, 200].into(),
+            Target::Protocol(47)
+        ));
+    }
+}
+
+#[test]
+fn a_name_is_reported_only_if_it_has_never_matched() {
+    let mut world = World::new();
+    world.callers.remove("api");
+    world.restart(true);
+    world.wait(START_TIMEOUT);
+    assert_eq!(world.problems(), "");
+    world.declare("db", Some("amdin"));
+    world.wait(START_TIMEOUT);
+    assert!(world.problems().ends_with("has had that name; did you mean admin?"));
+}
+
+#[test]
+fn allowed_callers_that_cannot_be_served_are_named() {
+    let mut world = World::new();
+    world.callers.get_mut("api").unwrap().addresses.clear();
+    world.step();
+    world.wait(START_TIMEOUT);
+    assert!(
+        world.problems().contains("cannot recognise api") && !world.explain("api", "db").allowed
+    );
+
+    world.declare("db", Some("admin"));
+    world.callers.get_mut("admin").unwrap().has_own_kernel = true;
+    world.change("db", add_vip);
+    assert!(
+        world.problems().contains("admin on n3 with a kernel")
+            && !world.explain("admin", "db").allowed
+    );
+
+    world.declare("db", Some("vpn"));
+    world.change("db", add_vip);
+    world.start("vpn");
+    world.kernel.forwards = true;
+    world.wait(ROUTER_INTERVAL);
+    assert!(world.problems().contains("the clients whose packets vpn on n1 forwards"));
+}
+
+#[test]
+fn explain_names_the_published_port_that_leads_past_from() {
+    let mut world = World::new();
+    world.change("db", |it| it.ports.push(PublishedPort::new(5432, 80, Protocol::Tcp)));
+    let verdict = world.explain("admin", "db");
+    assert!(!verdict.allowed && verdict.reasons.concat().contains("published port 5432/tcp"));
+    assert!(world.explain("internet", "db").allowed);
 }

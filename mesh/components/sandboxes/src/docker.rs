@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use portolan_docker::{Control, EngineError, EngineState};
-use portolan_overlay::{DOCKER_SANDBOXES, on_docker_overlays};
+use portolan_overlay::{DOCKER_SANDBOXES, NetnsRef, on_docker_overlays};
 use serde_json::Value;
 
 /// The directory in which Docker mounts the namespaces of containers and overlay networks.
@@ -27,6 +27,14 @@ impl DockerNamespaces {
         &self.0
     }
 
+    /// Lists the files in the directory.
+    pub fn files(&self) -> io::Result<BTreeSet<PathBuf>> {
+        match fs::read_dir(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+            files => files?.map(|it| Ok(it?.path())).collect(),
+        }
+    }
+
     /// Finds the containers on Docker's overlay networks by their links, each with the first ten characters of its networks'
     /// ids. This enters namespaces, and blocks.
     pub fn on_overlays(&self) -> io::Result<BTreeMap<PathBuf, BTreeSet<String>>> {
@@ -41,9 +49,14 @@ pub async fn list_engine(socket: &Path) -> Result<Vec<PathBuf>, EngineError> {
     for id in containers.iter().filter_map(|container| container.get("Id")?.as_str()) {
         // The container may have ended meanwhile.
         let details: Option<Value> = engine.find(&format!("/containers/{id}/json")).await?;
+        // The file of a rootless container is hidden.
+        let pid =
+            details.as_ref().and_then(|it| it.pointer("/State/Pid")?.as_u64()?.try_into().ok());
+        let file: Option<PathBuf> = details
+            .and_then(|it| Some(it.pointer("/NetworkSettings/SandboxKey")?.as_str()?.into()));
         all.extend(
-            details
-                .and_then(|it| Some(it.pointer("/NetworkSettings/SandboxKey")?.as_str()?.into())),
+            file.filter(|it| crate::enter(&NetnsRef::Path(it.clone())).is_ok())
+                .or(pid.map(|it| NetnsRef::Pid(it).path())),
         );
     }
     Ok(all)

@@ -8,12 +8,15 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use portolan_docker::{EngineView, NamedContainer, NetnsLocation};
+use portolan_docker::{EngineLink, EngineView, NamedContainer, NetnsLocation};
 use portolan_model::{Container, NetworkContext, Rules, Scope, Snapshot, Subnet, TaskId, Workload};
 use portolan_overlay::NetnsRef;
 use tokio::time::Instant;
 
-use crate::netns::{Netns, NetnsError};
+use crate::{
+    netns::{Netns, NetnsError},
+    restarts::Restarts,
+};
 
 /// The wait before another attempt to enter a namespace.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -28,6 +31,8 @@ pub struct Inventory {
     pub all: Arc<Vec<Sandbox>>,
     /// False until the engine has listed its containers.
     pub is_complete: bool,
+    /// True if the engine answers all requests. Otherwise a sandbox may lack one of its containers.
+    pub is_current: bool,
 }
 
 impl Inventory {
@@ -48,6 +53,8 @@ pub struct Sandbox {
     pub netns: Result<Netns, NetnsError>,
     /// The subnets and the published ports.
     pub network: NetworkContext,
+    /// See [`NamedContainer::swarm_rules`].
+    pub swarm_rules: Option<Rules>,
 }
 
 impl Sandbox {
@@ -62,6 +69,9 @@ impl Sandbox {
         self.network.published.extend(other.network.published);
         let Some((own, other)) = self.record.as_mut().zip(other.record) else { return };
         own.names.extend(other.names);
+        if own.project == other.project {
+            own.project_services.extend(other.project_services);
+        }
         own.addresses.extend(other.addresses);
         own.rules = match (own.rules.take(), other.rules) {
             (Some(one), Some(other)) => {
@@ -102,6 +112,7 @@ pub(crate) struct Scanner {
     found: BTreeMap<(TaskId, u64), Netns>,
     /// The time of the next scan, if a namespace could not be read.
     pub(crate) retry_at: Option<Instant>,
+    pub(crate) restarts: Restarts,
 }
 
 impl Scanner {
@@ -116,9 +127,15 @@ impl Scanner {
         let known =
             engine.and_then(|it| it.known.as_ref()).filter(|it| !it.observed.awaits_containers);
         let containers = known.map_or(&[][..], |it| &it.wanted.containers);
-        let all = read(read_netns, containers, tasks, &mut self.found);
-        let inventory =
-            Inventory { all: Arc::new(all), is_complete: engine.is_none() || known.is_some() };
+        let early = &self.restarts.found;
+        let containers =
+            containers.iter().filter(|it| !early.contains_key(&it.record.id)).chain(early.values());
+        let all = read(read_netns, containers.collect(), tasks, &mut self.found);
+        let inventory = Inventory {
+            all: Arc::new(all),
+            is_complete: engine.is_none() || known.is_some(),
+            is_current: engine.is_none_or(|it| it.link == EngineLink::Up) && early.is_empty(),
+        };
         self.retry_at = inventory.has_failures().then(|| now + RETRY_DELAY);
         inventory
     }
@@ -127,7 +144,7 @@ impl Scanner {
 /// `found` has the namespaces by the ids and the starts of their containers.
 fn read(
     read_netns: impl Fn(NetnsRef) -> Result<Netns, NetnsError>,
-    containers: &[NamedContainer],
+    mut containers: Vec<&NamedContainer>,
     tasks: OtherTasks,
     found: &mut BTreeMap<(TaskId, u64), Netns>,
 ) -> Vec<Sandbox> {
@@ -137,11 +154,10 @@ fn read(
         let netns = known.map_or_else(|| read_netns(at), Ok)?;
         Ok(found.entry(key).or_insert(netns).clone())
     };
-    let mut containers: Vec<&NamedContainer> = containers.iter().collect();
     containers
         .sort_by_key(|it| (it.record.service.is_none(), it.is_placeholder, it.record.started_ms));
     let mut all = Vec::new();
-    for NamedContainer { record, place, network, .. } in containers {
+    for NamedContainer { record, place, network, swarm_rules, .. } in containers {
         let key = (record.id.clone(), record.started_ms);
         let netns = match place {
             NetnsLocation::Netns(path) => enter(key, NetnsRef::Path(path.clone())),
@@ -153,11 +169,18 @@ fn read(
             record: Some(record.clone()),
             netns,
             network: network.clone(),
+            swarm_rules: swarm_rules.clone(),
         });
     }
     for (id, at) in tasks {
         let netns = enter((id.clone(), 0), at);
-        all.push(Sandbox { id, record: None, netns, network: NetworkContext::default() });
+        all.push(Sandbox {
+            id,
+            record: None,
+            netns,
+            network: NetworkContext::default(),
+            swarm_rules: None,
+        });
     }
     let (mut shared, mut alone) = (BTreeMap::<u64, Sandbox>::new(), Vec::new());
     for sandbox in all {

@@ -19,6 +19,7 @@ fn engine(containers: &[(&str, u32)]) -> EngineView {
             place: NetnsLocation::Pid(*pid),
             network: made.network,
             is_placeholder: false,
+            swarm_rules: None,
         });
     }
     EngineView { link: EngineLink::Up, known: Some(Arc::new(EngineState { observed, wanted })) }

@@ -1,9 +1,13 @@
 //! Decides when to read the kernel, and remembers what could not be read.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use portolan_api::NodeMap;
-use portolan_model::Snapshot;
+use portolan_model::{Rules, Snapshot, TaskId};
 use sandboxes::{NetnsError, Sandbox};
 use tokio::time::Instant;
 
@@ -24,7 +28,10 @@ pub(crate) const MIN_READ_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct NodeState {
     pub snapshot: Arc<Snapshot>,
     pub sandboxes: Arc<Vec<Sandbox>>,
-    pub policies: policy::Status,
+    /// The rules of the sandboxes that have a filter.
+    pub policies: BTreeMap<TaskId, Rules>,
+    /// The time in Unix milliseconds.
+    pub now_ms: u64,
 }
 
 /// This node's part of the map.
@@ -63,13 +70,15 @@ impl Collector {
         self.attached.is_some().then_some(self.read_at)
     }
 
-    pub(crate) fn can_read_sooner(&self) -> bool {
-        self.next_read().is_some_and(|at| at > self.earliest_read_at)
+    /// Takes a new snapshot, and brings the next reading forward, because an address may soon have another owner.
+    pub(crate) fn follow(&mut self, snapshot: &Arc<Snapshot>) {
+        self.names.follow(snapshot);
+        self.read_at = self.earliest_read_at;
     }
 
-    /// Brings the next reading forward, because an address may soon have another owner.
-    pub(crate) const fn read_sooner(&mut self) {
-        self.read_at = self.earliest_read_at;
+    /// Notes the cookies of new containers' namespaces.
+    pub(crate) fn add_namespaces(&mut self, cookies: Vec<u64>, now: Instant) {
+        self.names.add_namespaces(cookies, now);
     }
 
     /// Reads what is due. For a query, the open connections are due unless they have just been listed.
@@ -83,7 +92,7 @@ impl Collector {
         if self.attached.is_none() && node.sandboxes.iter().any(|it| it.netns.is_ok()) {
             self.attached = Some(kernel.attach());
         }
-        self.names.update(&node.snapshot, &node.sandboxes, now);
+        self.names.update(&node.snapshot, &node.sandboxes, &node.policies, now);
         let lists = self.list_at <= now
             || is_query && self.list_at + MIN_READ_INTERVAL / 5 <= now + LIST_INTERVAL;
         if node.snapshot.synced && (lists || self.read_at <= now) {
@@ -96,6 +105,7 @@ impl Collector {
             }
             (self.read_at, self.earliest_read_at) = (now + READ_INTERVAL, now + MIN_READ_INTERVAL);
         } else if self.read_at <= now {
+            self.names.forget_departed();
             self.read_at = now + MIN_READ_INTERVAL;
         }
     }
@@ -112,7 +122,8 @@ impl Collector {
     /// Reads the counters first, so that a connection which closes meanwhile is not counted twice.
     fn read(&mut self, kernel: &impl Kernel, node: &NodeState, lists: bool) -> Reading {
         let open = (lists && self.attached == Some(Ok(()))).then(Vec::new);
-        let mut reading = Reading { counted: kernel.counters(), open, ..Reading::default() };
+        let mut reading =
+            Reading { now_ms: node.now_ms, counted: kernel.counters(), open, ..Reading::default() };
         for Sandbox { id, netns, .. } in node.sandboxes.iter() {
             if let Err(NetnsError::Failed(reason)) = netns {
                 self.failure = Some(format!("container {id}: {reason}"));

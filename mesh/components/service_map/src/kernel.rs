@@ -1,15 +1,15 @@
 //! The program that counts connections, and the other sources of the map.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
 use base::{bpf_fs, cgroup::Cgroup};
 use portolan_ebpf::{Call, CallCounts, Calls};
 use portolan_model::with_causes;
-use portolan_overlay::{ContainerNetns, Refused, TcpSocket};
-use sandboxes::{Netns, NetnsError};
+use portolan_overlay::{ContainerNetns, NetnsRef, Refused, TcpSocket};
+use sandboxes::{DockerNamespaces, Netns, NetnsError};
 
 /// The sources of the map. All methods block.
 pub(crate) trait Kernel {
@@ -26,11 +26,27 @@ pub(crate) trait Kernel {
 pub(crate) struct Ebpf {
     pins: PathBuf,
     calls: Option<Calls>,
+    /// The engine's namespaces whose cookies have been read.
+    seen: BTreeSet<PathBuf>,
 }
 
 impl Ebpf {
     pub(crate) const fn new(pins: PathBuf) -> Self {
-        Self { pins, calls: None }
+        Self { pins, calls: None, seen: BTreeSet::new() }
+    }
+
+    /// Returns the cookies of the engine's new namespaces. Blocks.
+    pub(crate) fn new_namespaces(&mut self, namespaces: &DockerNamespaces) -> Vec<u64> {
+        let (files, mut cookies) = (namespaces.files().unwrap_or_default(), Vec::new());
+        self.seen.retain(|it| files.contains(it));
+        for file in &files - &self.seen {
+            // The file may still be empty. The next change of a link leads here again.
+            if let Ok(inside) = sandboxes::enter(&NetnsRef::Path(file.clone())) {
+                cookies.extend(inside.run(portolan_ebpf::netns_cookie));
+                self.seen.insert(file);
+            }
+        }
+        cookies
     }
 }
 

@@ -13,10 +13,10 @@ mod tests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use base::{Inputs, Tasks, publish};
+use base::{Inputs, LinkChanges, Tasks, now_ms, publish};
 use peers::{Peers, Request};
 use portolan_api::{ClusterMap, NodeMap};
-use sandboxes::{Inventory, Sandboxes};
+use sandboxes::Sandboxes;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -24,11 +24,11 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-pub use kernel::clean;
-pub use metrics::{METRICS, expose};
-
 use collector::{Collector, NodeState};
 use kernel::Ebpf;
+
+pub use kernel::clean;
+pub use metrics::{METRICS, expose};
 
 /// The name of the component's task.
 pub const TASK: &str = "the map";
@@ -59,15 +59,12 @@ impl ServiceMap {
         inputs: &Inputs,
         peers: &Peers,
         sandboxes: &Sandboxes,
-        policies: watch::Receiver<policy::Status>,
+        policies: watch::Receiver<Arc<policy::Status>>,
         tasks: &mut Tasks,
     ) -> Self {
         let (queries, inbox) = mpsc::channel(16);
         let (sender, refusing_unknown) = watch::channel(BTreeSet::new());
-        tasks.add_endless(
-            TASK,
-            follow(inputs.clone(), sandboxes.inventory.clone(), policies, inbox, sender),
-        );
+        tasks.add_endless(TASK, follow(inputs.clone(), sandboxes.clone(), policies, inbox, sender));
         Self { node: inputs.config.name.clone(), peers: peers.clone(), queries, refusing_unknown }
     }
 
@@ -97,12 +94,18 @@ impl ServiceMap {
 
 async fn follow(
     mut inputs: Inputs,
-    mut inventories: watch::Receiver<Inventory>,
-    policies: watch::Receiver<policy::Status>,
+    sandboxes: Sandboxes,
+    policies: watch::Receiver<Arc<policy::Status>>,
     mut queries: mpsc::Receiver<oneshot::Sender<NodeMap>>,
     refusing_unknown: watch::Sender<BTreeSet<String>>,
 ) {
     let mut kernel = Ebpf::new(inputs.config.bpf_dir.clone());
+    let mut inventories = sandboxes.inventory.clone();
+    let links = inputs
+        .docker
+        .as_ref()
+        .filter(|_| inputs.config.map)
+        .and_then(|_| LinkChanges::listen().ok());
     let mut collector = Collector::new(Instant::now());
     if !inputs.config.map {
         let cleaned = block_in_place(|| clean(&inputs.config.bpf_dir));
@@ -113,15 +116,25 @@ async fn follow(
         tokio::select! {
             Some(reply) = queries.recv() => query = Some(reply),
             changed = inventories.changed() => if changed.is_err() { return; },
-            Ok(()) = inputs.snapshots.changed(), if collector.can_read_sooner() => {
-                collector.read_sooner();
+            Ok(()) = inputs.snapshots.changed(), if read_at.is_some() => {
+                collector.follow(&inputs.snapshot());
+                continue;
+            }
+            Some(()) = async { links.as_ref()?.next().await.ok() }, if read_at.is_some() => {
+                let cookies = block_in_place(|| kernel.new_namespaces(&sandboxes.of_docker()));
+                collector.add_namespaces(cookies, Instant::now());
                 continue;
             }
             () = sleep_until(read_at.unwrap_or_else(Instant::now)), if read_at.is_some() => {}
         }
         let sandboxes = Arc::clone(&inventories.borrow_and_update().all);
         let snapshot = Arc::clone(&inputs.snapshots.borrow_and_update());
-        let node = NodeState { snapshot, sandboxes, policies: policies.borrow().clone() };
+        let node = NodeState {
+            snapshot,
+            sandboxes,
+            policies: policies.borrow().filtered(),
+            now_ms: now_ms(),
+        };
         let now = Instant::now();
         block_in_place(|| collector.step(&mut kernel, &node, query.is_some(), now));
         publish(&refusing_unknown, collector.refusing_unknown(now));

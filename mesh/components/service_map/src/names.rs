@@ -2,10 +2,12 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
+use imbl::ordmap::DiffItem;
 use portolan_api::MapRow;
 use portolan_ebpf::Call;
 use portolan_model::{
-    Directory, NetworkContext, Protocol, Scope, Side, Snapshot, TaskId, Workload, is_internet,
+    Directory, NetworkContext, Protocol, Rules, Scope, Side, Snapshot, Target, TaskId, Workload,
+    is_internet,
 };
 use portolan_overlay::Refused;
 use sandboxes::Sandbox;
@@ -19,11 +21,27 @@ const NAME_TTL: Duration = Duration::from_mins(3);
 pub(super) struct Pair {
     pub from: String,
     pub to: String,
-    pub port: (Protocol, u16),
+    pub port: Target,
     /// The rule that would allow an end outside, if it needs one.
     pub outside: Option<String>,
     /// Set if a relay judges the call, whose refusals no filter counts. True under `audit`.
     pub refused_by_relay: Option<bool>,
+    /// The start of the other end in Unix milliseconds, or 0 if that is unknown. `None` if no agent reports its address.
+    pub peer_started_ms: Option<u64>,
+    /// The side of the other end.
+    pub side: Side,
+}
+
+impl Pair {
+    /// Takes the name from the other end, which may be the wrong holder of its address.
+    pub(super) fn with_unknown_peer(mut self) -> Self {
+        MapRow::UNKNOWN.clone_into(if self.side == Side::From {
+            &mut self.from
+        } else {
+            &mut self.to
+        });
+        self
+    }
 }
 
 /// The result of a search for names.
@@ -45,7 +63,11 @@ struct Local {
 /// The containers of this node and of the cluster.
 #[derive(Default)]
 pub(super) struct Names {
-    input: Option<(Arc<Snapshot>, Arc<Vec<Sandbox>>)>,
+    snapshot: Option<Arc<Snapshot>>,
+    /// The workloads that have ended or changed since the last reading. A counted call may have been theirs.
+    departed: Vec<Workload>,
+    /// The cookies of the engine's namespaces, with the times of their discovery. A short job ends before the engine names it.
+    unnamed: BTreeMap<u64, Instant>,
     /// It is made when the first call needs it.
     directory: Option<Directory>,
     locals: BTreeMap<TaskId, Local>,
@@ -53,20 +75,62 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Takes the latest state.
+    /// Takes each snapshot, so that no holder of an address is missed.
+    pub(super) fn follow(&mut self, snapshot: &Arc<Snapshot>) {
+        let Some(before) =
+            self.snapshot.replace(Arc::clone(snapshot)).filter(|it| !Arc::ptr_eq(it, snapshot))
+        else {
+            return;
+        };
+        self.directory = None;
+        let containers = before
+            .containers
+            .diff(&snapshot.containers)
+            .filter_map(earlier)
+            .map(|(place, _)| place.clone());
+        let tasks = before
+            .tasks
+            .diff(&snapshot.tasks)
+            .filter_map(earlier)
+            .map(|(id, view)| (id.clone(), view.node));
+        for place in containers.chain(tasks) {
+            let container = before.containers.get(&place).map(AsRef::as_ref);
+            self.departed.push(Workload::of(&before, place, container));
+        }
+        let services = before
+            .services
+            .diff(&snapshot.services)
+            .filter_map(earlier)
+            .filter(|(id, _)| !snapshot.services.contains_key(*id));
+        self.departed.extend(services.map(|(_, view)| Workload::of_service(&view.service)));
+    }
+
+    /// Forgets the earlier holders of addresses, after their calls have been read.
+    pub(super) fn forget_departed(&mut self) {
+        self.departed.clear();
+    }
+
+    /// Notes that these namespaces belong to containers.
+    pub(super) fn add_namespaces(&mut self, cookies: Vec<u64>, now: Instant) {
+        self.unnamed.extend(cookies.into_iter().map(|it| (it, now)));
+    }
+
+    /// Takes the latest state. `policies` has the rules that the filters enforce.
     pub(super) fn update(
         &mut self,
         snapshot: &Arc<Snapshot>,
-        sandboxes: &Arc<Vec<Sandbox>>,
+        sandboxes: &[Sandbox],
+        policies: &BTreeMap<TaskId, Rules>,
         now: Instant,
     ) {
-        let before = self.input.replace((Arc::clone(snapshot), Arc::clone(sandboxes)));
-        if before.is_none_or(|(it, _)| !Arc::ptr_eq(&it, snapshot)) {
-            self.directory = None;
-        }
-        for sandbox in sandboxes.iter() {
+        self.follow(snapshot);
+        self.unnamed.retain(|_, seen| now - *seen < NAME_TTL);
+        for sandbox in sandboxes {
             let Ok(netns) = &sandbox.netns else { continue };
-            let workload = sandbox.workload(snapshot);
+            let workload = Workload {
+                rules: policies.get(&sandbox.id).cloned(),
+                ..sandbox.workload(snapshot)
+            };
             let network = sandbox.network.completed(snapshot, &workload);
             self.locals.insert(sandbox.id.clone(), Local { workload, network, seen: now });
             self.cookies.extend(netns.cookie.map(|it| (it, sandbox.id.clone())));
@@ -77,15 +141,17 @@ impl Names {
 
     /// Names a connection. Its caller counts it, unless that is outside.
     pub(super) fn of_call(&mut self, call: &Call) -> Named {
-        let Some(id) = self.cookies.get(&call.netns).cloned() else { return Named::Later(None) };
+        let Some(id) = self.cookies.get(&call.netns).cloned() else {
+            return Named::Later(self.of_unnamed(call));
+        };
         let side = if call.is_incoming { Side::From } else { Side::To };
-        let port = (Protocol::Tcp, call.port);
+        let port = Target::Port(Protocol::Tcp, call.port);
         let Some(view) = self.view(&id) else { return Named::Not };
-        let other = call.peer.and_then(|ip| view.directory.at(&view.local.workload, ip));
-        match (side, other) {
+        let holders = call.peer.map(|ip| view.holders(ip)).unwrap_or_default();
+        match (side, holders.first()) {
             (Side::From, Some(_)) => Named::Not,
             (Side::To, Some(other)) => {
-                let pair = view.pair(side, other.name(), port);
+                let pair = view.pair_with(side, &holders, port);
                 Named::Pair(Pair { refused_by_relay: view.by_relay(other, call), ..pair })
             }
             (_, None) => match view.stranger(side, call.peer, port) {
@@ -99,47 +165,127 @@ impl Names {
     /// Names a call that a filter has refused, and returns true if that only audits.
     pub(super) fn of_refusal(&mut self, id: &TaskId, refused: &Refused) -> (Named, bool) {
         let Some(view) = self.view(id) else { return (Named::Not, false) };
-        let (own, Refused { side, peer, port }) = (&view.local.workload, *refused);
-        let named = match view.directory.at(own, peer) {
-            // Its first packet came before its record.
-            Some(other) if view.directory.judge((own, side), other, port) != Some(None) => {
-                Named::Not
-            }
-            Some(other) => Named::Pair(view.pair(side, other.name(), port)),
-            None => view.stranger(side, Some(peer).filter(|ip| !is_internet(*ip)), port),
+        let (own, Refused { side, peer, target: port }) = (&view.local.workload, *refused);
+        let holders = view.holders(peer);
+        let named = if holders.is_empty() {
+            view.stranger(side, Some(peer).filter(|ip| !is_internet(*ip)), port)
+        } else if holders
+            .iter()
+            .all(|it| view.directory.judge((own, side), it, port).flatten().is_some())
+        {
+            // The caller's first packet came before its record.
+            Named::Not
+        } else {
+            Named::Pair(view.pair_with(side, &holders, port))
         };
         (named, own.rules.as_ref().is_some_and(|it| it.audit))
     }
 
-    fn view(&mut self, id: &TaskId) -> Option<View<'_>> {
-        let (snapshot, _) = self.input.as_ref()?;
-        let directory = self.directory.get_or_insert_with(|| Directory::of(snapshot));
-        Some(View { snapshot, directory, local: self.locals.get(id)? })
+    /// Names the call of a container that the engine has not reported. Its networks are unknown, so any may have the address.
+    fn of_unnamed(&mut self, call: &Call) -> Option<Pair> {
+        let snapshot = self
+            .snapshot
+            .as_ref()
+            .filter(|_| !call.is_incoming && self.unnamed.contains_key(&call.netns))?;
+        let all = self
+            .directory
+            .get_or_insert_with(|| Directory::of(snapshot))
+            .workloads()
+            .iter()
+            .chain(&self.departed);
+        let holders = all.filter(|it| {
+            it.addresses.iter().any(|(scope, ip)| {
+                Some(*ip) == call.peer && (*scope != Scope::Node || it.node() == Some(snapshot.me))
+            })
+        });
+        let holders: Vec<&Workload> = holders.collect();
+        let to = if call.peer.is_none() { MapRow::OUTSIDE } else { common_name(&holders) };
+        Some(Pair {
+            from: MapRow::UNKNOWN.to_owned(),
+            to: to.to_owned(),
+            port: Target::Port(Protocol::Tcp, call.port),
+            outside: None,
+            refused_by_relay: None,
+            peer_started_ms: first_start(&holders),
+            side: Side::To,
+        })
     }
+
+    fn view(&mut self, id: &TaskId) -> Option<View<'_>> {
+        let snapshot = self.snapshot.as_ref()?;
+        let directory = self.directory.get_or_insert_with(|| Directory::of(snapshot));
+        Some(View { snapshot, directory, departed: &self.departed, local: self.locals.get(id)? })
+    }
+}
+
+/// Returns an entry as it was before a change.
+#[expect(clippy::needless_pass_by_value, reason = "an iterator passes its items")]
+const fn earlier<'a, K, V>(change: DiffItem<'a, '_, K, V>) -> Option<(&'a K, &'a V)> {
+    match change {
+        DiffItem::Remove(key, value) | DiffItem::Update { old: (key, value), .. } => {
+            Some((key, value))
+        }
+        DiffItem::Add(..) => None,
+    }
+}
+
+/// Returns the name of the holders of an address, if they all have the same.
+fn common_name<'a>(holders: &[&'a Workload]) -> &'a str {
+    let first = holders.first().map(|it| it.name());
+    first.filter(|name| holders.iter().all(|it| it.name() == *name)).unwrap_or(MapRow::UNKNOWN)
+}
+
+fn first_start(holders: &[&Workload]) -> Option<u64> {
+    holders.iter().map(|it| it.started_ms).min()
 }
 
 /// The cluster as one container sees it.
 struct View<'a> {
     snapshot: &'a Snapshot,
     directory: &'a Directory,
+    departed: &'a [Workload],
     local: &'a Local,
 }
 
 impl View<'_> {
-    fn pair(&self, side: Side, other: &str, port: (Protocol, u16)) -> Pair {
+    /// Returns the workloads that have had an address since the last reading, the present one first.
+    fn holders(&self, ip: IpAddr) -> Vec<&Workload> {
+        let own = &self.local.workload;
+        let present = self.directory.at(own, ip);
+        let departed = self.departed.iter().filter(|it| {
+            it.addresses.iter().any(|(scope, address)| *address == ip && it.shares(scope, own))
+        });
+        present
+            .into_iter()
+            .chain(
+                departed.filter(|it| {
+                    it.place.is_none() || present.is_none_or(|now| now.place != it.place)
+                }),
+            )
+            .collect()
+    }
+
+    fn pair_with(&self, side: Side, holders: &[&Workload], port: Target) -> Pair {
+        Pair {
+            peer_started_ms: first_start(holders),
+            ..self.pair(side, common_name(holders), port)
+        }
+    }
+
+    fn pair(&self, side: Side, other: &str, port: Target) -> Pair {
         let (own, other) = (self.local.workload.name().to_owned(), other.to_owned());
         let (from, to) = if side == Side::From { (other, own) } else { (own, other) };
-        Pair { from, to, port, outside: None, refused_by_relay: None }
+        Pair { from, to, port, outside: None, refused_by_relay: None, peer_started_ms: None, side }
     }
 
     /// Names an end that no record has. `None` is the internet.
-    fn stranger(&self, side: Side, peer: Option<IpAddr>, port: (Protocol, u16)) -> Named {
+    fn stranger(&self, side: Side, peer: Option<IpAddr>, port: Target) -> Named {
         let network = &self.local.network;
-        let is_published =
-            side == Side::From && network.published.iter().any(|it| it.contains(port));
+        let is_published = side == Side::From && network.targets().iter().any(|it| it.allows(port));
         let subnet = peer.and_then(|ip| network.subnets.iter().find(|it| it.address.contains(ip)));
         let neighbour = peer.and_then(|ip| network.of_neighbour(ip));
-        let is_free = neighbour.is_none() && (is_published || side == Side::To && port.1 == 53);
+        let is_free = neighbour.is_none()
+            && (is_published || side == Side::To && matches!(port, Target::Port(_, 53)));
         let rule = peer.map_or_else(|| "internet".to_owned(), |ip| ip.to_string());
         let outside = self.pair(side, MapRow::OUTSIDE, port);
         match subnet {
@@ -170,8 +316,10 @@ impl View<'_> {
             .audit;
         let own =
             self.directory.workloads().iter().find(|it| it.place == self.local.workload.place)?;
-        let is_refused =
-            self.directory.judge((to, Side::From), own, (Protocol::Tcp, call.port))?.is_none();
+        let is_refused = self
+            .directory
+            .judge((to, Side::From), own, Target::Port(Protocol::Tcp, call.port))?
+            .is_none();
         // Under `audit`, the task's filter counts what the fast path brings.
         let is_counted = audits && self.snapshot.node(&self.snapshot.me)?.fast_path;
         (is_refused && !is_counted).then_some(audits)

@@ -7,7 +7,7 @@ use std::{
 
 use portolan_api::MapRow;
 use portolan_ebpf::{Call, CallCounts};
-use portolan_model::{Protocol, TaskId, is_internet};
+use portolan_model::{Protocol, Target, TaskId, is_internet};
 use portolan_overlay::{Refused, TcpSocket};
 use tokio::time::Instant;
 
@@ -17,10 +17,10 @@ use crate::names::{Named, Names, Pair};
 pub(super) const MAX_ROWS: usize = 1000;
 /// The number of ports of one pair, so that a port scan does not take all rows.
 pub(super) const MAX_PORTS: usize = 32;
-/// The number of addresses outside that a row lists.
-const MAX_OUTSIDE: usize = 8;
 /// The time for which a call waits for the record of one of its ends.
 const NAMING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time by which a container may be older than its engine says, or than the clock of its node says.
+const START_TOLERANCE_MS: u64 = 500;
 /// The time for which a failure marks its row.
 const FAILURE_WINDOW: Duration = Duration::from_mins(5);
 /// The time after which an idle row gives way to a new one.
@@ -31,6 +31,8 @@ const CALL_IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 /// All that was read at one moment.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
+    /// The time of the reading, in Unix milliseconds.
+    pub now_ms: u64,
     pub counted: BTreeMap<Call, CallCounts>,
     /// The open connections with the cookies of their namespaces, if they were listed.
     pub open: Option<Vec<(u64, TcpSocket)>>,
@@ -61,18 +63,32 @@ struct Naming {
 }
 
 impl Naming {
-    /// Returns `None` while a record may come, and `Some(None)` if the call does not count.
+    /// Returns `None` while a record may come, and `Some(None)` if the call does not count. A new connection proves that the
+    /// address has a holder. `now_ms` is the time of day.
     #[expect(clippy::option_option, reason = "three results")]
-    fn decide(&mut self, named: Named, now: Instant) -> Option<Option<Pair>> {
-        match named {
-            Named::Later(_) if now - *self.awaited_since.get_or_insert(now) < NAMING_TIMEOUT => {
-                return None;
-            }
+    fn decide(
+        &mut self,
+        named: Named,
+        has_connected: bool,
+        (now, now_ms): (Instant, u64),
+    ) -> Option<Option<Pair>> {
+        let age = now - *self.awaited_since.get_or_insert(now);
+        let pair = match named {
+            Named::Later(_) if age < NAMING_TIMEOUT => return None,
             // The other end may have ended since.
-            Named::Later(pair) => self.last = self.last.take().or(pair),
-            Named::Pair(pair) => (self.last, self.awaited_since) = (Some(pair), None),
-            Named::Not => (self.last, self.awaited_since) = (None, None),
-        }
+            Named::Later(pair) => self.last.take().filter(|_| !has_connected).or(pair),
+            Named::Pair(pair) => Some(pair),
+            Named::Not => None,
+        };
+        let called_ms = (now_ms + START_TOLERANCE_MS).saturating_sub(age.as_millis() as u64);
+        self.awaited_since = None;
+        self.last = pair.map(|it| {
+            if !age.is_zero() && it.peer_started_ms > Some(called_ms) {
+                it.with_unknown_peer()
+            } else {
+                it
+            }
+        });
         Some(self.last.clone())
     }
 }
@@ -83,10 +99,11 @@ struct Row {
     rtt: [u64; 2],
     changed: Instant,
     failed: Option<Instant>,
+    /// The last refusal of an address that no agent reports.
     refused: Option<Instant>,
 }
 
-type Key = (String, String, Protocol, u16);
+type Key = (String, String, Target);
 
 #[derive(Default)]
 struct Rows(BTreeMap<Key, Row>);
@@ -127,7 +144,14 @@ impl Tally {
                 continue;
             }
             taken.changed = Some(now);
-            if let Some(pair) = taken.name.decide(names.of_call(call), now) {
+            let has_connected = counts.is_some_and(|it| it.connections != taken.counts.connections);
+            // The bytes of a connection belong to the end that has accepted it, whoever has the address now.
+            let has_dialled =
+                has_connected || counts.is_some_and(|it| it.failures != taken.counts.failures);
+            let earlier =
+                taken.name.last.clone().filter(|it| !has_dialled && it.peer_started_ms.is_some());
+            let named = earlier.map_or_else(|| names.of_call(call), Named::Pair);
+            if let Some(pair) = taken.name.decide(named, has_connected, (now, reading.now_ms)) {
                 let news = taken.advance(counts, sockets);
                 if let Some(pair) = pair.filter(|_| news != CallCounts::default()) {
                     self.rows.of(&pair, now).add(&pair, call.is_incoming, &news);
@@ -137,7 +161,8 @@ impl Tally {
         self.calls.retain(|call, _| idle.binary_search(call).is_err());
         self.refusals
             .retain(|key, _| reading.refused.contains_key(key) || reading.unread.contains(&key.0));
-        self.take_refusals(reading.refused, names, now);
+        self.take_refusals(reading.refused, names, (now, reading.now_ms));
+        names.forget_departed();
         for row in self.rows.0.values_mut() {
             let [sum, count] = std::mem::take(&mut row.rtt);
             row.shown.rtt_us = sum.checked_div(count).or(row.shown.rtt_us);
@@ -149,7 +174,7 @@ impl Tally {
         &mut self,
         all: BTreeMap<(TaskId, Refused), u64>,
         names: &mut Names,
-        now: Instant,
+        (now, now_ms): (Instant, u64),
     ) {
         for (key, packets) in all {
             let (taken, name) = self.refusals.entry(key.clone()).or_default();
@@ -157,10 +182,10 @@ impl Tally {
                 continue;
             }
             let (named, audits) = names.of_refusal(&key.0, &key.1);
-            let Some(pair) = name.decide(named, now) else { continue };
+            let Some(pair) = name.decide(named, false, (now, now_ms)) else { continue };
             let new = packets.checked_sub(std::mem::replace(taken, packets)).unwrap_or(packets);
             if let Some(pair) = pair {
-                self.rows.of(&pair, now).refuse(new, audits);
+                self.rows.of(&pair, now).refuse(&pair, new, audits);
             }
         }
     }
@@ -241,25 +266,32 @@ fn less(mut all: [u64; 3], part: [u64; 3]) -> [u64; 3] {
 impl Rows {
     /// Returns the row of a pair, or the one that stands in for it.
     fn of(&mut self, pair: &Pair, now: Instant) -> &mut Row {
-        let key = |protocol, port| (pair.from.clone(), pair.to.clone(), protocol, port);
-        let mut own = key(pair.port.0, pair.port.1);
-        let ports = || self.0.range(key(Protocol::Tcp, 0)..=key(Protocol::Udp, u16::MAX)).count();
+        let key = |target| (pair.from.clone(), pair.to.clone(), target);
+        let (mut own, lowest) = (key(pair.port), Target::Port(Protocol::Tcp, 0));
+        let ports = || self.0.range(key(lowest)..=key(Target::Protocol(u8::MAX))).count();
         if !self.0.contains_key(&own) && ports() >= MAX_PORTS {
-            own.3 = 0;
+            own.2 = match pair.port {
+                Target::Port(protocol, _) => Target::Port(protocol, 0),
+                Target::Protocol(_) => lowest,
+            };
         }
         if !self.0.contains_key(&own) && self.0.len() >= MAX_ROWS {
             self.0.retain(|_, row| now - row.changed < ROW_IDLE_TIMEOUT);
             if self.0.len() >= MAX_ROWS {
-                own = (MapRow::OTHER.into(), MapRow::OTHER.into(), Protocol::Tcp, 0);
+                own = (MapRow::OTHER.into(), MapRow::OTHER.into(), lowest);
             }
         }
-        let row = self.0.entry(own).or_insert_with_key(|(from, to, protocol, port)| {
-            let (from, to, protocol) = (from.clone(), to.clone(), protocol.to_string());
-            let shown = MapRow { from, to, protocol, port: *port, ..MapRow::default() };
+        let row = self.0.entry(own).or_insert_with_key(|(from, to, target)| {
+            let (protocol, port) = match *target {
+                Target::Port(protocol, port) => (protocol.to_string(), port),
+                Target::Protocol(number) => (number.to_string(), 0),
+            };
+            let shown =
+                MapRow { from: from.clone(), to: to.clone(), protocol, port, ..MapRow::default() };
             Row { shown, rtt: [0; 2], changed: now, failed: None, refused: None }
         });
         row.changed = now;
-        if row.shown.outside.len() < MAX_OUTSIDE && row.shown.from != MapRow::OTHER {
+        if row.shown.outside.len() < MapRow::MAX_OUTSIDE && row.shown.from != MapRow::OTHER {
             row.shown.outside.extend(pair.outside.clone());
         }
         row
@@ -269,7 +301,7 @@ impl Rows {
 impl Row {
     fn add(&mut self, pair: &Pair, is_incoming: bool, news: &CallCounts) {
         if let Some(audits) = pair.refused_by_relay {
-            self.refuse(news.connections, audits);
+            self.refuse(pair, news.connections, audits);
         }
         if pair.refused_by_relay != Some(false) {
             self.shown.connections += news.connections;
@@ -284,12 +316,12 @@ impl Row {
         add(&mut self.rtt, news.rtt);
     }
 
-    fn refuse(&mut self, packets: u64, audits: bool) {
+    fn refuse(&mut self, pair: &Pair, packets: u64, audits: bool) {
         if audits {
             self.shown.would_refuse += packets;
         } else {
             self.shown.refused += packets;
-            self.refused = Some(self.changed);
+            self.refused = pair.peer_started_ms.is_none().then_some(self.changed).or(self.refused);
         }
     }
 }

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use portolan_api::MapRow;
 use portolan_ebpf::{Call, CallCounts};
 use portolan_fixtures::{context, sandbox};
-use portolan_model::{Protocol, Side};
+use portolan_model::{Protocol, Rules, Scope, Side, Subnet, Target};
 use portolan_overlay::{Refused, TcpSocket};
 use sandboxes::{Netns, NetnsError};
 
@@ -57,11 +57,12 @@ impl Node {
     /// Returns a node with the containers `c0`, `c1` and so on. Each has called the internet once at each of some ports.
     fn new(containers: u8, ports: u16) -> Self {
         let sandboxes = (0..containers).map(|it| sandbox(&format!("c{it}"), it, Some("nobody")));
-        let enforced = policy::Enforcement { name: "c0".into(), failure: None };
+        let enforced = Rules::default();
         let state = NodeState {
             snapshot: context().snapshot,
             sandboxes: Arc::new(sandboxes.collect()),
             policies: [("c0".parse().unwrap(), enforced)].into(),
+            now_ms: 0,
         };
         let calls = (0..containers.into()).flat_map(|netns| {
             (1..=ports).map(move |port| Call { netns, peer: None, port, is_incoming: false })
@@ -79,13 +80,42 @@ impl Node {
     }
 
     fn refuse(&mut self, packets: u64) {
-        let call =
-            Refused { side: Side::From, peer: [8, 8, 8, 8].into(), port: (Protocol::Tcp, 22) };
+        let call = Refused {
+            side: Side::From,
+            peer: [8, 8, 8, 8].into(),
+            target: Target::Port(Protocol::Tcp, 22),
+        };
         self.kernel.refused = vec![(call, packets)];
+    }
+
+    /// Starts a container at 172.17.0.9 in place of the last one.
+    fn give_address_to(&mut self, name: Option<&str>) {
+        let snapshot = Arc::make_mut(&mut self.state.snapshot);
+        snapshot.containers.clear();
+        if let Some(mut record) = name.and_then(|it| sandbox(it, 9, None).record) {
+            record.started_ms = self.state.now_ms;
+            snapshot.containers.insert((record.id.clone(), snapshot.me), Arc::new(record));
+        }
+        self.collector.follow(&self.state.snapshot);
+    }
+
+    /// Connects from a namespace to that address.
+    fn call(&mut self, netns: u64, port: u16) {
+        let call = Call { netns, peer: Some([172, 17, 0, 9].into()), port, is_incoming: false };
+        self.kernel.counters.entry(call).or_default().connections += 1;
+    }
+
+    fn calls(&mut self) -> Vec<String> {
+        self.map_after(READ_INTERVAL)
+            .rows
+            .iter()
+            .map(|it| format!("{} {} {}", it.from, it.to, it.port))
+            .collect()
     }
 
     fn map_after(&mut self, time: Duration) -> NodeMap {
         self.now += time;
+        self.state.now_ms += time.as_millis() as u64;
         self.collector.step(&mut self.kernel, &self.state, false, self.now);
         self.collector.map(self.now)
     }
@@ -157,4 +187,44 @@ fn idle_counters_leave_the_kernel_and_stay_in_the_map() {
     assert_eq!(node.collector.next_read(), Some(node.now + READ_INTERVAL));
     assert_eq!(node.map_after(LIST_INTERVAL), before);
     assert!(node.kernel.counters.is_empty());
+}
+
+#[test]
+fn no_call_is_booked_to_the_next_holder_of_an_address() {
+    let mut node = Node::new(1, 0);
+    let subnet = Subnet {
+        scope: Scope::Node,
+        address: "172.17.0.0/16".parse().unwrap(),
+        gateway: None,
+        is_ingress: false,
+    };
+    Arc::make_mut(&mut node.state.sandboxes)[0].network.subnets.push(subnet);
+    node.give_address_to(Some("first"));
+    node.call(0, 1);
+    node.give_address_to(None);
+    assert_eq!(node.calls(), ["c0 first 1"]);
+    node.give_address_to(Some("second"));
+    node.call(0, 2);
+    node.give_address_to(Some("third"));
+    assert_eq!(node.calls(), ["c0 (unknown) 2", "c0 first 1"]);
+
+    // This holder ends before any agent reports it.
+    node.give_address_to(None);
+    node.calls();
+    node.call(0, 3);
+    node.calls();
+    node.map_after(Duration::from_secs(2));
+    node.give_address_to(Some("fifth"));
+    assert_eq!(node.calls(), ["c0 (unknown) 2", "c0 (unknown) 3", "c0 first 1"]);
+}
+
+#[test]
+fn the_call_of_a_short_job_counts_and_that_of_another_programs_namespace_does_not() {
+    let mut node = Node::new(1, 0);
+    node.give_address_to(Some("web"));
+    node.collector.add_namespaces(vec![77], node.now);
+    node.call(77, 80);
+    node.call(78, 81);
+    assert!(node.calls().is_empty(), "the engine may still report it");
+    assert_eq!(node.calls(), ["(unknown) web 80"]);
 }

@@ -69,6 +69,12 @@ impl Client {
         Ok(container)
     }
 
+    /// Lists the containers of Compose, with the stopped ones.
+    pub(crate) async fn compose_containers(&self) -> Result<Value, EngineError> {
+        let filters = json!({ "label": [crate::compose::PROJECT_LABEL] }).to_string();
+        self.get(&format!("/containers/json?all=true&filters={}", http::escape(&filters))).await
+    }
+
     /// Returns true if the engine created the container for its Swarm. The engine stores this fact
     /// itself, and users cannot set it.
     async fn is_of_swarm(&self, id: &str) -> Result<bool, EngineError> {

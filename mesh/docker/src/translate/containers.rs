@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    Container as Record, NetworkContext, Ports, Rules, Scope, Service, ServiceId, Subnet,
+    Container as Record, NetworkContext, Rules, Scope, Service, Side, Subnet, is_workload_name,
 };
 use portolan_provider::{Labels, is_rule_label};
 
 use super::{Finding, NetnsLocation, network::Networks, plain, service::STACK_LABEL, task};
-use crate::observed::{Container, ContainerState, DockerNetwork};
+use crate::observed::{Container, ContainerState, Observed};
 
 /// Parts of the names of runtimes whose containers have a kernel of their own.
 const OWN_KERNELS: [&str; 3] = ["runsc", "gvisor", "kata"];
@@ -24,25 +24,28 @@ pub struct NamedContainer {
     pub network: NetworkContext,
     /// True if it only holds the network namespace of a pod, or of a group in Nomad.
     pub is_placeholder: bool,
+    /// Set for a task of a Swarm: the rules in the container's own labels, which count while its service is unknown.
+    pub swarm_rules: Option<Rules>,
 }
 
-/// Takes the labels of rules from a container that no Swarm has started, and reads them. They alone make it no task. If its
-/// image is unknown, all of its `labels` count, because ignoring one would open it.
+/// Reads the labels of rules. Outside a Swarm it also removes them, because a container with only such labels is not a task.
+/// If the image is unknown, all of `labels` count, because ignoring one would open the container.
 pub(super) fn take_rules(
     judged: &mut Container,
     labels: &BTreeMap<String, String>,
     findings: &mut Vec<Finding>,
 ) -> Option<Rules> {
-    if judged.of_swarm {
-        return None;
-    }
-    let own: BTreeMap<_, _> = judged.labels.extract_if(.., |name, _| is_rule_label(name)).collect();
+    let own = judged.labels.clone();
     let own = if judged.image_labels.is_some() { &own } else { labels };
     let own = own.iter().filter(|(name, _)| is_rule_label(name));
     let mut service = Service::new("rules".parse().ok()?);
     let source = format!("container {}", judged.name);
     let read = Labels::apply(own.map(|(name, text)| (&**name, &**text)), &source, &mut service);
-    findings.extend(read.wrong.into_iter().map(|diagnostic| Finding { service: None, diagnostic }));
+    if !judged.of_swarm {
+        judged.labels.retain(|name, _| !is_rule_label(name));
+        findings
+            .extend(read.wrong.into_iter().map(|diagnostic| Finding { service: None, diagnostic }));
+    }
     service.rules.filter(Rules::restricts)
 }
 
@@ -50,7 +53,8 @@ pub(super) fn take_rules(
 pub(super) fn named(
     container: &Container,
     rules: Option<Rules>,
-    (all, networks): (&[DockerNetwork], &Networks),
+    observed: &Observed,
+    networks: &Networks,
 ) -> Option<NamedContainer> {
     if !matches!(container.state, ContainerState::Running | ContainerState::Paused) {
         return None;
@@ -63,16 +67,18 @@ pub(super) fn named(
         let is_task =
             read.as_ref().is_some_and(|it| !it.is_one_off) && plain::is_labelled(container);
         let service = read.map(|it| it.service);
-        let names = service.iter().map(|it| it.name.clone()).chain([container.name.clone()]);
-        let project = service.as_ref().and_then(|it| it.stack.clone());
-        (names.collect(), project, service.map(|it| it.id).filter(|_| is_task))
+        // The default name may be too long for a service.
+        let first =
+            service.as_ref().map_or_else(|| plain::default_name(container), |it| it.name.clone());
+        let project = container.compose_service().map(|(project, _)| project);
+        (vec![first, container.name.clone()], project, service.map(|it| it.id).filter(|_| is_task))
     };
     // Terminals and metrics show them.
-    let is_name = |name: &String| name.parse::<ServiceId>().is_ok();
+    let is_name = |name: &String| is_workload_name(name);
     names.retain(is_name);
     names.dedup();
     let subnets = container.networks.iter().flat_map(|endpoint| {
-        let network = all.iter().find(|network| network.id == endpoint.id);
+        let network = observed.networks.iter().find(|network| network.id == endpoint.id);
         let scope = match (networks.name(&endpoint.id), network.map(|it| it.driver.as_str())) {
             (Some(name), _) => Scope::Own(name.clone()),
             (_, Some("overlay")) => Scope::of_docker(&endpoint.id),
@@ -87,9 +93,14 @@ pub(super) fn named(
         })
     });
     let subnets: Vec<Subnet> = subnets.collect();
-    let published = container.published.iter();
-    let published =
-        published.map(|(it, port)| Ports { first: *port, last: *port, protocol: Some(*it) });
+    let (rules, swarm_rules) =
+        if container.of_swarm { (None, Some(rules.unwrap_or_default())) } else { (rules, None) };
+    let listed =
+        rules.iter().flat_map(|rules| Side::ALL.into_iter().flat_map(|side| rules.names(side)));
+    let is_of_project = |name: &String| {
+        project.clone().is_some_and(|it| observed.compose_services.contains(&(it, name.clone())))
+    };
+    let project_services = listed.filter(is_of_project).collect();
     Some(NamedContainer {
         record: Record {
             id: task::id(container)?,
@@ -99,10 +110,12 @@ pub(super) fn named(
             started_ms: container.started_ms,
             addresses: subnets.iter().map(|it| (it.scope.clone(), it.address.ip())).collect(),
             rules,
+            project_services,
             has_own_kernel: OWN_KERNELS.iter().any(|it| container.runtime.contains(it)),
         },
         place: task::place(container)?,
-        network: NetworkContext { subnets, published: published.collect() },
+        network: NetworkContext { subnets, published: container.published.clone() },
+        swarm_rules,
         is_placeholder: container.name.starts_with("nomad_init_")
             || container.name.ends_with("-infra"),
     })

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use portolan_provider::LABEL_PREFIX;
+use portolan_provider::{LABEL_PREFIX, is_rule_label};
 
-use super::{Finding, plain};
-use crate::{COMPOSE_PREFIX, SWARM_PREFIX, TASK_LABEL, observed::Container};
+use super::Finding;
+use crate::{COMPOSE_PREFIX, SWARM_PREFIX, TASK_LABEL, compose::NUMBER_LABEL, observed::Container};
 
 /// The label by which a container accepts or refuses the labels of its image.
 const IMAGE_LABELS: &str = "portolan.image_labels";
@@ -31,7 +31,7 @@ pub struct LabelPolicy {
 /// The origin of labels that count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LabelSource {
-    /// No labels.
+    /// No labels, except those of rules.
     Off,
     /// Only labels that were set on the container itself.
     #[default]
@@ -53,7 +53,10 @@ pub(super) fn judge(
     let with_image = answer.unwrap_or(policy.source == LabelSource::Images);
     // Keep the Swarm's labels. They are only read if the Swarm started the container.
     let counts = |name: &str, text: &str| {
-        name.starts_with(SWARM_PREFIX) || (!is_off && (with_image || is_own(container, name, text)))
+        // `off` leaves the rules, and the labels by which other programs name the container.
+        let is_allowed = !is_off || is_rule_label(name) || !name.starts_with(LABEL_PREFIX);
+        name.starts_with(SWARM_PREFIX)
+            || is_allowed && (with_image && !is_off || is_own(container, name, text))
     };
     let labels = container.labels.iter();
     let labels = labels.filter(|(name, _)| !is_image_labels(name));
@@ -67,7 +70,9 @@ pub(super) fn judge(
         .collect();
     // The user may have set the same restriction as the image. Dropping it would open a port.
     if labels.keys().any(|name| name.starts_with(LABEL_PREFIX)) {
-        labels.extend(ignored.extract_if(.., |name, text| restricts(name, text)));
+        labels.extend(ignored.extract_if(.., |name, text| {
+            restricts(name, text) && (!is_off || is_rule_label(name))
+        }));
     }
     let mut complain = |message: &str, remedy: &str| {
         let source = format!("container {}", container.name);
@@ -138,13 +143,13 @@ fn restricts(name: &str, text: &str) -> bool {
 /// image cannot be distinguished, and counts as the image's.
 fn is_own(container: &Container, name: &str, text: &str) -> bool {
     let Some(image) = &container.image_labels else {
-        return false;
+        return name.starts_with(COMPOSE_PREFIX) && container.proves_compose();
     };
     let differs = |name: &str, text: &str| image.get(name).is_none_or(|of_image| of_image != text);
     // Compose sets all of its labels on every container. It also sets most of them on the images
     // that it builds, but never the container number.
-    let number = container.labels.get(plain::NUMBER_LABEL);
-    let of_compose = || number.is_some_and(|number| differs(plain::NUMBER_LABEL, number));
+    let number = container.labels.get(NUMBER_LABEL);
+    let of_compose = || number.is_some_and(|number| differs(NUMBER_LABEL, number));
     differs(name, text) || (name.starts_with(COMPOSE_PREFIX) && of_compose())
 }
 

@@ -8,13 +8,11 @@ use portolan_provider::{LABEL_PREFIX, Labels, check_alias};
 use super::{DesiredService, Finding, Origin, network::Networks, version};
 use crate::{
     NOMAD_LABEL,
+    compose::{NUMBER_LABEL, PROJECT_LABEL, SERVICE_LABEL},
     observed::{Container, ContainerState},
     signal,
 };
 
-const PROJECT_LABEL: &str = "com.docker.compose.project";
-const SERVICE_LABEL: &str = "com.docker.compose.service";
-pub(super) const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 const NAME_LABEL: &str = "portolan.service";
 
@@ -44,12 +42,7 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
     let label = |name: &str| container.labels.get(name).filter(|text| !text.is_empty());
     let (project, short) = (label(PROJECT_LABEL), label(SERVICE_LABEL));
     let of_nomad = label(NOMAD_LABEL).and(container.nomad_service.clone());
-    let default = match project.zip(short) {
-        Some((project, short)) => format!("{project}_{short}"),
-        None => of_nomad.clone().unwrap_or_else(|| {
-            container.pod.as_ref().map_or(&container.name, |pod| &pod.service).clone()
-        }),
-    };
+    let default = default_name(container);
     let source = format!("container {}", container.name);
     let given = label(NAME_LABEL).and_then(|name| name.parse::<ServiceId>().ok());
     let is_named_by_job = given.is_none() && of_nomad.as_ref() == Some(&default);
@@ -76,6 +69,17 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
     let number = label(NUMBER_LABEL).and_then(|text| text.parse().ok());
     let is_one_off = label(ONE_OFF_LABEL).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     Ok(Plain { service, labels, number, is_one_off, nomad })
+}
+
+/// Returns the name of a container's service if no label sets one.
+pub(super) fn default_name(container: &Container) -> String {
+    let of_compose =
+        container.compose_service().map(|(project, short)| format!("{project}_{short}"));
+    let allocation = container.labels.get(NOMAD_LABEL).filter(|text| !text.is_empty());
+    let name = of_compose.or_else(|| allocation.and(container.nomad_service.clone()));
+    name.unwrap_or_else(|| {
+        container.pod.as_ref().map_or(&container.name, |pod| &pod.service).clone()
+    })
 }
 
 /// Returns a name that no other namespace of Nomad has.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    EndpointMode, PublishMode, PublishedPort, Rules, Service, ServiceId, ServiceNetwork,
+    EndpointMode, PublishMode, PublishedPort, Service, ServiceId, ServiceNetwork,
 };
 use portolan_provider::{Labels, check_alias, parse_port};
 
@@ -14,11 +14,11 @@ pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of ranges of ports in host mode that a service's record lists. It has little room.
 const LISTED_HOST_PORTS: usize = 4;
 
-/// Converts a service to a declaration. Returns `None` if Portolan does not serve it, or if it is
-/// invalid.
+/// Converts a service to a declaration. Returns `None` if it is invalid, or if it goes to `unserved`.
 pub(super) fn of_swarm(
     swarm: &SwarmService,
     networks: &Networks,
+    unserved: &mut Vec<Service>,
     findings: &mut Vec<Finding>,
 ) -> Option<DesiredService> {
     let source = format!("service {}", swarm.name);
@@ -61,9 +61,9 @@ pub(super) fn of_swarm(
         labels.insert(name, text);
     }
     let labels = Labels::apply(labels, &source, &mut service);
-    let has_rules = service.rules.as_ref().is_some_and(Rules::restricts);
+    let has_rules = service.has_rules();
     if !labels.enabled && labels.wrong.is_empty() && !has_rules {
-        return None;
+        found.clear();
     }
     if let Some(name) = &labels.service {
         name.as_str().clone_into(&mut service.name);
@@ -89,42 +89,15 @@ pub(super) fn of_swarm(
             .map(|diagnostic| Finding { service: Some(id.clone()), diagnostic }),
     );
     let is_served = ours && labels.fits && labels.enabled;
-    if has_rules && !is_served {
-        service = only_rules(service);
+    if !is_served {
+        service = service.for_rules();
+        service.docker_ports.truncate(4 * LISTED_HOST_PORTS);
+        if !has_rules {
+            unserved.push(service);
+            return None;
+        }
     }
-    (is_served || has_rules).then_some(DesiredService {
-        service,
-        origin: Origin::Swarm,
-        left_to_docker,
-    })
-}
-
-/// Leaves a service to Docker, except for its rules and what they need.
-fn only_rules(service: Service) -> Service {
-    let Service {
-        id,
-        name,
-        endpoint_mode,
-        stack,
-        created_ms,
-        spec_version,
-        docker_vips,
-        rules,
-        ..
-    } = service;
-    let docker_ports =
-        service.ports.into_iter().chain(service.docker_ports).take(4 * LISTED_HOST_PORTS).collect();
-    Service {
-        name,
-        endpoint_mode,
-        spec_version,
-        created_ms,
-        stack,
-        docker_vips,
-        docker_ports,
-        rules,
-        ..Service::new(id)
-    }
+    Some(DesiredService { service, origin: Origin::Swarm, left_to_docker })
 }
 
 /// Returns the ports that Portolan serves, and those that Docker serves.

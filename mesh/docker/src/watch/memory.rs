@@ -32,6 +32,8 @@ pub(super) struct Memory {
     nodes: Option<Vec<SwarmNode>>,
     containers: BTreeMap<String, Container>,
     images: KnownImages,
+    /// See [`Observed::compose_services`].
+    compose_services: Option<BTreeSet<(String, String)>>,
     /// True if the list of containers is known. `unseen` has the containers that were not inspected
     /// yet.
     listed: bool,
@@ -108,7 +110,8 @@ impl Memory {
 
     /// Returns the questions that read everything.
     pub(super) fn everything(&self) -> Vec<Question> {
-        let mut all = vec![Question::Engine, Question::Networks, Question::Containers];
+        let mut all =
+            vec![Question::Engine, Question::Networks, Question::Projects, Question::Containers];
         if self.is_manager() {
             all.extend(OF_SWARM);
         }
@@ -245,6 +248,10 @@ impl Memory {
         if let Question::Container(id) = question {
             self.awaited.remove(id);
         }
+        if *question == Question::Projects {
+            // A failure is reported, and must not hold up the rules.
+            self.compose_services.get_or_insert_default();
+        }
         let json = match answer {
             Ok(json) => json,
             Err(error) => return self.no_answer(asked, &error),
@@ -266,12 +273,25 @@ impl Memory {
             Question::Nodes => {
                 take(&mut self.nodes, &mut self.unreadable, json, |node| &node.id);
             }
+            Question::Projects => {
+                if let Some(list) = json.as_array() {
+                    self.compose_services = Some(crate::compose::services(list));
+                }
+            }
             Question::Containers => return self.take_list(json),
             Question::Container(id) => {
                 if self.age(question) != asked.age {
                     return vec![question.clone()];
                 }
                 self.take_container(id, json);
+                // Compose creates all containers of a project before it starts the first.
+                let service = self.containers.get(id).and_then(Container::compose_service);
+                if service
+                    .zip(self.compose_services.as_mut())
+                    .is_some_and(|(it, all)| all.insert(it))
+                {
+                    return vec![Question::Projects];
+                }
             }
         }
         Vec::new()
@@ -470,7 +490,8 @@ impl Memory {
             nodes,
             networks,
             containers: containers.collect(),
-            awaits_containers: !self.awaited.is_empty(),
+            awaits_containers: !self.awaited.is_empty() || self.compose_services.is_none(),
+            compose_services: self.compose_services.clone().unwrap_or_default(),
             unreadable: self.unreadable.values().cloned().collect(),
         })
     }

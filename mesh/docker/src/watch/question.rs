@@ -16,6 +16,8 @@ pub(super) enum Question {
     Tasks,
     /// The Swarm's nodes.
     Nodes,
+    /// The containers of Compose, with the stopped ones.
+    Projects,
     /// The list of running containers.
     Containers,
     /// One container.

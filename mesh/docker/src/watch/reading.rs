@@ -138,6 +138,7 @@ async fn put(client: &Client, asked: &Asked, node: &str) -> Answer {
         Question::Services => client.get("/services?status=true").await,
         Question::Tasks => client.tasks_of(node).await,
         Question::Nodes => client.get("/nodes").await,
+        Question::Projects => client.compose_containers().await,
         Question::Containers => client.get("/containers/json").await,
         Question::Container(id) => client.container(id).await,
         Question::Failures => client.tasks_of_services(&asked.services).await,

@@ -1,6 +1,6 @@
 //! Tests which labels count.
 
-use portolan_docker::{DesiredState, LabelPolicy, LabelSource, Origin, translate};
+use portolan_docker::{DesiredState, LabelPolicy, LabelSource, NamedContainer, Origin, translate};
 use serde_json::{Value, json};
 
 use crate::recording::{container, diagnostics, observe, services, task, wanted, worker};
@@ -188,4 +188,44 @@ fn compose_names_the_services_of_the_images_that_it_builds() {
     composed["com.docker.compose.container-number"] = json!("2");
     let composed = wanted(&with_guest(&of_compose, &composed));
     assert_eq!(task(&composed, "guest").service.as_ref().unwrap().as_str(), "shop_web");
+}
+
+fn guest(wanted: DesiredState) -> NamedContainer {
+    wanted.containers.into_iter().find(|it| it.record.id.as_str() == "eeeeeeeeeeee").unwrap()
+}
+
+fn of_compose(project: &str) -> Value {
+    json!({
+        "com.docker.compose.project": project,
+        "com.docker.compose.service": "db",
+        "com.docker.compose.container-number": "1",
+        "portolan.from": "api, proxy",
+    })
+}
+
+#[test]
+fn rules_and_names_count_while_labels_are_off() {
+    let mut typed = of_compose("shop");
+    (typed["portolan.publish"], typed["portolan.allow"]) = (json!("80:80"), json!("10.0.0.0/8"));
+    let wanted = with_source(&with_guest(&json!({}), &typed), LabelSource::Off);
+    assert!(!is_task(&wanted, "guest"));
+    let record = guest(wanted).record;
+    assert_eq!((&*record.names[0], record.rules.unwrap().from.unwrap().len()), ("shop_db", 2));
+}
+
+#[test]
+fn a_container_of_compose_keeps_its_name_without_its_image_if_it_can_prove_it() {
+    let mut engine = with_guest(&json!({}), &of_compose("shop"));
+    engine["inspect"]["e"]["ImageLabels"] = Value::Null;
+    assert_eq!(guest(wanted(&engine)).record.names, ["guest"]);
+    engine["inspect"]["e"]["Name"] = json!("/shop-db-1");
+    assert_eq!(guest(wanted(&engine)).record.names, ["shop_db", "shop-db-1"]);
+}
+
+#[test]
+fn a_name_that_is_too_long_for_a_service_works_in_rules() {
+    let project = "p".repeat(70);
+    let record = guest(wanted(&with_guest(&json!({}), &of_compose(&project)))).record;
+    record.names[0].parse::<portolan_model::Rule>().unwrap();
+    assert_eq!((&record.names[0], record.project), (&format!("{project}_db"), Some(project)));
 }

@@ -22,7 +22,7 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
     let mut tasks: Vec<Owned<'_>> = Vec::new();
-    let mut containers = BTreeMap::new();
+    let (mut containers, mut unserved) = (BTreeMap::new(), BTreeMap::new());
     let (mut addresses, mut placements, mut ended) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (&node, owner) in owners {
         let has_left = owner.has_left();
@@ -55,6 +55,7 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                     let by = owner.declares(key).then_some(node);
                     Declared::add(&mut services, service.id.clone(), by, service);
                 }
+                Held::Unserved(it) => Declared::add(&mut unserved, it.id.clone(), Some(node), it),
                 Held::Task(task) => tasks.push((node, owner, task)),
                 Held::Container(it) => {
                     containers.insert((it.id.clone(), node), Arc::clone(it));
@@ -73,6 +74,9 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let (services, removed) = merge_services(services, tasks_by_service(&tasks), &snapshot);
     snapshot.services = renewed(&last.services, services);
     snapshot.removed_services = renewed(&last.removed_services, removed);
+    let unserved =
+        unserved.into_iter().map(|(id, it)| (id, ServiceView::unserved(it.winner, it.by)));
+    snapshot.unserved_services = renewed(&last.unserved_services, unserved);
     let views = tasks.iter().map(|(node, owner, task)| {
         (task.id.clone(), task_view(*node, owner.reach, task, &snapshot))
     });

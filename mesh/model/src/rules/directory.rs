@@ -5,10 +5,10 @@ use std::{
     net::IpAddr,
 };
 
-use super::{Peer, Rule, Rules, Side, fits};
+use super::{Peer, Rule, Rules, Side, Target, fits};
 use crate::{
-    Container, INGRESS_NETWORK, NodeId, Protocol, Scope, Service, ServiceId, Snapshot, TaskId,
-    TaskView, claims,
+    Container, INGRESS_NETWORK, NodeId, Scope, Service, ServiceId, Snapshot, TaskId, TaskView,
+    claims,
 };
 
 /// A container or a task. A service's virtual addresses are a workload too, without a node.
@@ -28,7 +28,8 @@ pub struct Workload {
     pub rules: Option<Rules>,
     /// See [`Container::has_own_kernel`].
     pub has_own_kernel: bool,
-    started_ms: u64,
+    /// The container's start in Unix milliseconds, or 0 if it is unknown.
+    pub started_ms: u64,
 }
 
 impl Workload {
@@ -47,7 +48,7 @@ impl Workload {
         let task = snapshot.tasks.get(&place.0).filter(|view| view.node == place.1);
         let service = task.and_then(|view| view.task.service.as_ref());
         let service = service.or_else(|| container?.service.as_ref());
-        let service = service.and_then(|id| snapshot.services.get(id));
+        let service = service.and_then(|id| snapshot.declaration(id));
         let mut workload = service.map_or_else(Self::default, |view| Self::named(&view.service));
         workload.addresses.extend(task.into_iter().flat_map(addresses_of));
         if let Some(container) = container {
@@ -87,6 +88,15 @@ impl Workload {
         Self { addresses: own.chain(dockers).collect(), ..Self::named(service) }
     }
 
+    /// Returns true if its addresses in a scope have the same meaning for another workload.
+    pub fn shares(&self, scope: &Scope, other: &Self) -> bool {
+        match scope {
+            Scope::Node => self.node() == other.node(),
+            Scope::Lan => true,
+            _ => other.addresses.iter().any(|(own, _)| own == scope),
+        }
+    }
+
     /// Returns the key of one of its addresses, or of another address in the same scope.
     fn key(&self, scope: &Scope, ip: IpAddr) -> Key {
         (ip, scope.clone(), self.node().filter(|_| *scope == Scope::Node))
@@ -107,6 +117,8 @@ pub struct Directory {
     /// The indices of the workloads that have each address. Several processes of a node share its address.
     holders: BTreeMap<Key, Vec<usize>>,
     by_name: BTreeMap<String, Vec<usize>>,
+    /// See [`Container::project_services`]. The key is the project.
+    project_services: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Directory {
@@ -116,12 +128,24 @@ impl Directory {
         let containers = containers.map(|(at, it)| Workload::of(snapshot, at.clone(), Some(it)));
         let tasks = snapshot.tasks.iter().map(|(id, view)| (id.clone(), view.node));
         let tasks = tasks.filter(|at| !snapshot.containers.contains_key(at));
-        let services = snapshot.services.values().map(|view| Workload::of_service(&view.service));
+        let unserved = snapshot
+            .unserved_services
+            .values()
+            .filter(|it| !it.service.removed && !snapshot.services.contains_key(&it.service.id));
+        let services = snapshot
+            .services
+            .values()
+            .chain(unserved)
+            .map(|view| Workload::of_service(&view.service));
         let tasks = tasks.map(|at| Workload::of(snapshot, at, None));
         let mut all = Self {
             workloads: containers.chain(tasks).chain(services).collect(),
             ..Self::default()
         };
+        for container in snapshot.containers.values().filter(|it| !it.project_services.is_empty()) {
+            let known = all.project_services.entry(container.project.clone().unwrap_or_default());
+            known.or_default().extend(container.project_services.iter().cloned());
+        }
         let mut starts: BTreeMap<Key, u64> = BTreeMap::new();
         for (at, workload) in all.workloads.iter().enumerate() {
             for name in &workload.names {
@@ -166,9 +190,15 @@ impl Directory {
         let mut found: BTreeSet<&usize> =
             own.iter().flat_map(|own| matching(own)).filter(is_own).collect();
         if found.is_empty() || name.contains('*') {
-            found.extend(matching(name));
+            let is_reserved = self.is_project_service(project, name);
+            found.extend(matching(name).into_iter().filter(|at| !is_reserved || is_own(at)));
         }
         found.into_iter().filter_map(|at| self.workloads.get(*at)).collect()
+    }
+
+    /// Returns true if a project of Compose has a service of this name. No container outside it can then take the name.
+    pub fn is_project_service(&self, project: Option<&str>, name: &str) -> bool {
+        project.and_then(|it| self.project_services.get(it)).is_some_and(|it| it.contains(name))
     }
 
     /// Returns the workload that has an address, as another one sees it.
@@ -186,11 +216,7 @@ impl Directory {
         viewer: &'a Workload,
     ) -> impl Iterator<Item = IpAddr> + 'a {
         let shared = of.addresses.iter().filter(move |(scope, ip)| {
-            let is_shared = match scope {
-                Scope::Node => of.node() == viewer.node(),
-                Scope::Lan => true,
-                _ => viewer.addresses.iter().any(|(own, _)| own == scope),
-            };
+            let is_shared = of.shares(scope, viewer);
             let holders = is_shared.then(|| self.holders.get(&of.key(scope, *ip))).flatten();
             let mut holders =
                 holders.into_iter().flatten().filter_map(|at| self.workloads.get(*at));
@@ -219,7 +245,7 @@ impl Directory {
         &self,
         (owner, side): (&Workload, Side),
         other: &Workload,
-        port: (Protocol, u16),
+        target: Target,
     ) -> Option<Option<Rule>> {
         let means = |peer: &Peer| match peer {
             Peer::Name(name) => self.named(owner.project.as_deref(), name).contains(&other),
@@ -227,7 +253,7 @@ impl Directory {
             Peer::Internet => false,
         };
         let mut rules = owner.rules.as_ref()?.of(side)?.into_iter();
-        Some(rules.find(|rule| rule.ports.contains(port) && means(&rule.peer)))
+        Some(rules.find(|rule| rule.ports.allows(target) && means(&rule.peer)))
     }
 }
 

@@ -3,14 +3,15 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
 
-use super::{Directory, Peer, Ports, Side, Workload};
-use crate::{Capability, INGRESS_NETWORK, Scope, Snapshot};
+use super::{Directory, Peer, Ports, Side, Target, Workload, is_internet};
+use crate::{Capability, INGRESS_NETWORK, PublishedPort, Scope, Snapshot};
 
 const DNS: Ports = Ports { first: 53, last: 53, protocol: None };
 
 /// A subnet of a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
     /// The scope of its addresses.
     pub scope: Scope,
@@ -23,12 +24,12 @@ pub struct Subnet {
 }
 
 /// What only a container's own node knows of it.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkContext {
     /// The container's subnets.
     pub subnets: Vec<Subnet>,
-    /// The container's ports to which published ones lead.
-    pub published: Vec<Ports>,
+    /// The published ports that lead to the container.
+    pub published: Vec<PublishedPort>,
 }
 
 impl NetworkContext {
@@ -36,13 +37,13 @@ impl NetworkContext {
     #[must_use]
     pub fn completed(&self, snapshot: &Snapshot, workload: &Workload) -> Self {
         let mut all = self.clone();
-        let service = workload.service.as_ref().and_then(|id| snapshot.services.get(id));
+        let service = workload.service.as_ref().and_then(|id| snapshot.declaration(id));
         let service = service.map(|view| &view.service);
         let task = workload.place.as_ref().and_then(|(id, _)| snapshot.tasks.get(id));
         let labels = task.and_then(|view| view.task.labels.as_ref());
         if let Some(service) = service {
             let ports = service.ports.iter().chain(&service.docker_ports);
-            all.published.extend(ports.map(|it| Ports::targets_of(&service.port_in(labels, it))));
+            all.published.extend(ports.map(|it| service.port_in(labels, it)));
         }
         all.published.sort();
         all.published.dedup();
@@ -57,6 +58,11 @@ impl NetworkContext {
             }));
         }
         all
+    }
+
+    /// Returns the container's ports to which published ones lead.
+    pub fn targets(&self) -> BTreeSet<Ports> {
+        self.published.iter().map(Ports::targets_of).collect()
     }
 
     /// Returns the subnet of an address that another container may have.
@@ -131,7 +137,7 @@ impl CompiledPolicy {
             network.subnets.iter().filter_map(|it| it.gateway).collect();
         let outside = |ports| Grant { ports, known: gateways.clone(), beyond: Beyond::All };
         if let Some(from) = &mut from {
-            from.extend(network.published.iter().copied().map(outside));
+            from.extend(network.targets().into_iter().map(outside));
             let known = nodes(snapshot, network);
             from.push(Grant { ports: Ports::ALL, known, beyond: Beyond::Nothing });
         }
@@ -150,8 +156,26 @@ impl CompiledPolicy {
             subnets: network.subnets.iter().filter_map(range).collect(),
             overlays: overlays.filter_map(range).collect(),
             ingress: ingress
-                .flat_map(|it| network.published.iter().map(move |to| (it, *to)))
+                .flat_map(|it| network.targets().into_iter().map(move |to| (it, to)))
                 .collect(),
+        })
+    }
+
+    /// Returns true if a list has the other end of a call that does not come through an ingress network. This follows the
+    /// rules of the packet filter (`mesh/overlay/src/tasks/policy.rs`), and ignores `audit`.
+    pub fn allows(&self, side: Side, peer: IpAddr, target: Target) -> bool {
+        let Some(grants) = (if side == Side::From { &self.from } else { &self.to }) else {
+            return true;
+        };
+        let is_outside = |ranges: &BTreeSet<IpNetwork>| !ranges.iter().any(|it| it.contains(peer));
+        grants.iter().filter(|grant| grant.ports.allows(target)).any(|grant| {
+            grant.known.contains(&peer)
+                || match grant.beyond {
+                    Beyond::Nothing => false,
+                    Beyond::Range(range) => range.contains(peer) && is_outside(&self.overlays),
+                    Beyond::Internet => is_internet(peer) && is_outside(&self.subnets),
+                    Beyond::All => is_outside(&self.subnets),
+                }
         })
     }
 }

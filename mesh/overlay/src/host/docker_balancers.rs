@@ -23,7 +23,7 @@ pub fn is_docker_balancer(netns: &Path) -> bool {
 /// Reads the tables of some namespaces, each with a key. Leaves out those that cannot be read.
 pub fn ipvs_tables<K: Send>(balancers: Vec<(K, &Path)>) -> Vec<(K, IpvsTable)> {
     let read = |(key, path): (K, &Path)| {
-        let netns = File::open(path).ok()?;
+        let netns = File::open(crate::visible_netns(path)).ok()?;
         move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network)).ok()?;
         Some((key, parse(&fs::read_to_string("/proc/thread-self/net/ip_vs").ok()?)))
     };

@@ -36,7 +36,9 @@ pub fn on_docker_overlays(dir: &Path) -> io::Result<BTreeMap<PathBuf, BTreeSet<S
         match network_of(&path) {
             Some(id) => overlays.push((id, path)),
             // A file that is not a namespace belongs to a container that is starting or has ended.
-            None => containers.extend(if_present(File::open(&path))?.map(|file| (path, file))),
+            None => containers.extend(
+                if_present(File::open(crate::visible_netns(&path)))?.map(|file| (path, file)),
+            ),
         }
     }
     let mut found = BTreeMap::<PathBuf, BTreeSet<String>>::new();

@@ -1,10 +1,10 @@
-//! Lists TCP connections, and ends those that no plane carries: of the node's own processes, and of tasks that dial other
+//! Lists sockets, and ends the TCP connections that no plane carries: of the node's own processes, and of tasks that dial other
 //! tasks directly. The layouts are from `linux/sock_diag.h`, `linux/inet_diag.h` and `linux/tcp.h`.
 
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
 };
 
 use netlink_packet_core::NlasIterator;
@@ -42,6 +42,17 @@ pub struct TcpSocket {
     pub volume: [u64; 3],
     /// The smoothed round-trip time.
     pub rtt_us: u64,
+}
+
+/// A connected UDP socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectedUdp {
+    /// A number that no other socket has.
+    pub cookie: u64,
+    /// The socket's own port.
+    pub port: u16,
+    /// The other end.
+    pub peer: SocketAddrV4,
 }
 
 /// A socket's ports, addresses, link and cookie (`inet_diag_sockid`).
@@ -109,6 +120,31 @@ pub(crate) fn connections(socket: &Socket) -> io::Result<Vec<TcpSocket>> {
         if listening.contains(&port) { TcpSocket { port, is_incoming: true, ..it } } else { it }
     });
     Ok(found.collect())
+}
+
+/// Lists the UDP sockets with a peer of IPv4 in the namespace of a netlink socket.
+pub(crate) fn connected_udp(socket: &Socket) -> io::Result<Vec<ConnectedUdp>> {
+    let mut found = Vec::new();
+    for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
+        let read = |id: SocketId| {
+            let IpAddr::V4(ip) = peer(family, &id)? else { return None };
+            let port = |at| field(&id, at).map(u16::from_be_bytes);
+            Some(ConnectedUdp {
+                cookie: u64::from_ne_bytes(field(&id, 40)?),
+                port: port(0)?,
+                peer: SocketAddrV4::new(ip, port(2)?),
+            })
+        };
+        let body = [&[family, libc::IPPROTO_UDP as u8, 0, 0][..], &STATES.to_ne_bytes(), &[0; 48]];
+        match exchange(socket, (LIST, DUMP), &body.concat(), |it| {
+            found.extend(field(it, 4).and_then(read));
+        }) {
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && family == libc::AF_INET6 as u8 => {}
+            listed => listed?,
+        }
+    }
+    Ok(found)
 }
 
 /// Reads an `inet_diag_msg` as an outgoing connection.

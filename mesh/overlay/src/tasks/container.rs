@@ -1,6 +1,6 @@
 //! What rules and the map need from the network namespace of a container.
 
-use std::io;
+use std::{fs, io};
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
@@ -10,8 +10,9 @@ use rustix::fs::fstat;
 use super::{
     netns::{Netns, NetnsRef},
     policy::{self, FAMILIES, Refused, TABLE},
+    udp_redirects::{self, UdpRedirects},
 };
-use crate::netlink::sock_diag::{self, TcpSocket};
+use crate::netlink::sock_diag::{self, ConnectedUdp, TcpSocket};
 
 /// An open network namespace that is not the node's. All methods block.
 #[derive(Debug)]
@@ -67,13 +68,28 @@ impl ContainerNetns {
         sock_diag::connections(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
     }
 
-    /// Programs the packet filter for a container's rules, or with `None` removes it.
+    /// Programs the packet filter for a container's rules. The filter also stores a note for the next agent.
     ///
     /// # Errors
     /// Nothing has changed.
-    pub fn set_policy(&self, policy: Option<&CompiledPolicy>) -> io::Result<()> {
-        let script = policy.map_or_else(|| portolan_netfilter::removal(TABLE), policy::script);
-        self.run(|| portolan_netfilter::apply(&script).map_err(io::Error::other))
+    pub fn set_policy(&self, policy: &CompiledPolicy, note: &[u8]) -> io::Result<()> {
+        self.apply(&policy::script(policy, note))
+    }
+
+    /// Removes that filter.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn remove_policy(&self) -> io::Result<()> {
+        self.remove(TABLE)
+    }
+
+    /// Returns the note of that filter. It is empty if an agent of 0.3 has written the filter.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn policy_note(&self) -> io::Result<Vec<u8>> {
+        self.run(|| portolan_netfilter::comments(TABLE)).map(|it| policy::note(&it))
     }
 
     /// Returns true if that filter exists. Runs no program.
@@ -92,8 +108,8 @@ impl ContainerNetns {
         self.run(|| {
             let mut all = Vec::new();
             for side in Side::ALL {
-                for (family, _) in FAMILIES {
-                    let counted = portolan_netfilter::counters(TABLE, &policy::set(side, family))?;
+                for set in FAMILIES.iter().flat_map(|(family, _)| policy::sets(side, family)) {
+                    let counted = portolan_netfilter::counters(TABLE, &set)?;
                     all.extend(
                         counted
                             .iter()
@@ -103,5 +119,50 @@ impl ContainerNetns {
             }
             Ok(all)
         })
+    }
+
+    /// Returns true if the namespace has ever forwarded a packet of IPv4.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn has_forwarded(&self) -> io::Result<bool> {
+        let counters = self.run(|| fs::read_to_string("/proc/thread-self/net/snmp"))?;
+        let mut lines = counters.lines().map(str::split_whitespace);
+        let ip = lines.next().zip(lines.next());
+        Ok(ip.is_some_and(|(names, values)| {
+            names.zip(values).any(|(name, value)| name == "ForwDatagrams" && value != "0")
+        }))
+    }
+
+    /// Lists the UDP sockets that are connected to an IPv4 address.
+    ///
+    /// # Errors
+    /// The kernel lacks the module `udp_diag`.
+    pub fn connected_udp(&self) -> io::Result<Vec<ConnectedUdp>> {
+        sock_diag::connected_udp(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
+    }
+
+    /// Leads the datagrams of these sockets, and of no others, to new peers.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn set_udp_redirects(&self, redirects: &UdpRedirects) -> io::Result<()> {
+        if redirects.is_empty() {
+            self.remove(udp_redirects::TABLE)
+        } else {
+            self.apply(&udp_redirects::script(redirects))
+        }
+    }
+
+    /// Runs `nft` only if the table exists.
+    fn remove(&self, table: &str) -> io::Result<()> {
+        if self.run(|| portolan_netfilter::has_rules(table))? {
+            self.apply(&portolan_netfilter::removal(table))?;
+        }
+        Ok(())
+    }
+
+    fn apply(&self, script: &str) -> io::Result<()> {
+        self.run(|| portolan_netfilter::apply(script).map_err(io::Error::other))
     }
 }

@@ -72,7 +72,7 @@ pub(crate) struct Netns(File);
 impl Netns {
     /// Opens a namespace.
     pub(crate) fn open(at: &NetnsRef) -> io::Result<Self> {
-        let netns = Self(File::open(at.path())?);
+        let netns = Self(File::open(crate::visible_netns(&at.path()))?);
         // Enter it once, so that a file that is no namespace fails here and not halfway through the work.
         netns.run(|| Ok(()))?;
         Ok(netns)

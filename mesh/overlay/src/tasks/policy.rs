@@ -5,8 +5,9 @@
 
 use std::{fmt::Write as _, net::IpAddr};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnetwork::IpNetwork;
-use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side};
+use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side, Target};
 use portolan_netfilter::list;
 
 pub(super) const TABLE: &str = "inet portolan_rules";
@@ -14,6 +15,8 @@ pub(super) const TABLE: &str = "inet portolan_rules";
 pub(super) const FAMILIES: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")];
 /// The number of different refused calls that a set remembers.
 const REMEMBERED: u32 = 1024;
+/// The bytes of a note in one comment. In Base64 they stay below its limit of 128 characters.
+const NOTE_CHUNK_BYTES: usize = 90;
 
 /// A call that is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,65 +25,102 @@ pub struct Refused {
     pub side: Side,
     /// The address of the other end.
     pub peer: IpAddr,
-    /// The port of the destination.
-    pub port: (Protocol, u16),
+    /// The port of the destination, or the protocol.
+    pub target: Target,
 }
 
 impl Refused {
-    /// Reads a key of a [`set`]. Each of its parts fills whole words.
+    /// Reads a key of one of the [`sets`]. Each of its parts fills whole words.
     pub(super) fn of_key(side: Side, key: &[u8]) -> Option<Self> {
-        let (peer, [protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
-        let short = <[u8; 4]>::try_from(peer).map(IpAddr::from);
-        let peer = short.or_else(|_| <[u8; 16]>::try_from(peer).map(IpAddr::from)).ok()?;
-        let is_tcp = i32::from(*protocol) == libc::IPPROTO_TCP;
-        let protocol = if is_tcp { Protocol::Tcp } else { Protocol::Udp };
-        Some(Self { side, peer, port: (protocol, u16::from_be_bytes([*high, *low])) })
+        let long = key.split_first_chunk::<16>().map(|(ip, rest)| (IpAddr::from(*ip), rest));
+        let (peer, rest) =
+            long.or_else(|| key.split_first_chunk::<4>().map(|(ip, rest)| ((*ip).into(), rest)))?;
+        let target = match *rest {
+            [number, _, _, _] => Target::Protocol(number),
+            [number, _, _, _, high, low, _, _] => {
+                let is_tcp = i32::from(number) == libc::IPPROTO_TCP;
+                Target::Port(
+                    if is_tcp { Protocol::Tcp } else { Protocol::Udp },
+                    u16::from_be_bytes([high, low]),
+                )
+            }
+            _ => return None,
+        };
+        Some(Self { side, peer, target })
     }
 }
 
-/// Returns the name of the set that counts the refused packets of a side and a family.
-pub(super) fn set(side: Side, family: &str) -> String {
-    format!("refused_{}_{family}", side.key())
+/// Returns the names of the sets that count the refused packets of a side and a family: of TCP and UDP, and of other protocols.
+pub(super) fn sets(side: Side, family: &str) -> [String; 2] {
+    ["", "_other"].map(|end| format!("refused_{}_{family}{end}", side.key()))
 }
 
-/// Returns the script that creates the table, or replaces its rules and keeps its counters.
-pub(super) fn script(policy: &CompiledPolicy) -> String {
+/// Returns the note that [`script`] has stored in a table with these comments.
+pub(super) fn note(comments: &[String]) -> Vec<u8> {
+    comments.iter().filter_map(|it| BASE64_STANDARD.decode(it).ok()).flatten().collect()
+}
+
+/// Returns the script that creates the table, or replaces its rules and keeps its counters. The table also stores a note.
+pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
     let mut script = format!("add table {TABLE}\n");
     for (side, grants) in [(Side::From, &policy.from), (Side::To, &policy.to)] {
-        let (hook, link, end) =
-            if side == Side::From { ("input", "iif", "saddr") } else { ("output", "oif", "daddr") };
-        let _ = writeln!(
-            script,
-            "add chain {TABLE} {hook} {{ type filter hook {hook} priority filter; }}"
-        );
-        let _ = writeln!(script, "add chain {TABLE} {hook}_refused");
-        let _ = writeln!(script, "flush chain {TABLE} {hook}\nflush chain {TABLE} {hook}_refused");
-        let Some(grants) = grants else { continue };
-        for (family, kind) in FAMILIES {
-            let set = set(side, family);
+        let (hooks, refused, link, end) = match side {
+            Side::From => (&["input"][..], "input_refused", "iif", "saddr"),
+            Side::To => (&["output", "forward"][..], "output_refused", "oif", "daddr"),
+        };
+        for hook in hooks {
             let _ = writeln!(
                 script,
-                "add set {TABLE} {set} {{ type {kind} . inet_proto . inet_service; size {REMEMBERED}; \
-                 flags dynamic,timeout; timeout 10m; }}\n\
-                 add rule {TABLE} {hook}_refused update @{set} {{ {family} {end} . meta l4proto . th dport counter }}"
+                "add chain {TABLE} {hook} {{ type filter hook {hook} priority filter; }}"
             );
+            let _ = writeln!(script, "flush chain {TABLE} {hook}");
         }
-        // The verdict has a rule of its own, because a full set ends the one above.
+        let _ = writeln!(script, "add chain {TABLE} {refused}\nflush chain {TABLE} {refused}");
+        let Some(grants) = grants else { continue };
+        script += &counting(side, refused, end);
+        // The verdict has a rule of its own, because a full set ends the rule that counts.
         let verdict = if policy.audit { "accept" } else { "drop" };
-        let _ = writeln!(script, "add rule {TABLE} {hook}_refused {verdict}");
+        let _ = writeln!(script, "add rule {TABLE} {refused} {verdict}");
+        // An audit also counts exchanges that began before it, because their next start would be refused.
+        let known = if policy.audit { "ct direction reply" } else { "ct state established" };
         let mut rules = vec![
             "tcp flags & (syn | ack) != syn accept".to_owned(),
             format!("{link} lo accept"),
-            "meta l4proto != { tcp, udp } accept".to_owned(),
-            "meta l4proto udp ct state established accept".to_owned(),
+            // ICMP, IGMP and ICMPv6. Their names would need `/etc/protocols`.
+            "meta l4proto { 1, 2, 58 } accept".to_owned(),
+            format!("meta l4proto != tcp {known} accept"),
         ];
         let ingress = policy.ingress.iter().filter(|_| side == Side::From);
         rules.extend(
             ingress.map(|(to, at)| format!("{} {} accept", within("daddr", to), ports(*at))),
         );
-        rules.extend(judge(policy, grants, end, &format!("goto {hook}_refused")));
-        for rule in rules {
-            let _ = writeln!(script, "add rule {TABLE} {hook} {rule}");
+        rules.extend(judge(policy, grants, end, &format!("goto {refused}")));
+        for hook in hooks {
+            for rule in &rules {
+                let _ = writeln!(script, "add rule {TABLE} {hook} {rule}");
+            }
+        }
+    }
+    // No packet gets this far. An agent of 0.3 empties this chain too, so a note never outlives its rules.
+    for chunk in note.chunks(NOTE_CHUNK_BYTES).map(|it| BASE64_STANDARD.encode(it)) {
+        let _ = writeln!(script, "add rule {TABLE} input_refused continue comment \"{chunk}\"");
+    }
+    script
+}
+
+/// Returns the commands that make a chain count its packets by one of their ends.
+fn counting(side: Side, chain: &str, end: &str) -> String {
+    let mut script = String::new();
+    for (family, address) in FAMILIES {
+        let kinds = [("==", " . inet_service", " . th dport"), ("!=", "", "")];
+        for (set, (relation, port_type, port)) in sets(side, family).into_iter().zip(kinds) {
+            let _ = writeln!(
+                script,
+                "add set {TABLE} {set} {{ type {address} . inet_proto{port_type}; size {REMEMBERED}; \
+                 flags dynamic,timeout; timeout 10m; }}\n\
+                 add rule {TABLE} {chain} meta l4proto {relation} {{ tcp, udp }} \
+                 update @{set} {{ {family} {end} . meta l4proto{port} counter }}"
+            );
         }
     }
     script
@@ -126,7 +166,9 @@ fn within(end: &str, range: &IpNetwork) -> String {
 }
 
 fn ports(ports: Ports) -> String {
-    let protocol = ports.protocol.map_or_else(|| "th".to_owned(), |it| it.to_string());
+    let protocol = ports
+        .protocol
+        .map_or_else(|| "meta l4proto { tcp, udp } th".to_owned(), |it| it.to_string());
     match (ports.first, ports.last) {
         _ if ports == Ports::ALL => String::new(),
         (first, last) if first == last => format!("{protocol} dport {first}"),

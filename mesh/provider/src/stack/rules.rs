@@ -7,8 +7,6 @@ use crate::{
     diagnostic::{Fault, quoted},
 };
 
-/// The length of all rules of a service together, so that its record has room for the rest.
-const MAX_BYTES: usize = 512;
 /// The list that allows nobody.
 const NONE: &str = "none";
 
@@ -47,9 +45,10 @@ pub(crate) fn read(at: &At<'_>, side: Side, service: &mut Service) {
             match text.parse::<Rule>().map(|rule| rule.to_string()) {
                 _ if text == NONE => {}
                 Ok(rule) if list.contains(&rule) => {}
-                Ok(rule) if used + rule.len() > MAX_BYTES => {
+                Ok(rule) if used + rule.len() > Rules::MAX_BYTES => {
                     let message = format!(
-                        "the rules have more than {MAX_BYTES} characters, so {} and those after it allow nothing",
+                        "the rules have more than {} characters, so {} and those after it allow nothing",
+                        Rules::MAX_BYTES,
                         quoted(text)
                     );
                     return item

@@ -19,6 +19,7 @@ mod plugin;
 mod podman;
 mod removal;
 mod reports;
+mod rules;
 mod stacks;
 mod tasks_end;
 mod timing;

@@ -228,6 +228,21 @@ fn namespaces_names_and_other_drivers_work() -> Result<()> {
         "run --rm --dns 169.254.77.53 -l portolan.networks=shop busybox:testbed nc -w 2 db 6379";
     ensure!(cluster.try_docker(0, other)?.stderr.contains("timed out"), "a stranger reaches db");
 
+    // Nomad itself maps this port, by CNI.
+    let network = "count = 1\nconstraint {\nattribute = \"${node.unique.name}\"\nvalue = \"n1\"\n}\n\
+        network {\nmode = \"bridge\"\nport \"http\" {\nstatic = 8083\nto = 80\n}\n}";
+    let mapped = shop()?
+        .replace("count = 3", network)
+        .replace("portolan.publish", "portolan.from")
+        .replace("8080:80", "none");
+    nomad.submit("", &mapped)?;
+    wait_until(PATIENCE, "the mapped port passes `from`", || {
+        let said = cluster.cli(0, &["explain", "internet", "shop-web-server:80"])?;
+        ensure!(said.contains("published ports open"), "{said}");
+        let at = cluster.node(0).at(8083).to_string();
+        http_get(cluster.node(0), &at).and_then(|_| http_get(&cluster.client, &at)).map(Some)
+    })?;
+
     // The driver `exec` would copy all of `/usr` for each task.
     cluster.apply(0, r#"services: {files: {ports: ["8070:8070"]}}"#)?;
     let program = binary()?.display().to_string();
@@ -244,7 +259,7 @@ fn namespaces_names_and_other_drivers_work() -> Result<()> {
     wait_until(PATIENCE, "the port of the task answers", || {
         http_get(&cluster.client, &cluster.node(1).at(8070).to_string()).map(Some)
     })?;
-    nomad.run("job stop -detach -purge files api db")?;
+    nomad.run("job stop -detach -purge files api db shop")?;
     cluster.cli(0, &["rm", "files"])?;
     is_empty(&cluster)
 }

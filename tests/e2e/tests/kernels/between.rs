@@ -11,7 +11,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, installation::sh};
+use portolan_e2e::{
+    Cluster, Machines, Options, PATIENCE, Plane,
+    installation::sh,
+    matrix::Running,
+    stream::{datagram_echoes, echo_servers, udp_from},
+};
 use portolan_testbed::{Load, LoadOptions, http_get, require, wait_until};
 
 use crate::swarm::load_ipvs;
@@ -53,6 +58,7 @@ fn services_talk_past_ipvs_and_encrypted() -> Result<()> {
     }
     if has_part("rules") {
         shop.keeps_rules()?;
+        shop.updates_and_removes_a_protected_service()?;
     }
     if has_part("encryption") {
         encryption::goes_on_and_off(&mut shop)?;
@@ -189,6 +195,34 @@ impl Shop {
         self.cluster.docker(0, &format!("{update} --label-rm portolan.from db"))?;
         wait_until(PATIENCE, "all may call again", || self.sql("other", "select 1").map(Some))
             .map(drop)
+    }
+
+    /// A connected UDP socket follows an update, and the last task stays closed while it stops.
+    fn updates_and_removes_a_protected_service(&self) -> Result<()> {
+        let docker = |line: &str| self.cluster.docker(0, line);
+        let find = |node, name| Running::find(self.cluster.engine(node)?, name);
+        docker(
+            "service create -d --no-resolve-image --network shop --name stats -l portolan.from=client --constraint node.hostname==n2 \
+             --update-order start-first --update-monitor 1s --stop-grace-period 0s busybox:testbed httpd -f",
+        )?;
+        let (client, stranger, first) =
+            (find(0, "client")?, find(0, "traefik")?, find(1, "stats")?);
+        let vip = docker("service inspect -f '{{(index .Endpoint.VirtualIPs 0).Addr}}' stats")?;
+        let connected = udp_from(&client.netns, 0, vip.replace("/24", ":7").parse()?)?;
+        echo_servers(&first.netns, 7)?;
+        datagram_echoes(&connected, 5)?;
+        docker("service update -q --no-resolve-image --stop-grace-period 1m stats")?;
+        let second = find(1, "stats")?;
+        ensure!(second.ip != first.ip);
+        echo_servers(&second.netns, 7)?;
+        datagram_echoes(&connected, 5)?;
+        docker("service rm stats")?;
+        self.cluster.wait_for(1, "the service is gone", &["services"], |all| {
+            !all.to_string().contains("stats")
+        })?;
+        ensure!(!stranger.reaches(&second)? && second.has_table()?);
+        self.say("a protected service is updated and removed");
+        sh(self.cluster.engine(1)?, "docker kill $(docker ps -qf name=stats)").map(drop)
     }
 
     /// Replaces the application's tasks under load. Fails if a request is lost.

@@ -5,19 +5,23 @@ use std::{
     env,
     fmt::Write as _,
     io::{Read, Write},
-    net::{IpAddr, TcpListener, TcpStream},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     thread,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
+    links::run,
     matrix::{self, Member},
     on_both_planes, rows,
+    stream::{datagram_echoes, echo_servers, udp_from},
 };
-use portolan_testbed::{http_get, wait_until};
+use portolan_testbed::{Namespace, http_get, wait_until};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 
 on_both_planes!(the_kernel_follows_drawn_rules);
 
@@ -192,5 +196,71 @@ fn apply_names_the_labels_that_it_ignores() -> Result<()> {
     let cluster = Cluster::start("label", Options::nodes(1))?;
     let applied = cluster.apply(0, "services: {db: {deploy: {labels: [portolan.from=api]}}}")?;
     ensure!(format!("{applied:?}").contains("deploys the file: portolan.from;"), "{applied:?}");
+    Ok(())
+}
+
+#[test]
+fn rules_cover_forwarded_calls_other_protocols_and_running_exchanges() -> Result<()> {
+    let mut cluster = Cluster::with_stack("rfwd", Options::nodes(1), &stack(|_| String::new()))?;
+    let (api, db) = (cluster.task("api", 0, "api")?, cluster.task("db", 0, "db")?);
+    let (laptop, at) = (&cluster.client, SocketAddr::new(db.address("back")?.parse()?, 7));
+    echo_servers(&db.netns, 7)?;
+    api.netns.set_sysctl("net.ipv4.ip_forward", "1")?;
+    run(
+        &api.netns,
+        &[
+            &format!("ip link add tun0 up type veth peer name tun0 netns {}", laptop.name()),
+            "ip address add 10.8.0.1/24 dev tun0",
+            "iptables-nft -t nat -A POSTROUTING -s 10.8.0.0/24 -j MASQUERADE",
+        ],
+    )?;
+    run(
+        laptop,
+        &[
+            "ip address add 10.8.0.2/24 dev tun0",
+            "ip link set tun0 up",
+            "ip route add 10.66.0.0/16 via 10.8.0.1",
+        ],
+    )?;
+    let running = udp_from(&api.netns, 0, at)?;
+    datagram_echoes(&running, 5)?;
+
+    // RFC 3692 reserves this protocol for tests. Its data look like a packet to port 7.
+    let raw = |inside: &Namespace| {
+        inside.enter(|| Ok(Socket::new(Domain::IPV4, Type::RAW, Some(253.into()))?))
+    };
+    let passing = || -> Result<[bool; 2]> {
+        let mut receiver = raw(&db.netns)?;
+        receiver.set_read_timeout(Some(Duration::from_millis(300)))?;
+        // A filter of the sender refuses with an error.
+        raw(&api.netns)?.send_to(&[0, 7, 0, 7], &at.into()).ok();
+        Ok([receiver.read(&mut [0; 64]).is_ok(), matrix::connects(laptop, at)?])
+    };
+    let declare = |service: &str, options: &str, expected: [bool; 2]| {
+        cluster.apply(
+            0,
+            &stack(|name| {
+                if name == service { format!("x-portolan: {{{options}}}") } else { String::new() }
+            }),
+        )?;
+        wait_until(PATIENCE, format!("{options} gives {expected:?}"), || {
+            Ok((passing()? == expected).then_some(()))
+        })
+    };
+    declare("api", "to: none, policy: audit", [true, true])?;
+    wait_until(PATIENCE, "the audit shows all three", || {
+        datagram_echoes(&running, 5)?;
+        ensure!(passing()? == [true, true]);
+        let map = matrix::map(&cluster, 0)?;
+        let is_shown =
+            |port| map.get(&format!("api db {port}")).is_some_and(|row| row["would_refuse"] != 0);
+        ensure!(["0/253", "7/tcp", "7/udp"].into_iter().all(is_shown), "{map:#?}");
+        Ok(Some(()))
+    })?;
+    declare("api", "to: none", [false, false])?;
+    declare("api", "to: 'db:7'", [false, true])?;
+    declare("api", "to: db", [true, true])?;
+    declare("db", "from: 'api:7'", [false, true])?;
+    ensure!(cluster.cli(0, &["explain", "db"])?.contains("calls from api:7 and to anybody"));
     Ok(())
 }

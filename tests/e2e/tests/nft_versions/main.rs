@@ -129,7 +129,7 @@ fn plain_node(prefix: &str, machines: Machines) -> Result<Cluster> {
     installation::prepare(node)?;
     cluster.load_images()?;
     installation::load(node, &installation::pack(node)?)?;
-    cluster.docker(0, "run -d --label portolan.publish=8080:80 web:blue")?;
+    cluster.docker(0, "run -d --label portolan.publish=8080:80 --label portolan.from=none --label portolan.to=internet:443 web:blue")?;
     Ok(cluster)
 }
 

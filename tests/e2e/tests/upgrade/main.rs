@@ -9,9 +9,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, Options, Plane,
+    Cluster, Machines, Options, PATIENCE, Plane,
     answers::each,
     installation::{self, DOCKER_RUN, IMAGE, sh},
+    matrix::Running,
     stream::{PacedStream, connect, echo, echo_server},
 };
 use portolan_testbed::{Load, LoadOptions, Protocol, binary, output_within, wait_until};
@@ -175,7 +176,7 @@ fn containers_keep_their_own_ports_during_an_upgrade() -> Result<()> {
 
 fn all_containers_answer(cluster: &Cluster) -> Result<()> {
     for node in 0..2 {
-        wait_until(portolan_e2e::PATIENCE, "all tasks answer", || {
+        wait_until(PATIENCE, "all tasks answer", || {
             let answers = cluster.answers(cluster.node(node).at(8080), Protocol::Tcp, 6)?;
             Ok((answers.len() == 3).then_some(()))
         })?;
@@ -237,5 +238,38 @@ fn replace_agent(cluster: &mut Cluster, node: usize, program: &Path) -> Result<(
     cluster.wait_for(node, "the removal", &["services"], |rows| {
         rows.as_array().is_some_and(|rows| rows.iter().all(|row| row["name"] != "new"))
     })?;
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn a_worker_tells_the_end_of_rules_from_the_end_of_a_service_under_an_earlier_manager() -> Result<()>
+{
+    let mut cluster = Cluster::prepare("up-rule", Options::nodes(2).on(Machines::Swarm))?;
+    for node in 0..2 {
+        cluster.install(node, &path_in("PORTOLAN_PREVIOUS")?)?;
+        cluster.start_agent(node)?;
+    }
+    let start = |name: &str| {
+        cluster.docker(0, &format!("service create -d --no-resolve-image --constraint node.hostname==n2 --stop-grace-period 5m \
+             -l portolan.enable=false -l portolan.from=none --name {name} busybox:testbed httpd -f"))?;
+        let task = Running::find(cluster.engine(1)?, name)?;
+        task.wait_table(true).map(|()| task)
+    };
+    let (removed, opened) = (start("removed")?, start("opened")?);
+    cluster.kill_agent(1)?;
+    cluster.install(1, &binary()?)?;
+    cluster.start_agent(1)?;
+    wait_until(PATIENCE, "the new agent has taken over the filters", || {
+        Ok(cluster
+            .try_cli(1, &["explain", "opened", "removed:80"])?
+            .stdout
+            .contains("tcp: refused")
+            .then_some(()))
+    })?;
+    cluster.docker(0, "service rm removed")?;
+    cluster.docker(0, "service update -d --no-resolve-image --label-rm portolan.from opened")?;
+    opened.wait_table(false)?;
+    ensure!(removed.has_table()?);
     Ok(())
 }

@@ -1,117 +1,105 @@
-//! Connected datagram sockets of containers. When such a socket sends, no program is called that
-//! could choose another task, so it would keep sending to a task that has ended. The agent connects
-//! it again through a copy of the process's descriptor (`pidfd_getfd(2)`).
+//! Connected datagram sockets of containers. When such a socket sends, no program is called that could choose another task,
+//! so it would keep sending to a task that has ended. A table inside its container leads it to a living one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
-    net::{IpAddr, Ipv4Addr, UdpSocket},
-    os::unix::fs::MetadataExt,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
 };
 
-use portolan_ebpf::VipTasks;
-use rustix::{
-    fs::fstat,
-    process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open},
-};
+use portolan_ebpf::{DockerOverlay, DockerVips, VipTasks};
+use portolan_overlay::{ConnectedUdp, NetnsRef, UdpRedirects};
+use sandboxes::NetnsError;
 
-/// The prefix of an IPv4 address in a table of IPv6 sockets.
-const MAPPED: &str = "0000000000000000FFFF0000";
+/// The connected sockets of all containers, by namespace.
+#[derive(Debug, Default)]
+pub(super) struct Redirects {
+    containers: BTreeMap<PathBuf, Sockets>,
+    /// The tasks of the last update.
+    vips: VipTasks,
+}
 
-/// Connects sockets to other tasks if their task takes no flows any more. Call this after the
-/// programs have got the new tasks.
-pub(super) fn renew<'a>(sandboxes: impl Iterator<Item = &'a PathBuf>, vips: &VipTasks) {
-    let processes = Path::new("/proc");
-    // In a separate container the agent cannot reach other processes.
-    if portolan_overlay::processes() != processes {
-        return;
-    }
-    let namespaces = sandboxes.filter_map(|path| Some(fs::metadata(path).ok()?.ino()));
-    let namespaces: BTreeSet<u64> = namespaces.collect();
-    let ready: BTreeSet<Ipv4Addr> = vips.values().flat_map(BTreeMap::keys).copied().collect();
-    let mut stale: BTreeMap<u64, BTreeMap<u64, Ipv4Addr>> = BTreeMap::new();
-    for process in fs::read_dir(processes).into_iter().flatten().flatten() {
-        let name = process.file_name();
-        let pid = name.to_str().and_then(|name| Pid::from_raw(name.parse().ok()?));
-        let netns = fs::metadata(process.path().join("ns/net")).map(|netns| netns.ino());
-        let (Some(pid), Ok(netns)) = (pid, netns) else {
-            continue;
-        };
-        if !namespaces.contains(&netns) {
-            continue;
-        }
-        let sockets = stale.entry(netns);
-        let sockets = sockets.or_insert_with(|| connected(&process.path(), &ready));
-        if sockets.is_empty() {
-            continue;
-        }
-        for file in fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten() {
-            let target = fs::read_link(file.path()).ok();
-            let inode = target.and_then(|target| socket(&target));
-            let number = file.file_name().to_str().and_then(|name| name.parse().ok());
-            let task = inode.and_then(|inode| Some((inode, *sockets.get(&inode)?)));
-            if let (Some((inode, task)), Some(number)) = (task, number)
-                && let Err(error) = connect_again(pid, number, inode, task, vips)
-            {
-                tracing::debug!(%error, %task, "cannot reconnect a socket, which stays connected to a task that has ended");
+#[derive(Debug, Default)]
+struct Sockets {
+    /// The address that each socket has dialled. The kernel's map forgets it if other sockets need the room.
+    dialled: BTreeMap<ConnectedUdp, Ipv4Addr>,
+    /// The contents of the container's table, or `None` if they are unknown.
+    programmed: Option<UdpRedirects>,
+}
+
+impl Redirects {
+    /// Leads sockets to other tasks if theirs take no flows any more. Call this after the programs have got the new tasks.
+    /// Returns the last failure, which the next call tries again.
+    pub(super) fn update(
+        &mut self,
+        programs: &DockerVips,
+        containers: &BTreeMap<PathBuf, BTreeSet<DockerOverlay>>,
+        vips: VipTasks,
+    ) -> Option<String> {
+        let has_changed = std::mem::replace(&mut self.vips, vips) != self.vips;
+        self.containers.retain(|netns, _| containers.contains_key(netns));
+        let mut failure = None;
+        for (netns, overlays) in containers {
+            let sockets = self.containers.entry(netns.clone()).or_default();
+            // A redirect must end with its socket, because another one may get the port.
+            if !has_changed && sockets.programmed.as_ref().is_some_and(UdpRedirects::is_empty) {
+                continue;
+            }
+            let tasks = |vip| overlays.iter().find_map(|overlay| self.vips.get(&(*overlay, vip)));
+            if let Err(NetnsError::Failed(reason)) = sockets.update(netns, programs, tasks) {
+                failure = Some(reason);
             }
         }
+        failure
     }
 }
 
-/// Parses the inode of a socket from a link in `/proc/PID/fd`.
-fn socket(target: &Path) -> Option<u64> {
-    let inode = target.to_str()?.strip_prefix("socket:[")?;
-    inode.strip_suffix(']')?.parse().ok()
-}
-
-/// Returns the connected datagram sockets in the network namespace of a process whose peer is none
-/// of the given tasks. The result contains the inodes and the peers.
-fn connected(process: &Path, ready: &BTreeSet<Ipv4Addr>) -> BTreeMap<u64, Ipv4Addr> {
-    let tables = ["net/udp", "net/udp6"].map(|table| fs::read_to_string(process.join(table)));
-    let lines = tables.iter().flatten().flat_map(|table| table.lines());
-    let peers = lines.filter_map(peer);
-    peers.filter(|(_, peer)| !ready.contains(peer)).collect()
-}
-
-/// Parses the inode and the IPv4 peer from a line of `/proc/net/udp` or `udp6` (proc(5)).
-fn peer(line: &str) -> Option<(u64, Ipv4Addr)> {
-    let mut fields = line.split_whitespace();
-    let (address, _) = fields.nth(2)?.split_once(':')?;
-    let address = address.strip_prefix(MAPPED).unwrap_or(address);
-    let address = (address.len() == 8).then(|| u32::from_str_radix(address, 16).ok())??;
-    let peer = Ipv4Addr::from(address.to_ne_bytes());
-    let inode = fields.nth(6)?.parse().ok()?;
-    (!peer.is_unspecified()).then_some((inode, peer))
-}
-
-/// Connects a socket of a process again to the VIP that the process dialled. Does nothing if the
-/// VIP has no tasks.
-fn connect_again(
-    process: Pid,
-    descriptor: i32,
-    inode: u64,
-    task: Ipv4Addr,
-    vips: &VipTasks,
-) -> io::Result<()> {
-    let process = pidfd_open(process, PidfdFlags::empty())?;
-    let socket = pidfd_getfd(&process, descriptor, PidfdGetfdFlags::empty())?;
-    // The process may have opened another file with this descriptor meanwhile.
-    if fstat(&socket)?.st_ino != inode {
-        return Ok(());
+impl Sockets {
+    fn update<'a>(
+        &mut self,
+        netns: &Path,
+        programs: &DockerVips,
+        tasks: impl Fn(Ipv4Addr) -> Option<&'a BTreeMap<Ipv4Addr, u16>>,
+    ) -> Result<(), NetnsError> {
+        let failed = |error| NetnsError::Failed(format!("{}: {error}", netns.display()));
+        let before = self.programmed.take();
+        let inside = sandboxes::enter(&NetnsRef::Path(netns.to_owned()))?;
+        // A socket that was connected while the service had no task still has the VIP as its peer.
+        let dialled = inside.connected_udp().map_err(failed)?.into_iter().map(|socket| {
+            let vip = programs
+                .dialled(socket.cookie, socket.peer)
+                .or_else(|| self.dialled.get(&socket).copied());
+            (socket, vip.unwrap_or(*socket.peer.ip()))
+        });
+        self.dialled = dialled.collect();
+        let wanted = self.dialled.iter().filter_map(|(socket, vip)| {
+            let last = before.as_ref().and_then(|it| it.get(socket).copied());
+            Some((*socket, new_peer(socket, last, tasks(*vip))?))
+        });
+        let wanted: UdpRedirects = wanted.collect();
+        if before.as_ref() != Some(&wanted) {
+            inside.set_udp_redirects(&wanted).map_err(failed)?;
+        }
+        self.programmed = Some(wanted);
+        Ok(())
     }
-    let socket = UdpSocket::from(socket);
-    // The programs translate the peer's address back to the VIP.
-    let dialled = socket.peer_addr()?;
-    let is_served = |vip: IpAddr| {
-        let mut served = vips.iter().filter(|(_, tasks)| !tasks.is_empty());
-        vip != task && served.any(|((_, ip), _)| *ip == vip)
+}
+
+/// Returns the task to which a socket must be led. It stays with its `last` one if it can, or if there is no other.
+fn new_peer(
+    socket: &ConnectedUdp,
+    last: Option<Ipv4Addr>,
+    tasks: Option<&BTreeMap<Ipv4Addr, u16>>,
+) -> Option<Ipv4Addr> {
+    let peer = last.unwrap_or(*socket.peer.ip());
+    let Some(tasks) = tasks.filter(|it| !it.is_empty() && !it.contains_key(&peer)) else {
+        return last;
     };
-    if is_served(dialled.ip().to_canonical()) {
-        socket.connect(dialled)?;
-    }
-    Ok(())
+    tasks
+        .keys()
+        .nth(usize::from(socket.port) % tasks.len())
+        .copied()
+        .filter(|it| it != socket.peer.ip())
 }
 
 #[cfg(test)]
@@ -119,18 +107,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_peer_of_a_connected_socket_is_read() {
-        let header = "   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops";
-        let bound = "  212: 00000000:0050 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 41 2 0 0";
-        assert_eq!((peer(header), peer(bound)), (None, None));
-        let (server, client) =
-            (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("[::]:0").unwrap());
-        let port = server.local_addr().unwrap().port();
-        client.connect(format!("[::ffff:127.0.0.1]:{port}")).unwrap();
-        let inode = fstat(&client).unwrap().st_ino;
-        let own = Path::new("/proc/thread-self");
-        let all = connected(own, &BTreeSet::new());
-        assert_eq!(all.get(&inode), Some(&Ipv4Addr::LOCALHOST));
-        assert!(!connected(own, &BTreeSet::from([Ipv4Addr::LOCALHOST])).contains_key(&inode));
+    fn a_socket_moves_only_when_its_task_has_ended() {
+        let socket = ConnectedUdp { cookie: 1, port: 4000, peer: "10.0.1.3:8125".parse().unwrap() };
+        let ip = |last: u8| Ipv4Addr::new(10, 0, 1, last);
+        let next = |last: Option<u8>, tasks: &[u8]| {
+            new_peer(&socket, last.map(ip), Some(&tasks.iter().map(|it| (ip(*it), 1)).collect()))
+        };
+        assert_eq!(next(None, &[2, 3]), None);
+        assert_eq!(next(None, &[4]), Some(ip(4)));
+        assert_eq!(next(Some(4), &[2, 4]), Some(ip(4)));
+        assert_eq!(next(Some(4), &[]), Some(ip(4)));
+        assert_eq!(next(Some(4), &[3]), None);
     }
 }

@@ -3,9 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use ipnetwork::IpNetwork;
-use portolan_model::Protocol;
+use portolan_model::{Protocol, PublishedPort};
 use portolan_provider::LABEL_PREFIX;
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 
 use super::amount;
 use crate::observed::{Container, ContainerNetwork, ContainerState, Health, Pod, time::unix_ms};
@@ -94,7 +94,7 @@ struct HostConfig {
 #[serde(default, rename_all = "PascalCase")]
 pub(in crate::observed) struct NetworkSettings {
     sandbox_key: PathBuf,
-    ports: BTreeMap<String, Vec<IgnoredAny>>,
+    ports: BTreeMap<String, Vec<Binding>>,
     pub(in crate::observed) networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -133,19 +133,48 @@ impl EndpointSettings {
     }
 }
 
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Binding {
+    host_port: String,
+}
+
 /// Returns the ports, such as `80/tcp`, that have bindings on the node.
-fn published(ports: &BTreeMap<String, Vec<IgnoredAny>>) -> Vec<(Protocol, u16)> {
-    let bound = ports.iter().filter(|(_, bindings)| !bindings.is_empty());
-    let bound = bound.filter_map(|(port, _)| match port.split_once('/')? {
-        (port, "tcp") => Some((Protocol::Tcp, port.parse().ok()?)),
-        (port, "udp") => Some((Protocol::Udp, port.parse().ok()?)),
-        _ => None,
+fn published(ports: &BTreeMap<String, Vec<Binding>>) -> Vec<PublishedPort> {
+    let bound = ports.iter().filter_map(|(port, bindings)| {
+        let (target, protocol) = match port.split_once('/')? {
+            (port, "tcp") => (port, Protocol::Tcp),
+            (port, "udp") => (port, Protocol::Udp),
+            _ => return None,
+        };
+        Some(PublishedPort::new(
+            bindings.first()?.host_port.parse().unwrap_or(0),
+            target.parse().ok()?,
+            protocol,
+        ))
     });
     bound.collect()
 }
 
+/// Returns the ports that Nomad maps by CNI, of which the engine knows nothing.
+fn nomad_ports(env: &[String]) -> impl Iterator<Item = PublishedPort> {
+    let pairs = env.iter().filter_map(|line| {
+        let (label, host) = line.strip_prefix("NOMAD_HOST_PORT_")?.split_once('=')?;
+        host.parse().ok().zip(variable(env, &format!("NOMAD_PORT_{label}="))?.parse().ok())
+    });
+    pairs.flat_map(|(host, target)| {
+        [Protocol::Tcp, Protocol::Udp].map(|it| PublishedPort::new(host, target, it))
+    })
+}
+
 impl From<Inspected> for Container {
     fn from(container: Inspected) -> Self {
+        let mut published = published(&container.network_settings.ports);
+        if container.host_config.network_mode.starts_with("container:")
+            && container.config.labels.contains_key(crate::NOMAD_LABEL)
+        {
+            published.extend(nomad_ports(&container.config.env));
+        }
         let state = container.state;
         let sandbox = container.network_settings.sandbox_key;
         Self {
@@ -175,7 +204,7 @@ impl From<Inspected> for Container {
             stop_signal: container.config.stop_signal,
             stop_timeout_s: container.config.stop_timeout,
             runtime: container.host_config.runtime,
-            published: published(&container.network_settings.ports),
+            published,
             networks: container
                 .network_settings
                 .networks

@@ -1,0 +1,171 @@
+//! The problems of this node's sandboxes. Most are normal for a moment, and are reported only if they last.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use portolan_api::{Code, Problem};
+use portolan_model::{Directory, INGRESS_NETWORK, Scope, Side, Snapshot, Workload};
+use sandboxes::NetnsError;
+use tokio::time::Instant;
+
+use crate::{
+    filter::{Filter, Installed},
+    resolve::{Resolved, Source},
+    status::{Enforcement, Obstacle},
+};
+
+/// The time that a declaration has to reach the node of a new task.
+pub(crate) const DECLARATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that an agent has to join its cluster, and a stack to start its containers.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time that the task of a removed service has to stop.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_mins(1);
+/// The number of names that are remembered to have matched.
+const MAX_MATCHED: usize = 4096;
+
+/// A problem, and the time for which it must last.
+pub(crate) type Finding = (Problem, Duration);
+
+/// The present problems, each with the time from which it is reported.
+#[derive(Default)]
+pub(crate) struct Findings {
+    all: Vec<(Problem, Instant)>,
+    pub(crate) next_due: Option<Instant>,
+}
+
+impl Findings {
+    /// Takes the present problems, and returns those that have lasted.
+    pub(crate) fn update(&mut self, found: Vec<Finding>, now: Instant) -> Vec<Problem> {
+        self.all.retain(|(known, _)| found.iter().any(|(it, _)| it == known));
+        for (problem, delay) in found {
+            if self.all.iter().all(|(known, _)| *known != problem) {
+                self.all.push((problem, now + delay));
+            }
+        }
+        self.next_due = self.all.iter().map(|(_, at)| *at).filter(|at| *at > now).min();
+        self.all.iter().filter(|(_, at)| *at <= now).map(|(it, _)| it.clone()).collect()
+    }
+}
+
+/// Returns the difference between a sandbox's filter and its declaration.
+pub(crate) fn of_sandbox(
+    snapshot: &Snapshot,
+    it: &Resolved,
+    state: &Enforcement,
+) -> Option<Finding> {
+    let problem = |code, observed: &str| {
+        let task = snapshot.tasks.get(&it.sandbox.id).map(|view| snapshot.task_name(&view.task));
+        Problem::new(
+            code,
+            format!("task {}", task.as_deref().unwrap_or(it.workload.name())),
+            observed,
+        )
+    };
+    let filter = state.filter.as_ref().ok();
+    let failure = state
+        .filter
+        .as_ref()
+        .err()
+        .cloned()
+        .or_else(|| filter?.failure.clone().map(Obstacle::Netns));
+    let is_remembered = matches!(it.source, Source::Remembered(_)) && !it.has_own_rules();
+    Some(match failure {
+        Some(Obstacle::Netns(NetnsError::Ended)) => return None,
+        Some(why) if state.rules.is_some() => (
+            problem(Code::RulesNotEnforced, &format!("its rules are not enforced: {why}")),
+            Duration::ZERO,
+        ),
+        Some(why) if filter.is_some_and(Filter::exists) => (
+            problem(Code::RulesOutdated, &format!("it keeps its earlier rules: {why}"))
+                .remedy("remove the cause, or restart the container"),
+            Duration::ZERO,
+        ),
+        _ if filter.is_some_and(|it| {
+            it.exists() && (state.rules.is_none() || matches!(it.installed, Installed::Adopted(_)))
+        }) =>
+        {
+            (
+                problem(
+                    Code::RulesOutdated,
+                    "its packet filter keeps old addresses and refuses new callers, because this node lacks the records of its service or its cluster",
+                ),
+                START_TIMEOUT,
+            )
+        }
+        Some(why) if filter.is_some_and(|it| it.installed == Installed::Unknown) => (
+            problem(Code::RulesOutdated, &format!("it may have earlier rules: {why}"))
+                .remedy("remove the cause, or restart the container"),
+            START_TIMEOUT,
+        ),
+        _ if state.is_unknown => (
+            problem(
+                Code::RulesUnknown,
+                "no manager has told this node of its service, so rules in the service's labels are not enforced",
+            ),
+            DECLARATION_TIMEOUT,
+        ),
+        _ if is_remembered && state.rules.is_some() => (
+            problem(
+                Code::RulesOutdated,
+                "no node declares its service, so it keeps the last known rules",
+            ),
+            STOP_TIMEOUT,
+        ),
+        _ => return None,
+    })
+}
+
+/// Returns the names in a workload's rules that allow no call. `matched` has those that have ever matched.
+pub(crate) fn of_names(
+    directory: &Directory,
+    owner: &Workload,
+    matched: &mut BTreeSet<(String, String)>,
+) -> Vec<Finding> {
+    let (project, mut found) = (owner.project.as_deref(), Vec::new());
+    let problem =
+        |code, observed| Problem::new(code, format!("service {}", owner.name()), observed);
+    for side in Side::ALL {
+        for name in owner.rules.iter().flat_map(|it| it.names(side)) {
+            let (named, key) = (directory.named(project, &name), side.key());
+            let pair = (owner.name().to_owned(), name.clone());
+            if !named.is_empty() || directory.is_project_service(project, &name) {
+                if matched.insert(pair) && matched.len() > MAX_MATCHED {
+                    matched.pop_first();
+                }
+            } else if !matched.contains(&pair) {
+                let problem = problem(
+                    Code::RuleMatchesNobody,
+                    format!("`{key}` has {name}, but no service or container has had that name"),
+                );
+                found.push(match similar(directory, project, &name) {
+                    Some(other) => problem.remedy(format!("did you mean {other}?")),
+                    None => problem,
+                });
+            }
+            if !name.contains('*') && named.iter().any(|it| it.place.is_some() && !has_address(it))
+            {
+                let observed = format!(
+                    "`{key}` cannot recognise {name}, which has no address of its own, as on the node's network"
+                );
+                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write the address of the network's gateway instead, which stands for all processes of the node"));
+            }
+        }
+    }
+    found.into_iter().map(|it| (it, START_TIMEOUT)).collect()
+}
+
+/// Returns true if a workload has an address from which it can call others.
+pub(crate) fn has_address(workload: &Workload) -> bool {
+    workload.addresses.iter().any(|(scope, _)| !is_ingress(scope))
+}
+
+pub(crate) fn is_ingress(scope: &Scope) -> bool {
+    matches!(scope, Scope::Own(name) if name.as_str() == INGRESS_NETWORK)
+}
+
+fn similar<'a>(directory: &'a Directory, project: Option<&str>, name: &str) -> Option<&'a str> {
+    let names = directory.workloads().iter().map(Workload::name);
+    let names = names.map(|it| {
+        project.and_then(|project| it.strip_prefix(project)?.strip_prefix('_')).unwrap_or(it)
+    });
+    names.filter(|it| strsim::osa_distance(it, name) == 1).min()
+}

@@ -1,0 +1,125 @@
+//! Tells `portolan explain` on any node what the filters of this node do with a call.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use peers::Request;
+use portolan_model::{Ports, Protocol, Rules, Side, Target, TaskId};
+use sandboxes::NetnsError;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    filter::{Filter, Installed},
+    kernel::Kernel,
+    status::{Enforcement, Obstacle, Status},
+};
+
+/// Asks a node which of some addresses the filters of some sandboxes allow at a port.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FiltersRequest {
+    pub(crate) sandboxes: BTreeSet<TaskId>,
+    pub(crate) peers: BTreeSet<IpAddr>,
+    pub(crate) port: (Protocol, u16),
+}
+
+impl Request for FiltersRequest {
+    const NAME: &'static str = "filters";
+    type Response = NodeFilters;
+}
+
+/// The answer to a [`FiltersRequest`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeFilters {
+    pub(crate) sandboxes: BTreeMap<TaskId, SandboxFilter>,
+    /// False if the agent fails to serve Docker's virtual addresses.
+    pub(crate) serves_vips: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SandboxFilter {
+    pub state: FilterState,
+    /// The rules of the filter, or those that it should have.
+    pub rules: Option<Rules>,
+    /// The addresses that the node's own processes have for the sandbox.
+    pub gateways: Vec<IpAddr>,
+    /// The published ports that lead to the port.
+    pub published: BTreeSet<u16>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum FilterState {
+    /// There is no filter. The text is the reason if there should be one.
+    Open(Option<String>),
+    /// The addresses and gateways that each list has.
+    Allows { from: BTreeSet<IpAddr>, to: BTreeSet<IpAddr> },
+    /// The contents of the filter are unknown, for this reason.
+    Unknown(String),
+}
+
+impl FiltersRequest {
+    /// Blocks, because it checks that each filter still exists.
+    pub(crate) fn answer(
+        &self,
+        kernel: &impl Kernel,
+        status: &Status,
+        serves_vips: bool,
+    ) -> NodeFilters {
+        let known = self
+            .sandboxes
+            .iter()
+            .filter_map(|id| Some((id.clone(), self.inspect(kernel, status.sandboxes.get(id)?))));
+        NodeFilters { sandboxes: known.collect(), serves_vips }
+    }
+
+    fn inspect(&self, kernel: &impl Kernel, it: &Enforcement) -> SandboxFilter {
+        let gateways: Vec<IpAddr> = it
+            .network
+            .subnets
+            .iter()
+            .filter(|it| !it.is_ingress)
+            .filter_map(|it| it.gateway)
+            .collect();
+        let mut rules = it.rules.clone();
+        let open = |why: String| {
+            FilterState::Open(if it.rules.is_some() {
+                Some(why)
+            } else {
+                it.is_unknown.then(|| "its node has not heard of its service".to_owned())
+            })
+        };
+        let state =
+            match it.filter.as_ref().map(|it| (it, kernel.has_filter(&it.netns))) {
+                Err(Obstacle::Netns(NetnsError::Failed(why))) => FilterState::Unknown(why.clone()),
+                Err(why) => open(why.to_string()),
+                Ok((_, Err(why))) => FilterState::Unknown(why.to_string()),
+                Ok((filter, Ok(false))) => open(filter.failure.as_ref().map_or_else(
+                    || "its packet filter is missing".to_owned(),
+                    ToString::to_string,
+                )),
+                Ok((Filter { installed: Installed::Own(contents), .. }, Ok(true))) => {
+                    let target = Target::Port(self.port.0, self.port.1);
+                    let [from, to] = Side::ALL.map(|side| {
+                        self.peers
+                            .iter()
+                            .chain(&gateways)
+                            .copied()
+                            .filter(|ip| contents.policy.allows(side, *ip, target))
+                            .collect()
+                    });
+                    rules = Some(contents.rules.clone());
+                    FilterState::Allows { from, to }
+                }
+                Ok(_) => {
+                    FilterState::Unknown("it has the packet filter of an earlier agent".to_owned())
+                }
+            };
+        let published =
+            it.network.published.iter().filter(|it| Ports::targets_of(it).contains(self.port));
+        let published =
+            published.map(|it| it.published.saturating_add(self.port.1 - it.target)).collect();
+        SandboxFilter { state, rules, gateways, published }
+    }
+}

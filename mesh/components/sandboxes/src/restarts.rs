@@ -1,0 +1,136 @@
+//! The containers that dockerd starts by their restart policy. It answers no request until all of them run, which takes
+//! seconds. So a node with rules remembers its containers, and finds their new processes by their cgroups.
+
+use std::{cmp::Reverse, collections::BTreeMap, fs, path::Path};
+
+use ipnetwork::IpNetwork;
+use portolan_docker::{NamedContainer, NetnsLocation};
+use portolan_model::{Container, NetworkContext, Subnet, TaskId};
+use portolan_overlay::{NetnsRef, processes};
+
+use crate::netns::{Netns, enter};
+
+/// The number of containers that are remembered besides the running ones.
+const MAX_ENDED: usize = 256;
+
+/// The containers that have run lately outside a Swarm. Later versions read its JSON.
+pub(crate) type Remembered = BTreeMap<TaskId, (Container, NetworkContext)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Restarts {
+    pub(crate) remembered: Remembered,
+    /// The containers that run again, and that the engine has not reported yet.
+    pub(crate) found: BTreeMap<TaskId, NamedContainer>,
+}
+
+impl Restarts {
+    /// Remembers the engine's containers.
+    pub(crate) fn learn(&mut self, reported: &[NamedContainer]) {
+        let running = reported.iter().filter(|it| it.swarm_rules.is_none());
+        let mut all: Remembered = running
+            .map(|it| (it.record.id.clone(), (it.record.clone(), it.network.clone())))
+            .collect();
+        // A container that has run for months ends with dockerd, and must not give way to yesterday's jobs.
+        let latest = all.values().map(|(it, _)| it.started_ms).max().unwrap_or(0);
+        for (record, _) in all.values_mut() {
+            record.started_ms = latest;
+        }
+        let mut ended: Vec<_> =
+            self.remembered.extract_if(.., |id, _| !all.contains_key(id)).collect();
+        ended.sort_by_key(|(_, (it, _))| Reverse(it.started_ms));
+        all.extend(ended.into_iter().take(MAX_ENDED));
+        let has_rules = all.values().any(|(it, _)| it.rules.is_some());
+        self.remembered = if has_rules { all } else { Remembered::new() };
+    }
+
+    /// Finds the remembered containers among the node's processes. While the engine answers, it adds none. Blocks.
+    pub(crate) fn search(
+        &mut self,
+        reported: &[NamedContainer],
+        engine_answers: bool,
+        now_ms: u64,
+    ) {
+        if self.found.is_empty() && (engine_answers || self.remembered.is_empty()) {
+            return;
+        }
+        // The report of an engine that was killed is outdated.
+        let is_alive = |it: &NamedContainer| match &it.place {
+            NetnsLocation::Netns(path) => enter(&NetnsRef::Path(path.clone())).is_ok(),
+            _ => true,
+        };
+        let found = running(processes()).into_iter().filter_map(|(id, pid)| {
+            let (remembered, before) = (self.remembered.get(&id)?, self.found.get(&id));
+            if engine_answers && before.is_none()
+                || reported.iter().any(|it| it.record.id == id && is_alive(it))
+            {
+                return None;
+            }
+            let addresses = Netns::read(NetnsRef::Pid(pid)).ok()?.addresses;
+            Some((
+                id,
+                restarted(
+                    remembered,
+                    pid,
+                    &addresses,
+                    before.map_or(now_ms, |it| it.record.started_ms),
+                ),
+            ))
+        });
+        self.found = found.collect();
+    }
+}
+
+/// Returns a remembered container with its new process and its new addresses.
+fn restarted(
+    (record, network): &(Container, NetworkContext),
+    pid: u32,
+    addresses: &[IpNetwork],
+    started_ms: u64,
+) -> NamedContainer {
+    let subnets = network.subnets.iter().filter_map(|subnet| {
+        let address = *addresses.iter().find(|it| subnet.address.contains(it.ip()))?;
+        Some(Subnet { address, ..subnet.clone() })
+    });
+    let network = NetworkContext { subnets: subnets.collect(), ..network.clone() };
+    let addresses = network.subnets.iter().map(|it| (it.scope.clone(), it.address.ip())).collect();
+    NamedContainer {
+        record: Container { started_ms, addresses, ..record.clone() },
+        place: NetnsLocation::Pid(pid),
+        network,
+        is_placeholder: false,
+        swarm_rules: None,
+    }
+}
+
+/// Returns the first process of each of Docker's containers.
+fn running(processes: &Path) -> BTreeMap<TaskId, u32> {
+    let all = fs::read_dir(processes).into_iter().flatten().flatten().filter_map(|process| {
+        let pid = process.file_name().to_str()?.parse().ok()?;
+        Some((container_of(&fs::read_to_string(process.path().join("cgroup")).ok()?)?, pid))
+    });
+    all.collect::<Vec<_>>().into_iter().rev().collect()
+}
+
+/// Reads the short id of a container from a cgroup such as `/docker/ID` or `/system.slice/docker-ID.scope`. The cgroups below
+/// that belong to the containers of a nested engine.
+fn container_of(cgroups: &str) -> Option<TaskId> {
+    let names = cgroups.lines().filter_map(|line| line.rsplit('/').next());
+    let mut ids = names.map(|it| it.trim_start_matches("docker-").trim_end_matches(".scope"));
+    ids.find(|it| it.len() == 64)?.get(..12)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_cgroup_drivers_name_the_container() {
+        let id = "0123456789abcdef".repeat(4);
+        for cgroup in
+            [format!("0::/docker/{id}\n"), format!("0::/system.slice/docker-{id}.scope\n")]
+        {
+            assert_eq!(container_of(&cgroup).unwrap().as_str(), &id[..12]);
+        }
+        assert_eq!(container_of(&format!("0::/machine.slice/libpod-conmon-{id}.scope")), None);
+    }
+}

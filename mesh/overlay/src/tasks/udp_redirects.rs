@@ -1,0 +1,33 @@
+//! The table inside a container that leads connected UDP sockets to other peers.
+//!
+//! It rewrites each packet before connection tracking. So it also moves a flow that is already tracked, and the container's
+//! rules see the real peer.
+
+use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr};
+
+use crate::netlink::sock_diag::ConnectedUdp;
+
+pub(super) const TABLE: &str = "ip portolan_udp";
+
+/// The new peer of each socket.
+pub type UdpRedirects = BTreeMap<ConnectedUdp, Ipv4Addr>;
+
+/// Returns the script that replaces the table.
+pub(super) fn script(redirects: &UdpRedirects) -> String {
+    let (mut sent, mut received) = (String::new(), String::new());
+    for (socket, new) in redirects {
+        let (own, old, port) = (socket.port, socket.peer.ip(), socket.peer.port());
+        let _ =
+            writeln!(sent, "udp sport {own} udp dport {port} ip daddr {old} ip daddr set {new}");
+        let _ = writeln!(
+            received,
+            "udp sport {port} udp dport {own} ip saddr {new} ip saddr set {old}"
+        );
+    }
+    portolan_netfilter::removal(TABLE)
+        + &format!(
+            "table {TABLE} {{\n\
+             chain output {{\ntype route hook output priority raw\n{sent}}}\n\
+             chain prerouting {{\ntype filter hook prerouting priority raw\n{received}}}\n}}\n"
+        )
+}
