@@ -158,7 +158,9 @@ int sendmsg4(struct bpf_sock_addr *ctx)
 	struct overlay_ip at = {};
 	struct vip *vip = is_udp(ctx) ? dialled_vip(ctx, ip, &at) : 0;
 	if (!vip) {
-		note_direct(ctx, ip);
+		/* The kernel also calls this for a connected IPv6 socket, with the address of the task that `connect` chose. */
+		if (ctx->sk->dst_ip4 != ip)
+			note_direct(ctx, ip);
 		return ALLOW;
 	}
 	__u64 now = bpf_ktime_get_ns();

@@ -210,5 +210,12 @@ fn an_answer_comes_from_the_address_that_was_dialled() {
                 vips.dialled(socket_cookie(&client).unwrap(), SocketAddrV4::new(TASKS[0], 53));
             assert_eq!(dialled, (to == VIP).then_some(VIP));
         }
+        let java = udp("::", 0);
+        java.connect((VIP.to_ipv6_mapped(), 53)).unwrap();
+        java.send(b"?").unwrap();
+        assert_eq!(
+            vips.dialled(socket_cookie(&java).unwrap(), SocketAddrV4::new(TASKS[0], 53)),
+            Some(VIP)
+        );
     });
 }

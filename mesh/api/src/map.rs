@@ -44,7 +44,7 @@ pub struct MapRow {
 impl MapRow {
     /// The name of all callers and destinations that are no containers or tasks.
     pub const OUTSIDE: &str = "(outside)";
-    /// The name of a container that cannot be told, or of an address that no agent reports, such as that of Docker's balancer.
+    /// The name of a container that cannot be identified, or of an address that no agent reports, such as that of Docker's balancer.
     pub const UNKNOWN: &str = "(unknown)";
     /// The name of the pairs that have no room.
     pub const OTHER: &str = "(other)";
@@ -165,7 +165,7 @@ impl ClusterMap {
                 ));
             } else if row.port == 0 {
                 let cause = if row.has_ports() {
-                    "the map has no room for so many".to_owned()
+                    "the map records only 32 ports of a pair".to_owned()
                 } else {
                     format!("protocol {} needs a rule without ports", row.protocol)
                 };

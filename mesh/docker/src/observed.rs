@@ -279,7 +279,7 @@ pub struct Container {
     pub stop_timeout_s: Option<u32>,
     /// The name of its runtime, such as `runc`.
     pub runtime: String,
-    /// The ports of the node that the engine or Nomad leads to the container.
+    /// The host ports that the engine or Nomad maps to the container.
     pub published: Vec<PublishedPort>,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,

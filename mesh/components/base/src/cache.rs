@@ -20,21 +20,46 @@ where
     T: Clone + Default + Serialize + DeserializeOwned,
 {
     let value: T = read(&path).unwrap_or_else(|error| {
-tracing::warn!(%error, file = %path.display(), "cannot read a file of the last agent, which is ignored"); T::default() });
-    let (sender, mut values) = watch::channel(value.clone());
-    let writer = async move {
-        let mut has_failed = false;
-        while has_failed || values.changed().await.is_ok() {
-            let value = values.borrow_and_update().clone();
-            let written = block_in_place(|| write(&path, &value));
-            if !has_failed && let Err(error) = &written {
-                tracing::warn!(%error, file = %path.display(), "cannot write a file for the next agent");
-            }
-            has_failed = written.is_err();
+        tracing::warn!(%error, ?path, "cannot read a cache file, so it starts empty");
+        T::default()
+    });
+    let (sender, values) = watch::channel(value.clone());
+    let mut writer = Writer { path, values, has_failed: false };
+    let work = async move {
+        while writer.has_failed || writer.values.changed().await.is_ok() {
+            block_in_place(|| writer.flush());
             sleep(WRITE_INTERVAL).await;
         }
     };
-    (value, sender, writer)
+    (value, sender, work)
+}
+
+/// Writes the latest value, also when its task is cancelled.
+struct Writer<T: Clone + Serialize> {
+    path: PathBuf,
+    values: watch::Receiver<T>,
+    has_failed: bool,
+}
+
+impl<T: Clone + Serialize> Writer<T> {
+    fn flush(&mut self) {
+        let value = self.values.borrow_and_update().clone();
+        let written = write(&self.path, &value);
+        if !self.has_failed
+            && let Err(error) = &written
+        {
+            tracing::warn!(%error, path = ?self.path, "cannot write a cache file; retrying");
+        }
+        self.has_failed = written.is_err();
+    }
+}
+
+impl<T: Clone + Serialize> Drop for Writer<T> {
+    fn drop(&mut self) {
+        if self.values.borrow().has_changed() {
+            self.flush();
+        }
+    }
 }
 
 /// Reads a file. A missing one has the default value.

@@ -288,6 +288,7 @@ impl Server {
             _ => VipsStatus::Unused,
         };
         self.programs = None;
+        self.redirects.release();
         clean(&self.pins).err().map_or(status, failed)
     }
 
@@ -297,7 +298,7 @@ impl Server {
         let mut vips = self.programmed.as_ref()?.0.clone();
         vips.retain(|vip, _| self.ipvs.is_none() || self.unleased.contains(vip));
         let is_needed = !vips.is_empty();
-        self.redirects.update(self.programs.as_ref()?, containers, vips).filter(|_| is_needed)
+        self.redirects.update(Some(self.programs.as_ref()?), containers, vips).filter(|_| is_needed)
     }
 
     fn program(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {

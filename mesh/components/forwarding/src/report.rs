@@ -76,7 +76,7 @@ impl Report<'_> {
                     .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty()) =>
             {
                 let observed = format!(
-                    "services with `from` refuse the containers of this node, because IPVS hides them: {reason}"
+                    "services with `from` refuse the containers of this node, because IPVS replaces their addresses, and Portolan cannot bypass it: {reason}"
                 );
                 Some(
                     Problem::new(Code::DockerNamesUnserved, "docker", observed)

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::{
     filter::{Filter, Installed},
     findings::{self, Findings},
-    kernel::{Contents, Kernel},
+    kernel::{Contents, FilterOrigin, Kernel},
     memory::Memory,
     resolve::{self, Resolved, Source},
     status::{Enforcement, Obstacle, Status},
@@ -110,6 +110,7 @@ impl Enforcer {
                 rules: it.workload.rules.clone(),
                 is_unknown: missing.is_some() && it.is_unknown() && self.memory.expects_rules(),
                 network: it.network.clone(),
+                is_behind_ipvs: it.is_behind_ipvs(snapshot),
                 filter: netns(it.sandbox).map(|netns| {
                     self.filters.get(id).cloned().unwrap_or_else(|| Filter::new(netns.clone()))
                 }),
@@ -159,6 +160,7 @@ impl Enforcer {
             .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty())
         {
             self.find_routers_at = None;
+            self.routers.clear();
         } else if self.find_routers_at.is_none_or(|at| at <= now) {
             let on_overlays = inventory.all.iter().filter(|it| {
                 it.network.subnets.iter().any(|it| matches!(it.scope, Scope::Docker(_)))
@@ -170,7 +172,7 @@ impl Enforcer {
         }
     }
 
-    /// Returns the snapshot with all that this node knows besides, and the rules of each sandbox.
+    /// Returns the snapshot plus remembered services and local containers, and each sandbox's rules.
     fn resolve<'a>(
         &mut self,
         snapshot: &Snapshot,
@@ -217,8 +219,11 @@ const fn needs_checks(filter: &Filter) -> bool {
 /// Returns false if a filter must stay as it is, because this node knows too little. A missing filter is always added.
 fn may_change(filter: &Filter, it: &Resolved, snapshot: &Snapshot, inventory: &Inventory) -> bool {
     // Without the records of other nodes, a new filter would refuse callers that the last agent has allowed.
-    let is_cut_off = snapshot.all_nodes().all(|(id, _)| *id == snapshot.me)
-        && matches!(&it.source, Source::Remembered(service) if !service.removed);
+    let is_unchanged = |origin: &FilterOrigin| {
+        origin.service.as_ref().is_none_or(|service| service.rules == it.workload.rules)
+    };
+    let is_cut_off = resolve::is_alone(snapshot)
+        && filter.origin().is_some_and(|it| it.has_peers && is_unchanged(it));
     let is_of_labels = filter.origin().is_none_or(|it| it.service.is_none())
         && it.sandbox.swarm_rules.is_none()
         && it.sandbox.record.is_some();

@@ -13,8 +13,8 @@ use portolan_model::{
 use sandboxes::NetnsError;
 
 use crate::{
-    findings::{has_address, is_ingress},
     inspect::{FilterState, FiltersRequest, NodeFilters, SandboxFilter},
+    resolve::{has_address, is_ingress},
 };
 
 /// The address that stands for `internet` (RFC 5737). Nothing is sent to it.
@@ -34,7 +34,7 @@ pub(crate) struct Calls<'a> {
 }
 
 impl<'a> Calls<'a> {
-    /// Each end is a name or an address. An error says what is wrong with the words, and has the remedy.
+    /// Each end is a name or an address. Fails if one is invalid, or names no workload.
     pub(crate) fn parse(
         snapshot: &'a Snapshot,
         directory: &'a Directory,
@@ -46,6 +46,14 @@ impl<'a> Calls<'a> {
         if ports.first != ports.last {
             return Err("the destination needs one port; write it as in db:5432".to_owned());
         }
+        let is_dialled = |it: &&Workload| {
+            it.place.is_none() && it.addresses.iter().any(|(_, ip)| to == Peer::Range((*ip).into()))
+        };
+        let to = directory
+            .workloads()
+            .iter()
+            .find(is_dialled)
+            .map_or_else(|| to.clone(), |it| Peer::Name(it.name().to_owned()));
         let mut pairs = Vec::new();
         for caller in ends(directory, None, &from)? {
             let project = caller.workload().and_then(|it| it.project.as_deref());
@@ -73,7 +81,9 @@ impl<'a> Calls<'a> {
                 port: self.port,
             });
             request.sandboxes.insert(id.clone());
-            request.peers.extend(other.addresses_for(owner));
+            request.peers.extend(
+                other.addresses_for(owner).into_iter().chain(other.host_address(self.snapshot)),
+            );
         }
         all
     }
@@ -183,7 +193,7 @@ impl<'a> Calls<'a> {
                 filter.map_or_else(|| self.is_published(owner), |it| !it.published.is_empty())
             };
         let allows = filter
-            .and_then(|it| in_kernel(it, (owner, side), other))
+            .and_then(|it| in_kernel(self.snapshot, it, (owner, side), other))
             .unwrap_or(rule.is_some() || is_free);
         let has = match (&rule, allows) {
             (Some(rule), true) => format!("has {rule}"),
@@ -210,6 +220,12 @@ impl<'a> Calls<'a> {
         reasons
             .push(format!("`{key}` of {name} {has}{}", exception.as_deref().unwrap_or_default()));
         let passes = allows || exception.is_some();
+        if !passes && self.directory.is_project_service(owner.project.as_deref(), &other.name()) {
+            reasons.push(format!(
+                "there, {} means the service of the same project, even while that is stopped",
+                other.name()
+            ));
+        }
         for port in
             filter.iter().flat_map(|it| &it.published).filter(|_| !passes && side == Side::From)
         {
@@ -239,12 +255,20 @@ impl<'a> Calls<'a> {
         {
             verdict.reasons.push("they share no network".to_owned());
         }
+        let Ok(Some(filter @ SandboxFilter { state: FilterState::Allows { .. }, .. })) =
+            self.filter(to, answers)
+        else {
+            return;
+        };
         let service = to.service.as_ref().and_then(|id| self.snapshot.declaration(id));
         let needs_caller = service.is_some_and(|it| !it.service.docker_vips.is_empty())
-            && matches!(to.rules, Some(Rules { from: Some(_), audit: false, .. }));
+            && matches!(filter.rules, Some(Rules { from: Some(_), audit: false, .. }));
         let is_hidden =
             from.has_own_kernel || matches!(answers.get(&node), Some(Ok(it)) if !it.serves_vips);
-        if verdict.allowed && self.is_by_name && needs_caller && is_hidden {
+        if verdict.allowed
+            && self.is_by_name
+            && (needs_caller && is_hidden || filter.is_behind_ipvs)
+        {
             verdict.allowed = false;
             verdict.reasons.push(format!(
                 "Docker's balancer hides {} on {}, so only calls to tasks.{} pass",
@@ -258,20 +282,20 @@ impl<'a> Calls<'a> {
 
 /// Returns true if a filter's list has the other end of a call. Returns `None` without a filter, or if that end has no task.
 fn in_kernel(
+    snapshot: &Snapshot,
     filter: &SandboxFilter,
     (owner, side): (&Workload, Side),
     other: &End,
 ) -> Option<bool> {
     let FilterState::Allows { from, to } = &filter.state else { return None };
     let is_listed = |ip: &IpAddr| if side == Side::From { from } else { to }.contains(ip);
-    let addresses = other.addresses_for(owner);
+    let (mut addresses, host) = (other.addresses_for(owner), other.host_address(snapshot));
     let End::Workload(other) = other else { return Some(addresses.iter().all(is_listed)) };
-    let is_on_node = other.node()? == owner.node()? && !has_address(other);
+    let is_local = other.node()? == owner.node()?;
+    addresses.extend(filter.gateways.iter().filter(|_| is_local && host.is_some()));
+    addresses.extend(host.filter(|_| !is_local || side == Side::To));
     // A container calls its own address through loopback.
-    Some(
-        other.place == owner.place
-            || if is_on_node { &filter.gateways } else { &addresses }.iter().any(is_listed),
-    )
+    Some(other.place == owner.place || addresses.iter().any(is_listed))
 }
 
 #[derive(Clone)]
@@ -285,7 +309,7 @@ impl End<'_> {
         if let Self::Workload(workload) = self { Some(workload) } else { None }
     }
 
-    /// Returns the addresses that this end has for a workload. Those of a range are its first and its last.
+    /// Returns this end's addresses as `viewer` sees them. For a range, returns its first and its last address.
     fn addresses_for(&self, viewer: &Workload) -> Vec<IpAddr> {
         match self {
             Self::Workload(it) => it
@@ -297,6 +321,11 @@ impl End<'_> {
             Self::Outside(Peer::Range(range)) => vec![range.network(), range.broadcast()],
             Self::Outside(_) => vec![PUBLIC_ADDRESS],
         }
+    }
+
+    /// Returns the address of its node if this end is on the node's network.
+    fn host_address(&self, snapshot: &Snapshot) -> Option<IpAddr> {
+        snapshot.underlay(&self.workload().filter(|it| !has_address(it))?.node()?)
     }
 
     fn name(&self) -> String {

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use portolan_api::{Code, Problem};
-use portolan_model::{Directory, INGRESS_NETWORK, Scope, Side, Snapshot, Workload};
+use portolan_model::{Directory, Side, Snapshot, Workload};
 use sandboxes::NetnsError;
 use tokio::time::Instant;
 
 use crate::{
     filter::{Filter, Installed},
-    resolve::{Resolved, Source},
+    resolve::{Resolved, Source, has_address},
     status::{Enforcement, Obstacle},
 };
 
@@ -103,10 +103,15 @@ pub(crate) fn of_sandbox(
             ),
             DECLARATION_TIMEOUT,
         ),
+        _ if state.is_behind_ipvs => {
+            let observed = "`from` refuses all calls by name, because Portolan does not serve its service now, and IPVS hides the callers";
+            let remedy = "start an agent on a manager, and fix the service's other problems; meanwhile callers can dial `tasks.NAME`";
+            (problem(Code::RulesMissCallers, observed).remedy(remedy), START_TIMEOUT)
+        }
         _ if is_remembered && state.rules.is_some() => (
             problem(
                 Code::RulesOutdated,
-                "no node declares its service, so it keeps the last known rules",
+                "its service has no current declaration, so it keeps the last known rules",
             ),
             STOP_TIMEOUT,
         ),
@@ -134,7 +139,9 @@ pub(crate) fn of_names(
             } else if !matched.contains(&pair) {
                 let problem = problem(
                     Code::RuleMatchesNobody,
-                    format!("`{key}` has {name}, but no service or container has had that name"),
+                    format!(
+                        "`{key}` has {name}, but this node has seen no service or container of that name"
+                    ),
                 );
                 found.push(match similar(directory, project, &name) {
                     Some(other) => problem.remedy(format!("did you mean {other}?")),
@@ -144,22 +151,13 @@ pub(crate) fn of_names(
             if !name.contains('*') && named.iter().any(|it| it.place.is_some() && !has_address(it))
             {
                 let observed = format!(
-                    "`{key}` cannot recognise {name}, which has no address of its own, as on the node's network"
+                    "`{key}` cannot match {name}, which has no IP address of its own (host network?)"
                 );
-                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write the address of the network's gateway instead, which stands for all processes of the node"));
+                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write an address of the node instead: in `from`, that of the bridge, such as docker_gwbridge"));
             }
         }
     }
     found.into_iter().map(|it| (it, START_TIMEOUT)).collect()
-}
-
-/// Returns true if a workload has an address from which it can call others.
-pub(crate) fn has_address(workload: &Workload) -> bool {
-    workload.addresses.iter().any(|(scope, _)| !is_ingress(scope))
-}
-
-pub(crate) fn is_ingress(scope: &Scope) -> bool {
-    matches!(scope, Scope::Own(name) if name.as_str() == INGRESS_NETWORK)
 }
 
 fn similar<'a>(directory: &'a Directory, project: Option<&str>, name: &str) -> Option<&'a str> {

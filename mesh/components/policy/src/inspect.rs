@@ -46,6 +46,8 @@ pub(crate) struct SandboxFilter {
     pub gateways: Vec<IpAddr>,
     /// The published ports that lead to the port.
     pub published: BTreeSet<u16>,
+    /// True if `from` refuses all calls to its virtual address.
+    pub is_behind_ipvs: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -75,13 +77,18 @@ impl FiltersRequest {
     }
 
     fn inspect(&self, kernel: &impl Kernel, it: &Enforcement) -> SandboxFilter {
-        let gateways: Vec<IpAddr> = it
+        let mut gateways: Vec<IpAddr> = it
             .network
             .subnets
             .iter()
             .filter(|it| !it.is_ingress)
             .filter_map(|it| it.gateway)
             .collect();
+        // Docker does not report `docker_gwbridge`, whose first address is the node's.
+        let addresses = it.filter.iter().flat_map(|it| &it.netns.addresses);
+        let unreported = addresses
+            .filter(|own| !it.network.subnets.iter().any(|it| it.address.contains(own.ip())));
+        gateways.extend(unreported.filter_map(|it| it.iter().nth(1)));
         let mut rules = it.rules.clone();
         let open = |why: String| {
             FilterState::Open(if it.rules.is_some() {
@@ -90,36 +97,40 @@ impl FiltersRequest {
                 it.is_unknown.then(|| "its node has not heard of its service".to_owned())
             })
         };
-        let state =
-            match it.filter.as_ref().map(|it| (it, kernel.has_filter(&it.netns))) {
-                Err(Obstacle::Netns(NetnsError::Failed(why))) => FilterState::Unknown(why.clone()),
-                Err(why) => open(why.to_string()),
-                Ok((_, Err(why))) => FilterState::Unknown(why.to_string()),
-                Ok((filter, Ok(false))) => open(filter.failure.as_ref().map_or_else(
-                    || "its packet filter is missing".to_owned(),
-                    ToString::to_string,
-                )),
-                Ok((Filter { installed: Installed::Own(contents), .. }, Ok(true))) => {
-                    let target = Target::Port(self.port.0, self.port.1);
-                    let [from, to] = Side::ALL.map(|side| {
-                        self.peers
-                            .iter()
-                            .chain(&gateways)
-                            .copied()
-                            .filter(|ip| contents.policy.allows(side, *ip, target))
-                            .collect()
-                    });
-                    rules = Some(contents.rules.clone());
-                    FilterState::Allows { from, to }
-                }
-                Ok(_) => {
-                    FilterState::Unknown("it has the packet filter of an earlier agent".to_owned())
-                }
-            };
+        let state = match it.filter.as_ref().map(|it| (it, kernel.has_filter(&it.netns))) {
+            Err(Obstacle::Netns(NetnsError::Failed(why))) => FilterState::Unknown(why.clone()),
+            Err(why) => open(why.to_string()),
+            Ok((_, Err(why))) => FilterState::Unknown(why.to_string()),
+            Ok((filter, Ok(false))) => open(
+                filter
+                    .failure
+                    .as_ref()
+                    .map_or_else(|| "its packet filter is missing".to_owned(), ToString::to_string),
+            ),
+            Ok(_) if it.is_unknown && it.network.subnets.iter().any(|it| it.is_ingress) => {
+                FilterState::Unknown("its node does not know which ports are published".to_owned())
+            }
+            Ok((Filter { installed: Installed::Own(contents), .. }, Ok(true))) => {
+                let target = Target::Port(self.port.0, self.port.1);
+                let [from, to] = Side::ALL.map(|side| {
+                    self.peers
+                        .iter()
+                        .chain(&gateways)
+                        .copied()
+                        .filter(|ip| contents.policy.allows(side, *ip, target))
+                        .collect()
+                });
+                rules = Some(contents.rules.clone());
+                FilterState::Allows { from, to }
+            }
+            Ok(_) => {
+                FilterState::Unknown("it has the packet filter of an earlier agent".to_owned())
+            }
+        };
         let published =
             it.network.published.iter().filter(|it| Ports::targets_of(it).contains(self.port));
         let published =
             published.map(|it| it.published.saturating_add(self.port.1 - it.target)).collect();
-        SandboxFilter { state, rules, gateways, published }
+        SandboxFilter { state, rules, gateways, published, is_behind_ipvs: it.is_behind_ipvs }
     }
 }

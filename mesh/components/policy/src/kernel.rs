@@ -12,6 +12,8 @@ const UNREADABLE: &str = "its packet filter cannot be read";
 pub(crate) struct FilterOrigin {
     pub sandbox: TaskId,
     pub service: Option<Service>,
+    /// True if the filter may have addresses from the records of other nodes.
+    pub has_peers: bool,
 }
 
 /// The contents of a filter.

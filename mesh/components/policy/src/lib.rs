@@ -104,7 +104,7 @@ impl Policy {
     /// Judges the calls of a caller to `DESTINATION:PORT`, with the help of their nodes.
     ///
     /// # Errors
-    /// Returns what is wrong with the words, and the remedy.
+    /// Fails if an argument is invalid, or names no workload.
     pub async fn explain(
         &self,
         from: &str,
@@ -132,7 +132,9 @@ impl Policy {
             Some((it, member)) if it.has(Capability::FilterVerdicts) => {
                 self.peers.ask(member, request).await
             }
-            Some((it, _)) => Err(format!("the agent of {} is too old to tell", it.name)),
+            Some((it, _)) => {
+                Err(format!("the agent of {} cannot report its filters; upgrade it", it.name))
+            }
             None => Err(format!("the agent of {} is away", snapshot.node_name(&node))),
         }
     }

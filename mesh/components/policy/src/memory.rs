@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Memory {
     /// All services of the Swarm, and the others that have rules.
     services: BTreeMap<ServiceId, Arc<Service>>,
-    /// The names in rules that have once matched, each after the name of its rule's owner. A nightly job is no typo.
+    /// The pairs of a rule's owner and a name that has matched before. They suppress the warning for jobs that run rarely.
     pub(crate) matched: BTreeSet<(String, String)>,
 }
 
@@ -48,10 +48,11 @@ impl Memory {
             if known.is_none() && !service.is_of_swarm() && !service.has_rules() {
                 continue;
             }
-            let is_stated = is_stated(snapshot, view);
-            has_manager |= is_stated && service.is_of_swarm();
-            // A Swarm that was restored from a backup has earlier versions.
-            if is_stated && known.is_some_and(|it| it.version() > service.version() && !it.removed)
+            has_manager |= is_stated(snapshot, view) && service.is_of_swarm();
+            // This node may have missed the removal of a stack file's service. Existing filters still have its rules.
+            let is_taken_over = snapshot.synced && service.is_of_labels();
+            if (is_taken_over || overrules_later(snapshot, view))
+                && known.is_some_and(|it| it.version() > service.version() && !it.removed)
             {
                 self.services.remove(&service.id);
             }
@@ -107,4 +108,10 @@ pub(crate) fn is_stated(snapshot: &Snapshot, view: &ServiceView) -> bool {
     snapshot.synced
         && !view.service.is_of_labels()
         && snapshot.responsible(&view.declared_by).is_some()
+}
+
+/// Returns true if a declaration counts although a later one is remembered, as after a restore from a backup. A manager may
+/// also just lag behind, so it cannot end rules in this way.
+pub(crate) fn overrules_later(snapshot: &Snapshot, view: &ServiceView) -> bool {
+    is_stated(snapshot, view) && (view.service.has_rules() || !view.service.is_of_swarm())
 }

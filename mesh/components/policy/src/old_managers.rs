@@ -56,13 +56,16 @@ pub(crate) async fn follow(
             .map_or(&[][..], |it| &it.managers);
         let is_old =
             |id| cx.snapshot.nodes.get(&id).is_some_and(|it| !it.has(Capability::FilterVerdicts));
+        // With `--advertise`, any member may be a manager.
+        let is_any_known = cx.view.remaining().any(|(_, it)| managers.contains(&it.addr.ip()));
         let asked: Vec<_> = cx
             .view
             .remaining()
-            .filter(|(id, it)| is_old(*id) && managers.contains(&it.addr.ip()))
+            .filter(|(id, it)| is_old(*id) && (!is_any_known || managers.contains(&it.addr.ip())))
             .map(|(_, it)| peers.ask(it, &ServicesRequest))
             .collect();
-        let answers = fan_out(asked).await;
+        let mut answers = fan_out(asked).await;
+        answers.retain(|it| is_any_known || !matches!(it, Ok(it) if it.services.is_empty()));
         services.retain(|id| {
             answers.iter().all(|it| it.as_ref().is_ok_and(|it| it.services.contains_key(id)))
         });

@@ -4,14 +4,14 @@ use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use ipnetwork::IpNetwork;
 use portolan_model::{
-    CompiledPolicy, Container, Directory, NetworkContext, Ports, Rules, Service, ServiceId,
-    ServiceView, Snapshot, Workload,
+    CompiledPolicy, Container, Directory, INGRESS_NETWORK, NetworkContext, Ports, Rules, Scope,
+    Service, ServiceId, ServiceView, Snapshot, Workload,
 };
 use sandboxes::Sandbox;
 
 use crate::{
     kernel::{Contents, FilterOrigin},
-    memory::is_stated,
+    memory::{is_stated, overrules_later},
 };
 
 /// A sandbox with its rules.
@@ -47,8 +47,8 @@ pub(crate) fn record(
 }
 
 impl<'a> Resolved<'a> {
-    /// `completed` is `snapshot` with the remembered services. A container with `NET_ADMIN` can write any `origin`, so that
-    /// counts for no other sandbox, and never against a declaration of the Swarm or of an operator.
+    /// `completed` is `snapshot` with the remembered services. A container with `NET_ADMIN` can forge `origin`, so that
+    /// applies only to this sandbox, and never replaces rules that are declared now.
     pub(crate) fn new(
         snapshot: &Snapshot,
         completed: &Snapshot,
@@ -59,10 +59,10 @@ impl<'a> Resolved<'a> {
         let source = record.service.as_ref().map_or(Source::None, |id| {
             let (declared, known) =
                 (snapshot.declaration(id), completed.declaration(id).map(|it| &it.service));
-            let is_stated = declared.is_some_and(|it| is_stated(snapshot, it));
+            let is_overruled = declared.is_some_and(|it| overrules_later(snapshot, it));
             let stored = origin
                 .and_then(|it| it.service.as_ref())
-                .filter(|it| it.id == *id && it.has_rules() && !is_stated);
+                .filter(|it| it.id == *id && it.has_rules() && !is_overruled);
             match (
                 stored.filter(|it| known.is_none_or(|known| known.version() < it.version())),
                 known,
@@ -83,7 +83,8 @@ impl<'a> Resolved<'a> {
             );
         }
         let mut workload = Workload::of(&own, (sandbox.id.clone(), snapshot.me), Some(record));
-        if matches!(source, Source::Unknown(_)) && workload.rules.is_none() {
+        let declared = record.service.as_ref().and_then(|id| snapshot.declaration(id));
+        if declared.is_none_or(|it| !is_stated(snapshot, it)) && workload.rules.is_none() {
             workload.rules = sandbox.swarm_rules.clone().filter(Rules::restricts);
         }
         Self { network: sandbox.network.completed(&own, &workload), sandbox, workload, source }
@@ -98,12 +99,22 @@ impl<'a> Resolved<'a> {
         self.sandbox.record.as_ref().is_some_and(|it| it.rules.is_some())
     }
 
+    /// Returns true if `from` refuses all calls by name, because no node serves the virtual address in place of Docker.
+    pub(crate) fn is_behind_ipvs(&self, snapshot: &Snapshot) -> bool {
+        let (Source::Declared(service) | Source::Remembered(service)) = &self.source else {
+            return false;
+        };
+        matches!(self.workload.rules, Some(Rules { from: Some(_), audit: false, .. }))
+            && !service.docker_vips.is_empty()
+            && snapshot.services.get(&service.id).is_none_or(|it| !it.service.lists_callers())
+    }
+
     /// Returns the filter for the sandbox's rules.
     pub(crate) fn contents(&self, snapshot: &Snapshot, directory: &Directory) -> Option<Contents> {
         let mut policy = CompiledPolicy::of((snapshot, directory), &self.workload, &self.network)?;
         if self.is_unknown() {
             // Only the declaration tells which ports are published.
-            let is_ingress = |range: &&IpNetwork| {
+            let is_for_clients = |range: &&IpNetwork| {
                 self.network
                     .subnets
                     .iter()
@@ -111,16 +122,38 @@ impl<'a> Resolved<'a> {
             };
             policy
                 .ingress
-                .extend(policy.subnets.iter().filter(is_ingress).map(|it| (*it, Ports::ALL)));
+                .extend(policy.subnets.iter().filter(is_for_clients).map(|it| (*it, Ports::ALL)));
         }
         let service = match &self.source {
             Source::Declared(it) | Source::Remembered(it) if it.has_rules() => Some(it.for_rules()),
             _ => None,
         };
         Some(Contents {
-            origin: FilterOrigin { sandbox: self.sandbox.id.clone(), service },
+            origin: FilterOrigin {
+                sandbox: self.sandbox.id.clone(),
+                service,
+                has_peers: !is_alone(snapshot)
+                    && self
+                        .workload
+                        .addresses
+                        .iter()
+                        .any(|(scope, _)| *scope != Scope::Node && !is_ingress(scope)),
+            },
             rules: self.workload.rules.clone()?,
             policy,
         })
     }
+}
+
+pub(crate) fn is_alone(snapshot: &Snapshot) -> bool {
+    snapshot.all_nodes().all(|(id, _)| *id == snapshot.me)
+}
+
+/// Returns true if a workload has an address from which it can call others.
+pub(crate) fn has_address(workload: &Workload) -> bool {
+    workload.addresses.iter().any(|(scope, _)| !is_ingress(scope))
+}
+
+pub(crate) fn is_ingress(scope: &Scope) -> bool {
+    matches!(scope, Scope::Own(name) if name.as_str() == INGRESS_NETWORK)
 }

@@ -28,6 +28,8 @@ pub(crate) struct Enforcement {
     pub rules: Option<Rules>,
     /// True if its service is unknown, and may have rules.
     pub is_unknown: bool,
+    /// True if `from` refuses all calls to its virtual address.
+    pub is_behind_ipvs: bool,
     pub network: NetworkContext,
     pub filter: Result<Filter, Obstacle>,
 }

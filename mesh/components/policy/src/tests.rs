@@ -99,9 +99,11 @@ fn without_a_manager_known_services_get_their_rules_and_others_are_reported() {
     assert_eq!(world.allowed("nightly"), ["api"]);
     world.wait(DECLARATION_TIMEOUT);
     assert!(world.reports("fresh", Code::RulesUnknown) && world.status.problems.len() == 1);
-    world.tasks.get_mut("fresh").unwrap().swarm_rules = Some(only_from("admin"));
+    for name in ["fresh", "plain"] {
+        world.tasks.get_mut(name).unwrap().swarm_rules = Some(only_from("admin"));
+    }
     world.step();
-    assert_eq!(world.allowed("fresh"), ["admin"]);
+    assert_eq!([world.allowed("fresh"), world.allowed("plain")], [["admin"]; 2]);
 }
 
 #[test]
@@ -167,7 +169,7 @@ fn a_name_is_reported_only_if_it_has_never_matched() {
     assert_eq!(world.problems(), "");
     world.declare("db", Some("amdin"));
     world.wait(START_TIMEOUT);
-    assert!(world.problems().ends_with("has had that name; did you mean admin?"));
+    assert!(world.problems().ends_with("of that name; did you mean admin?"));
 }
 
 #[test]
@@ -176,9 +178,7 @@ fn allowed_callers_that_cannot_be_served_are_named() {
     world.callers.get_mut("api").unwrap().addresses.clear();
     world.step();
     world.wait(START_TIMEOUT);
-    assert!(
-        world.problems().contains("cannot recognise api") && !world.explain("api", "db").allowed
-    );
+    assert!(world.problems().contains("cannot match api") && !world.explain("api", "db").allowed);
 
     world.declare("db", Some("admin"));
     world.callers.get_mut("admin").unwrap().has_own_kernel = true;
@@ -203,4 +203,27 @@ fn explain_names_the_published_port_that_leads_past_from() {
     let verdict = world.explain("admin", "db");
     assert!(!verdict.allowed && verdict.reasons.concat().contains("published port 5432/tcp"));
     assert!(world.explain("internet", "db").allowed);
+}
+
+#[test]
+fn a_manager_that_lags_behind_opens_nothing() {
+    let mut world = World::new();
+    world.declare("db", None);
+    let stale = world.records.clone();
+    world.declare("db", Some("api"));
+    world.records = stale;
+    for keeps_state in [true, false] {
+        world.restart(keeps_state);
+        assert_eq!(world.allowed("db"), ["api"]);
+    }
+}
+
+#[test]
+fn remembered_rules_that_refuse_calls_by_name_are_reported() {
+    let mut world = World::new();
+    world.change("db", add_vip);
+    world.has_manager = false;
+    world.start("db");
+    world.wait(START_TIMEOUT);
+    assert!(world.reports("db", Code::RulesMissCallers) && !world.explain("api", "db").allowed);
 }

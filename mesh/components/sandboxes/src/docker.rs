@@ -7,7 +7,7 @@ use std::{
 };
 
 use portolan_docker::{Control, EngineError, EngineState};
-use portolan_overlay::{DOCKER_SANDBOXES, NetnsRef, on_docker_overlays};
+use portolan_overlay::{ContainerNetns, DOCKER_SANDBOXES, NetnsRef, on_docker_overlays};
 use serde_json::Value;
 
 /// The directory in which Docker mounts the namespaces of containers and overlay networks.
@@ -54,10 +54,9 @@ pub async fn list_engine(socket: &Path) -> Result<Vec<PathBuf>, EngineError> {
             details.as_ref().and_then(|it| it.pointer("/State/Pid")?.as_u64()?.try_into().ok());
         let file: Option<PathBuf> = details
             .and_then(|it| Some(it.pointer("/NetworkSettings/SandboxKey")?.as_str()?.into()));
-        all.extend(
-            file.filter(|it| crate::enter(&NetnsRef::Path(it.clone())).is_ok())
-                .or(pid.map(|it| NetnsRef::Pid(it).path())),
-        );
+        let Some(file) = file.filter(|it| it.is_absolute()) else { continue };
+        let is_hidden = ContainerNetns::open(&NetnsRef::Path(file.clone())).is_err();
+        all.push(pid.filter(|_| is_hidden).map_or(file, |it| NetnsRef::Pid(it).path()));
     }
     Ok(all)
 }

@@ -30,7 +30,7 @@ impl Restarts {
         let mut all: Remembered = running
             .map(|it| (it.record.id.clone(), (it.record.clone(), it.network.clone())))
             .collect();
-        // A container that has run for months ends with dockerd, and must not give way to yesterday's jobs.
+        // `started_ms` serves as the time of the last sighting, so that long-running containers are evicted last.
         let latest = all.values().map(|(it, _)| it.started_ms).max().unwrap_or(0);
         for (record, _) in all.values_mut() {
             record.started_ms = latest;
@@ -106,15 +106,20 @@ fn restarted(
 fn running(processes: &Path) -> BTreeMap<TaskId, u32> {
     let all = fs::read_dir(processes).into_iter().flatten().flatten().filter_map(|process| {
         let pid = process.file_name().to_str()?.parse().ok()?;
-        Some((container_of(&fs::read_to_string(process.path().join("cgroup")).ok()?)?, pid))
+        let read = |file| fs::read_to_string(process.path().join(file)).ok();
+        let (id, status) = (container_of(&read("cgroup")?)?, read("status")?);
+        // A later process may have namespaces of its own.
+        let mut pids = status.lines().find(|it| it.starts_with("NSpid:"))?.split('\t');
+        Some((Reverse((pids.clone().count(), pids.next_back() != Some("1"), pid)), id))
     });
-    all.collect::<Vec<_>>().into_iter().rev().collect()
+    all.collect::<BTreeMap<_, _>>().into_iter().map(|(Reverse((.., pid)), id)| (id, pid)).collect()
 }
 
 /// Reads the short id of a container from a cgroup such as `/docker/ID` or `/system.slice/docker-ID.scope`. The cgroups below
 /// that belong to the containers of a nested engine.
 fn container_of(cgroups: &str) -> Option<TaskId> {
-    let names = cgroups.lines().filter_map(|line| line.rsplit('/').next());
+    let names =
+        cgroups.lines().filter_map(|line| line.trim_end_matches("/init.scope").rsplit('/').next());
     let mut ids = names.map(|it| it.trim_start_matches("docker-").trim_end_matches(".scope"));
     ids.find(|it| it.len() == 64)?.get(..12)?.parse().ok()
 }

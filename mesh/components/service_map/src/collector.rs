@@ -76,9 +76,10 @@ impl Collector {
         self.read_at = self.earliest_read_at;
     }
 
-    /// Notes the cookies of new containers' namespaces.
+    /// Notes the cookies of new containers' namespaces after a link has changed, and brings the next reading forward.
     pub(crate) fn add_namespaces(&mut self, cookies: Vec<u64>, now: Instant) {
         self.names.add_namespaces(cookies, now);
+        self.read_at = self.earliest_read_at;
     }
 
     /// Reads what is due. For a query, the open connections are due unless they have just been listed.

@@ -33,7 +33,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// Takes the name from the other end, which may be the wrong holder of its address.
+    /// Replaces the peer's name with `(unknown)`.
     pub(super) fn with_unknown_peer(mut self) -> Self {
         MapRow::UNKNOWN.clone_into(if self.side == Side::From {
             &mut self.from
@@ -166,7 +166,9 @@ impl Names {
     pub(super) fn of_refusal(&mut self, id: &TaskId, refused: &Refused) -> (Named, bool) {
         let Some(view) = self.view(id) else { return (Named::Not, false) };
         let (own, Refused { side, peer, target: port }) = (&view.local.workload, *refused);
-        let holders = view.holders(peer);
+        let mut holders = view.holders(peer);
+        // Rules match only the present task of a service.
+        holders.dedup_by_key(|it| it.name().to_owned());
         let named = if holders.is_empty() {
             view.stranger(side, Some(peer).filter(|ip| !is_internet(*ip)), port)
         } else if holders

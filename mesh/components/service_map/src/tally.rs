@@ -63,8 +63,8 @@ struct Naming {
 }
 
 impl Naming {
-    /// Returns `None` while a record may come, and `Some(None)` if the call does not count. A new connection proves that the
-    /// address has a holder. `now_ms` is the time of day.
+    /// Returns `None` while a record may come, and `Some(None)` if the call does not count. After a new connection
+    /// (`has_connected`), the previous name is not reused. `now_ms` is Unix time in milliseconds.
     #[expect(clippy::option_option, reason = "three results")]
     fn decide(
         &mut self,
@@ -148,8 +148,11 @@ impl Tally {
             // The bytes of a connection belong to the end that has accepted it, whoever has the address now.
             let has_dialled =
                 has_connected || counts.is_some_and(|it| it.failures != taken.counts.failures);
-            let earlier =
-                taken.name.last.clone().filter(|it| !has_dialled && it.peer_started_ms.is_some());
+            let earlier = taken.name.last.clone().filter(|it| {
+                !has_dialled
+                    && it.peer_started_ms.is_some()
+                    && (it.to != MapRow::UNKNOWN || sockets.is_none_or(<[_]>::is_empty))
+            });
             let named = earlier.map_or_else(|| names.of_call(call), Named::Pair);
             if let Some(pair) = taken.name.decide(named, has_connected, (now, reading.now_ms)) {
                 let news = taken.advance(counts, sockets);

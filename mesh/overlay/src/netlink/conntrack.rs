@@ -58,7 +58,7 @@ impl Tracker {
         let name =
             |from, to| [vec![family as u8, 0, 0, 0], tuple(ORIGINAL, protocol, from, to)].concat();
         let named = name(client, dialled);
-        // A reply may have been tracked on its own. The kernel would change a port to avoid that entry.
+        // Delete any entry that a reply has created. Otherwise NAT sees a clash, and changes a port.
         match exchange(socket, (DELETE, ACK), &name((to, dialled.port()).into(), client), |_| ()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             deleted => deleted?,

@@ -137,12 +137,32 @@ impl ContainerNetns {
     /// Lists the UDP sockets that are connected to an IPv4 address.
     ///
     /// # Errors
-    /// The kernel lacks the module `udp_diag`.
+    /// There are such sockets, and the kernel lacks the module `udp_diag`.
     pub fn connected_udp(&self) -> io::Result<Vec<ConnectedUdp>> {
-        sock_diag::connected_udp(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
+        self.run(|| {
+            sock_diag::connected_udp(&Socket::new(NETLINK_SOCK_DIAG)?).or_else(|error| {
+                // These tables need no module, but lack the cookies. The state 01 means connected.
+                let tables = ["udp", "udp6"]
+                    .map(|it| fs::read_to_string(format!("/proc/thread-self/net/{it}")));
+                if tables.iter().flatten().any(|it| it.contains(" 01 ")) {
+                    Err(error)
+                } else {
+                    Ok(Vec::new())
+                }
+            })
+        })
     }
 
-    /// Leads the datagrams of these sockets, and of no others, to new peers.
+    /// Returns the redirects that [`Self::set_udp_redirects`] has programmed.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn udp_redirects(&self) -> io::Result<UdpRedirects> {
+        let comments = self.run(|| portolan_netfilter::comments(udp_redirects::TABLE))?;
+        Ok(comments.iter().filter_map(|it| udp_redirects::parse(it)).collect())
+    }
+
+    /// Redirects the datagrams of these sockets, and of no others, to new peers.
     ///
     /// # Errors
     /// Nothing has changed.

@@ -6,6 +6,7 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 
 use rustix::fs::{FsWord, statfs};
@@ -15,9 +16,12 @@ use super::netns::processes;
 /// `NSFS_MAGIC` in `linux/magic.h`.
 const NSFS: FsWord = 0x6e73_6673;
 
-/// The directory in `/proc` of the dockerd that was found last. The file of each new container is empty for a moment, and
-/// must not cause a search.
-static DOCKERD: Mutex<Option<PathBuf>> = Mutex::new(None);
+/// The least interval between two scans of `/proc`. A security module may hide dockerd for good.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time of the last scan, and dockerd's `/proc/PID`. The file of each new container is empty for a moment, which must not
+/// cause a scan.
+static DOCKERD: Mutex<Option<(Instant, Option<PathBuf>)>> = Mutex::new(None);
 
 /// Returns the path at which this process can open a network namespace. Usually that is `path` itself.
 pub fn visible_netns(path: &Path) -> PathBuf {
@@ -38,6 +42,8 @@ fn through_dockerd(path: &Path) -> Option<PathBuf> {
     };
     let search = || fs::read_dir(processes()).ok()?.flatten().map(|it| it.path()).find(is_owner);
     let mut dockerd = DOCKERD.lock().unwrap_or_else(PoisonError::into_inner);
-    *dockerd = dockerd.take().filter(is_owner).or_else(search);
-    dockerd.as_deref().map(below)
+    dockerd.take_if(|(at, found)| {
+        found.as_ref().map_or_else(|| at.elapsed() > SCAN_INTERVAL, |it| !is_owner(it))
+    });
+    dockerd.get_or_insert_with(|| (Instant::now(), search())).1.as_deref().map(below)
 }

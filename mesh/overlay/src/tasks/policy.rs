@@ -101,7 +101,7 @@ pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
             }
         }
     }
-    // No packet gets this far. An agent of 0.3 empties this chain too, so a note never outlives its rules.
+    // The note is in the comments of unreachable rules. Version 0.3 flushes this chain too, so a downgrade leaves no stale note.
     for chunk in note.chunks(NOTE_CHUNK_BYTES).map(|it| BASE64_STANDARD.encode(it)) {
         let _ = writeln!(script, "add rule {TABLE} input_refused continue comment \"{chunk}\"");
     }

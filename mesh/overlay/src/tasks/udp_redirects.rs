@@ -1,4 +1,4 @@
-//! The table inside a container that leads connected UDP sockets to other peers.
+//! The table inside a container that redirects connected UDP sockets to other peers.
 //!
 //! It rewrites each packet before connection tracking. So it also moves a flow that is already tracked, and the container's
 //! rules see the real peer.
@@ -9,16 +9,32 @@ use crate::netlink::sock_diag::ConnectedUdp;
 
 pub(super) const TABLE: &str = "ip portolan_udp";
 
-/// The new peer of each socket.
-pub type UdpRedirects = BTreeMap<ConnectedUdp, Ipv4Addr>;
+/// The virtual address that each socket has dialled, and the socket's new peer.
+pub type UdpRedirects = BTreeMap<ConnectedUdp, [Ipv4Addr; 2]>;
+
+/// Reads a redirect from the comment of its rule.
+pub(super) fn parse(comment: &str) -> Option<(ConnectedUdp, [Ipv4Addr; 2])> {
+    let [cookie, port, peer, vip, new] = comment.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let socket = ConnectedUdp {
+        cookie: cookie.parse().ok()?,
+        port: port.parse().ok()?,
+        peer: peer.parse().ok()?,
+    };
+    Some((socket, [vip.parse().ok()?, new.parse().ok()?]))
+}
 
 /// Returns the script that replaces the table.
 pub(super) fn script(redirects: &UdpRedirects) -> String {
     let (mut sent, mut received) = (String::new(), String::new());
-    for (socket, new) in redirects {
+    for (socket, [vip, new]) in redirects {
         let (own, old, port) = (socket.port, socket.peer.ip(), socket.peer.port());
-        let _ =
-            writeln!(sent, "udp sport {own} udp dport {port} ip daddr {old} ip daddr set {new}");
+        let _ = writeln!(
+            sent,
+            "udp sport {own} udp dport {port} ip daddr {old} ip daddr set {new} comment \"{} {own} {old}:{port} {vip} {new}\"",
+            socket.cookie
+        );
         let _ = writeln!(
             received,
             "udp sport {port} udp dport {own} ip saddr {new} ip saddr set {old}"

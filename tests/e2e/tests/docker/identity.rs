@@ -79,7 +79,8 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     cluster.docker(0, "node promote n2")?;
     wait_admitted(&cluster, 2, "n1* n2* n3")?;
 
-    // Docker lists a manager before it has Raft's log, and finds no leader again if it stops then. A write proves the log.
+    // Docker lists a manager before it has Raft's log, and finds no leader again if it stops then. A write succeeds
+    // only after n2 has that log.
     wait_until(PATIENCE, "n2 takes part in the quorum", || {
         ensure!(cluster.docker(1, "node ls")?.contains("Reachable"));
         cluster.docker(1, "node update --label-add written=yes n2").map(Some)

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use portolan_e2e::{
     Cluster, Machines, Options, PATIENCE,
     installation::sh,
-    matrix::Running,
+    matrix::{self, Running},
     stream::{datagram_echoes, echo_servers, udp_from},
 };
 use portolan_testbed::wait_until;
@@ -52,6 +52,7 @@ fn only_a_declaration_opens_the_task_of_a_worker() -> Result<()> {
     stranger.wait_table(true)?;
     cluster.docker(0, "service update -d --no-resolve-image --label-rm portolan.from stranger")?;
     stranger.wait_table(false)?;
+    api.wait_table(true)?;
     let unserved = format!("{}:80", vip("stranger")?).parse()?;
     wait_until(PATIENCE, "`to` lets a datagram out to its virtual address", || {
         Ok(Some(udp_from(&api.netns, 0, unserved)?.send(b"x")?))
@@ -71,7 +72,9 @@ fn only_a_declaration_opens_the_task_of_a_worker() -> Result<()> {
     cluster.wait_for(1, "the service is gone", &["services"], |all| {
         !all.to_string().contains("\"db\"")
     })?;
-    ensure!(!stranger.reaches(&db)? && api.reaches(&db)?, "after the removal");
+    for _ in 0..3 {
+        ensure!(!stranger.reaches(&db)? && api.reaches(&db)?, "after the removal");
+    }
     ensure!(cluster.try_cli(0, &["explain", "stranger", "db:80"])?.stdout.contains("tcp: refused"));
 
     // Now only the filter knows the rules.
@@ -100,6 +103,19 @@ fn a_project_keeps_its_rules_through_stops_and_starts() -> Result<()> {
     }
     let find = |cluster: &Cluster, name| Running::find(cluster.engine(0)?, name);
     wait_only(&find(&cluster, "shop-api")?, &find(&cluster, "^api")?, &find(&cluster, "shop-db")?)?;
+
+    // The engine reports these jobs too late for some to have a name.
+    let job = format!("run --rm busybox:testbed nc {} 80 -e true", find(&cluster, "^api")?.ip);
+    (0..4).try_for_each(|_| cluster.docker(0, &job).map(drop))?;
+    wait_until(PATIENCE, "the map has all calls of the jobs", || {
+        let map = matrix::map(&cluster, 0)?;
+        let calls = map
+            .values()
+            .filter(|row| row["to"] == "api")
+            .filter_map(|row| row["connections"].as_u64());
+        ensure!(calls.sum::<u64>() == 4, "{map:#?}");
+        Ok(Some(()))
+    })?;
 
     // The next dockerd hides its mounts, and the agent gets no answer from it, as during a long start.
     wait_until(PATIENCE, "the agent has saved the containers", || {

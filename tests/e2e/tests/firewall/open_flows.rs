@@ -117,7 +117,7 @@ fn a_ban_reaches_connections_that_have_moved_with_an_address() -> Result<()> {
 }
 
 #[test]
-fn a_busy_connection_moves_before_the_gate_knows_the_address() -> Result<()> {
+fn a_busy_connection_survives_its_move_to_a_node_with_a_gate() -> Result<()> {
     moves_and_is_banned(false)
 }
 

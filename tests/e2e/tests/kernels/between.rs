@@ -216,11 +216,14 @@ impl Shop {
         ensure!(second.ip != first.ip);
         echo_servers(&second.netns, 7)?;
         datagram_echoes(&connected, 5)?;
+        wait_until(PATIENCE, "the client connects", || Ok(client.reaches(&second)?.then_some(())))?;
         docker("service rm stats")?;
         self.cluster.wait_for(1, "the service is gone", &["services"], |all| {
             !all.to_string().contains("stats")
         })?;
-        ensure!(!stranger.reaches(&second)? && second.has_table()?);
+        for _ in 0..3 {
+            ensure!(!stranger.reaches(&second)? && second.has_table()?);
+        }
         self.say("a protected service is updated and removed");
         sh(self.cluster.engine(1)?, "docker kill $(docker ps -qf name=stats)").map(drop)
     }

@@ -1,15 +1,20 @@
 //! Connected datagram sockets of containers. When such a socket sends, no program is called that could choose another task,
-//! so it would keep sending to a task that has ended. A table inside its container leads it to a living one.
+//! so it would keep sending to a task that has ended. A table inside its container redirects it to a running task.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use portolan_ebpf::{DockerOverlay, DockerVips, VipTasks};
 use portolan_overlay::{ConnectedUdp, NetnsRef, UdpRedirects};
 use sandboxes::NetnsError;
+use tokio::time::Instant;
+
+/// The wait before another attempt after a failure, unless the tasks change.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The connected sockets of all containers, by namespace.
 #[derive(Debug, Default)]
@@ -25,32 +30,43 @@ struct Sockets {
     dialled: BTreeMap<ConnectedUdp, Ipv4Addr>,
     /// The contents of the container's table, or `None` if they are unknown.
     programmed: Option<UdpRedirects>,
+    /// The reason of the last failure, and its time.
+    failure: Option<(String, Instant)>,
 }
 
 impl Redirects {
-    /// Leads sockets to other tasks if theirs take no flows any more. Call this after the programs have got the new tasks.
-    /// Returns the last failure, which the next call tries again.
+    /// Redirects sockets to other tasks if theirs take no flows any more. Call this after the programs have got the new tasks.
+    /// Returns the last failure.
     pub(super) fn update(
         &mut self,
-        programs: &DockerVips,
+        programs: Option<&DockerVips>,
         containers: &BTreeMap<PathBuf, BTreeSet<DockerOverlay>>,
         vips: VipTasks,
     ) -> Option<String> {
         let has_changed = std::mem::replace(&mut self.vips, vips) != self.vips;
         self.containers.retain(|netns, _| containers.contains_key(netns));
-        let mut failure = None;
         for (netns, overlays) in containers {
             let sockets = self.containers.entry(netns.clone()).or_default();
             // A redirect must end with its socket, because another one may get the port.
-            if !has_changed && sockets.programmed.as_ref().is_some_and(UdpRedirects::is_empty) {
+            let is_settled = sockets.programmed.as_ref().is_some_and(UdpRedirects::is_empty)
+                || sockets.failure.as_ref().is_some_and(|(_, at)| at.elapsed() < RETRY_DELAY);
+            if is_settled && !has_changed {
                 continue;
             }
             let tasks = |vip| overlays.iter().find_map(|overlay| self.vips.get(&(*overlay, vip)));
-            if let Err(NetnsError::Failed(reason)) = sockets.update(netns, programs, tasks) {
-                failure = Some(reason);
-            }
+            sockets.failure = match sockets.update(netns, programs, tasks) {
+                Err(NetnsError::Failed(reason)) => Some((reason, Instant::now())),
+                _ => None,
+            };
         }
-        failure
+        self.containers.values().find_map(|it| Some(it.failure.clone()?.0))
+    }
+
+    /// Gives the sockets that are connected to a virtual address back to IPVS.
+    pub(super) fn release(&mut self) {
+        let containers = self.containers.keys().map(|it| (it.clone(), BTreeSet::new())).collect();
+        self.update(None, &containers, VipTasks::new());
+        self.containers.retain(|_, it| it.failure.is_some());
     }
 }
 
@@ -58,26 +74,29 @@ impl Sockets {
     fn update<'a>(
         &mut self,
         netns: &Path,
-        programs: &DockerVips,
+        programs: Option<&DockerVips>,
         tasks: impl Fn(Ipv4Addr) -> Option<&'a BTreeMap<Ipv4Addr, u16>>,
     ) -> Result<(), NetnsError> {
         let failed = |error| NetnsError::Failed(format!("{}: {error}", netns.display()));
         let before = self.programmed.take();
         let inside = sandboxes::enter(&NetnsRef::Path(netns.to_owned()))?;
+        let before = before.map_or_else(|| inside.udp_redirects(), Ok).map_err(failed)?;
+        self.dialled.extend(before.iter().map(|(socket, [vip, _])| (*socket, *vip)));
         // A socket that was connected while the service had no task still has the VIP as its peer.
         let dialled = inside.connected_udp().map_err(failed)?.into_iter().map(|socket| {
             let vip = programs
-                .dialled(socket.cookie, socket.peer)
+                .and_then(|it| it.dialled(socket.cookie, socket.peer))
                 .or_else(|| self.dialled.get(&socket).copied());
             (socket, vip.unwrap_or(*socket.peer.ip()))
         });
         self.dialled = dialled.collect();
         let wanted = self.dialled.iter().filter_map(|(socket, vip)| {
-            let last = before.as_ref().and_then(|it| it.get(socket).copied());
-            Some((*socket, new_peer(socket, last, tasks(*vip))?))
+            let is_for_ipvs = vip == socket.peer.ip() && tasks(*vip).is_none();
+            let last = before.get(socket).filter(|_| !is_for_ipvs).map(|[_, task]| *task);
+            Some((*socket, [*vip, new_peer(socket, last, tasks(*vip))?]))
         });
         let wanted: UdpRedirects = wanted.collect();
-        if before.as_ref() != Some(&wanted) {
+        if before != wanted {
             inside.set_udp_redirects(&wanted).map_err(failed)?;
         }
         self.programmed = Some(wanted);
@@ -85,7 +104,7 @@ impl Sockets {
     }
 }
 
-/// Returns the task to which a socket must be led. It stays with its `last` one if it can, or if there is no other.
+/// Returns the task to which a socket must be redirected. It stays with its `last` one if it can, or if there is no other.
 fn new_peer(
     socket: &ConnectedUdp,
     last: Option<Ipv4Addr>,

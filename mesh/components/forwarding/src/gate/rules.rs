@@ -121,8 +121,8 @@ impl Rules {
             chains += &(there + &back);
             // A server may speak after connection tracking has forgotten its UDP flow.
             let _ = writeln!(leaving, "iifname {gate} snat {ip} to {ip} saddr map @back_{ip}");
-            // The fast path learns a new address before the map does. An untranslated reply would be tracked, and would keep
-            // its client out of the gate for good.
+            // The fast path can serve a new address before `back_*` has it. Drop such replies, because their entry in
+            // connection tracking would block the client's DNAT.
             let _ = writeln!(leaving, "iifname {gate} {ip} saddr {range} drop");
             // Every engine hands out the same addresses, so a task may have that of its client.
             if let Some(bridges) = self.links_that(|interface| interface.has_containers) {

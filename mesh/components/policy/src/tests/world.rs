@@ -263,6 +263,7 @@ impl World {
                     rules: None,
                     gateways: Vec::new(),
                     published: [].into(),
+                    is_behind_ipvs: false,
                 },
             )
         };
