@@ -149,7 +149,7 @@ impl Running {
             let (pid, ip) = facts.split_once(' ').context("no address")?;
             let label =
                 format!("{}-{}", engine.node().name(), COUNT.fetch_add(1, Ordering::Relaxed));
-            Ok(Some(Self { netns: Namespace::of_process(&label, pid.parse()?)?, ip: ip.parse()? }))
+            Ok(Some(Self { netns: Namespace::borrowed(&label, pid.parse()?)?, ip: ip.parse()? }))
         })
     }
 

@@ -54,6 +54,13 @@ impl Namespace {
         Self::register(name, &["netns", "attach", name, &pid.to_string()])
     }
 
+    /// Like [`Namespace::of_process`], but drop does not kill the process, and the namespace has no path.
+    pub fn borrowed(name: &str, pid: u32) -> Result<Self> {
+        let namespace = Self::of_process(name, pid)?;
+        ip(&["netns", "delete", name])?;
+        Ok(namespace)
+    }
+
     fn register(name: &str, ip_args: &[&str]) -> Result<Self> {
         check_name(name)?;
         let dir = registry::claim(name)?;

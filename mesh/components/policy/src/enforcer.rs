@@ -116,7 +116,9 @@ impl Enforcer {
                 }),
             };
             found.extend(findings::of_sandbox(snapshot, it, &enforcement));
-            if snapshot.synced && it.workload.rules.is_some() {
+            let is_frozen =
+                matches!(enforcement.filter, Ok(Filter { installed: Installed::Adopted(_), .. }));
+            if snapshot.synced && !is_frozen && it.workload.rules.is_some() {
                 found.extend(findings::of_names(
                     &directory,
                     &it.workload,

@@ -222,7 +222,7 @@ impl<'a> Calls<'a> {
         let passes = allows || exception.is_some();
         if !passes && self.directory.is_project_service(owner.project.as_deref(), &other.name()) {
             reasons.push(format!(
-                "there, {} means the service of the same project, even while that is stopped",
+                "in this rule, {} means the service of the same Compose project, even while that service is stopped",
                 other.name()
             ));
         }

@@ -153,7 +153,7 @@ pub(crate) fn of_names(
                 let observed = format!(
                     "`{key}` cannot match {name}, which has no IP address of its own (host network?)"
                 );
-                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write an address of the node instead: in `from`, that of the bridge, such as docker_gwbridge"));
+                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write an address of the node instead: in `from`, the gateway address of the bridge, such as that of docker_gwbridge"));
             }
         }
     }

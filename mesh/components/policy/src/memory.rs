@@ -110,8 +110,8 @@ pub(crate) fn is_stated(snapshot: &Snapshot, view: &ServiceView) -> bool {
         && snapshot.responsible(&view.declared_by).is_some()
 }
 
-/// Returns true if a declaration counts although a later one is remembered, as after a restore from a backup. A manager may
-/// also just lag behind, so it cannot end rules in this way.
+/// Returns true if this declaration replaces a remembered one with a higher version, as in a cluster that was set up anew.
+/// That of a manager never does, because the manager may only lag behind.
 pub(crate) fn overrules_later(snapshot: &Snapshot, view: &ServiceView) -> bool {
-    is_stated(snapshot, view) && (view.service.has_rules() || !view.service.is_of_swarm())
+    is_stated(snapshot, view) && !view.service.is_of_swarm()
 }

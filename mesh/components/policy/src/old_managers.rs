@@ -56,7 +56,7 @@ pub(crate) async fn follow(
             .map_or(&[][..], |it| &it.managers);
         let is_old =
             |id| cx.snapshot.nodes.get(&id).is_some_and(|it| !it.has(Capability::FilterVerdicts));
-        // With `--advertise`, any member may be a manager.
+        // With `--advertise`, members' addresses may differ from the Swarm's. Then all agents of 0.3 are asked.
         let is_any_known = cx.view.remaining().any(|(_, it)| managers.contains(&it.addr.ip()));
         let asked: Vec<_> = cx
             .view

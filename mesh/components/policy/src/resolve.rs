@@ -48,7 +48,7 @@ pub(crate) fn record(
 
 impl<'a> Resolved<'a> {
     /// `completed` is `snapshot` with the remembered services. A container with `NET_ADMIN` can forge `origin`, so that
-    /// applies only to this sandbox, and never replaces rules that are declared now.
+    /// applies only to this sandbox, and its use is reported.
     pub(crate) fn new(
         snapshot: &Snapshot,
         completed: &Snapshot,

@@ -123,6 +123,7 @@ fn an_agent_without_state_takes_the_rules_from_the_filter() {
     world.restart(false);
     world.wait(START_TIMEOUT);
     assert!(world.allowed("db") == ["api"] && world.reports("db", Code::RulesOutdated));
+    assert_eq!(world.status.problems.len(), 1);
     world.has_peers = true;
     world.move_caller("api");
     assert_eq!(world.allowed("db"), ["api"]);
@@ -208,7 +209,7 @@ fn explain_names_the_published_port_that_leads_past_from() {
 #[test]
 fn a_manager_that_lags_behind_opens_nothing() {
     let mut world = World::new();
-    world.declare("db", None);
+    world.change("db", |it| it.rules = Some(only_from("*")));
     let stale = world.records.clone();
     world.declare("db", Some("api"));
     world.records = stale;

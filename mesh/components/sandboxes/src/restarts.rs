@@ -108,7 +108,7 @@ fn running(processes: &Path) -> BTreeMap<TaskId, u32> {
         let pid = process.file_name().to_str()?.parse().ok()?;
         let read = |file| fs::read_to_string(process.path().join(file)).ok();
         let (id, status) = (container_of(&read("cgroup")?)?, read("status")?);
-        // A later process may have namespaces of its own.
+        // Prefer the container's PID 1, because its children may be in other namespaces.
         let mut pids = status.lines().find(|it| it.starts_with("NSpid:"))?.split('\t');
         Some((Reverse((pids.clone().count(), pids.next_back() != Some("1"), pid)), id))
     });
