@@ -34,6 +34,9 @@ pub struct Parked {
     /// The lists of allowed clients. Thousands of ports may share a long one.
     pub(crate) lists: Vec<Clients>,
     pub(crate) frontends: Vec<ParkedFrontend>,
+    /// The position of each frontend in its round robin.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) turns: Vec<usize>,
     pub(crate) connections: Vec<ParkedConnection>,
     pub(crate) flows: Vec<ParkedFlow>,
 }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -57,6 +57,7 @@ impl Relay {
             let listeners =
                 park(self.listeners.remove(&served.frontend).unwrap_or_default(), &mut handover);
             handover.parked.add(spec, listeners, &mut lists);
+            handover.parked.turns.push(served.turn.load(Ordering::Relaxed));
         }
         handover
     }
@@ -67,8 +68,10 @@ impl Relay {
     /// # Errors
     /// See [`Self::new`].
     pub fn resume(config: RelayConfig, runtime: Handle, handover: Handover) -> io::Result<Self> {
-        let Handover { parked: Parked { vips, lists, frontends, connections, flows }, mut luggage } =
-            handover;
+        let Handover {
+            parked: Parked { vips, lists, frontends, turns, connections, flows },
+            mut luggage,
+        } = handover;
         let mut relay = Self {
             engine: Arc::new(Engine::new(config, runtime)),
             table: Arc::default(),
@@ -80,10 +83,11 @@ impl Relay {
             dockers: BTreeSet::new(),
             ended: CancellationToken::new(),
         };
-        let mut sockets = Vec::new();
+        let (mut sockets, mut turns) = (Vec::new(), turns.into_iter());
         for ParkedFrontend { mut spec, list, listeners } in frontends {
             spec.policy.allow = lists.get(list).cloned().unwrap_or_default();
             let served = Arc::new(Served::new(&Arc::new(spec), &relay.ended));
+            served.turn.store(turns.next().unwrap_or(0), Ordering::Relaxed);
             sockets.extend(listeners.into_iter().map(|place| (Arc::clone(&served), place)));
             relay.insert(served);
         }

@@ -174,7 +174,7 @@ pub(super) async fn both_ways<'a>(
     };
     let inward = leg(Direction::In, client, upstream, &unsent.inward).run();
     let outward = leg(Direction::Out, upstream, client, &unsent.outward).run();
-    let idle = idle_for(engine, &last_ms, idle);
+    let idle = idle_for(engine, &last_ms, idle, [client, upstream]);
     tokio::pin!(inward, outward, idle);
     let (mut in_done, mut out_done, mut server_lost) = (false, false, false);
     // The direction whose sender was reset.
@@ -287,16 +287,27 @@ async fn read_to_end(engine: &Engine, stream: &Stream) -> io::Result<()> {
     }
 }
 
-/// Waits until no data has moved for `idle`.
-async fn idle_for(engine: &Engine, last_ms: &AtomicU64, idle: Option<Duration>) {
+/// Waits until no data has moved for `idle`. A slow receiver can take longer than that to make room in the kernel's send
+/// buffer, so its acknowledgements count too.
+async fn idle_for(
+    engine: &Engine,
+    last_ms: &AtomicU64,
+    idle: Option<Duration>,
+    ends: [&Stream; 2],
+) {
     let Some(idle) = idle else {
         return std::future::pending().await;
     };
+    let mut queued = [0; 2];
     loop {
         let last = last_ms.load(Ordering::Relaxed);
         sleep_until(engine.at_ms(last) + idle).await;
-        if last_ms.load(Ordering::Relaxed) == last {
+        if last_ms.load(Ordering::Relaxed) != last {
+            queued = [0; 2];
+        } else if std::mem::replace(&mut queued, ends.map(Stream::unacknowledged)) == queued {
             return;
+        } else {
+            last_ms.store(engine.now_ms(), Ordering::Relaxed);
         }
     }
 }

@@ -135,3 +135,14 @@ fn source_hash_keeps_a_client_at_its_backend() {
         assert!(first.iter().any(|answer| answer == name), "{name} has clients too");
     }
 }
+
+#[test]
+fn round_robin_goes_on_after_a_reload() {
+    let mut rig = Rig::new();
+    let spec = spec(Protocol::Tcp, &[named("a"), named("b"), named("c")]);
+    rig.serve(&spec);
+    for expected in ["a", "b", "c"] {
+        assert_eq!(ask(at(&spec)).unwrap(), expected);
+        rig = rig.reload(|| ());
+    }
+}

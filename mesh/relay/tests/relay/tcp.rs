@@ -214,6 +214,20 @@ fn an_idle_connection_ends_by_reset_on_both_sides() {
 }
 
 #[test]
+fn a_slow_download_is_idle_only_when_its_client_stops_reading() {
+    let pair = Pair::new(|spec| spec.policy.tcp_idle_ms = Some(2000));
+    let (mut client, mut backend) = pair.open();
+    SockRef::from(&client).set_recv_buffer_size(65_536).unwrap();
+    std::thread::spawn(move || backend.write_all(&vec![0; 50 << 20]));
+    for _ in 0..180 {
+        client.read_exact(&mut [0; 5000]).unwrap();
+        std::thread::park_timeout(Duration::from_millis(20));
+    }
+    assert_eq!(pair.rig.stats().idle_timeouts, 0);
+    until("the stalled download ends", || pair.rig.stats().idle_timeouts == 1);
+}
+
+#[test]
 fn the_proxy_header_comes_before_the_first_byte() {
     for (version, expected) in [
         (ProxyProtocol::V1, "PROXY TCP4 127.0.0.1 127.0.0.1"),
