@@ -238,11 +238,11 @@ impl Runner {
                     let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
                     self.done(id, done);
                 }
-                (id, healthy) = self.health.next() => {
-                    if !self.node.set_health(&id, healthy) {
-                        continue;
+                (id, outcome) = self.health.next() => {
+                    let (healthy, reason) = (outcome.is_ok(), outcome.err());
+                    if self.node.set_health(&id, healthy) {
+                        tracing::info!(task = %id, healthy, reason, "health changed");
                     }
-                    tracing::info!(task = %id, healthy, "health changed");
                 }
                 () = self.first_contact.made() => {}
                 () = self.saver.changed() => {}
@@ -486,7 +486,9 @@ impl Runner {
             }
         }
         let tasks = self.node.state().tasks.keys();
-        let containers = tasks.filter_map(|id| Some((id.clone(), self.node.why_waiting(id)?)));
+        let containers = tasks.filter_map(|id| {
+            Some((id.clone(), self.node.why_waiting(id).or_else(|| self.health.failure(id))?))
+        });
         let reasons = Reasons {
             tasks: lacking.chain(self.attachments.incomplete.clone()).chain(pending).collect(),
             containers: containers.collect(),

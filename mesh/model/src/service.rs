@@ -99,6 +99,10 @@ pub enum HealthProbe {
         /// The status of a healthy task. 0 accepts any status from 200 to 399.
         #[n(2)]
         status: u16,
+        /// The header `Host`. With `None` it has the task's address and port.
+        #[n(3)]
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        host: Option<String>,
     },
 }
 

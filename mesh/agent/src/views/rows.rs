@@ -248,7 +248,9 @@ impl Facts {
             TaskState::Starting => {
                 "not ready yet; `portolan tasks` on its node says why".to_owned()
             }
-            TaskState::Unhealthy => "failing its health check; look at the task's log".to_owned(),
+            TaskState::Unhealthy => {
+                "failing its health check; `portolan tasks` on its node says why".to_owned()
+            }
             TaskState::Draining if task.state == TaskState::Draining => "draining".to_owned(),
             TaskState::Draining => match view.standing {
                 Standing::Leaving => "its node is leaving".to_owned(),

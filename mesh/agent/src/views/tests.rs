@@ -437,7 +437,7 @@ fn a_task_says_why_it_is_not_in_rotation() {
     assert_eq!(reason(&web(), TaskState::Starting), "not checked yet");
     assert_eq!(
         reason(&web(), TaskState::Unhealthy),
-        "failing its health check; look at the task's log"
+        "failing its health check; `portolan tasks` on its node says why"
     );
     assert_eq!(reason(&web(), TaskState::Draining), "draining");
     let unchecked = Service { health: None, ..web() };

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use etherparse::{Ipv4HeaderSlice, TcpHeader, TcpHeaderSlice};
+use etherparse::{Ipv4HeaderSlice, TcpHeader, TcpHeaderSlice, TcpOptionElement};
 use futures_util::future::join_all;
 use nix::libc;
 use portolan_plane::port_test::MARK;
@@ -27,6 +27,9 @@ const SYN_TIMEOUTS: [Duration; 2] = [Duration::from_millis(400), Duration::from_
 /// The number of SYNs that are sent at once, and the time before the next ones. A burst would overflow queues.
 const BURST: usize = 32;
 const BURST_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The MSS option of each SYN. A common firewall rule drops SYNs without one, or with one below 536.
+const MSS: u16 = 1220;
 
 /// A SYN to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +164,9 @@ impl Batch {
         let Some(attempt) = attempt else { return };
         let mut header = TcpHeader::new(port, to.port(), attempt.sequence, u16::MAX);
         header.syn = true;
+        if header.set_options(&[TcpOptionElement::MaximumSegmentSize(MSS)]).is_err() {
+            return;
+        }
         header.acknowledgment_number = if attempt.is_marked { MARK } else { 0 };
         let checksum = match (self.source, to.ip()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {

@@ -2,6 +2,8 @@
 //! `rise` successes and unhealthy after `fall` failures. A container without any health check is
 //! probed until it accepts connections.
 
+mod probe;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -13,15 +15,14 @@ use portolan_model::{
 };
 use portolan_node::{Node, state::LocalTask};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::mpsc,
     task::{AbortHandle, JoinSet},
     time::{Instant, timeout},
 };
 
-/// The maximum length of a status line, in bytes.
-const STATUS_LINE: u64 = 512;
+use probe::probe;
+
 /// The wait before another connection to a task that has not accepted one, and the timeout of each.
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const LISTENS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,21 +46,31 @@ enum Question {
     Listening(Vec<u16>),
 }
 
+/// The health of a task. An error has the reason of the last probe.
+pub type Outcome = Result<(), String>;
+
 /// The running checks.
 #[derive(Debug)]
 pub struct HealthChecks {
     running: BTreeMap<TaskId, (Target, AbortHandle)>,
     /// Owns the tasks of the checks, so that they end when this is dropped.
     checks: JoinSet<()>,
-    report: mpsc::Sender<(TaskId, bool)>,
-    found: mpsc::Receiver<(TaskId, bool)>,
+    failures: BTreeMap<TaskId, String>,
+    report: mpsc::Sender<(TaskId, Outcome)>,
+    found: mpsc::Receiver<(TaskId, Outcome)>,
 }
 
 impl Default for HealthChecks {
     /// Creates the set without any checks.
     fn default() -> Self {
         let (report, found) = mpsc::channel(64);
-        Self { running: BTreeMap::new(), checks: JoinSet::new(), report, found }
+        Self {
+            running: BTreeMap::new(),
+            checks: JoinSet::new(),
+            failures: BTreeMap::new(),
+            report,
+            found,
+        }
     }
 }
 
@@ -79,6 +90,7 @@ impl HealthChecks {
             }
             stays
         });
+        self.failures.retain(|id, _| self.running.contains_key(id));
         for (id, target) in wanted {
             if !self.running.contains_key(&id) {
                 let found = self.report.clone();
@@ -89,13 +101,22 @@ impl HealthChecks {
         while self.checks.try_join_next().is_some() {}
     }
 
-    /// Returns the next change of a task's health.
-    pub async fn next(&mut self) -> (TaskId, bool) {
-        match self.found.recv().await {
-            Some(found) => found,
-            // This is never reached, because `self` holds a sender.
-            None => std::future::pending().await,
-        }
+    /// Returns the next change of a task's health, or of the reason why it fails.
+    pub async fn next(&mut self) -> (TaskId, Outcome) {
+        // The channel never closes, because `self` holds a sender.
+        let Some((id, outcome)) = self.found.recv().await else {
+            return std::future::pending().await;
+        };
+        match &outcome {
+            Ok(()) => self.failures.remove(&id),
+            Err(reason) => self.failures.insert(id.clone(), reason.clone()),
+        };
+        (id, outcome)
+    }
+
+    /// Returns the reason why a task is unhealthy, for the user.
+    pub fn failure(&self, id: &TaskId) -> Option<String> {
+        self.failures.get(id).map(|reason| format!("failing its health check at {reason}"))
     }
 }
 
@@ -142,18 +163,9 @@ fn proxy_protocol(service: &Service, probe: &HealthProbe) -> Option<ProxyProtoco
     service.proxy_protocol.filter(|_| served)
 }
 
-/// Returns the header of a connection that is not made for a client: UNKNOWN in version 1, LOCAL in
-/// version 2. See <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>, section 2.
-fn own_connection(version: ProxyProtocol) -> &'static [u8] {
-    match version {
-        ProxyProtocol::V1 => b"PROXY UNKNOWN\r\n",
-        ProxyProtocol::V2 => b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",
-    }
-}
-
 /// Probes one task and reports each change. Ends when the task is removed, or after the first
 /// connection if it only has to listen.
-async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, bool)>) {
+async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, Outcome)>) {
     match target.question {
         Question::Healthy { port, check, proxy_protocol } => {
             let address = SocketAddr::new(target.address, port);
@@ -164,7 +176,7 @@ async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, bool)>) {
                 tokio::time::sleep(CONNECT_RETRY_INTERVAL).await;
             }
             // The runner may have ended and then needs no report.
-            drop(found.send((id, true)).await);
+            drop(found.send((id, Ok(()))).await);
         }
     }
 }
@@ -184,91 +196,50 @@ async fn watch(
     address: SocketAddr,
     check: HealthCheck,
     proxy_protocol: Option<ProxyProtocol>,
-    found: mpsc::Sender<(TaskId, bool)>,
+    found: mpsc::Sender<(TaskId, Outcome)>,
 ) {
     let interval = Duration::from_millis(u64::from(check.interval_ms.max(10)));
     let patience = Duration::from_millis(u64::from(check.timeout_ms.max(1)));
-    let (mut healthy, mut run) = (None, (false, 0_u8));
+    let (mut reported, mut run) = (None, (false, 0_u8));
     let mut at = Instant::now();
     loop {
-        let probe = probe(address, &check.probe, proxy_protocol);
-        let passed = matches!(timeout(patience, probe).await, Ok(Ok(true)));
+        let (outcome, rest) = probe(address, &check.probe, proxy_protocol, patience).await;
+        let passed = outcome.is_ok();
         run = if run.0 == passed { (passed, run.1.saturating_add(1)) } else { (passed, 1) };
         let enough = if passed { check.rise } else { check.fall };
-        if run.1 >= enough.max(1) && healthy != Some(passed) {
-            healthy = Some(passed);
-            if found.send((id.clone(), passed)).await.is_err() {
+        if run.1 >= enough.max(1) && reported.as_ref() != Some(&outcome) {
+            reported = Some(outcome.clone());
+            if found.send((id.clone(), outcome)).await.is_err() {
                 return;
             }
         }
         at = (at + interval).max(Instant::now());
+        rest.drain(at.min(Instant::now() + patience)).await;
         tokio::time::sleep_until(at).await;
     }
-}
-
-/// Returns true if the task answers as configured.
-async fn probe(
-    address: SocketAddr,
-    probe: &HealthProbe,
-    proxy_protocol: Option<ProxyProtocol>,
-) -> std::io::Result<bool> {
-    let mut stream = TcpStream::connect(address).await?;
-    let HealthProbe::Http { path, status, .. } = probe else {
-        return Ok(true);
-    };
-    if let Some(version) = proxy_protocol {
-        stream.write_all(own_connection(version)).await?;
-    }
-    let host = match address.ip() {
-        IpAddr::V6(ip) => format!("[{ip}]"),
-        IpAddr::V4(ip) => ip.to_string(),
-    };
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}:{}\r\nUser-Agent: portolan\r\nConnection: close\r\n\r\n",
-        address.port()
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    let mut limited = stream.take(STATUS_LINE);
-    while !answer.contains(&b'\n') {
-        if limited.read_buf(&mut answer).await? == 0 {
-            break;
-        }
-    }
-    Ok(status_of(&answer).is_some_and(|found| match status {
-        0 => (200..400).contains(&found),
-        wanted => found == *wanted,
-    }))
-}
-
-/// Returns the status code of an HTTP/1 response.
-fn status_of(answer: &[u8]) -> Option<u16> {
-    let line = answer.split(|byte| *byte == b'\n').next()?;
-    let line = str::from_utf8(line).ok()?.strip_prefix("HTTP/1.")?;
-    line.split(' ').nth(1)?.trim().parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use portolan_model::PublishedPort;
-    use tokio::net::TcpListener;
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
 
     use super::*;
-
-    #[test]
-    fn the_status_is_read_from_the_first_line() {
-        assert_eq!(status_of(b"HTTP/1.1 204 No Content\r\n\r\n"), Some(204));
-        assert_eq!(status_of(b"HTTP/1.0 503\r\n"), Some(503));
-        assert_eq!(status_of(b"SSH-2.0-x\r\n"), None);
-        assert_eq!(status_of(b""), None);
-    }
 
     #[tokio::test]
     async fn a_task_is_healthy_after_rise_and_not_after_fall() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let check = HealthCheck {
-            probe: HealthProbe::Http { port: address.port(), path: "/".into(), status: 200 },
+            probe: HealthProbe::Http {
+                port: address.port(),
+                path: "/".into(),
+                status: 200,
+                host: None,
+            },
             interval_ms: 10,
             timeout_ms: 500,
             rise: 2,
@@ -289,7 +260,7 @@ mod tests {
         };
         answer("HTTP/1.1 200 OK\r\n\r\n").await;
         answer("HTTP/1.1 200 OK\r\n\r\n").await;
-        assert_eq!(news.recv().await, Some((id.clone(), true)));
+        assert_eq!(news.recv().await, Some((id.clone(), Ok(()))));
         for _ in 0..2 {
             answer("HTTP/1.1 500 No\r\n\r\n").await;
         }
@@ -297,7 +268,7 @@ mod tests {
         for _ in 0..3 {
             answer("HTTP/1.1 500 No\r\n\r\n").await;
         }
-        assert_eq!(news.recv().await, Some((id, false)));
+        assert!(news.recv().await.unwrap().1.unwrap_err().ends_with("got status 500"));
         assert_eq!(asked, 8);
     }
 
@@ -306,7 +277,12 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let check = HealthCheck {
-            probe: HealthProbe::Http { port: address.port(), path: "/".into(), status: 200 },
+            probe: HealthProbe::Http {
+                port: address.port(),
+                path: "/".into(),
+                status: 200,
+                host: None,
+            },
             interval_ms: 10,
             timeout_ms: 500,
             rise: 1,
@@ -329,8 +305,9 @@ mod tests {
                 assert_eq!(begin, header);
                 stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             };
-            let (passed, ()) = tokio::join!(probe(address, &check.probe, expected), task);
-            assert!(passed.unwrap());
+            let asked = probe(address, &check.probe, expected, Duration::from_secs(30));
+            let ((outcome, _), ()) = tokio::join!(asked, task);
+            outcome.unwrap();
         }
     }
 }

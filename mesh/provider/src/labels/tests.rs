@@ -33,6 +33,7 @@ fn every_word_of_a_stack_file_is_a_label() {
         ("portolan.proxy-protocol", "v2"),
         ("portolan.allow", "10.0.0.0/8,192.168.0.0/16"),
         ("portolan.health.http", "/health"),
+        ("portolan.health.host", "shop.example"),
         ("portolan.health.port", "8081"),
         ("com.example.other", "80"),
     ]);
@@ -55,7 +56,12 @@ fn every_word_of_a_stack_file_is_a_label() {
     assert_eq!(service.plane, PlaneChoice::Relay);
     assert_eq!(service.proxy_protocol, Some(ProxyProtocol::V2));
     assert_eq!(service.allow.len(), 2);
-    let probe = HealthProbe::Http { port: 8081, path: "/health".into(), status: 0 };
+    let probe = HealthProbe::Http {
+        port: 8081,
+        path: "/health".into(),
+        status: 0,
+        host: Some("shop.example".into()),
+    };
     assert_eq!(service.health.unwrap().probe, probe);
     assert_eq!(labels.service.unwrap().as_str(), "shop_web");
     assert_eq!((labels.weight, labels.slot), (Some(3), Some(2)));

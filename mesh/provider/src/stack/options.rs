@@ -36,7 +36,7 @@ pub(crate) const KEYS: &[&str] = &[
     "zone_first",
 ];
 pub(crate) const HEALTH_KEYS: &[&str] =
-    &["fall", "http", "interval", "port", "rise", "status", "tcp", "timeout"];
+    &["fall", "host", "http", "interval", "port", "rise", "status", "tcp", "timeout"];
 
 pub(super) fn read(at: &At<'_>, service: &mut Service, read_tasks: &mut dyn FnMut(&At<'_>)) {
     for option in at.fields() {
@@ -144,7 +144,7 @@ fn read_health(at: &At<'_>) -> Option<HealthCheck> {
         rise: 2,
         fall: 3,
     };
-    let (mut asks_tcp, mut asks_http) = (false, false);
+    let (mut asks_tcp, mut asks_http, mut host) = (false, false, None);
     for option in at.fields() {
         let at = &option.value;
         match option.name {
@@ -158,6 +158,7 @@ fn read_health(at: &At<'_>) -> Option<HealthCheck> {
             }
             "port" => port = at.number(1, u16::MAX).map(|port| (port, option)),
             "status" => status = at.number(100, 599_u16).map(|status| (status, option)),
+            "host" => host = read_host(at),
             "interval" => set(&mut check.interval_ms, positive(at)),
             "timeout" => set(&mut check.timeout_ms, positive(at)),
             "rise" => set(&mut check.rise, at.number(1, u8::MAX)),
@@ -173,11 +174,15 @@ fn read_health(at: &At<'_>) -> Option<HealthCheck> {
                     "write the port as `tcp: PORT`, without `port` and `status`",
                 );
             }
+            if host.is_some() {
+                at.error("`host` is only valid for a check with `http`", "remove it");
+            }
             HealthProbe::Tcp { port: tcp? }
         }
         (false, true) => HealthProbe::Http {
             port: port.map_or(0, |(port, _)| port),
             path: path?,
+            host,
             status: status.map_or(0, |(status, _)| status),
         },
         (true, true) => {
@@ -224,4 +229,18 @@ fn read_path(at: &At<'_>) -> Option<String> {
         return None;
     }
     Some(path)
+}
+
+/// Reads the value of the header `Host` (RFC 9110, section 7.2).
+fn read_host(at: &At<'_>) -> Option<String> {
+    let host = at.text()?;
+    if host.is_empty() || !host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:[]".contains(&b))
+    {
+        at.error(
+            format!("{} is not a host", crate::diagnostic::quoted(&host)),
+            "write a name without a scheme or a path, such as shop.example.com",
+        );
+        return None;
+    }
+    Some(host)
 }

@@ -76,6 +76,11 @@ fn each_port_is_tried_on_each_node_down_to_each_task(plane: Plane) -> Result<()>
         cluster.wait_holder(address.parse::<IpAddr>()?)?;
     }
     cluster.wait_served("web", 2)?;
+    // Many guides to hardening have this rule.
+    run(
+        cluster.node(1),
+        &["iptables-nft -t mangle -A PREROUTING -p tcp --syn -m tcpmss ! --mss 536:65535 -j DROP"],
+    )?;
     let (failures, all) = verify(&cluster)?;
     ensure!(failures.is_empty() && all.len() == 4 * 200, "{} rows: {failures:#?}", all.len());
     let from_outside = all.iter().filter(|row| row["client"].is_string()).count();
