@@ -23,15 +23,45 @@ static __always_inline struct pace *present_pace(void)
 	return now;
 }
 
-/* Counts a new flow. Returns false in a flood of them. New flows then get their backend from the Maglev table. Such a flow
- * needs no entry at the client's node, so a SYN flood evicts no other entries. */
-static __always_inline int is_calm(void)
+static __always_inline struct rate *present_rate(void *map, __u32 key, __u32 slice)
 {
-	struct pace *now = present_pace();
-	if (!now)
+	struct rate *rate = bpf_map_lookup_elem(map, &key);
+	if (rate && rate->slice != slice) {
+		rate->before = rate->slice + 1 == slice ? rate->now : 0;
+		rate->slice = slice;
+		rate->now = 0;
+	}
+	return rate;
+}
+
+static __always_inline __u32 peak(const struct rate *rate)
+{
+	return rate->now > rate->before ? rate->now : rate->before;
+}
+
+/* Counts a new flow. Returns false if its frontend is in flood mode: the node has more new flows than its budget, and the
+ * frontend more than an equal share of that. The flow then gets its backend from the Maglev table. It needs no entry at the
+ * client's node, so a SYN flood evicts no other entries. A flow from the gate always needs one, for its replies. */
+__noinline int is_calm(__u32 frontend, __u32 is_gated)
+{
+	struct pace *node = present_pace();
+	if (!node)
 		return 1;
-	now->flows += 1;
-	return now->flows <= now->calm && now->before <= now->calm;
+	__u32 slice = node->slice;
+	struct rate *own = present_rate(&flow_rates, frontend % FLOW_RATES, slice), *busy = present_rate(&busy_frontends, 0, slice);
+	if (!own || !busy)
+		return 1;
+	if (!own->now++)
+		busy->now += 1;
+	node->flows += 1;
+	if ((node->flows <= node->calm && node->before <= node->calm) || (__u64)peak(own) * peak(busy) <= node->calm)
+		return 1;
+	__u32 *last = bpf_map_lookup_elem(&floods, &frontend);
+	if (last)
+		*last = slice;
+	else
+		bpf_map_update_elem(&floods, &frontend, &slice, BPF_NOEXIST);
+	return is_gated != 0;
 }
 
 /* The number of backends that searches may ask in a slice of time. It limits what forged packets can cause. */

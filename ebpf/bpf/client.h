@@ -212,8 +212,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	/* The gate's rule has the list of clients. */
 	if (!p->gated && !allows(frontend, p))
 		return leave_flow(scratch, TO_RELAY_NOT_ALLOWED);
-	/* Without an entry, replies would not find the gate. */
-	int calm = midway || is_test || is_calm() || p->gated;
+	int calm = midway || is_test || is_calm(frontend->id, p->gated);
 	/* For a connection that this node does not know, the Maglev table gives the same backend on every node. */
 	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || is_test || !calm};
 	int chosen = is_test && !link ? tested_backend() : 0;

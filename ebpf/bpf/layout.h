@@ -4,7 +4,7 @@
  *
  * After a change here, the next build copies the state from the old maps, matching fields by name (src/inherit.rs).
  * Therefore rename a field if its meaning changes, let 0 in a new field mean the old behaviour, and increase ABI in
- * src/lib.rs. */
+ * src/lib.rs. A new map that may start empty needs no new ABI. */
 #pragma once
 #include "kernel.h"
 
@@ -373,6 +373,17 @@ struct pace {
 	__u32 asked; /* the number of backends that this slice's searches ask at most */
 };
 MAP(BPF_MAP_TYPE_ARRAY, pace, __u32, struct pace, 1);
+/* A number of events in the present slice, and in the one before. */
+struct rate {
+	__u32 slice, now, before;
+};
+/* The new flows of each frontend, by its id modulo FLOW_RATES. Beyond that number, frontends share their rates. */
+#define FLOW_RATES 4096
+MAP(BPF_MAP_TYPE_ARRAY, flow_rates, __u32, struct rate, FLOW_RATES);
+/* The number of frontends with new flows. */
+MAP(BPF_MAP_TYPE_ARRAY, busy_frontends, __u32, struct rate, 1);
+/* The last slice in which a frontend was in flood mode, by its id. The agent removes old entries. */
+MAP(BPF_MAP_TYPE_HASH, floods, __u32, __u32, 64);
 /* The node's own addresses. OWN_RESOLVER marks those where the node's DNS server answers. */
 #define OWN 1
 #define OWN_RESOLVER 2

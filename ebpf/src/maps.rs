@@ -63,6 +63,7 @@ maps! {
     proven: Hash<u32, u32>,
     tested: Hash<TestedKey, Tested>,
     pace: Array<MapData, Pace>,
+    floods: Hash<u32, u32>,
     own: Hash<Address, u32>,
     floating: Hash<Address, Floating>,
     peers: Hash<u32, u32>,

@@ -5,6 +5,7 @@ mod allow;
 mod backends;
 mod bans;
 mod choice;
+mod floods;
 mod gate;
 mod lease;
 mod life;

@@ -337,7 +337,7 @@ impl EbpfPlane {
 
     /// Returns true if the table of established flows is nearly full, with `added` more entries than the last whole sweep
     /// found.
-    fn is_crowded(&self, added: u64) -> bool {
+    pub(super) fn is_crowded(&self, added: u64) -> bool {
         let ([.., established], [.., size]) = (self.sweep.entries, self.table.sizes);
         established as u64 + added > u64::from(size) / 8 * 7
     }

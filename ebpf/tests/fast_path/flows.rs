@@ -25,7 +25,6 @@ fn the_same_client_address_is_several_connections() -> Result<()> {
     }
     let client = cluster.lab.client("c1")?;
     let to = [(0, 8080), (0, 8081), (1, 8080), (2, 8080)];
-    let begun = Instant::now();
     let mut open = to
         .iter()
         .map(|(node, port)| connect_from(&client, 40_000, cluster.nodes[*node].at(*port)))
@@ -35,7 +34,8 @@ fn the_same_client_address_is_several_connections() -> Result<()> {
             assert_eq!(ask(stream)?, "10.208.3.2");
         }
     }
-    assert!(begun.elapsed() < Duration::from_millis(900), "at once");
+    let repeated = client.run(["nstat", "-asz", "TcpExtTCPSynRetrans"])?.stdout;
+    assert_eq!(repeated.split_whitespace().nth(2), Some("0"), "{repeated}");
     assert_eq!(cluster.counter(3, "port_changed"), 3);
     Ok(())
 }

@@ -109,10 +109,12 @@ fn silent_connections_leave_a_full_table_sooner() {
             rig.connect(port);
         }
         assert_eq!(silent_for(rig, 3), 40);
+        assert!(!rig.plane.is_nearly_full());
         for port in 21..=30 {
             rig.connect(port);
         }
         assert_eq!(silent_for(rig, 2), 60);
+        assert!(rig.plane.is_nearly_full());
         assert_eq!(silent_for(rig, 3), 0);
     });
 }
@@ -164,5 +166,29 @@ fn only_published_ports_are_looked_up() {
         assert_eq!(words(rig), 1);
         let data = tcp(CLIENT, FRONTEND, ACK, &[], b"x");
         assert_eq!(rig.run(FROM_OUTSIDE, &data), (NEXT, data));
+    });
+}
+
+#[test]
+fn a_quiet_port_keeps_its_entries_and_its_round_robin_beside_a_flooded_one() {
+    on_rig_with(&SIZES, |rig| {
+        let mut quiet = spec(Protocol::Tcp, &FAR);
+        quiet.frontend.port += 1;
+        rig.upsert(&quiet);
+        rig.serve(Protocol::Tcp, &FAR);
+        let (to, mut tasks) = ((FRONTEND.0, quiet.frontend.port), BTreeSet::new());
+        for port in 1..=FAR.len() as u16 {
+            for from in 0..500 {
+                rig.run(
+                    FROM_OUTSIDE,
+                    &tcp(([198, 18, 0, port as u8], 1000 + from), FRONTEND, SYN, &[], b""),
+                );
+            }
+            rig.redirected(FROM_OUTSIDE, &tcp((CLIENT.0, port), to, SYN, &[], b""));
+            tasks.insert(rig.flow((CLIENT.0, port), to, 6).unwrap().ip);
+        }
+        assert_eq!(tasks.len(), FAR.len());
+        assert_eq!(rig.plane.flooded().unwrap(), [spec(Protocol::Tcp, &[]).frontend].into());
+        assert!(rig.plane.flooded_at(sweep::now() + 21_000_000_000).unwrap().is_empty());
     });
 }

@@ -68,6 +68,8 @@ fn counted() -> Counted {
     std::sync::Arc::make_mut(&mut facts.cx.snapshot)
         .addresses
         .insert([10, 77, 0, 200].into(), address);
+    let planes = facts.components.forwarding.planes.get_or_insert_default();
+    planes.overload.flooded.insert(frontend(at(1), 8080, 0).frontend, "web".into());
     Counted {
         facts,
         readings: Readings {

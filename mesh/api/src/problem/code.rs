@@ -120,6 +120,8 @@ codes! {
     NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/firewall.md)";
     RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
     FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
+    PortFlooded = "port_flooded", Warning, Text, "if it lasts, block the senders, or spread the clients over more nodes (docs/planes.md)";
+    FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
     Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
@@ -167,7 +169,7 @@ codes! {
     RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
     RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/rules.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
-    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; if the service is gone for good, stop the container";
+    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or create its service anew (docs/rules.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";
     UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the module udp_diag, or restart the senders after an update";
     ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";

@@ -13,6 +13,7 @@ mod ipvs;
 mod mailbox;
 mod metrics;
 pub mod overlay;
+mod overload;
 pub mod planes;
 mod report;
 mod stamps;

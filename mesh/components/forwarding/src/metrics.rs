@@ -1,5 +1,7 @@
 //! The metrics of the planes and the overlay.
 
+use std::collections::BTreeSet;
+
 use base::metrics::Exposition;
 use portolan_overlay::Counters;
 use portolan_plane::{
@@ -37,6 +39,8 @@ base::define_metrics! {
         "Entries in the fast path's flow tables. The agent counts them for each scrape. For large tables, the count can be ten seconds old.";
     FAST_PATH_FLOW_TABLE_SIZE = Gauge "portolan_fast_path_flow_table_max_entries" ["table"]
         "The most entries that a flow table can hold.";
+    FAST_PATH_FLOOD_MODE = Gauge "portolan_fast_path_flood_mode" ["service", "port", "protocol"]
+        "1 for each port that has been in flood mode in the last 20 s.";
     FAST_PATH_PACKETS = Counter "portolan_fast_path_packets_total" ["reason"]
         "Events in the fast path's programs since its maps were created, by reason.";
     FAST_PATH_LOST_PINS = Counter "portolan_fast_path_lost_pins_total" []
@@ -77,6 +81,14 @@ impl Report<'_> {
             let within = ConnectTimes::BOUNDS.into_iter().zip(times.within);
             let total = (times.sum, times.count);
             to.add_times(&PLANE_CONNECT, &[&kind.to_string()], total, within);
+        }
+        let flooded = planes
+            .overload
+            .flooded
+            .iter()
+            .map(|(it, service)| [service.clone(), port(it), it.protocol.to_string()]);
+        for labels in flooded.collect::<BTreeSet<_>>() {
+            to.add(&FAST_PATH_FLOOD_MODE, &labels.each_ref().map(String::as_str), true);
         }
         to.add(&FAST_PATH_LOST_PINS, &[], fast.lost_pins);
         to.add(&FAST_PATH_DETACHED, &[], fast.detached);

@@ -25,6 +25,7 @@ use crate::{
     fast_path::FastPathStatus,
     mailbox::{Mailbox, mailbox},
     overlay::{OverlayHandle, OverlayStatus},
+    overload::Overload,
 };
 use worker::Worker;
 
@@ -96,6 +97,8 @@ pub struct PlanesStatus {
     pub firewall: Arc<Firewall>,
     /// The reasons why some firewall rules are not obeyed.
     pub firewall_problems: Vec<String>,
+    /// The floods, and a full table of flows.
+    pub overload: Overload,
 }
 
 impl PlanesStatus {

@@ -55,6 +55,7 @@ impl Report<'_> {
         );
         problems.extend(self.plane_problems());
         problems.extend(self.ipv6_problem());
+        problems.extend(self.status.planes.iter().flat_map(|it| it.overload.problems()));
         problems
     }
 

@@ -17,7 +17,10 @@ use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
 use super::{Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log};
-use crate::{fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus};
+use crate::{
+    fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
+    overload::Overload,
+};
 
 /// The interval at which the thread asks whether the node's network has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,6 +68,7 @@ pub(super) struct Worker {
     unanswered: watch::Sender<u64>,
     firewall: firewall::Watcher,
     gate: Gate,
+    overload: Overload,
     looks: Looks,
     deadlines: Deadlines,
     /// The ports of the relay whose packets pass `DOCKER-USER`.
@@ -87,6 +91,7 @@ impl Worker {
             unanswered,
             firewall: firewall::Watcher::start(rules),
             gate: Gate::new(),
+            overload: Overload::default(),
             looks,
             deadlines: Deadlines {
                 check: Instant::now() + CHECK_INTERVAL,
@@ -128,7 +133,8 @@ impl Worker {
             self.maintain(slack);
             let has_news =
                 self.planes.fast_path_mut().is_some_and(|plane| self.gate.take_over(plane));
-            if (has_changes || has_news) && has_snapshot {
+            let overload_changed = self.overload.update(&mut self.planes);
+            if (has_changes || has_news || overload_changed) && has_snapshot {
                 self.publish_status();
             }
             for reply in pass.waiting {
@@ -314,6 +320,7 @@ impl Worker {
             firewall: Arc::clone(self.planes.firewall()),
             relay: self.planes.relay_status().clone(),
             fast: self.fast.status(&self.planes),
+            overload: self.overload.clone(),
             firewall_problems: self
                 .firewall
                 .problems()
