@@ -27,11 +27,18 @@ impl DockerNamespaces {
         &self.0
     }
 
-    /// Lists the files in the directory.
+    /// Lists the engine's files in the directory. Podman shares `/run/netns` with other programs.
     pub fn files(&self) -> io::Result<BTreeSet<PathBuf>> {
+        let is_foreign = |file: &fs::DirEntry| {
+            self.0.ends_with("run/netns")
+                && !file.file_name().as_encoded_bytes().starts_with(b"netns-")
+        };
         match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-            files => files?.map(|it| Ok(it?.path())).collect(),
+            files => files?
+                .filter(|it| !it.as_ref().is_ok_and(is_foreign))
+                .map(|it| Ok(it?.path()))
+                .collect(),
         }
     }
 

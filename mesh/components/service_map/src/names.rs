@@ -257,14 +257,14 @@ impl View<'_> {
         let departed = self.departed.iter().filter(|it| {
             it.addresses.iter().any(|(scope, address)| *address == ip && it.shares(scope, own))
         });
-        present
-            .into_iter()
-            .chain(
-                departed.filter(|it| {
-                    it.place.is_none() || present.is_none_or(|now| now.place != it.place)
-                }),
-            )
-            .collect()
+        // A pod gets another record when a container joins it, and keeps the earlier names.
+        let is_present = |it: &Workload| {
+            present.is_some_and(|now| {
+                it.place.is_some() && now.place == it.place
+                    || it.names.iter().all(|name| now.names.contains(name))
+            })
+        };
+        present.into_iter().chain(departed.filter(|it| !is_present(it))).collect()
     }
 
     fn pair_with(&self, side: Side, holders: &[&Workload], port: Target) -> Pair {

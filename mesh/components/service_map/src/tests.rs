@@ -88,12 +88,13 @@ impl Node {
         self.kernel.refused = vec![(call, packets)];
     }
 
-    /// Starts a container at 172.17.0.9 in place of the last one.
+    /// Starts a container at 172.17.0.9 in place of the last one. Dots separate the names of a pod.
     fn give_address_to(&mut self, name: Option<&str>) {
         let snapshot = Arc::make_mut(&mut self.state.snapshot);
         snapshot.containers.clear();
         if let Some(mut record) = name.and_then(|it| sandbox(it, 9, None).record) {
             record.started_ms = self.state.now_ms;
+            record.names = record.names[0].split('.').map(str::to_owned).collect();
             snapshot.containers.insert((record.id.clone(), snapshot.me), Arc::new(record));
         }
         self.collector.follow(&self.state.snapshot);
@@ -227,4 +228,13 @@ fn the_call_of_a_short_job_counts_and_that_of_another_programs_namespace_does_no
     node.call(78, 81);
     assert!(node.calls().is_empty(), "the engine may still report it");
     assert_eq!(node.calls(), ["(unknown) web 80"]);
+}
+
+#[test]
+fn a_pod_keeps_its_address_when_a_container_joins_it() {
+    let mut node = Node::new(1, 0);
+    node.give_address_to(Some("infra"));
+    node.give_address_to(Some("app.infra"));
+    node.call(0, 80);
+    assert_eq!(node.calls(), ["c0 app 80"]);
 }

@@ -325,6 +325,8 @@ fn containers_and_pods_have_their_own_rules() -> Result<()> {
     ensure!(answer.stdout == "!", "the published port is closed");
     wait_until(PATIENCE, "the map has the refusals", || {
         let map = matrix::map(&cluster, 0)?;
+        // The client's namespace is in the same directory as Podman's.
+        ensure!(!map.keys().any(|row| row.ends_with(" 8082/tcp")), "{map:#?}");
         ensure!(map.get("stranger db 81/udp").is_some_and(|row| row["refused"] != 0), "{map:#?}");
         Ok(Some(()))
     })?;
