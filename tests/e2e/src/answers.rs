@@ -1,7 +1,7 @@
 //! Counts the answers at a published port by task.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -39,12 +39,22 @@ impl Cluster {
 
     /// Like [`Cluster::ask`], from any namespace.
     pub fn ask_from(&self, from: &Namespace, to: SocketAddr, protocol: Protocol) -> Result<String> {
+        Ok(self.exchange(from, to, protocol)?.1)
+    }
+
+    /// Returns the client's address, and the label of the task that has answered.
+    fn exchange(
+        &self,
+        from: &Namespace,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<(SocketAddr, String)> {
         let (client, answer) = request(from, to, protocol)?;
         if self.keeps_client_addresses(to) {
             check_client_address(client, &answer)
                 .map_err(|error| anyhow!("{to}/{protocol}: {error}"))?;
         }
-        Ok(label(&answer).to_owned())
+        Ok((client, label(&answer).to_owned()))
     }
 
     /// Sends this many requests one after the other, and counts the answers.
@@ -60,9 +70,13 @@ impl Cluster {
         protocol: Protocol,
         requests: usize,
     ) -> Result<Answers> {
-        let mut answers = Answers::new();
-        for _ in 0..requests {
-            *answers.entry(self.ask_from(from, to, protocol)?).or_default() += 1;
+        let (mut answers, mut clients) = (Answers::new(), BTreeSet::new());
+        // The kernel may choose a source port again. Such a datagram belongs to the earlier flow, and takes no turn.
+        let new_flows = (0..2 * requests).map(|_| self.exchange(from, to, protocol)).filter(|it| {
+            protocol == Protocol::Tcp || !matches!(it, Ok((client, _)) if !clients.insert(*client))
+        });
+        for answer in new_flows.take(requests) {
+            *answers.entry(answer?.1).or_default() += 1;
         }
         Ok(answers)
     }
