@@ -1,6 +1,6 @@
 //! The table inside a container that redirects connected UDP sockets to other peers.
 //!
-//! It rewrites each packet before connection tracking. So it also moves a flow that is already tracked, and the container's
+//! The table rewrites each packet before connection tracking. So it also moves a flow that is already tracked, and the container's
 //! rules see the real peer.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr};
