@@ -146,6 +146,7 @@ if [ -e $config ]; then
     echo "$config exists and stays as it is${token:+, except for the token}." >&2
 else
     settings="${settings}docker_vips = \"always\"
+ipv6_clients = \"auto\"
 "
     [ -z "$join" ] || settings="${settings}join = [\"$join\"]
 "

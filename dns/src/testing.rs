@@ -130,6 +130,8 @@ impl World {
             docker: Vec::new(),
             closed: Vec::new(),
             labels: None,
+            listeners: None,
+            awaits_port: false,
         }));
         self
     }

@@ -42,7 +42,7 @@ static __always_inline __u32 peak(const struct rate *rate)
 /* Counts a new flow. Returns false if its frontend is in flood mode: the node has more new flows than its budget, and the
  * frontend more than an equal share of that. The flow then gets its backend from the Maglev table. It needs no entry at the
  * client's node, so a SYN flood evicts no other entries. A flow from the gate always needs one, for its replies. */
-__noinline int is_calm(__u32 frontend, __u32 is_gated)
+__noinline int is_calm(__u32 frontend)
 {
 	struct pace *node = present_pace();
 	if (!node)
@@ -61,7 +61,7 @@ __noinline int is_calm(__u32 frontend, __u32 is_gated)
 		*last = slice;
 	else
 		bpf_map_update_elem(&floods, &frontend, &slice, BPF_NOEXIST);
-	return is_gated != 0;
+	return 0;
 }
 
 /* The number of backends that searches may ask in a slice of time. It limits what forged packets can cause. */

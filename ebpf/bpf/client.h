@@ -1,6 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /* The client's node: forwards clients' packets to tasks, and the replies to clients. */
 #pragma once
+#include "client_table.h"
 #include "deliver.h"
 #include "foreign.h"
 #include "outcomes.h"
@@ -39,7 +40,8 @@ static __always_inline void set_delivery(struct scratch *scratch, const struct p
 	to->network = f->network;
 	to->idle_ms = f->idle_ms;
 	to->asked = 0;
-	to->flags = (f->state & GATED ? DELIVER_NO_DIRECT : 0) | (has_task_as_client(f) ? DELIVER_FROM_TASK : 0);
+	to->flags = (f->state & GATED ? DELIVER_NO_DIRECT : 0) | (has_task_as_client(f) ? DELIVER_FROM_TASK : 0) |
+		    (f->state & FLOODED ? DELIVER_FLOODED : 0);
 }
 
 /* The reasons why a client's packet begins a new flow. */
@@ -169,6 +171,38 @@ static __always_inline int leave_flow(const struct scratch *scratch, enum counte
 	return leave(reason);
 }
 
+/* Counts the new flow in `scratch` for its client. A UDP flow is charged at once. */
+__noinline int admit_client(int is_attempt)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return 0;
+	if (is_attempt)
+		count_attempt(scratch->frontend.id, ADMITTED);
+	if (!(scratch->frontend.flags & FRONTEND_LIMITED))
+		return 0;
+	if (scratch->tuple.proto == IPPROTO_TCP)
+		scratch->flow.state |= UNCHARGED;
+	else if (is_attempt)
+		apply_limits(scratch->frontend.id, CHARGE);
+	return 0;
+}
+
+/* Calls `recycle` for the flow in `scratch`. The function is global, so the kernel verifies it once and not for every call. */
+__noinline int recycle_entry(void)
+{
+	struct scratch *scratch = get_scratch();
+	if (scratch)
+		recycle(&scratch->tuple, scratch->flow.created);
+	return 0;
+}
+
+static __always_inline int is_ejected(__u32 index, __u64 now)
+{
+	const struct backend *backend = bpf_map_lookup_elem(&backends, &index);
+	return backend && backend->others && backend->ejected > now;
+}
+
 /* Handles a packet to a frontend that belongs to no live flow. `link` is the calling task's link, and 0 for a client
  * outside. Returns READY or a verdict, or NOT_KNOWN if the caller has to search for the connection. */
 __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, __u32 link, int reason)
@@ -204,6 +238,8 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	int left = link || p->gated ? 0 : leave_if_foreign(skb);
 	if (left)
 		return left;
+	if (!link && is_banned())
+		return midway ? drop(DROP_BANNED) : count_attempt(frontend->id, BY_BAN);
 	if (midway && (p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK)
 		return !link && may_be_tracked(&scratch->tuple) ? leave(FOREIGN) : drop(DROP_NO_FLOW);
 	/* The program on the card has already searched for the connection of a packet that comes through the gate. */
@@ -212,12 +248,22 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	/* The gate's rule has the list of clients. */
 	if (!p->gated && !allows(frontend, p))
 		return leave_flow(scratch, TO_RELAY_NOT_ALLOWED);
-	int calm = midway || is_test || is_calm(frontend->id, p->gated);
+	/* A flow that only changes its backend has been counted before. */
+	int is_attempt = !link && !midway && !is_test && reason != AGAIN && (reason != STALE || is_syn(p));
+	int refusal = is_attempt && frontend->flags & FRONTEND_LIMITED ? apply_limits(frontend->id, CHECK) : ADMITTED;
+	if (refusal)
+		return count_attempt(frontend->id, refusal);
+	int calm = midway || is_test || is_calm(frontend->id);
 	/* For a connection that this node does not know, the Maglev table gives the same backend on every node. */
-	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || is_test || !calm};
+	struct caller caller = {.link = link, .avoided = reason == AGAIN ? scratch->avoided : 0, .by_table = midway || is_test || (!calm && !p->gated)};
 	int chosen = is_test && !link ? tested_backend() : 0;
 	if (!chosen)
 		chosen = choose(p, frontend, &caller);
+	/* In a flood, a connection that avoids its place in the Maglev table gets an entry. */
+	if (!calm && caller.by_table && is_syn(p) && is_ejected(chosen - 1, p->now)) {
+		caller.by_table = 0;
+		chosen = choose(p, frontend, &caller);
+	}
 	/* Otherwise each datagram of the flow would take a turn of its own. */
 	if (chosen == -TO_RELAY_NO_BACKEND && p->tuple.proto == IPPROTO_UDP && frontend->flags & FRONTEND_PARTIAL)
 		note_foreign(&scratch->tuple, p->now);
@@ -230,7 +276,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		add_client(skb, scratch, link);
 	else
 		scratch->flow.ifindex = scratch->back;
-	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0);
+	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
 	if (is_test)
 		scratch->flow.state |= TESTING;
 	else if (!caller.by_table && deserves_answer(p))
@@ -244,9 +290,12 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		return forward(skb);
 	}
 	count_bytes(index, p->data, CLIENT);
+	admit_client(is_attempt);
 	/* Without an entry, a UDP client seems new with each datagram. That alone would keep up a flood. */
 	if (!caller.by_table || is_test || (p->tuple.proto == IPPROTO_UDP && !(bpf_get_prandom_u32() & 15))) {
 		track(&scratch->flow, p, CLIENT);
+		if (!calm)
+			recycle_entry();
 		if (bpf_map_update_elem(&opening, &scratch->tuple, &scratch->flow, BPF_ANY))
 			return drop(DROP_FAILED);
 	}
@@ -356,6 +405,9 @@ static __always_inline int search(struct __sk_buff *skb, __u32 start, __u32 aske
 /* Handles the next packet of a flow from its client. */
 static __always_inline int continue_flow(struct __sk_buff *skb, const struct packet *p, struct flow *f, struct scratch *scratch)
 {
+	int held = __builtin_expect(f->state & (BANNED | UNCHARGED), 0) ? hold_back(p, f) : 0;
+	if (held)
+		return held;
 	__u32 mtu = exceeded_mtu(skb, p, f);
 	if (mtu)
 		return send_too_big(skb, p, mtu, &p->tuple.daddr, 0);
@@ -367,6 +419,7 @@ static __always_inline int continue_flow(struct __sk_buff *skb, const struct pac
 	set_delivery(scratch, p, f);
 	if (is_to_move(f)) {
 		count_if_heard(f);
+		release_if_closed(f);
 		move(&scratch->tuple, f);
 	}
 	return forward(skb);
@@ -440,6 +493,20 @@ __noinline int count_accepted(__u64 ns)
 	return 0;
 }
 
+/* Charges the client for the connection in `scratch`, which began in a flood or at another node. It is too late to refuse it. */
+__noinline int adopt_connection(void)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return 0;
+	recycle(&scratch->tuple, scratch->flow.created);
+	if (scratch->frontend.flags & FRONTEND_LIMITED) {
+		apply_limits(scratch->frontend.id, CHARGE);
+		scratch->flow.state |= CHARGED;
+	}
+	return 0;
+}
+
 /* Sends a task's packet to its client. `tuple` in `scratch` is that of the client's packets. The packet comes from the
  * task with this IPv4 address, on this node (0) or another one, and already has the source address that the client
  * dialled. Returns READY or a verdict. */
@@ -457,6 +524,8 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 		int index = unknown_backend(skb, task, node);
 		if (index < 0 || make_entry(index))
 			return drop(DROP_NO_RETURN);
+		if (!scratch->frontend.network && is_banned())
+			return drop(DROP_BANNED);
 		/* An IPv6 client has sent its packets through an unknown link. Most nodes have only one card. */
 		__u32 key = 0;
 		struct host *this_node = bpf_map_lookup_elem(&host, &key);
@@ -518,6 +587,9 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 	set_exit(scratch, f->ifindex, to_task ? INTO_TASK : f->state & GATED ? INTO_GATE : TO_NEIGHBOUR);
 	if (!is_to_move(f))
 		return READY;
+	release_if_closed(f);
+	if (f == &scratch->flow && p->tuple.proto == IPPROTO_TCP)
+		adopt_connection();
 	move(&scratch->tuple, f);
 	/* The agent checks such a flow against the firewall. */
 	if (f == &scratch->flow)

@@ -45,3 +45,5 @@ COUNTER(MARTIAN, "martian", "left to the kernel: it refuses packets with this so
 COUNTER(FROM_CONTAINER, "from_container", "left to the kernel: the client is a container of this node; the gate or the relay gives it the node's address")
 COUNTER(PASSED_ON, "passed_on", "sent on to the holder of a floating address: a router has not noticed that the address has moved")
 COUNTER(MOVED_FLOW, "moved_flow", "this node learned a flow from the task's reply, because the flow began at another node or in a flood")
+COUNTER(DROP_BANNED, "drop_banned", "dropped: the client is banned")
+COUNTER(DROP_LIMITED, "drop_limited", "dropped: the client is at the limit of client_connections or client_rate")

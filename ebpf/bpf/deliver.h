@@ -82,6 +82,8 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 	f->idle_ms = to->idle_ms;
 	f->direct = to->flags & DELIVER_NO_DIRECT ? LOOPBACK_IFINDEX : 0;
 	__builtin_memcpy(f->macs, task->macs, sizeof(f->macs));
+	if (to->flags & DELIVER_FLOODED)
+		recycle(&to->key, f->created);
 	bpf_map_delete_elem(&flows, &to->key);
 	return bpf_map_update_elem(&opening, &to->key, f, BPF_ANY) ? drop(DROP_FAILED) : READY;
 }

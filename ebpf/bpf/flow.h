@@ -37,6 +37,9 @@ struct scratch {
 	__u32 avoided; /* the node of a backend that did not answer the client; 0 is none */
 	__u32 back;    /* the link by which replies reach a new client outside */
 	struct origin origin; /* of a packet from the tunnel */
+	struct client client;
+	struct client_key client_key;
+	struct allow_key ban_key;
 };
 
 struct {
@@ -64,6 +67,26 @@ static __always_inline struct flow *find_for_reply(const struct tuple *key, cons
 {
 	struct flow *f = p->tcp & TCP_SYN ? bpf_map_lookup_elem(&opening, key) : 0;
 	return f ? f : find(key);
+}
+
+/* Makes room in `opening` for a FLOODED entry by removing the oldest one. Floods thus leave half of the map to other
+ * frontends. If two CPUs take the same place in the ring, one entry stays until the kernel evicts it. */
+static __always_inline void recycle(const struct tuple *key, __u64 created)
+{
+	__u32 first = 0, *next = bpf_map_lookup_elem(&flood_cursor, &first);
+	if (!next)
+		return;
+	__u32 place = (*next)++;
+	struct flood_entry *oldest = bpf_map_lookup_elem(&flood_ring, &place);
+	if (!oldest) {
+		*next = 0;
+		return;
+	}
+	const struct flow *f = bpf_map_lookup_elem(&opening, &oldest->key);
+	if (f && f->created == oldest->created)
+		bpf_map_delete_elem(&opening, &oldest->key);
+	oldest->key = *key;
+	oldest->created = created;
 }
 
 /* Returns true if replies may leave directly to the client (direct server return). */

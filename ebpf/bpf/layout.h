@@ -66,6 +66,14 @@ enum flow_kind {
 #define TESTING 16384
 /* FLOW_ENTRY: the flow entered the gate in the middle, and the agent has not told connection tracking yet. */
 #define PICKED_UP 32768
+/* FLOW_ENTRY: the client's limits apply when it completes the handshake. */
+#define UNCHARGED 65536
+/* FLOW_ENTRY: the flow is in `open` of its client. */
+#define CHARGED 131072
+/* FLOW_ENTRY: the agent has found the client banned, and resets the connection. */
+#define BANNED 262144
+/* FLOW_ENTRY: the flow began in flood mode. Later flows of the flood evict its entries from `opening`. */
+#define FLOODED 524288
 
 struct flow {
 	__u64 created;
@@ -121,6 +129,39 @@ struct frontend {
 #define FRONTEND_IPV6 8
 /* Some of them are out of reach. */
 #define FRONTEND_PARTIAL 16
+/* The frontend is in `client_limits`. */
+#define FRONTEND_LIMITED 32
+
+/* A client of a published port. The port tells a frontend from an earlier one with its id. */
+struct client_key {
+	__u32 frontend;
+	__be32 prefix[2]; /* 0 and an IPv4 address, or the first 64 bits of an IPv6 address */
+	__be16 port;
+	__u8 proto, pad;
+};
+
+struct client {
+	__u64 refilled; /* the time at which the token bucket for new flows is full again */
+	__u32 open;	/* only with limits: the agent's last count of flows, plus the changes since */
+	/* The number of the latest quarter of a minute, and the counts of that quarter and the three before it. */
+	__u32 quarter, attempts[4], refused[4];
+};
+
+/* The limits for each client of a frontend. 0 is no limit. */
+struct limits {
+	__u32 connections, count, period_s;
+};
+
+enum refusal {
+	ADMITTED,
+	BY_BAN,
+	BY_CONNECTIONS,
+	BY_RATE,
+};
+
+struct refusal_key {
+	__u32 frontend, refusal;
+};
 
 /* A client or a prefix of clients on a list. */
 struct listed {
@@ -384,6 +425,19 @@ MAP(BPF_MAP_TYPE_ARRAY, flow_rates, __u32, struct rate, FLOW_RATES);
 MAP(BPF_MAP_TYPE_ARRAY, busy_frontends, __u32, struct rate, 1);
 /* The last slice in which a frontend was in flood mode, by its id. The agent removes old entries. */
 MAP(BPF_MAP_TYPE_HASH, floods, __u32, __u32, 64);
+struct flood_entry {
+	struct tuple key;
+	__u64 created;
+};
+/* The last FLOODED entries, as a ring of half the size of `opening`, and the next place in it. */
+MAP(BPF_MAP_TYPE_ARRAY, flood_ring, __u32, struct flood_entry, 32768);
+MAP(BPF_MAP_TYPE_ARRAY, flood_cursor, __u32, __u32, 1);
+/* The recent clients of published ports, their limits by the frontend's id, and the numbers of refusals. */
+MAP(BPF_MAP_TYPE_LRU_HASH, clients, struct client_key, struct client, 16384);
+SPARSE(BPF_MAP_TYPE_HASH, client_limits, __u32, struct limits, 8192);
+SPARSE(BPF_MAP_TYPE_HASH, refusals, struct refusal_key, __u64, 4096);
+/* The end of each ban. The list's number is the IP version. The longest prefix decides, and exempt ones have the end 0. */
+SPARSE(BPF_MAP_TYPE_LPM_TRIE, bans, struct allow_key, __u64, 262144);
 /* The node's own addresses. OWN_RESOLVER marks those where the node's DNS server answers. */
 #define OWN 1
 #define OWN_RESOLVER 2

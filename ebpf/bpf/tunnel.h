@@ -97,6 +97,8 @@ struct label {
 #define DELIVER_NO_DIRECT 1
 /* The client is a task that dialled a virtual address. */
 #define DELIVER_FROM_TASK 2
+/* The frontend is in flood mode. */
+#define DELIVER_FLOODED 4
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
 /* The number of places, spread evenly over the slots, at which a search can begin. */

@@ -1,22 +1,22 @@
 //! Loads objects, and gives each map its types.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, os::fd::AsFd, path::Path};
 
 use aya::{
     Ebpf, EbpfLoader,
     maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie},
     programs::Program,
 };
-
 use portolan_plane::OpError;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{
     ABSENT, EbpfError,
     error::{Doing, verified},
     layout::{
-        Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, ConnectTimesValue,
-        Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Listed, Network, Pace,
-        Ranged, SlotKey, Task, Tested, TestedKey, Tuple, Way,
+        Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, Client, ClientKey,
+        ConnectTimesValue, Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Limits,
+        Listed, Network, Pace, Ranged, RefusalKey, SlotKey, Task, Tested, TestedKey, Tuple, Way,
     },
     pins, syscall,
 };
@@ -64,6 +64,10 @@ maps! {
     tested: Hash<TestedKey, Tested>,
     pace: Array<MapData, Pace>,
     floods: Hash<u32, u32>,
+    clients: Hash<ClientKey, Client>,
+    client_limits: Hash<u32, Limits>,
+    refusals: Hash<RefusalKey, u64>,
+    bans: LpmTrie<MapData, Listed, u64>,
     own: Hash<Address, u32>,
     floating: Hash<Address, Floating>,
     peers: Hash<u32, u32>,
@@ -148,4 +152,26 @@ pub(crate) fn read<K: aya::Pod + Ord, V: aya::Pod>(
     what: &str,
 ) -> Result<BTreeMap<K, V>, OpError> {
     map.iter().collect::<Result<_, _>>().doing(format_args!("read {what}"))
+}
+
+/// Reads a pinned hash map that the programs change meanwhile. [`read`] would begin anew whenever its last key vanishes.
+pub(crate) fn read_live<
+    K: FromBytes + IntoBytes + Default + Clone,
+    V: FromBytes + IntoBytes + Default + Clone,
+>(
+    pin: &Path,
+) -> Result<Vec<(K, V)>, OpError> {
+    let what = format_args!("read {}", pin.display());
+    let map = MapData::from_pin(pin).doing(what)?;
+    let size = map.info().doing(what)?.max_entries() as usize;
+    let (mut keys, mut values) = (vec![K::default(); size], vec![V::default(); size]);
+    let read = syscall::lookup_batch(
+        map.fd().as_fd(),
+        None,
+        &mut [0; 4],
+        keys.as_mut_bytes(),
+        values.as_mut_bytes(),
+        size,
+    );
+    Ok(keys.into_iter().zip(values).take(read.doing(what)?.0).collect())
 }

@@ -5,6 +5,7 @@ mod allow;
 mod backends;
 mod bans;
 mod choice;
+mod clients;
 mod floods;
 mod gate;
 mod lease;
@@ -18,6 +19,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 mod totals;
+mod verdicts;
 mod views;
 
 use std::{
@@ -31,7 +33,7 @@ use aya::Ebpf;
 use ipnetwork::Ipv4Network;
 use portolan_model::{Card, Protocol, TaskId};
 use portolan_plane::{
-    DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
+    BanList, DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
     PlaneKind, PlaneStats, Unavailable,
 };
 
@@ -47,19 +49,19 @@ use crate::{
     sockets::{self, Sockets},
 };
 use allow::Lists;
-use bans::Bans;
 use choice::Choice;
 use proof::Proofs;
 use served::Served;
 use sweep::Sweep;
 use totals::Totals;
+use verdicts::Rechecks;
 
-pub use bans::{GatedFlow, Verdicts};
 pub use gate::Intake;
 pub use lease::Lease;
 pub use open::{OpenOptions, Predecessor};
 pub use proof::Proof;
 pub use sweep::Swept;
+pub use verdicts::{GatedFlow, Verdicts};
 
 /// The eBPF plane.
 pub struct EbpfPlane {
@@ -86,7 +88,9 @@ pub struct EbpfPlane {
     /// Separate handles to the maps of flows, for reading in slices.
     table: FlowTable,
     sweep: Sweep,
-    bans: Bans,
+    rechecks: Rechecks,
+    /// The bans in the map, or `None` if that is not known.
+    bans: Option<Arc<BanList>>,
     /// The part of [`NodeConfig::onward_ports`] that is in the maps.
     onward_ports: BTreeSet<(Protocol, u16)>,
     /// Choices that no frontend refers to any more, by frontend, with their generations. A program may still be using

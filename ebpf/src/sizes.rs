@@ -11,7 +11,8 @@ fn scaled_to(size: u32, memory: u64) -> u32 {
     size / 16 * sixteenths.clamp(1, 16)
 }
 
-/// Returns the size of a map that remembers what processes dialled. One entry for each socket in use is enough.
+/// Returns the size of a map that remembers what processes dialled. One entry for each socket in use is enough. The
+/// table of clients has the same size.
 pub(crate) fn of_sockets() -> u32 {
     scaled(65_536).min(16_384)
 }

@@ -41,6 +41,8 @@ impl World {
             docker: Vec::new(),
             closed: Vec::new(),
             labels: None,
+            listeners: None,
+            awaits_port: false,
         });
         let tasks: Vec<Task> = tasks.collect();
         let records = tasks.iter().cloned().map(Record::Task);

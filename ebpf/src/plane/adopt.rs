@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use portolan_model::{Balancing, NodeId, PlaneChoice, Protocol, TaskId};
+use portolan_model::{Balancing, ClientLimits, NodeId, PlaneChoice, Protocol, TaskId};
 use portolan_plane::{
     Backend, BackendState, Clients, Frontend, FrontendAddress, FrontendSpec, OpError, Policy,
 };
@@ -14,8 +14,8 @@ use super::{EbpfPlane, served::Served};
 use crate::{
     error::Doing,
     layout::{
-        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LISTED, FRONTEND_SOURCE, FrontendKey,
-        FrontendLabel, FrontendValue, protocol, read_address, read_text,
+        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_SOURCE,
+        FrontendKey, FrontendLabel, FrontendValue, protocol, read_address, read_text,
     },
     maps::read,
 };
@@ -119,6 +119,7 @@ impl EbpfPlane {
                 node: NodeId::from_bytes(label.node),
                 local: label.local != 0,
                 far: false,
+                awaits_ipv6: false,
                 ip: read_address(at.ip),
                 ipv6: (at.ip6 != Address::default()).then(|| at.ip6.into()),
                 port: u16::from_be_bytes(at.port),
@@ -148,6 +149,11 @@ impl EbpfPlane {
                 allow,
                 plane: PlaneChoice::Auto,
                 is_swarms: false,
+                limits: if value.flags & FRONTEND_LIMITED == 0 {
+                    ClientLimits::default()
+                } else {
+                    self.read_limits(value.id)
+                },
             },
             sources: None,
         };

@@ -1,6 +1,6 @@
 //! The lists of clients that may begin flows. The prefixes of all lists are in one trie of the kernel. A client
 //! that is not on the list is left to the relay, which refuses and counts it. The list is checked only when a flow
-//! begins; `bans.rs` deals with open flows.
+//! begins; `verdicts.rs` deals with open flows.
 //!
 //! The longest prefix that contains a client decides. A list of all clients but some therefore has one entry for
 //! everyone, and one for each exception.
@@ -98,13 +98,8 @@ impl EbpfPlane {
         let mut found: BTreeMap<u32, Entries> = BTreeMap::new();
         for entry in &self.maps.allowed {
             let (key, value) = entry.doing("read the lists of clients")?;
-            let Listed { frontend: list, ip } = key.data();
-            let ip = read_address(ip);
-            let before = LIST + if ip.is_ipv4() { MAPPED } else { 0 };
-            let prefix = u8::try_from(key.prefix_len().saturating_sub(before));
-            let network = prefix.ok().and_then(|prefix| IpNetwork::new(ip, prefix).ok());
-            let entries = found.entry(list).or_default();
-            entries.extend(network.map(|network| (network, value)));
+            let entries = found.entry(key.data().frontend).or_default();
+            entries.extend(network_of(&key).map(|network| (network, value)));
         }
         self.lists = Lists::default();
         for (id, found) in found {
@@ -185,8 +180,15 @@ fn is_mapped(network: IpNetwork) -> bool {
     network.is_ipv6() && network.ip().to_canonical().is_ipv4()
 }
 
-fn key(id: u32, network: IpNetwork) -> Key<Listed> {
+pub(super) fn key(id: u32, network: IpNetwork) -> Key<Listed> {
     let before = LIST + if network.is_ipv4() { MAPPED } else { 0 };
     let client = Listed { frontend: id, ip: address(network.ip()) };
     Key::new(before + u32::from(network.prefix()), client)
+}
+
+/// Returns the prefix in a result of [`key`].
+pub(super) fn network_of(key: &Key<Listed>) -> Option<IpNetwork> {
+    let ip = read_address(key.data().ip);
+    let before = LIST + if ip.is_ipv4() { MAPPED } else { 0 };
+    IpNetwork::new(ip, u8::try_from(key.prefix_len().saturating_sub(before)).ok()?).ok()
 }

@@ -19,9 +19,9 @@ impl EbpfPlane {
         self.flooded_at(now())
     }
 
-    /// Returns true if the last sweep has found the table of established flows more than seven eighths full.
-    pub fn is_nearly_full(&self) -> bool {
-        self.is_crowded(0)
+    /// Returns true if a sweep in the last minute has found the table of established flows more than seven eighths full.
+    pub fn was_nearly_full(&self) -> bool {
+        now() < self.sweep.crowded_until
     }
 
     pub(super) fn flooded_at(&mut self, now: u64) -> Result<BTreeSet<Frontend>, OpError> {

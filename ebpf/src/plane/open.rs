@@ -9,7 +9,7 @@ use aya::maps::Array;
 use portolan_plane::{Frontends, OpError};
 
 use super::{
-    EbpfPlane, Free, allow::Lists, bans::Bans, proof::Proofs, sweep::Sweep, totals::Totals,
+    EbpfPlane, Free, allow::Lists, proof::Proofs, sweep::Sweep, totals::Totals, verdicts::Rechecks,
 };
 use crate::{
     ABI, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
@@ -74,7 +74,10 @@ impl EbpfPlane {
     pub fn open(options: &OpenOptions) -> Result<Self, EbpfError> {
         let flows = ("flows", options.flows);
         let others = SIZES.map(|(name, size)| (name, sizes::scaled(size)));
-        Self::open_with(&options.pins, &[&[flows], &others[..]].concat())
+        Self::open_with(
+            &options.pins,
+            &[&[flows, ("clients", sizes::of_sockets())], &others[..]].concat(),
+        )
     }
 
     /// Opens the fast path with the given sizes of some maps.
@@ -138,7 +141,8 @@ impl EbpfPlane {
             free_backends: Free::default(),
             table,
             sweep: Sweep::default(),
-            bans: Bans::default(),
+            rechecks: Rechecks::default(),
+            bans: None,
             onward_ports: BTreeSet::new(),
             outdated: BTreeMap::new(),
             ports: BTreeMap::new(),
@@ -189,7 +193,8 @@ impl EbpfPlane {
 }
 
 /// The maps that allocate memory at the start, at least for their buckets, and their sizes on a machine with 16 GiB.
-const SIZES: [(&str, u32); 11] = [
+const SIZES: [(&str, u32); 12] = [
+    ("flood_ring", 32_768),
     ("opening", 65_536),
     ("backends", 131_072),
     ("backend_stats", 131_072),

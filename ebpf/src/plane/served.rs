@@ -13,9 +13,9 @@ use super::{EbpfPlane, choice::Choice, key_address};
 use crate::{
     error::Doing,
     layout::{
-        BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LISTED,
-        FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS,
-        address, number, text,
+        BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LIMITED,
+        FRONTEND_LISTED, FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey, FrontendLabel,
+        FrontendValue, PORT_WORDS, address, number, text,
     },
     maps::read,
     sockets,
@@ -219,6 +219,7 @@ impl EbpfPlane {
 
     fn write_label(&mut self, id: u32, spec: &FrontendSpec) -> Result<(), OpError> {
         let policy = &spec.policy;
+        self.write_limits(id, policy.limits)?;
         let label = FrontendLabel {
             service: text(spec.service.as_str()),
             name: text(&spec.service_name),
@@ -301,6 +302,7 @@ impl EbpfPlane {
         }
         let _ = self.maps.frontend_labels.remove(&id);
         self.free_frontends.release(id);
+        self.forget_limits(id);
         self.served.remove(frontend);
         if let Some(count) = bit.and_then(|bit| self.ports.get_mut(&bit)) {
             *count -= 1;
@@ -385,7 +387,9 @@ fn is_ipv6(frontend: &Frontend) -> bool {
 fn flags(spec: &FrontendSpec) -> u32 {
     let ipv6 = if spec.has_ipv6_backends() { FRONTEND_IPV6 } else { 0 };
     let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
+    let limited = if spec.policy.limits.is_none() { 0 } else { FRONTEND_LIMITED };
     listed
+        | limited
         | ipv6
         | match spec.policy.balancing {
             Balancing::RoundRobin => 0,

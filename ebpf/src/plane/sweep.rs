@@ -2,7 +2,7 @@
 //! Forgets flows that are over, so that they take no room from live ones. Counts the live flows.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -22,7 +22,10 @@ use super::{
 use crate::{
     error::Doing,
     flow_table::{Cursor, MAPS, Slice},
-    layout::{CLOSED, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple, read_end},
+    layout::{
+        BANNED, CLOSED, ClientKey, ESTABLISHED, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple,
+        read_end,
+    },
     links::FROM_AGENT,
     maps::Maps,
     reset,
@@ -67,6 +70,9 @@ pub(super) struct Sweep {
     counting: Active,
     /// The live flows, as the last whole sweep found them.
     pub(super) active: Active,
+    counting_clients: BTreeMap<ClientKey, u32>,
+    /// The same by client outside, without connections that are still in their handshake.
+    pub(super) clients: BTreeMap<ClientKey, u32>,
     /// The entries counted so far in each map of the flow table. `entries` has the result of the last whole sweep.
     counting_entries: [usize; MAPS.len()],
     pub(super) entries: [usize; MAPS.len()],
@@ -78,11 +84,33 @@ pub(super) struct Sweep {
     due: u64,
     /// The time until which the connections have to be checked every second, in ns.
     urgent_until: u64,
+    /// The time until which a nearly full table is reported, in ns. Sweeps free such a table faster, so its size swings.
+    pub(super) crowded_until: u64,
     /// The time at which the current or last sweep began, in ns.
     begun: u64,
 }
 
 impl Sweep {
+    pub(super) fn open_flows(&self, client: &ClientKey) -> u32 {
+        self.clients.get(client).copied().unwrap_or(0)
+    }
+
+    fn count(&mut self, tuple: &Tuple, flow: &Flow) {
+        *self.counting.entry((flow.backend, flow.generation)).or_default() += 1;
+        if flow.macs == [0; 12] && (tuple.proto != TCP || flow.state & ESTABLISHED != 0) {
+            let [first, second, _, last]: [[u8; 4]; 4] = zerocopy::transmute!(tuple.saddr);
+            let prefix = [first, if first == [0; 4] { last } else { second }];
+            let key = ClientKey {
+                frontend: flow.frontend,
+                prefix,
+                port: tuple.dport,
+                proto: tuple.proto,
+                pad: 0,
+            };
+            *self.counting_clients.entry(key).or_default() += 1;
+        }
+    }
+
     /// Asks for sweeps, because connections may have to be reset. A program may still be making such an entry, so a
     /// single sweep is not enough.
     pub(super) fn hurry(&mut self) {
@@ -106,14 +134,16 @@ impl EbpfPlane {
     pub fn needs_sweep(&self) -> bool {
         let sweep = &self.sweep;
         let depends_on_sweeps = |policy: &Policy| {
-            policy.tcp_idle_ms.is_some() || policy.balancing == Balancing::LeastConnections
+            policy.tcp_idle_ms.is_some()
+                || policy.limits.connections.is_some()
+                || policy.balancing == Balancing::LeastConnections
         };
         let added = self.new_flows().ok().zip(sweep.new_flows);
         sweep.from.is_some()
             || sweep.begun < sweep.urgent_until
             || sweep.begun + UNHURRIED < now()
             || !self.outdated.is_empty()
-            || (self.has_bans() && self.moved_flows() != sweep.moved_flows)
+            || (self.has_verdicts() && self.moved_flows() != sweep.moved_flows)
             || self.served.values().any(|served| depends_on_sweeps(&served.spec.policy))
             || added.is_none_or(|(all, before)| self.is_crowded(all.saturating_sub(before)))
     }
@@ -152,6 +182,7 @@ impl EbpfPlane {
                 return Ok(swept);
             }
             self.sweep.due = now + UNREAD;
+            self.sweep.counting_clients.clear();
         }
         let mut known = Known::default();
         loop {
@@ -176,6 +207,11 @@ impl EbpfPlane {
             if next.is_none() {
                 self.sweep.active = std::mem::take(&mut self.sweep.counting);
                 self.sweep.entries = std::mem::take(&mut self.sweep.counting_entries);
+                self.sweep.clients = std::mem::take(&mut self.sweep.counting_clients);
+                if self.is_crowded(0) {
+                    self.sweep.crowded_until = now + 60_000 * MS;
+                }
+                self.correct_open_flows()?;
                 self.write_load()?;
                 swept.next = INTERVAL;
                 return Ok(swept);
@@ -229,18 +265,30 @@ impl EbpfPlane {
         let current = self.is_current(known, flow);
         // A reset can miss a busy connection, and a banned client need not heed it.
         let is_live = flow.state & CLOSED == 0 || flow.seen + 2000 * MS > now;
+        let is_banned = self.is_banned(tuple, flow);
         match (Life::of(flow, current, now), tuple.proto) {
-            (_, TCP) if is_live && self.is_banned(tuple, flow) => {
-                swept.untold += self.reset(tuple, flow);
-                self.mark_closed(tuple, flow);
+            (_, TCP)
+                if is_banned
+                    && (flow.state & CLOSED == 0 || is_live && flow.state & BANNED != 0) =>
+            {
+                // Stop the client's packets first, so that the sequence numbers stand still.
+                let flow = self.mark_closed(tuple, flow, BANNED);
+                swept.untold += self.reset(tuple, &flow);
+                self.sweep.due = 0;
                 self.sweep.hurry();
             }
-            (_, proto) if proto != TCP && self.is_banned(tuple, flow) => self.forget(tuple, flow),
+            (_, TCP) if is_live && self.is_cut_off(tuple, flow) => {
+                swept.untold += self.reset(tuple, flow);
+                self.mark_closed(tuple, flow, 0);
+                self.sweep.hurry();
+            }
+            (_, proto) if proto != TCP && (is_banned || self.is_cut_off(tuple, flow)) => {
+                self.forget(tuple, flow);
+            }
             // If the address came back, the client's port might belong to another connection by then.
             (Life::Live, _) if self.has_floated_away(tuple, flow, now) => self.forget(tuple, flow),
             (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(0), now) => {
-                let place = (flow.backend, flow.generation);
-                *self.sweep.counting.entry(place).or_default() += 1;
+                self.sweep.count(tuple, flow);
             }
             // The connection may go on through the address's new node, which may also know its task better.
             (Life::Idle | Life::Gone, TCP) if self.has_moved(tuple, flow) => {
@@ -248,7 +296,7 @@ impl EbpfPlane {
             }
             (life @ (Life::Idle | Life::Gone), TCP) => {
                 swept.untold += self.reset(tuple, flow);
-                self.mark_closed(tuple, flow);
+                self.mark_closed(tuple, flow, 0);
                 if life == Life::Gone {
                     swept.ended += 1;
                 } else {
@@ -311,17 +359,17 @@ impl EbpfPlane {
     }
 
     /// Marks a connection as closed. Its packets are still forwarded, so that an end that does not know yet learns it
-    /// from the other end's answer.
-    fn mark_closed(&mut self, tuple: &Tuple, of: &Flow) {
+    /// from the other end's answer. Also sets the bits in `more`. Returns the latest entry.
+    fn mark_closed(&mut self, tuple: &Tuple, of: &Flow, more: u32) -> Flow {
         let Maps { flows, opening, .. } = &mut self.maps;
         let flow = flows.get(tuple, 0).or_else(|_| opening.get(tuple, 0)).ok();
         // A flow that has just been lost needs no mark.
-        if let Some(flow) = flow.filter(|flow| flow.created == of.created) {
-            let state = (flow.state | CLOSED) & !SETTLED;
-            if opening.insert(tuple, Flow { state, ..flow }, 0).is_ok() {
-                let _ = flows.remove(tuple);
-            }
+        let Some(flow) = flow.filter(|flow| flow.created == of.created) else { return *of };
+        let state = (flow.state | CLOSED | more) & !SETTLED;
+        if opening.insert(tuple, Flow { state, ..flow }, 0).is_ok() {
+            let _ = flows.remove(tuple);
         }
+        flow
     }
 
     /// Removes the entry of a flow, unless a new flow has taken its place.

@@ -10,6 +10,7 @@ mod bytes;
 mod callers;
 mod changes;
 mod choices;
+mod clients;
 mod collisions;
 mod compilers;
 mod direct;

@@ -17,7 +17,7 @@ use crate::{
 
 impl EbpfPlane {
     pub(super) fn read_stats(&self) -> PlaneStats {
-        let none = FrontendTotals::default();
+        let (none, mut refusals) = (FrontendTotals::default(), self.refusals());
         let frontends = self.served.iter().map(|(frontend, served)| {
             let frontend_totals = self.totals.get(frontend).unwrap_or(&none);
             let here = served.spec.backends.iter().filter_map(|backend| {
@@ -31,8 +31,8 @@ impl EbpfPlane {
                 service_name: served.spec.service_name.clone(),
                 retries: backends.iter().map(|row| row.2.connect_failures).sum(),
                 backends,
-                // The relay gets clients that may not begin a flow. It refuses and counts them.
-                refused: Vec::new(),
+                // The relay refuses and counts the clients that are not on the list.
+                refused: refusals.remove(&served.id).unwrap_or_default(),
                 idle_timeouts: frontend_totals.idle_timeouts,
             }
         });

@@ -298,6 +298,7 @@ pub(crate) fn spec(
             node: id(*at),
             local: *at == n,
             far: false,
+            awaits_ipv6: false,
             ..backend.clone()
         };
     }

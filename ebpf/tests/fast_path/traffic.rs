@@ -4,13 +4,14 @@
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::Result;
 use portolan_model::Protocol;
 use portolan_plane::{
-    DataPlane, FlowView, FrontendSpec, FrontendStats, Plan,
+    BanList, ClientStats, DataPlane, FlowView, FrontendSpec, FrontendStats, Plan,
     contract::traffic::{self, Traffic},
 };
 use portolan_relay::{Relay, RelayConfig};
@@ -151,11 +152,28 @@ impl Traffic for Rig {
         let flows: u64 = relayed.backends.iter().map(|row| row.2.flows).sum();
         assert_eq!(flows, 0, "the relay carries nothing");
         let stats = self.cluster.threads[0].run(|inside| inside.plane().stats());
-        FrontendStats { refused: relayed.refused, ..stats.frontends[0].clone() }
+        let mut stats = stats.frontends[0].clone();
+        stats.refused.extend(relayed.refused);
+        stats
     }
 
     fn flows(&mut self) -> Vec<FlowView> {
         self.cluster.threads[0].run(|inside| inside.plane().flows(100))
+    }
+
+    fn set_bans(&mut self, bans: Arc<BanList>) {
+        self.cluster.threads[0].run(move |inside| inside.plane().set_bans(&bans).unwrap());
+    }
+
+    fn clients(&mut self) -> Vec<ClientStats> {
+        self.cluster.threads[0].run(|inside| inside.plane().clients().unwrap())
+    }
+
+    fn is_kept_out(&mut self, client: usize) -> bool {
+        let to = self.at();
+        self.clients[client]
+            .enter(|| Ok(TcpStream::connect_timeout(&to, PATIENCE / 10).is_err()))
+            .unwrap()
     }
 
     fn attend(&mut self) {

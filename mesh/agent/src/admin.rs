@@ -4,6 +4,7 @@
 //! reads show them.
 
 mod addresses;
+mod client_control;
 mod commands;
 mod diagnosis;
 mod encryption;
@@ -100,6 +101,7 @@ fn router(shared: Shared) -> Router {
         .route("/v1/join", get(join))
         .route("/v1/config", get(config))
         .route("/v1/version", get(version))
+        .merge(client_control::routes())
         .merge(identity::routes())
         .method_not_allowed_fallback(wrong_method)
         .fallback(unknown)

@@ -1,5 +1,6 @@
 //! Answers the requests of other agents.
 
+use clients::{BansRequest, TopRequest};
 use encryption::TrialRequest;
 use floating::AddressRequest;
 use peers::Request;
@@ -42,6 +43,8 @@ enum Question {
     Address(AddressRequest),
     Ports(PortsRequest),
     Dial(DialRequest),
+    Bans(BansRequest),
+    Top(TopRequest),
 }
 
 /// Answers the questions of other agents until it is told to end.
@@ -75,8 +78,9 @@ pub(crate) async fn follow(
 }
 
 async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
-    let Components { encryption, floating, forwarding, policy, probes, service_map, .. } =
-        &shared.components;
+    let Components {
+        clients, encryption, floating, forwarding, policy, probes, service_map, ..
+    } = &shared.components;
     let answer = match serde_json::from_slice(question).ok()? {
         Question::Service(request) => {
             let (facts, stats) = (Facts::gather(shared).await, forwarding.plane.stats().await);
@@ -93,6 +97,8 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             problems.truncate(MAX_PROBLEMS);
             request.respond(&problems)
         }
+        Question::Bans(request) => request.respond(&clients.answer(&request).await),
+        Question::Top(request) => request.respond(&clients.top_of_node(&request).await),
         Question::Map => MapRequest.respond(&service_map.of_node().await),
         Question::Filters(request) => {
             request.respond(&policy.inspect(&request, forwarding.serves_docker_vips()))

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::Identities;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
+use clients::Clients;
 use encryption::{DockerOverlays, Encryption};
 use floating::Floating;
 use forwarding::{
@@ -30,6 +31,7 @@ const THREAD_TIMEOUT: Duration = Duration::from_secs(4);
 #[cfg(test)]
 pub(crate) const METRICS: &[&[base::metrics::Definition]] = &[
     admission::METRICS,
+    clients::METRICS,
     encryption::METRICS,
     floating::METRICS,
     forwarding::METRICS,
@@ -42,6 +44,7 @@ pub(crate) struct Components {
     pub identities: Arc<Identities>,
     pub sandboxes: Sandboxes,
     pub forwarding: Forwarding,
+    pub clients: Clients,
     pub probes: Probes,
     pub encryption: Encryption,
     pub floating: Floating,
@@ -56,6 +59,8 @@ pub(crate) struct Early {
     pub overlay: OverlayHandle,
     pub plane: PlaneHandle,
     pub floating: Floating,
+    /// A number that changes when the machine boots.
+    pub boot: Option<u32>,
 }
 
 /// The state of all components at one moment.
@@ -64,6 +69,7 @@ pub(crate) struct Statuses {
     pub identity: admission::Summary,
     pub forwarding: forwarding::Status,
     pub probes: probes::Status,
+    clients: clients::Status,
     docker_overlays: DockerOverlays,
     policy: Arc<policy::Status>,
     refusing_unknown: BTreeSet<String>,
@@ -81,13 +87,14 @@ pub(crate) struct Readings {
 impl Components {
     /// Creates the components, and adds their tasks.
     pub(crate) fn new(inputs: &Inputs, gossip: &Gossip, early: Early, tasks: &mut Tasks) -> Self {
-        let Early { identities, calls, overlay, plane, floating } = early;
+        let Early { identities, calls, overlay, plane, floating, boot } = early;
         let (peers, docker) = (Peers::new(gossip.clone()), inputs.docker.clone());
         let task = Arc::clone(&identities).follow(gossip.clone(), calls, docker, tasks.ends());
         tasks.add("the identities", task);
         let sandboxes = Sandboxes::new(inputs, tasks);
         let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
-        let probes = Probes::new(inputs, gossip, &forwarding, tasks);
+        let clients = Clients::new(inputs, &peers, &forwarding, boot, tasks);
+        let probes = Probes::new(inputs, gossip, &sandboxes, &forwarding, tasks);
         let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
         let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
         let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
@@ -95,6 +102,7 @@ impl Components {
             identities,
             sandboxes,
             forwarding,
+            clients,
             probes,
             encryption,
             floating,
@@ -108,6 +116,7 @@ impl Components {
             identity: self.identities.summary(view),
             forwarding: self.forwarding.status(),
             probes: self.probes.status(),
+            clients: self.clients.status(),
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
             policy: self.policy.status.borrow().clone(),
             refusing_unknown: self.service_map.refusing_unknown(),
@@ -125,6 +134,7 @@ impl Components {
 
     /// Removes the programs that nobody would tell about new and removed tasks once the node has left. Returns the failures.
     pub(crate) async fn take_down(&self, config: &Config, tasks: &mut Tasks) -> Vec<String> {
+        tasks.stop(clients::TASK).await;
         tasks.stop(forwarding::VIPS_TASK).await;
         let mut failed = Vec::from_iter(forwarding::clean_vips(&config.bpf_dir).err());
         tasks.stop(service_map::TASK).await;
@@ -140,6 +150,7 @@ impl Components {
 pub(crate) fn clean(config: &Config, filtered: BTreeSet<PathBuf>) -> Vec<String> {
     let mut failed = forwarding::clean(&config.bpf_dir);
     failed.extend(policy::clean(config, filtered).err());
+    failed.extend(clients::clean(&config.state_dir).err());
     failed.extend(sandboxes::clean(&config.state_dir).err());
     failed
 }
@@ -180,6 +191,7 @@ impl Statuses {
     /// Returns the problems of the features that span the cluster. `without_agent` names the Swarm's nodes that have no agent.
     pub(crate) fn cluster_problems(&self, cx: &Context, without_agent: &[String]) -> Vec<Problem> {
         [
+            self.clients.problems(cx, self.forwarding.planes.as_ref()),
             self.encryption(cx).problems(),
             floating::Report { cx }.problems().collect(),
             policy::problems(&cx.snapshot, &self.policy, without_agent, &self.refusing_unknown),
@@ -189,6 +201,7 @@ impl Statuses {
 
     pub(crate) fn expose(&self, cx: &Context, readings: &Readings, to: &mut Exposition) {
         self.identity.expose(to);
+        self.clients.expose(to);
         self.forwarding(cx).expose(&readings.plane, &readings.dropped, to);
         self.encryption(cx).expose(to);
         floating::Report { cx }.expose(to);

@@ -19,7 +19,7 @@ use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
-use portolan_model::{Record, ServiceId, Snapshot, TaskId, with_causes};
+use portolan_model::{Listeners, Record, ServiceId, Snapshot, TaskId, with_causes};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use probes::{health::HealthChecks, listening::Closed, silence::Silence};
@@ -74,6 +74,8 @@ pub(super) struct Wires {
     pub ended: watch::Receiver<Vec<TaskId>>,
     pub inventory: watch::Receiver<Inventory>,
     pub sandboxes: Sandboxes,
+    pub bans_digest: watch::Receiver<u64>,
+    pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
@@ -98,6 +100,8 @@ impl Wires {
             ended,
             inventory: components.sandboxes.inventory.clone(),
             sandboxes: components.sandboxes.clone(),
+            bans_digest: components.clients.digest(),
+            listeners: components.probes.listeners.clone(),
             address_parts: components.floating.parts.clone(),
             snapshots,
             reasons: watch::Sender::default(),
@@ -232,6 +236,10 @@ impl Runner {
                         self.node.set_containers(inventory.all.iter().filter_map(|it| it.record.as_ref()));
                     }
                 }
+                Ok(()) = self.wires.listeners.changed() => {
+                    self.node.set_listeners(&self.wires.listeners.borrow_and_update());
+                }
+                Ok(()) = self.wires.bans_digest.changed() => self.published = None,
                 Ok(()) = self.wires.address_parts.changed() => {}
                 Ok(()) = self.wires.docker_overlays.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {
@@ -288,6 +296,7 @@ impl Runner {
             (status.no_ipv6.is_some(), status.ranges.clone())
         };
         self.node.set_ipv6(!no_ipv6);
+        self.node.set_lacking_ipv6(self.attachments.lacking_ipv6());
         self.node.set_ranges(ranges);
         self.report_unserved();
         self.report_encryption();
@@ -430,6 +439,9 @@ impl Runner {
                 Ok(value) => drop(encoded.insert(record.key().encode().into(), value.into())),
                 Err(error) => problems.push(with_causes(&error)),
             }
+        }
+        if let digest @ 1.. = *self.wires.bans_digest.borrow() {
+            encoded.insert(clients::DIGEST_KEY.into(), digest.to_be_bytes().to_vec().into());
         }
         if let Err(error) = self.gossip.set_records(encoded) {
             problems.push(with_causes(&error));

@@ -13,7 +13,7 @@ use portolan_command::VERSION;
 use portolan_config::Config;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
 use portolan_gossip::{Keyring, Limits, Timing};
-use portolan_model::{Deployment, NodeId, Remedy, TaskId};
+use portolan_model::{Deployment, NodeId, PlaneChoice, Remedy, TaskId};
 use portolan_node::{Identity, Node, PortLimit, state::LocalState};
 use portolan_overlay::VipSockets;
 use portolan_relay::{Handover, Relay, RelayConfig};
@@ -217,6 +217,7 @@ pub(super) fn node(config: &Config, state: LocalState, port_limit: PortLimit) ->
     };
     Node::new(identity, state)
         .with_zone(config.zone.clone())
+        .with_auto_ipv6(config.auto_ipv6 && config.plane != PlaneChoice::Relay)
         .with_boot(machine::boot())
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())

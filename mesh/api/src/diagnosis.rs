@@ -47,7 +47,7 @@ pub struct NodeService {
 }
 
 /// The published ports that a client reaches on the answering node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExplainedClient {
     /// The number of published ports that the client reaches.
     pub open: usize,
@@ -60,6 +60,15 @@ pub struct ExplainedClient {
     /// The ports in `open` whose tasks do not see the client's address, because the relay or Docker carries its flows.
     #[serde(default)]
     pub hidden: Vec<String>,
+    /// The ports in `open` at which a firewall rule that only the kernel can evaluate may still drop the client, each with the rule.
+    #[serde(default)]
+    pub uncertain: Vec<String>,
+    /// The ports in `open` that limit each client, with their limits.
+    #[serde(default)]
+    pub limited: Vec<String>,
+    /// The bans of the client.
+    #[serde(default)]
+    pub bans: Vec<crate::BanRow>,
 }
 
 /// A check of `portolan verify`.

@@ -22,6 +22,9 @@
 //! | POST `/v1/addresses`, DELETE `/v1/addresses/{address}` | [`AddAddress`] | [`AddressRow`] |
 //! | GET `/v1/explain/call?from=A&to=B:PORT` | | a list of [`CallVerdict`] |
 //! | GET `/v1/map` | | [`ClusterMap`] |
+//! | GET `/v1/top?what=W` | | [`Top`] of all ports, or of a service or port, after one second |
+//! | GET `/v1/bans` | | a list of [`BanRow`] |
+//! | POST `/v1/bans`, `/v1/bans/lift` | [`AddBans`], [`LiftBans`] | [`BansChanged`] |
 //! | GET `/v1/problems` | | [`ClusterProblems`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/verify/ports` | | a list of [`NodePorts`] |
@@ -39,6 +42,7 @@
 //! An error has a status of 400 or above and an [`ErrorBody`].
 
 mod addresses;
+mod clients;
 mod diagnosis;
 mod encryption;
 mod identity;
@@ -57,6 +61,9 @@ use serde::{Deserialize, Serialize};
 pub use portolan_provider::TaskLocator;
 
 pub use addresses::{AddAddress, AddressMove, AddressRow};
+pub use clients::{
+    AddBans, Ban, BanRow, BansChanged, LiftBans, PortTraffic, Top, TopClient, range_text,
+};
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };

@@ -14,9 +14,11 @@ use portolan_installer::SwarmCommand;
 
 use crate::{
     addresses::AddressCommand,
+    bans::{BanArgs, UnbanArgs},
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
+    top::TopArgs,
     whoami::WhoamiArgs,
 };
 
@@ -91,6 +93,22 @@ pub(crate) enum Command {
     /// List the tasks
     #[command(after_help = "Example: portolan tasks --format json | jq -r '.[].name'")]
     Tasks(Listing),
+    /// Show the traffic of the cluster's published ports, and their busiest clients
+    #[command(
+        after_help = "Refreshes in a terminal until Ctrl-C, and otherwise prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top 443/tcp --format json"
+    )]
+    Top(TopArgs),
+    /// Keep clients from all published ports of all nodes, and end their connections
+    #[command(
+        after_help = "The nodes' own ports, such as SSH, stay open. Nodes that have not confirmed the ban are named.\n\nExample: portolan ban 198.51.100.7 --for 1h --reason 'guesses passwords'"
+    )]
+    Ban(BanArgs),
+    /// Lift bans on all nodes
+    #[command(after_help = "Example: portolan unban 198.51.100.7")]
+    Unban(UnbanArgs),
+    /// List the bans
+    #[command(after_help = "Example: portolan bans")]
+    Bans(Listing),
     /// List the newest flows through this node
     #[command(after_help = "Example: portolan flows --limit 20")]
     Flows(FlowsArgs),

@@ -8,7 +8,7 @@ use portolan_command::{
     table::{Paint, Table, count, shorten},
 };
 
-use crate::status;
+use crate::{bans, status};
 
 /// The highest number of ports for each node, and of differences for each check, to show.
 const SHOWN: usize = 15;
@@ -20,8 +20,18 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
         service(&mut text, explained, paint);
     }
     if let Some(client) = &explanation.client {
+        if !client.bans.is_empty() {
+            return format!(
+                "client {what} is banned from all published ports\n\n{}",
+                bans::table(&client.bans)
+            );
+        }
+        let verb = if client.uncertain.is_empty() { "can" } else { "may" };
         let open = count(client.open, "published port");
-        let _ = writeln!(text, "client {what} can reach {open} on this node");
+        let _ = writeln!(text, "client {what} {verb} reach {open} on this node");
+        for line in client.uncertain.iter().take(SHOWN).chain(client.limited.iter().take(SHOWN)) {
+            let _ = writeln!(text, "  {line}");
+        }
         for (ports, way) in [
             (&client.by_gate, "through the firewall and the gate; tasks see its address"),
             (&client.hidden, "through the relay or Docker; tasks do not see its address"),

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod args;
+mod bans;
 mod check;
 mod diagnosis;
 mod encryption;
@@ -19,6 +20,7 @@ mod reference;
 mod requests;
 mod status;
 mod support;
+mod top;
 mod trace;
 mod whoami;
 

@@ -23,8 +23,9 @@ use crate::{
         ApplyArgs, Command, ExplainArgs, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs,
         NetworkCommand, NodeCommand, TaskCommand, VerifyArgs,
     },
+    bans,
     check::read_stack,
-    diagnosis, encryption, identity, join, keys, lists, map, problems, status, support,
+    diagnosis, encryption, identity, join, keys, lists, map, problems, status, support, top,
 };
 
 /// The time for the test of all ports. Thousands of tasks that do not answer take minutes.
@@ -125,6 +126,13 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             show(format, &peers, |peers| diagnosis::peers(peers))?;
             diagnosis::reached(&peers)
         }
+        Command::Top(args) => {
+            let query = args.what.as_ref().map(|what| format!("?what={}", escaped(what)));
+            top::run(client, &format!("/v1/top{}", query.unwrap_or_default()), &args).await
+        }
+        Command::Ban(args) => bans::ban(client, args).await,
+        Command::Unban(args) => bans::unban(client, args).await,
+        Command::Bans(listing) => bans::list(client, listing).await,
         Command::Support(args) => support::support(client, args).await,
         Command::Task(command) => task(client, command).await,
         Command::Attach(args) => {

@@ -89,6 +89,8 @@ pub struct Config {
     pub docker: DockerChoice,
     /// When the agent serves the virtual addresses of Docker's overlay networks.
     pub docker_vips: VipChoice,
+    /// True if tasks that listen on `[::]` see their IPv6 clients without the option `ipv6`.
+    pub auto_ipv6: bool,
     /// The containers' labels that Portolan obeys.
     pub labels: LabelPolicy,
     /// The plane to use. The relay always runs. With `Ebpf`, the status reports a problem if the

@@ -128,6 +128,7 @@ impl Reader {
                 .one(ConfigKey::AddressCommand, None, |text| value::absolute(text).map(Some)),
             stacks: self.stacks(machine),
             docker,
+            auto_ipv6: self.one(ConfigKey::Ipv6Clients, false, value::ipv6_clients),
             docker_vips: self.one(ConfigKey::DockerVips, VipChoice::Auto, value::docker_vips),
             labels: LabelPolicy {
                 source: self.one(ConfigKey::Labels, LabelSource::default(), value::labels),

@@ -283,6 +283,15 @@ pub(crate) fn docker_vips(text: &str) -> Parsed<VipChoice> {
     }
 }
 
+/// Parses which tasks see IPv6 clients. Returns true for `auto`.
+pub(crate) fn ipv6_clients(text: &str) -> Parsed<bool> {
+    match text {
+        "auto" => Ok(true),
+        "declared" => Ok(false),
+        _ => Err(choice(text, "value", &["declared", "auto"])),
+    }
+}
+
 /// Parses a log format.
 pub(crate) fn log_format(text: &str) -> Parsed<LogFormat> {
     match text {

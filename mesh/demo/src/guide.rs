@@ -23,6 +23,7 @@ const STATUS_BASE: u16 = 17_940;
 pub(super) struct Guide {
     nodes: Vec<ForwardedPorts>,
     client: String,
+    client_address: Ipv4Addr,
     task: String,
     host_node: SocketAddr,
     program: PathBuf,
@@ -51,6 +52,7 @@ impl Guide {
         Ok(Self {
             nodes: nodes.collect::<Result<_>>()?,
             client: cluster.client().name().to_owned(),
+            client_address: cluster.client().ipv4(),
             task: task.map(|task| task.namespace().to_owned()).unwrap_or_default(),
             host_node: host.map_or_else(|| (Ipv4Addr::LOCALHOST, 0).into(), |a| a.at(HOST_PORT)),
             program: as_typed(cluster.program()),
@@ -127,6 +129,12 @@ impl fmt::Display for Guide {
         writeln!(
             f,
             "  {program} --socket {socket} apply -f {stack}   (after a change of the file)"
+        )?;
+        writeln!(f, "  {program} --socket {socket} top   (the busiest ports and clients)")?;
+        writeln!(
+            f,
+            "  {program} --socket {socket} ban {} --for 30s   (then no node answers the client)",
+            self.client_address
         )?;
         writeln!(f, "\nFrom a task, by the service's name:\n")?;
         write!(f, "  ip netns exec {task} curl http://web")

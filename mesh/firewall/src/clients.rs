@@ -82,6 +82,19 @@ impl Clients {
         self.less(&self.less(other))
     }
 
+    /// Returns the first and the last address of each range of consecutive addresses.
+    pub fn ranges(&self) -> impl Iterator<Item = [IpAddr; 2]> {
+        let v4 = self
+            .v4
+            .iter()
+            .map(|&(first, last)| [first, last].map(|ip| Ipv4Addr::from_bits(ip as u32).into()));
+        v4.chain(
+            self.v6
+                .iter()
+                .map(|&(first, last)| [first, last].map(|ip| Ipv6Addr::from_bits(ip).into())),
+        )
+    }
+
     /// Returns the fewest prefixes that cover exactly this set.
     pub fn prefixes(&self) -> Vec<IpNetwork> {
         let v4 = self.v4.iter().flat_map(|range| blocks(*range, 32));

@@ -18,6 +18,8 @@ pub struct Translation {
     pub port: (Protocol, u16),
     /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
     to: Option<SocketAddr>,
+    /// True if the rule applies only to some destination addresses.
+    has_address: bool,
 }
 
 impl Translation {
@@ -26,13 +28,22 @@ impl Translation {
         self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
     }
 
+    /// Returns true if the rule leads from all addresses of the node to one of these containers.
+    pub fn publishes_everywhere(&self, containers: &Clients) -> bool {
+        !self.has_address && self.to.is_some_and(|to| containers.contains(to.ip()))
+    }
+
     /// Returns the translations in the output of `iptables-save`.
     pub fn in_iptables(rules: &str) -> impl Iterator<Item = Self> {
         rules.lines().filter(|rule| rule.contains(" -j DNAT ")).filter_map(|rule| {
             let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
             let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
             let to = value("--to-destination")?.parse().ok()?;
-            Some(Self { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
+            Some(Self {
+                port,
+                to: (value("-A")? != "DOCKER-INGRESS").then_some(to),
+                has_address: value("-d").is_some(),
+            })
         })
     }
 
@@ -57,7 +68,10 @@ impl Translation {
             let to = statements().find_map(|statement| statement.get("dnat"))?;
             let to =
                 SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-            Some(Self { port, to: Some(to) })
+            let has_address = statements().any(|it| {
+                it.pointer("/match/left/payload/field").is_some_and(|name| name == "daddr")
+            });
+            Some(Self { port, to: Some(to), has_address })
         };
         rules.filter_map(translation).collect()
     }

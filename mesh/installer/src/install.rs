@@ -151,7 +151,7 @@ async fn deploy(
     match installed {
         None => {
             spec.set_wants_identities(!args.shared_key);
-            spec.serve_docker_vips();
+            spec.set_new_defaults();
             spec.set_secret(&key(manager).await?);
             say(&format!("Starting the service {SERVICE}"));
             manager.engine.post::<Value>("/services/create", &spec.0).await?;

@@ -23,6 +23,8 @@ pub enum Capability {
     Rules = 5,
     /// The agent tells the verdicts of its packet filters. On a manager it publishes [`crate::Record::Unserved`].
     FilterVerdicts = 6,
+    /// The agent counts clients, and enforces bans and [`crate::ClientLimits`].
+    ClientControl = 7,
 }
 
 impl Capability {
@@ -35,6 +37,7 @@ impl Capability {
         Self::OwnLabels,
         Self::Rules,
         Self::FilterVerdicts,
+        Self::ClientControl,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

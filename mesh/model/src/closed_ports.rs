@@ -17,21 +17,29 @@ pub struct ClosedPorts {
     /// True if this task, or an earlier one of its service on its node, has listened there.
     #[n(2)]
     pub were_open: bool,
+    /// True if this task itself has listened there.
+    #[n(3)]
+    #[cbor(default)]
+    #[serde(default)]
+    pub has_stopped: bool,
 }
 
 impl ClosedPorts {
     /// The maximum length of [`Task::closed`].
     const MAX: usize = 16;
 
-    /// Joins ascending ports, each with its value of `were_open`. Leaves out those that do not fit into a record.
-    pub fn join(ports: impl IntoIterator<Item = (u16, bool)>) -> Vec<Self> {
+    /// Joins ascending ports, each with its values of `were_open` and `has_stopped`. Leaves out those that do not fit into a record.
+    pub fn join(ports: impl IntoIterator<Item = (u16, bool, bool)>) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
-        for (port, were_open) in ports {
+        for (port, were_open, has_stopped) in ports {
             match all.last_mut() {
-                Some(it) if it.were_open == were_open && it.last.checked_add(1) == Some(port) => {
+                Some(it)
+                    if (it.were_open, it.has_stopped) == (were_open, has_stopped)
+                        && it.last.checked_add(1) == Some(port) =>
+                {
                     it.last = port;
                 }
-                _ => all.push(Self { first: port, last: port, were_open }),
+                _ => all.push(Self { first: port, last: port, were_open, has_stopped }),
             }
         }
         all.sort_by_key(|ports| !ports.were_open);
@@ -41,6 +49,11 @@ impl ClosedPorts {
 }
 
 impl Task {
+    /// Returns true if the task has closed a published TCP port at which it once listened.
+    pub fn has_stopped_listening(&self) -> bool {
+        self.closed.iter().any(|ports| ports.has_stopped)
+    }
+
     /// Returns the entry of a TCP port if the task's node has found it closed.
     pub fn closed_at(&self, port: u16) -> Option<&ClosedPorts> {
         self.closed.iter().find(|ports| (ports.first..=ports.last).contains(&port))
@@ -53,9 +66,13 @@ mod tests {
 
     #[test]
     fn ports_that_were_open_are_the_last_to_be_left_out() {
-        let scattered = (0..100).map(|at| (1000 + 2 * at, false));
-        let joined = ClosedPorts::join(scattered.chain((65_000..=65_535).map(|port| (port, true))));
+        let scattered = (0..100).map(|at| (1000 + 2 * at, false, false));
+        let joined =
+            ClosedPorts::join(scattered.chain((65_000..=65_535).map(|port| (port, true, true))));
         assert_eq!(joined.len(), ClosedPorts::MAX);
-        assert_eq!(joined[0], ClosedPorts { first: 65_000, last: 65_535, were_open: true });
+        assert_eq!(
+            joined[0],
+            ClosedPorts { first: 65_000, last: 65_535, were_open: true, has_stopped: true }
+        );
     }
 }

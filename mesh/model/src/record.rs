@@ -12,8 +12,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClosedPorts, Container, Encryption, Floating, Labelled, NetworkName, Placement, Protocol,
-    Service, ServiceId, TaskId, cbor,
+    ClosedPorts, Container, Encryption, Floating, Labelled, Listeners, NetworkName, Placement,
+    Protocol, Service, ServiceId, TaskId, cbor,
 };
 
 /// The maximum length of an encoded record. With its key and the envelope it fits into one UDP
@@ -348,6 +348,15 @@ pub struct Task {
     #[n(8)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Labelled>,
+    /// The IP versions of the task's sockets, if its node finds them out.
+    #[n(9)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listeners: Option<Listeners>,
+    /// True if the task is starting only because none of its published TCP ports has opened yet.
+    #[n(10)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_port: bool,
 }
 
 impl Task {

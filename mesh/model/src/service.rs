@@ -6,7 +6,9 @@ use ipnetwork::IpNetwork;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{DockerAddress, NetworkName, PublishedPort, Rules, ServiceAddresses, ServiceId};
+use crate::{
+    ClientLimits, DockerAddress, NetworkName, PublishedPort, Rules, ServiceAddresses, ServiceId,
+};
 
 /// The addresses to which the name of a service resolves.
 #[derive(
@@ -260,6 +262,16 @@ pub struct Service {
     #[n(26)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<Rules>,
+    /// The limits for each client of the published ports.
+    #[n(27)]
+    #[cbor(default, skip_if = "ClientLimits::is_none")]
+    #[serde(default, skip_serializing_if = "ClientLimits::is_none")]
+    pub limits: ClientLimits,
+    /// True if the declaration says `ipv6: false`, which overrides a node's `ipv6_clients = "auto"`.
+    #[n(28)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_ipv6: bool,
 }
 
 impl Service {
@@ -304,6 +316,8 @@ impl Service {
             zone_first: false,
             docker_ports: Vec::new(),
             rules: None,
+            limits: ClientLimits::default(),
+            refuses_ipv6: false,
         }
     }
 

@@ -49,11 +49,18 @@ impl Standing {
 
 impl TaskView {
     /// The tests for the tasks to which a name may lead. The first test that some task passes counts.
-    pub const PREFERENCE: [fn(&Self) -> bool; 3] = [
+    pub const PREFERENCE: [fn(&Self) -> bool; 5] = [
+        |view| view.state == TaskState::Healthy && !view.task.has_stopped_listening(),
         |view| view.state == TaskState::Healthy,
         |view| view.state == TaskState::Draining,
         Self::is_last_resort,
+        Self::may_serve_other_ports,
     ];
+
+    /// Returns true if the task only waits for a published TCP port to open. It is the very last resort for all other ports.
+    pub fn may_serve_other_ports(&self) -> bool {
+        self.task.awaits_port && self.standing == Standing::Normal
+    }
 
     /// Returns true if only its node keeps the task from new flows, so that it is better than no task.
     pub fn is_last_resort(&self) -> bool {

@@ -16,6 +16,7 @@ mod ends;
 mod floating;
 mod follow;
 mod labels;
+mod listeners;
 pub mod origin;
 mod placement;
 mod plugin_networks;
@@ -92,6 +93,8 @@ pub struct Node {
     unserved: Vec<(Protocol, u16)>,
     /// The published ports at which tasks do not listen.
     closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
+    auto_ipv6: bool,
+    lacking_ipv6: BTreeSet<TaskId>,
     own_end: encryption::OwnEnd,
     transition: docker_encryption::Transition,
     zone: Option<String>,
@@ -142,6 +145,8 @@ impl Node {
             max_records: u32::MAX,
             unserved: Vec::new(),
             closed: BTreeMap::new(),
+            auto_ipv6: false,
+            lacking_ipv6: BTreeSet::new(),
             own_end: encryption::OwnEnd::default(),
             transition: docker_encryption::Transition::default(),
             zone: None,
@@ -416,9 +421,18 @@ impl Node {
             docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
             closed: self.closed.get(&task.id).cloned().unwrap_or_default(),
             labels: task.docker.as_ref().and_then(|docker| docker.labels.clone()),
+            listeners: self.published_listeners(task),
+            awaits_port: self.task_state(task) == TaskState::Starting
+                && self.state.draining_since_ms.is_none()
+                && self.is_attached(&task.id)
+                && task.docker.as_ref().is_some_and(|it| it.reason.is_none())
+                && !self.awaited_ports(task).is_empty(),
         };
         // A task with many networks may have no room for them, and must still be published.
         let is_too_long = |record: &Task| Record::Task(record.clone()).encode().is_err();
+        if record.listeners.is_some() && is_too_long(&record) {
+            record.listeners = None;
+        }
         if !record.closed.is_empty() && is_too_long(&record) {
             record.closed.clear();
         }

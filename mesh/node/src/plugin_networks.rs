@@ -202,6 +202,8 @@ impl Node {
                 docker: Vec::new(),
                 closed: Vec::new(),
                 labels: None,
+                listeners: None,
+                awaits_port: false,
             })
         });
         joined.collect()

@@ -53,6 +53,9 @@ pub struct LocalTask {
     /// restart of the agent.
     #[serde(default)]
     pub healthy: Option<bool>,
+    /// The sockets that were last found. The next agent must not take the task's IPv6 address away.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listeners: Option<portolan_model::Listeners>,
     /// The end of the drain, in Unix milliseconds. The task is removed then.
     pub drain_until_ms: Option<u64>,
     /// True if only the kernel knew of the task, because the state was lost. The agent leaves its links as they are.
@@ -75,6 +78,7 @@ impl LocalTask {
             file: None,
             docker: None,
             healthy: None,
+            listeners: None,
             drain_until_ms: None,
             recovered: false,
         }

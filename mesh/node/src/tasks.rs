@@ -306,7 +306,8 @@ impl Node {
             first: port.target,
             last: port.target.saturating_add(port.count.saturating_sub(1)),
         });
-        (ports.collect(), self.ipv6 && view.service.ipv6, view.service.udp_idle_ms)
+        let listens = self.listeners(task).is_some_and(|it| !it.ipv6.is_empty());
+        (ports.collect(), listens || (self.ipv6 && view.service.ipv6), view.service.udp_idle_ms)
     }
 
     fn wanted(

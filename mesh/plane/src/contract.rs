@@ -28,6 +28,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
                 node: NodeId::of_name("n1"),
                 local: true,
                 far: false,
+                awaits_ipv6: false,
                 ip: (*ip).into(),
                 ipv6: None,
                 port: 80,
@@ -46,6 +47,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             callers: None,
             plane: PlaneChoice::Auto,
             is_swarms: false,
+            limits: portolan_model::ClientLimits::default(),
         },
         sources: None,
     }

@@ -154,7 +154,7 @@ pub struct FrontendStats {
     pub backends: Vec<(TaskId, String, BackendStats)>,
     /// Flows that went to another backend because the chosen one did not answer.
     pub retries: u64,
-    /// Refused flows by reason: `no_backend`, `not_allowed`, `all_backends_failed`, `limit`.
+    /// Refused flows by reason: `no_backend`, `not_allowed`, `all_backends_failed`, `limit`, and [`crate::CLIENT_REFUSALS`].
     pub refused: Vec<(&'static str, u64)>,
     /// Flows that the idle timeout ended.
     pub idle_timeouts: u64,

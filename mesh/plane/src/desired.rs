@@ -8,8 +8,9 @@ use std::{
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol, PublishMode,
-    Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, Workload, claims, ipv6_of,
+    ClientLimits, Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol,
+    PublishMode, Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, Workload,
+    claims, ipv6_of,
 };
 
 use crate::{
@@ -168,6 +169,7 @@ fn spec(
             },
             callers: None,
             plane: service.plane,
+            limits: if east_west { ClientLimits::default() } else { service.limits },
             is_swarms,
         },
         sources: sources(snapshot, network),
@@ -202,8 +204,16 @@ fn backends<'a>(
 ) -> Vec<Backend> {
     let last_resort =
         Standing::of_last_resort(tasks.clone().filter(|task| task.endpoint(network).is_some()));
-    let is_closed =
-        |task: &TaskView| protocol == Protocol::Tcp && task.task.closed_at(port(task)).is_some();
+    // A virtual address has the port 0, which stands for all ports.
+    let is_closed = |task: &TaskView| {
+        protocol == Protocol::Tcp
+            && match port(task) {
+                0 => task.task.has_stopped_listening(),
+                port => task.task.closed_at(port).is_some(),
+            }
+    };
+    let has_others = last_resort.is_some()
+        || tasks.clone().any(|task| task.state == TaskState::Healthy && task.task.weight > 0);
     // The last tasks stay, so that the first client after their return is served.
     let has_listener = tasks.clone().any(|task| {
         let takes_flows = task.state == TaskState::Healthy && task.task.weight > 0;
@@ -216,8 +226,22 @@ fn backends<'a>(
             let state = match task.state {
                 _ if stands_in => TaskState::Healthy,
                 TaskState::Healthy if has_listener && is_closed(task) => TaskState::Unhealthy,
+                TaskState::Starting
+                    if task.may_serve_other_ports()
+                        && (protocol == Protocol::Udp || port(task) == 0) =>
+                {
+                    if has_others {
+                        TaskState::Unhealthy
+                    } else {
+                        TaskState::Healthy
+                    }
+                }
                 state => state,
             };
+            let listeners =
+                task.task.listeners.as_ref().filter(|_| port(task) != 0 && !view.service.ipv6);
+            let takes_ipv6 = listeners
+                .map_or(Some(view.service.ipv6), |it| it.takes_ipv6((protocol, port(task))));
             Some(Backend {
                 task: task.task.id.clone(),
                 name: snapshot.task_name(&task.task),
@@ -225,7 +249,8 @@ fn backends<'a>(
                 local: task.node == snapshot.me,
                 far: view.service.zone_first && snapshot.is_in_other_zone(&task.node),
                 ip: endpoint.ip,
-                ipv6: ipv6(snapshot, view, task, endpoint),
+                ipv6: ipv6(snapshot, task, endpoint).filter(|_| takes_ipv6 == Some(true)),
+                awaits_ipv6: takes_ipv6.is_none(),
                 port: port(task),
                 state: backend_state(state, protocol)?,
                 weight: task.task.weight,
@@ -236,14 +261,9 @@ fn backends<'a>(
     backends
 }
 
-/// Returns the IPv6 address of a task's endpoint for clients outside. The task has one if the service wants it, the
-/// task has its own link, and its node supports it.
-fn ipv6(
-    snapshot: &Snapshot,
-    view: &ServiceView,
-    task: &TaskView,
-    endpoint: &Endpoint,
-) -> Option<Ipv6Addr> {
+/// Returns the IPv6 address of a task's endpoint for clients outside. The task can have one if it
+/// has its own link, and its node supports it.
+fn ipv6(snapshot: &Snapshot, task: &TaskView, endpoint: &Endpoint) -> Option<Ipv6Addr> {
     let IpAddr::V4(v4) = endpoint.ip else {
         return None;
     };
@@ -251,7 +271,7 @@ fn ipv6(
     let linked = endpoint.mac.is_some() && network.subnet.contains(v4);
     let outside = endpoint.network.as_str() == INGRESS_NETWORK;
     let given = snapshot.node(&task.node)?.ipv6;
-    (view.service.ipv6 && outside && linked && given).then(|| ipv6_of(network.vni, v4))
+    (outside && linked && given).then(|| ipv6_of(network.vni, v4))
 }
 
 /// Translates a task's state for a protocol. An unhealthy task keeps its TCP connections, because they may survive a

@@ -11,7 +11,8 @@ use imbl::OrdMap;
 use ipnetwork::Ipv4Network;
 use portolan_firewall::Clients;
 use portolan_model::{
-    Balancing, NetworkName, NodeId, PlaneChoice, Ports, Protocol, ProxyProtocol, ServiceId, TaskId,
+    Balancing, ClientLimits, NetworkName, NodeId, PlaneChoice, Ports, Protocol, ProxyProtocol,
+    ServiceId, TaskId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,13 @@ pub struct Frontend {
     pub port: u16,
     /// TCP or UDP.
     pub protocol: Protocol,
+}
+
+impl Frontend {
+    /// Returns true for a published port, and false for a virtual address.
+    pub const fn is_published(&self) -> bool {
+        !matches!(self.address, FrontendAddress::Vip(..))
+    }
 }
 
 impl fmt::Display for Frontend {
@@ -86,6 +94,9 @@ pub struct Backend {
     /// The task's IPv6 address for IPv6 clients from outside. If there is none, the relay connects these clients to
     /// [`Backend::ip`].
     pub ipv6: Option<Ipv6Addr>,
+    /// True while it is unknown whether the task listens on IPv6. The fast path gives IPv6 clients to other tasks meanwhile.
+    #[serde(default)]
+    pub awaits_ipv6: bool,
     /// The task's port; 0 means the port that the client dialled.
     pub port: u16,
     /// The state, which decides whether the backend gets new flows.
@@ -121,6 +132,9 @@ pub struct Policy {
     /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.
     #[serde(default)]
     pub is_swarms: bool,
+    /// The limits for each client.
+    #[serde(default)]
+    pub limits: ClientLimits,
 }
 
 /// A frontend with everything that a plane needs to know.
@@ -141,11 +155,13 @@ pub struct FrontendSpec {
 }
 
 impl FrontendSpec {
-    /// Returns true if all backends that get new flows have IPv6 addresses. Only then does the fast path carry IPv6
-    /// clients.
+    /// Returns true if all backends that get new flows have IPv6 addresses, apart from new ones. Only then does the fast
+    /// path carry IPv6 clients.
     pub fn has_ipv6_backends(&self) -> bool {
         let is_active = |it: &&Backend| it.state == BackendState::Active && it.weight > 0;
-        self.backends.iter().filter(is_active).all(|backend| backend.ipv6.is_some())
+        let active = || self.backends.iter().filter(is_active);
+        let has_any = active().any(|backend| backend.ipv6.is_some());
+        active().all(|backend| backend.ipv6.is_some() || (backend.awaits_ipv6 && has_any))
     }
 }
 

@@ -103,6 +103,12 @@ impl FrontendStatus {
             .then(|| listed(if others.is_empty() { all } else { &others }))
     }
 
+    /// Returns the rules that only the kernel can evaluate, if they may keep a client out.
+    pub fn doubt(&self, client: IpAddr) -> Option<String> {
+        let verdict = &self.limits.as_ref()?.verdict;
+        (self.needs_gate() && !verdict.open.contains(client)).then(|| listed(&verdict.deciding))
+    }
+
     /// Returns why the node's firewall keeps a client from the frontend, or `None` if it does not.
     pub fn refusal(&self, client: IpAddr) -> Option<String> {
         self.limits.as_ref()?.refusal(client)

@@ -6,6 +6,8 @@
 //! too, which shows that the suite asks for no more than the contract.
 
 pub mod balancing;
+mod ban_list;
+mod client_stats;
 pub mod contract;
 mod data_plane;
 mod desired;
@@ -19,6 +21,8 @@ pub mod port_test;
 mod reconciler;
 mod remainder;
 
+pub use ban_list::BanList;
+pub use client_stats::{CLIENT_REFUSALS, ClientStats, LastMinute};
 pub use data_plane::{
     BackendStats, ConnectTimes, DataPlane, Failure, FlowView, FrontendStats, OpError, Outcomes,
     PlaneKind, PlaneStats, Unavailable,

@@ -7,7 +7,7 @@ use portolan_model::{
     shares::{Share, Shares, source},
 };
 
-use crate::served::Served;
+use crate::{client_table::Charge, served::Served};
 
 /// A service may hold up to eight times as many flows as there are free places. So a single service gets at most 89%
 /// of the limit.
@@ -28,6 +28,7 @@ pub(crate) struct Admission {
 pub(crate) struct Admitted {
     _service: Share<ServiceId>,
     _client: Share<IpAddr>,
+    _charge: Option<Charge>,
 }
 
 impl Admission {
@@ -40,8 +41,14 @@ impl Admission {
     }
 
     /// Admits a new flow. Returns `None` if the relay, the service or the client is at its limit.
-    pub(crate) fn admit(&self, served: &Served, client: IpAddr) -> Option<Admitted> {
+    pub(crate) fn admit(
+        &self,
+        served: &Served,
+        client: IpAddr,
+        charge: Option<Charge>,
+    ) -> Option<Admitted> {
         Some(Admitted {
+            _charge: charge,
             _service: self.services.take(served.route().spec.service.clone())?,
             _client: self.clients.take(source(client))?,
         })

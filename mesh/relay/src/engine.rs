@@ -1,18 +1,24 @@
 //! The state that all frontends of a relay share.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::{Arc, Mutex},
+};
 
+use portolan_model::{ClientLimits, Protocol};
 use portolan_plane::ConnectTimes;
 use tokio::{runtime::Handle, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     RelayConfig,
-    admission::Admission,
+    admission::{Admission, Admitted},
+    client_table::ClientTable,
     flows::Flows,
     handover::Handover,
     pool::{BUFFER, Buffers, Pipes},
     quarantine::Quarantine,
+    served::{Refusal, Served},
     sources::SourceRotation,
     workers::Workers,
 };
@@ -31,9 +37,10 @@ pub(crate) struct Engine {
     pub(crate) bursts: Buffers,
     pub(crate) pipes: Pipes,
     /// The limit for TCP connections.
-    pub(crate) connections: Admission,
+    connections: Admission,
     /// The limit for UDP flows.
-    pub(crate) udp_flows: Admission,
+    udp_flows: Admission,
+    pub(crate) clients: Arc<ClientTable>,
     pub(crate) source_rotation: SourceRotation,
     /// The tokio tasks that read from listeners.
     pub(crate) listening: TaskTracker,
@@ -55,6 +62,7 @@ impl Engine {
             runtime,
             quarantine: Quarantine::default(),
             flows: Arc::default(),
+            clients: Arc::default(),
             connect_times: Arc::default(),
             buffers: Buffers::new(BUFFER),
             bursts: Buffers::new(2 * BUFFER),
@@ -64,6 +72,36 @@ impl Engine {
             resuming: CancellationToken::new(),
             start: Instant::now(),
         }
+    }
+
+    /// Admits a new flow, unless a ban or a limit refuses it.
+    pub(crate) fn admit(&self, served: &Served, client: IpAddr) -> Result<Admitted, Refusal> {
+        let limits = if client == Ipv4Addr::LOCALHOST || client == Ipv6Addr::LOCALHOST {
+            ClientLimits::default()
+        } else {
+            served.route().spec.policy.limits
+        };
+        self.admit_within(served, client, (!self.flows.is_banned(served, client)).then_some(limits))
+    }
+
+    /// Counts a flow of an earlier relay, if there is room. The flow goes on in any case.
+    pub(crate) fn readmit(&self, served: &Served, client: IpAddr) -> Option<Admitted> {
+        self.admit_within(served, client, Some(ClientLimits::default())).ok()
+    }
+
+    fn admit_within(
+        &self,
+        served: &Served,
+        client: IpAddr,
+        limits: Option<ClientLimits>,
+    ) -> Result<Admitted, Refusal> {
+        let frontend = &served.frontend;
+        let charge = frontend
+            .is_published()
+            .then(|| self.clients.admit(frontend, client, limits, self.now_ms()));
+        let room =
+            if frontend.protocol == Protocol::Tcp { &self.connections } else { &self.udp_flows };
+        room.admit(served, client, charge.transpose()?).ok_or(Refusal::Limit)
     }
 
     /// Returns the milliseconds since the start. Flows store their last activity this way in an atomic.

@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -10,8 +10,10 @@ use std::{
     time::Instant,
 };
 
+use arc_swap::ArcSwap;
 use dashmap::DashMap;
-use portolan_plane::{FlowView, PlaneKind};
+use portolan_plane::{BanList, FlowView, PlaneKind};
+use tokio::sync::Notify;
 
 use crate::served::{Reserved, Served};
 
@@ -24,6 +26,8 @@ pub(crate) struct Flow {
     begun: Instant,
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
+    /// Notified when the client is banned.
+    pub(crate) banned: Notify,
 }
 
 /// A direction of a flow.
@@ -73,6 +77,7 @@ impl Flow {
 pub(crate) struct Flows {
     open: DashMap<u64, Arc<Flow>>,
     next: AtomicU64,
+    bans: ArcSwap<BanList>,
 }
 
 impl Flows {
@@ -94,10 +99,30 @@ impl Flows {
             begun: Instant::now(),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
+            banned: Notify::new(),
         });
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         self.open.insert(id, Arc::clone(&flow));
+        // The ban may have come while the relay connected to the backend.
+        self.end_if_banned(&flow);
         OpenFlow { flow, id, flows: Arc::clone(self) }
+    }
+
+    /// Replaces the bans, and ends the flows of banned clients.
+    pub(crate) fn set_bans(&self, bans: &Arc<BanList>) {
+        if !Arc::ptr_eq(&self.bans.swap(Arc::clone(bans)), bans) {
+            self.open.iter().for_each(|flow| self.end_if_banned(&flow));
+        }
+    }
+
+    pub(crate) fn is_banned(&self, served: &Served, client: IpAddr) -> bool {
+        served.frontend.is_published() && self.bans.load().contains(client)
+    }
+
+    fn end_if_banned(&self, flow: &Flow) {
+        if self.is_banned(&flow.served, flow.client.ip()) {
+            flow.banned.notify_one();
+        }
     }
 
     /// Returns up to `limit` flows in any order.

@@ -20,6 +20,7 @@
 mod admission;
 mod balance;
 mod candidates;
+mod client_table;
 mod config;
 mod detour;
 mod engine;

@@ -11,8 +11,8 @@ use std::{
 
 use portolan_model::{Protocol, ServiceId};
 use portolan_plane::{
-    DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op, OpError, Plan, PlaneKind,
-    PlaneStats, Remainders,
+    BanList, ClientStats, DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op,
+    OpError, Plan, PlaneKind, PlaneStats, Remainders,
 };
 use socket2::Socket;
 use tokio::{runtime::Handle, time::timeout};
@@ -89,6 +89,18 @@ impl Relay {
     /// Returns the number of times that a backend has not answered.
     pub fn unanswered(&self) -> u64 {
         self.engine.quarantine.unanswered.load(Ordering::Relaxed)
+    }
+
+    /// Replaces the bans for published ports, and ends the flows of banned clients.
+    pub fn set_bans(&self, bans: &Arc<BanList>) {
+        self.engine.flows.set_bans(bans);
+    }
+
+    /// Returns the recent clients of the published ports.
+    pub fn clients(&self) -> Vec<ClientStats> {
+        let mut all = self.engine.clients.stats(self.engine.now_ms());
+        all.retain(|it| self.specs.contains_key(&it.frontend));
+        all
     }
 
     fn upsert(&mut self, spec: &Arc<FrontendSpec>, held: &mut Held) -> Result<(), OpError> {

@@ -14,8 +14,8 @@ use std::{
 use arc_swap::ArcSwap;
 use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{
-    Backend, BackendState, BackendStats, Frontend, FrontendSpec, FrontendStats, Outcomes,
-    Remainder, balancing::maglev,
+    Backend, BackendState, BackendStats, CLIENT_REFUSALS, Frontend, FrontendSpec, FrontendStats,
+    Outcomes, Remainder, balancing::maglev,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -69,14 +69,20 @@ pub(crate) enum Refusal {
     NotAllowed,
     AllBackendsFailed,
     Limit,
+    Banned,
+    ClientConnections,
+    ClientRate,
 }
 
 impl Refusal {
-    const ALL: [(Self, &str); 4] = [
+    const ALL: [(Self, &str); 7] = [
         (Self::NoBackend, "no_backend"),
         (Self::NotAllowed, "not_allowed"),
         (Self::AllBackendsFailed, "all_backends_failed"),
         (Self::Limit, "limit"),
+        (Self::Banned, CLIENT_REFUSALS[0]),
+        (Self::ClientConnections, CLIENT_REFUSALS[1]),
+        (Self::ClientRate, CLIENT_REFUSALS[2]),
     ];
 }
 
@@ -304,6 +310,7 @@ impl Served {
             retries: self.counters.retries.load(Ordering::Relaxed),
             refused: refused
                 .map(|((_, name), counter)| (*name, counter.load(Ordering::Relaxed)))
+                .filter(|(name, count)| *count > 0 || !CLIENT_REFUSALS.contains(name))
                 .collect(),
             idle_timeouts: self.counters.idle_timeouts.load(Ordering::Relaxed),
         }

@@ -114,8 +114,9 @@ fn admit(
     if !served.allows(peer.ip(), || Some(client.local_addr().ok()?.as_socket()?.port())) {
         return refuse(served, &client, Refusal::NotAllowed);
     }
-    let Some(admitted) = engine.connections.admit(served, peer.ip()) else {
-        return refuse(served, &client, Refusal::Limit);
+    let admitted = match engine.admit(served, peer.ip()) {
+        Ok(admitted) => admitted,
+        Err(why) => return refuse(served, &client, why),
     };
     connection::spawn(
         engine,

@@ -74,7 +74,7 @@ impl Listener {
         if let Ok(flow) = self.flow(engine, served, key, parked.interface)
             && flow.resume(&parked.upstream, luggage).is_some()
         {
-            self.run(engine, served, key, flow, engine.udp_flows.admit(served, key.client.ip()));
+            self.run(engine, served, key, flow, engine.readmit(served, key.client.ip()));
         }
     }
 
@@ -205,8 +205,7 @@ fn begin(
     if !served.allows(key.client.ip(), || Some(key.destination.port())) {
         return Err(Refusal::NotAllowed);
     }
-    let admitted = engine.udp_flows.admit(served, key.client.ip());
-    let admitted = admitted.ok_or(Refusal::Limit)?;
+    let admitted = engine.admit(served, key.client.ip())?;
     let flow =
         listener.flow(engine, served, key, received.interface).map_err(|_| Refusal::Limit)?;
     flow.begin(payloads)?;

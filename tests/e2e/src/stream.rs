@@ -231,3 +231,13 @@ fn exchange(mut stream: TcpStream, stopped: &AtomicBool, count: &AtomicU64) -> R
     }
     Ok(paced)
 }
+
+/// Returns true if a new connection reaches an echo server with its first SYN.
+pub fn is_echoed(from: &Namespace, to: SocketAddr) -> bool {
+    let echoed = from.enter(|| {
+        let mut stream = TcpStream::connect_timeout(&to, Duration::from_millis(700))?;
+        stream.set_read_timeout(Some(READ))?;
+        echo(&mut stream, b"x")
+    });
+    echoed.is_ok()
+}

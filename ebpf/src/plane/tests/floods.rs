@@ -109,12 +109,12 @@ fn silent_connections_leave_a_full_table_sooner() {
             rig.connect(port);
         }
         assert_eq!(silent_for(rig, 3), 40);
-        assert!(!rig.plane.is_nearly_full());
+        assert!(!rig.plane.was_nearly_full());
         for port in 21..=30 {
             rig.connect(port);
         }
         assert_eq!(silent_for(rig, 2), 60);
-        assert!(rig.plane.is_nearly_full());
+        assert!(rig.plane.was_nearly_full());
         assert_eq!(silent_for(rig, 3), 0);
     });
 }
@@ -190,5 +190,30 @@ fn a_quiet_port_keeps_its_entries_and_its_round_robin_beside_a_flooded_one() {
         assert_eq!(tasks.len(), FAR.len());
         assert_eq!(rig.plane.flooded().unwrap(), [spec(Protocol::Tcp, &[]).frontend].into());
         assert!(rig.plane.flooded_at(sweep::now() + 21_000_000_000).unwrap().is_empty());
+    });
+}
+
+#[test]
+fn a_flood_to_a_local_task_evicts_no_handshake_of_another_port() {
+    on_rig_with(&[("flows", 4096), ("opening", 4096), ("flood_ring", 2048)], |rig| {
+        let mut quiet = spec(Protocol::Tcp, &[REMOTE]);
+        quiet.frontend.port += 1;
+        rig.upsert(&quiet);
+        rig.serve(Protocol::Tcp, &[LOCAL]);
+        let to = (FRONTEND.0, quiet.frontend.port);
+        rig.redirected(FROM_OUTSIDE, &tcp(CLIENT, to, SYN, &[], b""));
+        flood(rig, SYN, 30_000);
+        assert!(rig.flow(CLIENT, to, 6).is_some());
+    });
+}
+
+#[test]
+fn connections_in_a_flood_avoid_an_ejected_task() {
+    on_rig(|rig| {
+        rig.serve(Protocol::Tcp, &FAR);
+        let closed = rig.send(CLIENT, SYN);
+        rig.run(FROM_MESH, &tcp(closed, CLIENT, RST | ACK, &[], b""));
+        rig.plane.maps.pace.set(0, Pace::default(), 0).unwrap();
+        assert!((1..=30).all(|port| rig.connect(port) != closed));
     });
 }

@@ -44,7 +44,9 @@ pub(super) async fn explain(
     let mut explanation = Explanation::default();
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
-        Subject::Client(ip) => explanation.client = Some(facts.client(ip)),
+        Subject::Client(ip) => {
+            explanation.client = Some(facts.client(ip, shared.components.clients.bans_of(ip)))
+        }
         Subject::Services(ids, port) => {
             for id in ids {
                 explanation.services.extend(service(&shared, &facts, &id, port).await);

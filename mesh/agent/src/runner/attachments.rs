@@ -54,6 +54,17 @@ pub(super) enum Done {
     Rested,
 }
 
+impl Attachments {
+    /// Returns the tasks that are attached without an IPv6 address.
+    pub(super) fn lacking_ipv6(&self) -> BTreeSet<TaskId> {
+        let lacking = self
+            .attached
+            .iter()
+            .filter(|(_, had)| had.iter().flat_map(|it| &it.1).all(|it| it.ipv6.is_empty()));
+        lacking.map(|(id, _)| id.clone()).collect()
+    }
+}
+
 impl Runner {
     /// Finds the attachments of an earlier agent that have no task any more, so that [`Self::attach_and_detach`]
     /// detaches them. Their addresses may be assigned again.

@@ -73,6 +73,8 @@ mod tests {
                 docker: Vec::new(),
                 closed: Vec::new(),
                 labels: None,
+                listeners: None,
+                awaits_port: false,
             })
         };
         let healthy = |contact: &FirstContact| {

@@ -174,6 +174,8 @@ mod tests {
             docker: Vec::new(),
             closed: Vec::new(),
             labels: None,
+            listeners: None,
+            awaits_port: false,
         });
         let value = record.encode().unwrap();
         (record.key().encode().into(), value.into())

@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use base::member_subject;
 use forwarding::{DOCKERS, VipsStatus, planes::PlanesStats, trace::is_asked};
-use portolan_api::{ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend};
+use portolan_api::{
+    BanRow, ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend,
+};
 use portolan_docker::is_of_swarm;
 use portolan_ebpf::DockerOverlay;
 use portolan_model::{
@@ -214,20 +216,17 @@ impl Facts {
     }
 
     /// Explains which published ports of this node a client reaches.
-    pub(crate) fn client(&self, ip: IpAddr) -> ExplainedClient {
-        let mut client = ExplainedClient {
-            open: 0,
-            closed: Vec::new(),
-            by_gate: Vec::new(),
-            hidden: Vec::new(),
-        };
+    pub(crate) fn client(&self, ip: IpAddr, bans: Vec<BanRow>) -> ExplainedClient {
+        let mut client = ExplainedClient { bans, ..ExplainedClient::default() };
         let forwarding = self.forwarding();
         for spec in portolan_plane::frontends(&self.cx.snapshot).values() {
             if matches!(spec.frontend.address, FrontendAddress::Vip(..)) {
                 continue;
             }
             let status = forwarding.frontend_status(&spec.frontend);
-            let reason = if spec.policy.allow.contains(ip) {
+            let reason = if !client.bans.is_empty() {
+                Some("the client is banned".to_owned())
+            } else if spec.policy.allow.contains(ip) {
                 status.and_then(|status| status.refusal(ip))
             } else {
                 Some("the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow".to_owned())
@@ -235,6 +234,15 @@ impl Facts {
             match reason.or_else(|| forwarding.frontend_problem(&spec.frontend)) {
                 None => {
                     client.open += 1;
+                    let (port, limits) =
+                        (format!("{} of {}", spec.frontend, spec.service_name), spec.policy.limits);
+                    let doubt = status.and_then(|status| status.doubt(ip));
+                    client
+                        .uncertain
+                        .extend(doubt.map(|rules| format!("{port}: {rules} may drop it")));
+                    client.limited.extend(
+                        (!limits.is_none()).then(|| format!("{port}: limited by {limits}")),
+                    );
                     match status.map_or(Way::Proxy, |status| status.way(ip)) {
                         Way::Direct => {}
                         Way::Gate => client.by_gate.push(spec.frontend.to_string()),

@@ -120,7 +120,7 @@ codes! {
     NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/firewall.md)";
     RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
     FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
-    PortFlooded = "port_flooded", Warning, Text, "if it lasts, block the senders, or spread the clients over more nodes (docs/planes.md)";
+    PortFlooded = "port_flooded", Warning, Text, "`portolan top` names the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
     FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
@@ -137,6 +137,10 @@ codes! {
     TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
     PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
 
+    BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
+    BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
+    BansDiffer = "bans_differ", Warning, Text, "compare `portolan bans` on the nodes, and run `portolan netcheck`";
+    LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
     MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node to 0.3, and then to this version (docs/operate.md)";

@@ -82,10 +82,12 @@ pub fn remove(path: &Path) -> Result<(), String> {
     })
 }
 
-fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
+/// Replaces a file, and waits for the disk.
+pub fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(&serde_json::to_vec(value)?)?;
     file.sync_data()?;
-    fs::rename(new, path)
+    fs::rename(new, path)?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

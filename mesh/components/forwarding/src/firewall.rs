@@ -83,6 +83,22 @@ impl Watcher {
         of_mesh.map(|one| one.port).collect()
     }
 
+    /// Returns the ports that an engine leads from all addresses of the node to a container.
+    pub(crate) fn container_ports(&self, node: Option<&NodeNetwork>) -> BTreeSet<Port> {
+        let containers = node
+            .into_iter()
+            .flat_map(|node| &node.containers)
+            .map(|it| IpNetwork::V4(*it))
+            .collect();
+        let all = self
+            .reader
+            .reading()
+            .translations
+            .iter()
+            .filter(|it| it.publishes_everywhere(&containers));
+        &all.map(|it| it.port).collect::<BTreeSet<_>>() - &self.dockers_ports()
+    }
+
     /// Returns the published frontends that Swarm's own mesh serves for the same services.
     pub(crate) fn shared(&self, desired: &Frontends) -> BTreeSet<Frontend> {
         let ports = self.dockers_ports().into_iter();

@@ -29,7 +29,7 @@ impl Overload {
         });
         let now = Self {
             flooded: named.collect(),
-            is_table_full: planes.fast_path().is_some_and(EbpfPlane::is_nearly_full),
+            is_table_full: planes.fast_path().is_some_and(EbpfPlane::was_nearly_full),
         };
         std::mem::replace(self, now) != *self
     }
@@ -39,7 +39,7 @@ impl Overload {
             let observed = format!("{frontend} {FLOODED}");
             Problem::new(Code::PortFlooded, format!("service {name}"), observed)
         });
-        let full = "the fast path's table of established flows is nearly full, and further connections may break";
+        let full = "the fast path's table of established flows was nearly full in the last minute, and further connections may break";
         flooded.chain(self.is_table_full.then(|| Problem::of_node(Code::FlowTableFull, full)))
     }
 }

@@ -4,17 +4,22 @@
 mod log;
 mod worker;
 
-use std::{collections::BTreeMap, sync::Arc, thread::JoinHandle, time::Instant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    thread::JoinHandle,
+    time::Instant,
+};
 
 use portolan_config::Config;
 use portolan_ebpf::Counter;
 use portolan_firewall::Firewall;
-use portolan_model::Snapshot;
+use portolan_model::{Protocol, Snapshot};
 use portolan_netfilter::Watch;
 use portolan_overlay::Looks;
 use portolan_plane::{
-    FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus, Server,
-    port_test::Passages,
+    BanList, ClientStats, FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus,
+    Server, port_test::Passages,
 };
 use portolan_relay::Relay;
 use serde::Serialize;
@@ -35,11 +40,14 @@ pub(crate) use log::summary;
 struct Desired {
     snapshot: Option<Arc<Snapshot>>,
     configure: bool,
+    bans: Option<Arc<BanList>>,
 }
 
 #[derive(Debug)]
 enum Request {
     Configure(oneshot::Sender<()>),
+    Clients(oneshot::Sender<Result<Vec<ClientStats>, String>>),
+    ConfirmBans(oneshot::Sender<Result<(), String>>),
     Stats(oneshot::Sender<PlanesStats>),
     Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
     Compare(oneshot::Sender<Vec<String>>),
@@ -99,6 +107,8 @@ pub struct PlanesStatus {
     pub firewall_problems: Vec<String>,
     /// The floods, and a full table of flows.
     pub overload: Overload,
+    /// The ports that an engine publishes for single containers, at all addresses of the node.
+    pub container_ports: BTreeSet<(Protocol, u16)>,
 }
 
 impl PlanesStatus {
@@ -168,6 +178,21 @@ impl PlaneHandle {
     pub async fn stats(&self) -> PlanesStats {
         let answer = self.mailbox.ask(Request::Stats).await;
         answer.unwrap_or_default()
+    }
+
+    /// Replaces the bans of both planes.
+    pub fn set_bans(&self, bans: Arc<BanList>) {
+        self.mailbox.update(|desired| desired.bans = Some(bans));
+    }
+
+    /// Waits until both planes refuse the new flows of banned clients, and returns the failure otherwise.
+    pub async fn confirm_bans(&self) -> Result<(), String> {
+        self.mailbox.ask(Request::ConfirmBans).await.ok_or("the planes' thread has ended")?
+    }
+
+    /// Returns the recent clients of both planes.
+    pub async fn clients(&self) -> Result<Vec<ClientStats>, String> {
+        self.mailbox.ask(Request::Clients).await.ok_or("the planes' thread has ended")?
     }
 
     /// Returns the planes' live flows.

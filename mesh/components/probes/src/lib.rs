@@ -6,6 +6,7 @@
 mod half_open;
 pub mod health;
 pub mod history;
+mod ip_versions;
 pub mod listening;
 mod liveness;
 mod outcomes;
@@ -16,14 +17,15 @@ pub mod reach;
 mod report;
 pub mod silence;
 
+use std::collections::BTreeMap;
+
 use base::{Inputs, Tasks};
 use forwarding::Forwarding;
 use peers::Peers;
 use portolan_gossip::Gossip;
+use portolan_model::{Listeners, TaskId};
+use sandboxes::Sandboxes;
 use tokio::sync::{mpsc, watch};
-
-pub use half_open::Reply;
-pub use report::{Report, Status};
 
 use history::History;
 use listening::Closed;
@@ -31,6 +33,9 @@ use outcomes::Clients;
 use ports::PortTests;
 use reach::{Arrivals, ReachHandle};
 use silence::Silence;
+
+pub use half_open::Reply;
+pub use report::{Report, Status};
 
 /// The handle to this component.
 #[derive(Clone)]
@@ -41,6 +46,8 @@ pub struct Probes {
     pub silence: watch::Receiver<Silence>,
     /// The ports at which this node's tasks do not listen.
     pub closed: watch::Receiver<Closed>,
+    /// The IP versions with which this node's tasks listen.
+    pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
     clients: watch::Receiver<Clients>,
@@ -56,6 +63,7 @@ impl Probes {
     pub fn new(
         inputs: &Inputs,
         gossip: &Gossip,
+        sandboxes: &Sandboxes,
         forwarding: &Forwarding,
         tasks: &mut Tasks,
     ) -> Self {
@@ -80,11 +88,18 @@ impl Probes {
         );
         tasks.add("the flow history", task);
 
+        let (sender, listeners) = watch::channel(BTreeMap::new());
+        if inputs.config.auto_ipv6 {
+            let task =
+                ip_versions::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
+            tasks.add_endless("the IP versions of tasks", task);
+        }
         let (sender, closed) = watch::channel(Closed::new());
         let probes = Self {
             reach: ReachHandle { arrivals, greetings },
             silence,
             closed,
+            listeners,
             history,
             clients,
             port_tests: PortTests::default(),

@@ -68,6 +68,8 @@ struct Ports {
     all: BTreeMap<Key, Port>,
     /// The ports at which a task of a service has listened on this node.
     opened: BTreeSet<(ServiceId, u16)>,
+    /// The ranges with a port that stayed closed at the start of their task. The server opens these on demand, as FTP does.
+    on_demand: BTreeSet<Key>,
     next_round: Option<Instant>,
 }
 
@@ -75,8 +77,10 @@ struct Ports {
 struct Port {
     address: SocketAddr,
     service: ServiceId,
-    /// True for a port of a range. A server may open these one by one, as FTP does.
-    is_of_range: bool,
+    /// The first port of its range, if it is in one.
+    range: Option<u16>,
+    /// The time of the first look.
+    begun: Option<Instant>,
     has_listened: bool,
     /// The last answer, and the time since which it has been the same.
     last: Option<(Reply, Instant)>,
@@ -116,7 +120,8 @@ impl Ports {
                         known.unwrap_or_else(|| Port {
                             address,
                             service: view.service.id.clone(),
-                            is_of_range: published.count > 1,
+                            range: (published.count > 1).then_some(published.target),
+                            begun: None,
                             has_listened: false,
                             last: None,
                             is_closed: false,
@@ -126,6 +131,7 @@ impl Ports {
                 }
             }
         }
+        self.on_demand.retain(|key| self.all.contains_key(key));
         self.opened.retain(|(service, _)| snapshot.services.contains_key(service));
         if self.next_round.is_none_or(|at| at <= now) {
             self.next_round =
@@ -149,22 +155,21 @@ impl Ports {
         let Some(port) = self.all.get_mut(key) else { return };
         let since = port.last.filter(|(last, _)| *last == reply).map_or(now, |(_, since)| since);
         port.last = Some((reply, since));
-        let lasted = now - since;
+        let (lasted, age) = (now - since, now - *port.begun.get_or_insert(now));
         let is_unsettled = match reply {
             Reply::Accepted => {
-                port.is_closed = false;
-                port.has_listened |= !port.is_of_range || lasted >= RECHECK_INTERVAL;
-                if port.has_listened {
-                    self.opened.insert((port.service.clone(), key.1));
-                }
-                !port.has_listened
+                (port.is_closed, port.has_listened) = (false, true);
+                self.opened.insert((port.service.clone(), key.1));
+                false
             }
             Reply::Refused => {
-                let is_expected =
-                    !port.is_of_range || self.opened.contains(&(port.service.clone(), key.1));
+                let range = port.range.map(|first| (key.0.clone(), first));
+                self.on_demand
+                    .extend(range.clone().filter(|_| !port.has_listened && age >= START_PERIOD));
                 let grace = if port.has_listened { RECHECK_INTERVAL } else { START_PERIOD };
-                port.is_closed |= is_expected && lasted >= grace;
-                is_expected && lasted < RECHECK_WINDOW
+                port.is_closed |= lasted >= grace && (range.is_none() || age >= START_PERIOD);
+                lasted < RECHECK_WINDOW
+                    && range.is_none_or(|range| !self.on_demand.contains(&range))
             }
             Reply::Silent | Reply::Unsent => false,
         };
@@ -172,10 +177,13 @@ impl Ports {
     }
 
     fn closed(&self) -> Closed {
-        let mut tasks: BTreeMap<&TaskId, Vec<(u16, bool)>> = BTreeMap::new();
+        let mut tasks: BTreeMap<&TaskId, Vec<(u16, bool, bool)>> = BTreeMap::new();
         for ((task, number), port) in self.all.iter().filter(|(_, port)| port.is_closed) {
+            if port.range.is_some_and(|first| self.on_demand.contains(&(task.clone(), first))) {
+                continue;
+            }
             let was_open = self.opened.contains(&(port.service.clone(), *number));
-            tasks.entry(task).or_default().push((*number, was_open));
+            tasks.entry(task).or_default().push((*number, was_open, port.has_listened));
         }
         tasks.into_iter().map(|(task, ports)| (task.clone(), ClosedPorts::join(ports))).collect()
     }
@@ -194,7 +202,8 @@ mod tests {
         let port = Port {
             address: ([10, 0, 0, 2], 80).into(),
             service: "web".parse().unwrap(),
-            is_of_range,
+            range: is_of_range.then_some(80),
+            begun: None,
             has_listened: false,
             last: None,
             is_closed: false,
@@ -241,9 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_range_that_opens_for_a_moment_is_not_missed_afterwards() {
-        let briefly = [&[Refused, Accepted][..], &[Refused; 10]].concat();
-        assert_eq!(after(true, &briefly), None);
-        assert_eq!(after(true, &[Accepted, Accepted, Refused, Refused]), Some(true));
+    fn a_port_of_a_range_that_opens_on_demand_is_not_missed_afterwards() {
+        assert_eq!(after(true, &[[Refused; 9], [Accepted; 9], [Refused; 9]].concat()), None);
+        assert_eq!(after(true, &[[Accepted; 9], [Refused; 9]].concat()), Some(true));
     }
 }

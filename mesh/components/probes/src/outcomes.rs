@@ -69,6 +69,10 @@ struct Window {
     /// The newest step is the last.
     steps: VecDeque<Step>,
     is_failing: bool,
+    /// One bit for each of the last steps in which the service had no task only for a while. The newest is the lowest.
+    gaps: u8,
+    /// The refusals while the service had no task at all, in this step and the one before. They count if a task comes soon.
+    taskless: [i64; 2],
 }
 
 /// Compares the readings of the counters.
@@ -94,6 +98,7 @@ impl Judge {
         }
         self.read_at.push_back(now);
         for window in self.windows.values_mut() {
+            window.taskless = [0, window.taskless[0]];
             window.steps.pop_front();
             window.steps.push_back(Step::default());
         }
@@ -116,6 +121,8 @@ impl Judge {
         let period = self.read_at.front().map_or(Duration::ZERO, |first| now - *first);
         let mut clients = Clients { period, ..Clients::default() };
         for (frontend, window) in &mut self.windows {
+            window.gaps =
+                window.gaps << 1 | u8::from(window.steps.back().is_some_and(Step::has_gap));
             let failing = window.judge(|fate| fate != Fate::Unheard, SHARE);
             let failing = failing.or_else(|| window.judge(|fate| fate == Fate::Unheard, 2));
             window.is_failing = failing.is_some();
@@ -135,6 +142,8 @@ impl Judge {
             service: now.service.clone(),
             steps: (0..WINDOW).map(|_| Step::default()).collect(),
             is_failing: false,
+            gaps: 0,
+            taskless: [0; 2],
         });
         window.service.clone_from(&now.service);
         let Some(step) = window.steps.back_mut() else { return };
@@ -163,8 +172,11 @@ impl Judge {
             let (now, before) = (refused(now, reason), before.map_or(0, |it| refused(it, reason)));
             let new = now.checked_sub(before).unwrap_or(now).cast_signed();
             if should_serve {
+                let new = new + std::mem::take(&mut window.taskless).iter().sum::<i64>();
                 step.flows += new;
                 step.count(fate, None, new);
+            } else if fate == Fate::WithoutTask {
+                window.taskless[0] += new;
             }
         }
     }
@@ -198,6 +210,10 @@ impl Step {
         self.failed.iter().filter(|((fate, _), _)| counts(*fate)).map(|(_, count)| count).sum()
     }
 
+    fn has_gap(&self) -> bool {
+        self.sum(|fate| fate == Fate::WithoutTask) > 0 && self.flows > self.sum(|_| true)
+    }
+
     fn is_empty(&self) -> bool {
         self.flows == 0 && self.failed.is_empty()
     }
@@ -205,10 +221,15 @@ impl Step {
 
 impl Window {
     /// Returns the failures of some kinds if they are a problem. A problem begins if flows have failed at both ends of
-    /// the window, so that a short gap is none. It ends once clients are served.
+    /// the window, so that a short gap is none. It ends once clients are served, unless gaps keep coming, as in a crash loop.
     fn judge(&self, counts: impl Fn(Fate) -> bool + Copy, share: i64) -> Option<Failing> {
         let (oldest, newest) = self.steps.front().zip(self.steps.back())?;
-        let lasts = if self.is_failing {
+        // One gap may touch two steps in a row.
+        let recurs =
+            self.gaps.checked_ilog2().is_some_and(|oldest| oldest > self.gaps.trailing_zeros() + 1);
+        let lasts = if recurs && self.gaps.count_ones() >= if self.is_failing { 2 } else { 3 } {
+            true
+        } else if self.is_failing {
             newest.flows <= 0 || newest.sum(counts) * share * 2 >= newest.flows
         } else {
             oldest.sum(counts) > 0 && newest.sum(counts) > 0
@@ -308,6 +329,13 @@ mod tests {
     fn a_short_gap_and_flows_on_their_way_are_no_problem() {
         assert_eq!(tcp(&[(50, 0), (50, 30), (50, 30), (50, 0), (50, 0)]), ".....");
         assert_eq!(tcp(&[(50, 20), (50, -20), (50, 10), (50, -10)]), "....");
+    }
+
+    #[test]
+    fn a_crash_loop_stays_a_problem_between_its_gaps() {
+        let steps =
+            [20, 0, 20, 0, 10, 10, 0, 20, 0, 0, 0].map(|failed| (40 - failed, 0, failed as u64));
+        assert_eq!(judged(Protocol::Tcp, "web", &steps), "..xxxxxxxx.");
     }
 
     #[test]

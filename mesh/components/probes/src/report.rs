@@ -103,7 +103,7 @@ impl Report<'_> {
 
     /// Returns one problem for the ports of a service that fail in the same way.
     fn failed_tests(&self) -> Vec<Problem> {
-        let mut ports: BTreeMap<(Code, &str, &str), Vec<String>> = BTreeMap::new();
+        let mut ports: BTreeMap<(Code, &str, &str), BTreeSet<String>> = BTreeMap::new();
         for Tested { target, faults, .. } in &self.status.broken_ports {
             // The counters do not tell the addresses of a node apart.
             let is_served =
@@ -112,7 +112,13 @@ impl Report<'_> {
                 let is_one_way = is_served && matches!(fault.step, Step::Network | Step::Reply);
                 let code = if is_one_way { Code::PortPartlyReachable } else { Code::PortTestFails };
                 let key = (code, &*target.service, &*fault.observed);
-                ports.entry(key).or_default().push(target.dialled.to_string());
+                // All nodes describe a task's fault in the same words, so that `problems` lists it once.
+                let port = if fault.step == Step::Task {
+                    format!("port {}", target.dialled.port())
+                } else {
+                    target.dialled.to_string()
+                };
+                ports.entry(key).or_default().insert(port);
             }
         }
         let problems = ports.into_iter().map(|((code, service, observed), ports)| {
@@ -121,7 +127,8 @@ impl Report<'_> {
             } else {
                 ", although other clients are served"
             };
-            let observed = format!("the test of {} fails{others}: {observed}", some(&ports));
+            let observed =
+                format!("the test of {} fails{others}: {observed}", some(&Vec::from_iter(ports)));
             Problem::new(code, format!("service {service}"), observed)
         });
         problems.collect()

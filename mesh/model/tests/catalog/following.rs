@@ -43,6 +43,8 @@ fn task() -> impl Strategy<Value = Record> {
             docker: Vec::new(),
             closed: Vec::new(),
             labels: None,
+            listeners: None,
+            awaits_port: false,
         })
     })
 }

@@ -53,6 +53,8 @@ fn task(id: &str, service: &str) -> Record {
         docker: Vec::new(),
         closed: Vec::new(),
         labels: None,
+        listeners: None,
+        awaits_port: false,
     })
 }
 

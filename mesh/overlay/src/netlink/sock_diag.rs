@@ -4,11 +4,12 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4},
 };
 
 use netlink_packet_core::NlasIterator;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
+use portolan_model::Protocol;
 use rustix::io::Errno;
 
 use crate::{
@@ -22,6 +23,7 @@ const DESTROY: u16 = 21;
 const STATES: u32 = 0b11_1110;
 
 const LISTEN: u8 = 10;
+const UNCONNECTED: u8 = 7;
 /// The states of sockets that listen, or have been established and are not closed yet.
 const OPEN: u32 = 0b1111_0011_0010;
 /// The attribute with `tcp_info`.
@@ -143,6 +145,28 @@ pub(crate) fn connected_udp(socket: &Socket) -> io::Result<Vec<ConnectedUdp>> {
                 if error.kind() == io::ErrorKind::NotFound && family == libc::AF_INET6 as u8 => {}
             listed => listed?,
         }
+    }
+    Ok(found)
+}
+
+/// Lists the addresses of the sockets that wait for clients, in the namespace of a netlink socket.
+pub(crate) fn listeners(socket: &Socket, protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+    let (number, state) = match protocol {
+        Protocol::Tcp => (libc::IPPROTO_TCP, LISTEN),
+        Protocol::Udp => (libc::IPPROTO_UDP, UNCONNECTED),
+    };
+    let mut found = Vec::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let body =
+            [&[family as u8, number as u8, 0, 0][..], &(1_u32 << state).to_ne_bytes(), &[0; 48]];
+        exchange(socket, (LIST, DUMP), &body.concat(), |it| {
+            let ip = if family == libc::AF_INET {
+                field::<4>(it, 8).map(IpAddr::from)
+            } else {
+                field::<16>(it, 8).map(IpAddr::from)
+            };
+            found.extend(ip.zip(field(it, 4).map(u16::from_be_bytes)).map(SocketAddr::from));
+        })?;
     }
     Ok(found)
 }

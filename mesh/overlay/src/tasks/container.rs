@@ -1,10 +1,10 @@
 //! What rules and the map need from the network namespace of a container.
 
-use std::{fs, io};
+use std::{fs, io, net::SocketAddr};
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
-use portolan_model::{CompiledPolicy, Side};
+use portolan_model::{CompiledPolicy, Protocol, Side};
 use rustix::fs::fstat;
 
 use super::{
@@ -151,6 +151,14 @@ impl ContainerNetns {
                 }
             })
         })
+    }
+
+    /// Lists the addresses of the sockets that wait for clients.
+    ///
+    /// # Errors
+    /// The kernel lacks IPv6, or the module `tcp_diag` or `udp_diag`.
+    pub fn listeners(&self, protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+        self.run(|| sock_diag::listeners(&Socket::new(NETLINK_SOCK_DIAG)?, protocol))
     }
 
     /// Returns the redirects that [`Self::set_udp_redirects`] has programmed.

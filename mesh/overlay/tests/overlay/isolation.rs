@@ -187,6 +187,8 @@ fn a_process_of_a_node_that_is_a_task_is_reached() -> Result<()> {
         docker: Vec::new(),
         closed: Vec::new(),
         labels: None,
+        listeners: None,
+        awaits_port: false,
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

@@ -67,6 +67,8 @@ fn a_link_that_somebody_else_moves_is_on_the_network() -> Result<()> {
             docker: Vec::new(),
             closed: Vec::new(),
             labels: None,
+            listeners: None,
+            awaits_port: false,
         };
         let view = TaskView {
             standing: portolan_model::Standing::Normal,

@@ -199,6 +199,8 @@ fn an_address_from_outside_the_slices_is_reached_where_its_task_is() -> Result<(
                 docker: Vec::new(),
                 closed: Vec::new(),
                 labels: None,
+                listeners: None,
+                awaits_port: false,
             }),
             node: id(2),
             state: TaskState::Healthy,

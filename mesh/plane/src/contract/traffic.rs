@@ -9,21 +9,28 @@
 //! | removed frontend | refused | reset at both ends | end |
 //! | backend that refuses | tried elsewhere, counted | | |
 //! | client not on the list | refused, counted as `not_allowed` | stay | stay |
+//! | banned client | refused or dropped, counted as `banned` | reset at both ends | end |
+//! | client at a limit | refused or dropped, counted by the limit's name | stay | stay |
 //! | idle timeout | | reset at both ends, counted | end: the next datagram begins a new flow |
 //!
 //! For TCP, planes get an unhealthy task as a draining backend. For UDP, they do not get the task at all
 //! ([`crate::frontends`]).
 
+mod clients;
+
 use std::{
     io::{self, ErrorKind, Read, Write},
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use portolan_model::{Balancing, Protocol};
 
 use super::{holds, plan, upsert};
-use crate::{BackendState, Clients, FlowView, FrontendSpec, FrontendStats, Op, Plan};
+use crate::{
+    BackendState, BanList, ClientStats, Clients, FlowView, FrontendSpec, FrontendStats, Op, Plan,
+};
 
 /// The deadline for every step.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -65,6 +72,15 @@ pub trait Traffic {
     fn ask(&mut self, socket: &Self::Socket) -> Option<usize>;
     /// Returns the counters of the only frontend.
     fn stats(&mut self) -> FrontendStats;
+    /// Replaces the plane's bans.
+    fn set_bans(&mut self, bans: Arc<BanList>);
+
+    /// Returns the counts of the clients.
+    fn clients(&mut self) -> Vec<ClientStats>;
+
+    /// Returns true if a new connection of a client is reset, or is not answered within half a second.
+    fn is_kept_out(&mut self, client: usize) -> bool;
+
     /// Returns the live flows.
     fn flows(&mut self) -> Vec<FlowView>;
     /// Does the plane's periodic work, which the agent does in production. Every wait calls this.
@@ -73,7 +89,7 @@ pub trait Traffic {
 
 /// Runs all clauses, and panics with the name of the broken one. The plane serves nothing before and after.
 pub fn check(traffic: &mut impl Traffic) {
-    let clauses: [(&str, Clause<_>); 12] = [
+    let clauses: [(&str, Clause<_>); 15] = [
         ("round robin is exact, and follows the weights", turns),
         ("balancing follows the policy", balancing),
         ("draining keeps open connections, removal ends them", ends),
@@ -84,6 +100,9 @@ pub fn check(traffic: &mut impl Traffic) {
         ("datagrams of a client stay together", datagrams),
         ("idle flows end", idle_datagrams),
         ("bytes and flows are counted", counting),
+        ("a ban ends all flows of a client", clients::bans),
+        ("a client has a limited number of flows", clients::connection_limit),
+        ("a client begins flows at a limited rate", clients::rate_limit),
         ("clients do not notice a task that refuses", refusal),
         ("a far task serves if the near one refuses", near_refusal),
     ];

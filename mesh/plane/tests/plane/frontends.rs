@@ -231,3 +231,35 @@ fn a_task_without_an_address_on_the_network_is_no_backend_there() {
         assert_eq!(spec.backends.len(), if vip { 1 } else { 2 });
     }
 }
+
+#[test]
+fn a_name_avoids_a_task_with_a_closed_port_and_uses_it_as_the_last_resort() {
+    let mut web = service("web", &[tcp(8080)]);
+    web.networks = vec![place("back", Some([10, 9, 255, 1]))];
+    let mut world = World::of(&["n1"])
+        .with("n1", network("back", 5000, "10.9.0.0/16"))
+        .with("n1", attach("back", "10.9.1.0/24"))
+        .with("n1", Record::Service(web));
+    for (host, id, state) in [
+        (2, "waiting", TaskState::Starting),
+        (3, "stopped", TaskState::Healthy),
+        (4, "well", TaskState::Healthy),
+    ] {
+        let mut task =
+            task(id, "web", state, &[("ingress", [10, 208, 1, host]), ("back", [10, 9, 1, host])]);
+        task.awaits_port = id == "waiting";
+        task.closed =
+            portolan_model::ClosedPorts::join((id == "stopped").then_some((80, true, true)));
+        world = world.with("n1", Record::Task(task));
+        let all = served(&world);
+        let active = |port| {
+            let spec = all.values().find(|it| it.frontend.port == port).unwrap();
+            backends(spec)
+                .iter()
+                .filter(|it| it.2 == BackendState::Active)
+                .map(|it| it.0)
+                .collect::<String>()
+        };
+        assert_eq!([active(0), active(8080)], [id, if id == "waiting" { "" } else { id }]);
+    }
+}

@@ -128,5 +128,7 @@ pub(crate) fn task(id: &str, service: &str, state: TaskState, at: &[(&str, [u8; 
         docker: Vec::new(),
         closed: Vec::new(),
         labels: None,
+        listeners: None,
+        awaits_port: false,
     }
 }

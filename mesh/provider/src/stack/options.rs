@@ -1,7 +1,8 @@
 //! Reads `x-portolan` of a service: options that the Compose format does not have.
 
 use portolan_model::{
-    Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
+    Balancing, ClientLimits, ClientRate, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol,
+    Service, Side,
 };
 
 use super::{floating, rules};
@@ -20,6 +21,8 @@ pub(crate) const KEYS: &[&str] = &[
     "address_nodes",
     "allow",
     "balancing",
+    "client_connections",
+    "client_rate",
     "drain",
     "from",
     "health",
@@ -68,7 +71,13 @@ pub(crate) fn read_option(
         "address" | "address_exclusive" | "address_link" | "address_mode" | "address_nodes" => {
             floating::read(option, service);
         }
-        "ipv6" => set(&mut service.ipv6, at.flag()),
+        "client_connections" => service.limits.connections = at.number(1, ClientLimits::MAX),
+        "client_rate" => service.limits.rate = client_rate(at),
+        "ipv6" => {
+            if let Some(wanted) = at.flag() {
+                (service.ipv6, service.refuses_ipv6) = (wanted, !wanted);
+            }
+        }
         "drain" => set(&mut service.drain_ms, at.parse(parse_duration)),
         "idle_timeout" => service.tcp_idle_ms = at.parse(parse_duration).filter(|ms| *ms > 0),
         "udp_idle_timeout" => set(&mut service.udp_idle_ms, positive(at)),
@@ -124,6 +133,22 @@ fn positive(at: &At<'_>) -> Option<u32> {
         return None;
     }
     Some(ms)
+}
+
+fn client_rate(at: &At<'_>) -> Option<ClientRate> {
+    let text = at.text()?;
+    let rate = text.split_once('/').and_then(|(count, unit)| {
+        let count = count.parse().ok().filter(|count| (1..=ClientLimits::MAX).contains(count))?;
+        let (_, period_s) = ClientRate::UNITS.into_iter().find(|(name, _)| *name == unit)?;
+        Some(ClientRate { count, period_s })
+    });
+    if rate.is_none() {
+        at.error(
+            format!("{} is not a rate", crate::diagnostic::quoted(&text)),
+            "write a number from 1 to 1000000 and then /s, /m or /h, such as 20/s",
+        );
+    }
+    rate
 }
 
 fn node_timeout(at: &At<'_>) -> Option<u32> {

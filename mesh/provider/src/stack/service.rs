@@ -298,5 +298,7 @@ fn longest_task(service: &Service) -> Option<Task> {
         docker: Vec::new(),
         closed: Vec::new(),
         labels: None,
+        listeners: None,
+        awaits_port: false,
     })
 }

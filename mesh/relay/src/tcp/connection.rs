@@ -86,7 +86,7 @@ pub(crate) fn resume(
             }))
         }
     };
-    let admitted = engine.connections.admit(served, parked.peer.ip());
+    let admitted = engine.readmit(served, parked.peer.ip());
     spawn(engine, engine.workers.next(), served, (client, parked.peer), admitted, start);
 }
 
@@ -134,6 +134,7 @@ impl Connection {
         let end = tokio::select! {
             end = pump::both_ways(&self.engine, &flow, (&self.client, &socket), &unsent, idle) => Some(end),
             () = self.served.closing.cancelled() => None,
+            () = flow.banned.notified() => Some(End::Broken),
             never = keep_alive(&socket) => match never {},
         };
         let Some(end) = end else {

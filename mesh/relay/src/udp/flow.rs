@@ -205,6 +205,7 @@ impl UdpFlow {
                 () = gone.cancelled() => self.abandon(&upstream, None),
                 fault = self.relay_answers(&upstream) => self.abandon(&upstream, Some(fault)),
                 () = upstream_changed => {}
+                () = upstream.open.banned.notified() => return,
                 () = self.idle() => {
                     let idle = |_: &Key, flow: &Arc<Self>| Arc::ptr_eq(flow, self) && self.is_idle();
                     if table.remove_if(key, idle).is_some() {

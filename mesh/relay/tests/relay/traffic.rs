@@ -3,13 +3,14 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    sync::Arc,
     thread,
     time::Duration,
 };
 
 use portolan_model::Protocol;
 use portolan_plane::{
-    DataPlane, FlowView, FrontendSpec, FrontendStats, Plan,
+    BanList, ClientStats, DataPlane, FlowView, FrontendSpec, FrontendStats, Plan,
     contract::traffic::{self, Traffic},
 };
 use socket2::{Domain, Socket, Type};
@@ -134,6 +135,18 @@ impl Traffic for Loopback {
 
     fn flows(&mut self) -> Vec<FlowView> {
         self.rig.relay.flows(100)
+    }
+
+    fn set_bans(&mut self, bans: Arc<BanList>) {
+        self.rig.relay.set_bans(&bans);
+    }
+
+    fn clients(&mut self) -> Vec<ClientStats> {
+        self.rig.relay.clients()
+    }
+
+    fn is_kept_out(&mut self, client: usize) -> bool {
+        support::is_reset(&self.connect(client).and_then(|stream| stream.peek(&mut [0])))
     }
 
     fn attend(&mut self) {}

@@ -6,6 +6,7 @@
 
 mod allow_list;
 mod answered;
+mod bans;
 mod dns;
 mod global_service;
 mod identity;

@@ -134,14 +134,22 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
     calls("shop_app", true)?;
     visit(&cluster.client)?;
 
+    typed(cluster.engine(0)?.command("sh"), "portolan ban")?.success()?;
+    // With a list such as CrowdSec's, the connections below have to move from gate to gate.
     for node in 0..3 {
-        for word in ["ipset create", "ipset add"] {
-            typed(cluster.node(node).command("sh"), word)?.success()?;
-        }
+        sh(
+            cluster.engine(node)?,
+            "ipset create listed hash:ip && iptables -I DOCKER-USER -m set --match-set listed src -j DROP",
+        )?;
         cluster.wait_for(node, "the gate", &["status"], |status| {
             status["ports"].to_string().contains("take the gate")
         })?;
     }
+    let explained = cluster.cli(0, &["explain", &cluster.client.ipv4().to_string()])?;
+    ensure!(
+        explained.contains("may reach") && explained.contains("--match-set listed"),
+        "{explained}"
+    );
     let is_banned = || {
         let to = (ip, 443).into();
         banned.enter(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_err()))

@@ -14,13 +14,11 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
-    answers::sockets_seen,
-    answers::whoami_server,
-    answers::{each, refused},
+    answers::{check_client_address, each, refused, sockets_seen, whoami_server},
     on_both_planes,
-    stream::{both_ends, connect, echo, listen_v6},
+    stream::{both_ends, connect, echo, echo_server, listen_v6},
 };
-use portolan_testbed::{Protocol, http_get, wait_until};
+use portolan_testbed::{LoadOptions, Protocol, http_get, wait_until};
 use serde_json::Value;
 
 /// "Message too long" (errno(3)).
@@ -327,4 +325,31 @@ fn flows_outlive_the_agents() -> Result<()> {
         is_seen(&cluster, cluster.node(2).at_v6(8080), protocol, Plane::Ebpf)?;
     }
     Ok(())
+}
+
+#[test]
+fn with_auto_only_tasks_that_listen_on_ipv6_get_its_clients_directly() -> Result<()> {
+    let stack = "services: {web: {ports: ['8080:80', '8080:80/udp', '9000:90']}, off: {ports: ['8081:80'], x-portolan: {ipv6: false}}}";
+    let options = Options::nodes(2).plane(Plane::Ebpf).args(&["--ipv6-clients", "auto"]);
+    let (mut cluster, [task]) = Cluster::with_web("six", options, stack, [1])?;
+    let _others = (echo_server(&task.netns, 90)?, cluster.whoami("b2", 1, "off")?);
+    let at = [8080, 9000, 8081].map(|port| cluster.node(0).at_v6(port));
+    for protocol in BOTH {
+        wait_until(PATIENCE, "the task sees the client", || {
+            is_seen(&cluster, at[0], protocol, Plane::Ebpf).map(Some)
+        })?;
+    }
+    // Neither a task that does not listen yet nor a new agent sends the clients to the relay.
+    let _starting = cluster.task("a3", 0, "web")?;
+    cluster.wait_served("web", 2)?;
+    let load = cluster.load(
+        at[0],
+        LoadOptions::per_second(50)
+            .check(|answer| check_client_address(answer.client, &answer.body)),
+    )?;
+    cluster.reload(1)?;
+    load.wait_answers(20, PATIENCE)?;
+    load.stop()?.without_failures()?;
+    echo(&mut connect(&cluster.client, at[1])?, b"only IPv4")?;
+    is_seen(&cluster, at[2], Protocol::Tcp, Plane::Relay)
 }

@@ -1,6 +1,7 @@
 //! Clients outside the cluster and published ports, on both planes.
 
 mod balancing;
+mod bans;
 mod connections;
 mod first_steps;
 mod idle_udp;

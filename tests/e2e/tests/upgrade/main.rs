@@ -55,8 +55,11 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
         replace_agent(&mut cluster, node, &binary()?)?;
         if node == 0 {
             both_versions_answer_each_other(&cluster)?;
+            let banned = cluster.try_cli(0, &["ban", "192.0.2.7"])?.success()?;
+            ensure!(banned.stderr.contains("member n2 runs version"), "{banned:?}");
         }
     }
+    cluster.wait_for(2, "the ban", &["bans"], |bans| bans[0]["range"] == "192.0.2.7/32")?;
     streams.iter_mut().try_for_each(|stream| echo(stream, b"still open"))?;
     for load in loads {
         load.stop()?.without_failures()?;

@@ -196,3 +196,11 @@ fn the_last_answer_of_a_holder_that_gives_up_is_not_that_of_a_stranger() {
     world.link.pop();
     assert!((0..30).all(|_| world.step().part.problem.is_none()) && world.election.holds());
 }
+
+#[test]
+fn a_stranger_with_the_address_of_a_dead_holder_is_named() {
+    let mut world = World::new(AddressMode::Arp, Some(2));
+    (world.dead, world.link) = (vec![2], vec![station(3), (IP, STRANGER)]);
+    assert_eq!(world.steps_until_taken(), None);
+    assert_eq!(world.own().problem, Some(answered_by(STRANGER)));
+}

@@ -153,6 +153,8 @@ mod tests {
                 docker: on("back0000", &format!("10.0.1.{}", 10 + number)),
                 closed: Vec::new(),
                 labels: None,
+                listeners: None,
+                awaits_port: false,
             })
         });
         let mut catalog = Catalog::new(NodeId::of_name("n1"));

@@ -12,7 +12,7 @@ use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{Looks, NodeNetwork};
-use portolan_plane::{DataPlane, FrontendSpec, PlaneKind, Planes};
+use portolan_plane::{BanList, ClientStats, DataPlane, FrontendSpec, PlaneKind, Planes};
 use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
@@ -69,6 +69,8 @@ pub(super) struct Worker {
     firewall: firewall::Watcher,
     gate: Gate,
     overload: Overload,
+    /// `None` until the bans are known. The fast path keeps those of an earlier agent meanwhile.
+    bans: Option<Arc<BanList>>,
     looks: Looks,
     deadlines: Deadlines,
     /// The ports of the relay whose packets pass `DOCKER-USER`.
@@ -92,6 +94,7 @@ impl Worker {
             firewall: firewall::Watcher::start(rules),
             gate: Gate::new(),
             overload: Overload::default(),
+            bans: None,
             looks,
             deadlines: Deadlines {
                 check: Instant::now() + CHECK_INTERVAL,
@@ -104,7 +107,8 @@ impl Worker {
 
     pub(super) fn run(mut self, mut inbox: Inbox<Desired, Request>) -> Relay {
         while inbox.wait(self.time_until_due()) {
-            let (Desired { snapshot, configure }, requests) = inbox.take();
+            let (Desired { snapshot, configure, bans }, requests) = inbox.take();
+            self.bans = bans.or(self.bans);
             let mut pass = Pass { configures: configure, ..Pass::default() };
             for request in requests {
                 self.answer(request, &mut pass);
@@ -121,6 +125,8 @@ impl Worker {
             if pass.configures {
                 pass.work = pass.work.max(self.configure());
             }
+            // A new fast path gets the bans before its frontends. `Request::ConfirmBans` reports a failure.
+            drop(self.apply_bans());
             self.serve(pass.work);
             self.fast.settle(&mut self.planes);
             if pass.configures {
@@ -177,6 +183,8 @@ impl Worker {
                 self.fast.sweep(&mut self.planes, Instant::now(), true);
                 drop(reply.send(self.stats()));
             }
+            Request::ConfirmBans(reply) => drop(reply.send(self.apply_bans())),
+            Request::Clients(reply) => drop(reply.send(self.clients())),
             Request::Flows(filter, reply) => drop(reply.send(self.flows(&filter))),
             Request::Compare(reply) => drop(reply.send(self.differences())),
             Request::Passages(since, reply) => {
@@ -289,6 +297,22 @@ impl Worker {
         news
     }
 
+    fn apply_bans(&mut self) -> Result<(), String> {
+        let Some(bans) = &self.bans else { return Ok(()) };
+        self.planes.relay().set_bans(bans);
+        self.planes
+            .fast_path_mut()
+            .map_or(Ok(()), |fast| fast.set_bans(bans))
+            .map_err(|error| with_causes(&error))
+    }
+
+    fn clients(&self) -> Result<Vec<ClientStats>, String> {
+        let fast = self.planes.fast_path().map(EbpfPlane::clients).transpose();
+        let mut all = fast.map_err(|error| with_causes(&error))?.unwrap_or_default();
+        all.extend(self.planes.relay().clients());
+        Ok(all)
+    }
+
     fn differences(&self) -> Vec<String> {
         let found = self.planes.fast_path().map(EbpfPlane::differences);
         found.unwrap_or(Ok(Vec::new())).unwrap_or_else(|error| vec![with_causes(&error)])
@@ -321,6 +345,9 @@ impl Worker {
             relay: self.planes.relay_status().clone(),
             fast: self.fast.status(&self.planes),
             overload: self.overload.clone(),
+            container_ports: self
+                .firewall
+                .container_ports(self.overlay.borrow().node_network.as_ref()),
             firewall_problems: self
                 .firewall
                 .problems()

@@ -29,7 +29,9 @@ impl Report<'_> {
         }
         let service = self.cx.snapshot.services.get(&spec.service);
         if !service.is_some_and(|view| view.service.ipv6) {
-            return (relay, None);
+            let is_carried =
+                spec.has_ipv6_backends() && backends.iter().any(|it| it.ipv6.is_some());
+            return (if is_carried { Some(plane.to_owned()) } else { relay }, None);
         }
         let mut active = backends.iter().filter(|backend| backend.state == BackendState::Active);
         match active.find(|backend| backend.ipv6.is_none()) {

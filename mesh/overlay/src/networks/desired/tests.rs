@@ -86,6 +86,8 @@ fn task(world: &mut Snapshot, n: u8, address: &str, mac: bool) {
         docker: Vec::new(),
         closed: Vec::new(),
         labels: None,
+        listeners: None,
+        awaits_port: false,
     };
     let view = TaskView {
         standing: portolan_model::Standing::Normal,

@@ -290,3 +290,21 @@ fn eight_addresses_move_in_time_with_fewer_than_15_frames_in_a_second() -> Resul
     ensure!(most.len() == 3 && most.iter().all(|most| *most < 15), "{most:?}\n{text}");
     Ok(())
 }
+
+#[test]
+fn of_two_nodes_one_that_starts_behind_a_blocked_port_leaves_the_address_to_its_holder()
+-> Result<()> {
+    let mut cluster = Cluster::start("fa-stp", Options::nodes(2))?;
+    let holder = add(&cluster, V4, &[])?;
+    let other = 1 - holder;
+    cluster.wait_address(other, V4, |row| row["holders"][0].is_string())?;
+    cluster.reload(other)?;
+    cluster.kill_agent(other)?;
+    cluster.lab.cut(cluster.node(other))?;
+    cluster.start_agent(other)?;
+    cluster.wait_moved(V4, holder, Instant::now())?;
+    cluster.lab.heal(cluster.node(other))?;
+    cluster.wait_ready()?;
+    ensure!(cluster.wait_holder(V4)? == holder, "{}", cluster.cli(0, &["addresses"])?);
+    Ok(())
+}

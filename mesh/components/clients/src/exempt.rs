@@ -1,0 +1,39 @@
+//! The cluster's own addresses, which no ban affects. Behind the relay or Swarm's mesh, a log shows one of them as the client.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+use portolan_plane::Clients as Addresses;
+
+use crate::Clients;
+
+impl Clients {
+    pub(crate) fn exempt(&self) -> Addresses {
+        let snapshot = self.inputs.snapshot();
+        let nodes = snapshot.nodes.values().chain(snapshot.away.values());
+        let mut hosts: Vec<IpAddr> =
+            nodes.flat_map(|node| [Some(node.underlay), node.local]).flatten().collect();
+        hosts.extend(snapshot.floating().map(|(ip, ..)| ip).chain([Ipv6Addr::LOCALHOST.into()]));
+        // Hosts outside may have addresses in the rest of a network's subnet.
+        let mut ranges: Vec<_> =
+            snapshot.claimed.values().flatten().map(|(_, slice)| slice.prefix).collect();
+        if let Some(node) = &self.forwarding.overlay.status().borrow().node_network {
+            hosts.extend(&node.own);
+            ranges.extend(&node.containers);
+        }
+        let all =
+            hosts.into_iter().map(IpNetwork::from).chain(ranges.into_iter().map(IpNetwork::V4));
+        all.chain(IpNetwork::new([127, 0, 0, 0].into(), 8)).collect()
+    }
+
+    /// Returns the subnets of the Swarm's networks. A client outside may have such an address too.
+    pub(crate) fn swarm_subnets(&self) -> Addresses {
+        let cx = self.inputs.context();
+        let networks = cx
+            .known()
+            .into_iter()
+            .flat_map(|engine| &engine.observed.networks)
+            .filter(|it| it.swarm);
+        networks.filter_map(|network| network.subnet).map(IpNetwork::V4).collect()
+    }
+}

@@ -1,0 +1,106 @@
+//! The problems and metrics of bans and limits.
+
+use std::collections::BTreeSet;
+
+use base::{Context, metrics::Exposition, service_problem};
+use forwarding::planes::PlanesStatus;
+use portolan_api::{Code, Problem};
+use portolan_model::Capability;
+use portolan_plane::Server;
+
+base::define_metrics! {
+    BANS = Gauge "portolan_bans" []
+        "Bans in force that this node knows.";
+}
+
+/// The state of this node's bans.
+#[derive(Debug, Clone, Default)]
+pub struct Status {
+    pub(crate) bans: usize,
+    pub(crate) enforced: Progress,
+    pub(crate) saved: Progress,
+    /// The reason why the stored bans could not be read.
+    pub(crate) lost: Option<String>,
+    /// The members that have other bans, and with which exchanges fail.
+    pub(crate) unreached: Vec<String>,
+}
+
+/// The last revision of the ledger that was passed to the kernel or the disk, and the result.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Progress {
+    pub revision: u64,
+    pub failure: Option<String>,
+}
+
+impl Progress {
+    pub(crate) fn advance(&mut self, to: Self) {
+        if let (None, Some(failure)) = (&self.failure, &to.failure) {
+            tracing::warn!("{failure}; trying again");
+        }
+        *self = to;
+    }
+}
+
+impl Status {
+    /// Returns the places at which a ban or a limit does not hold.
+    pub fn problems(&self, cx: &Context, planes: Option<&PlanesStatus>) -> Vec<Problem> {
+        let own = [
+            (Code::BansNotEnforced, &self.enforced.failure),
+            (Code::BansNotSaved, &self.saved.failure),
+            (Code::BansDiffer, &self.lost),
+        ];
+        let mut all: Vec<_> = own
+            .into_iter()
+            .filter_map(|(code, text)| Some(Problem::of_node(code, text.as_ref()?)))
+            .collect();
+        for name in &self.unreached {
+            all.push(Problem::new(
+                Code::BansDiffer,
+                format!("member {name}"),
+                "it has other bans, and does not answer requests to exchange them",
+            ));
+        }
+        let old = cx.snapshot.nodes.values().filter(|node| !node.has(Capability::ClientControl));
+        let old = old
+            .map(|node| node.name.as_str())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect::<Vec<_>>()
+            .join(", ");
+        let upgrade = "upgrade the agents there";
+        if self.bans > 0 && !old.is_empty() {
+            all.push(
+                Problem::new(Code::BansDiffer, "bans", format!("banned clients get in at {old}"))
+                    .remedy(upgrade),
+            );
+        }
+        for view in cx.snapshot.services.values().filter(|view| !view.service.limits.is_none()) {
+            let problem =
+                |observed: String| service_problem(Code::LimitsNotEnforced, view, observed);
+            let mut ports = planes
+                .into_iter()
+                .flat_map(|it| it.frontends.values())
+                .filter(|it| it.spec.service == view.service.id);
+            let by_docker = ports.any(|it| {
+                it.behind == Server::Docker
+                    && (it.server == Server::Docker
+                        || !it.beyond_reach.is_empty()
+                        || it.rules_without_gate().is_some())
+            });
+            if by_docker || !view.service.docker_ports.is_empty() {
+                all.push(problem(
+                    "Docker serves some of its clients, and applies no limits to them".to_owned(),
+                ));
+            }
+            if !old.is_empty() {
+                all.push(problem(format!("its clients have no limits at {old}")).remedy(upgrade));
+            }
+        }
+        all
+    }
+
+    /// Adds the component's samples.
+    pub fn expose(&self, to: &mut Exposition) {
+        to.add(&BANS, &[], self.bans);
+    }
+}

@@ -1,0 +1,205 @@
+//! Answers `portolan top`. Each node reads its counters twice, and the asked node sums the results up.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+
+use forwarding::{planes::PlanesStats, trace::is_asked};
+use peers::Request;
+use portolan_api::{PortTraffic, Top, TopClient, TraceFrontend, Unanswered};
+use portolan_model::ServiceId;
+use portolan_plane::{BackendStats, CLIENT_REFUSALS, Frontend, FrontendStats, Server};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::Clients;
+
+/// The time between the two readings.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+/// The longest time for both readings.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// The number of clients in an answer.
+const MAX_CLIENTS: usize = 100;
+
+/// Asks a node for the traffic of its published ports.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TopRequest {
+    /// The only services of interest, or none for all.
+    pub services: Vec<ServiceId>,
+    /// The only port of interest.
+    pub port: Option<TraceFrontend>,
+}
+
+impl Request for TopRequest {
+    const NAME: &'static str = "top";
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    type Response = Top;
+}
+
+impl TopRequest {
+    fn selects(&self, service: &ServiceId, frontend: &Frontend) -> bool {
+        frontend.is_published()
+            && (self.services.is_empty() || self.services.contains(service))
+            && self.port.is_none_or(|port| is_asked(port, frontend))
+    }
+}
+
+impl Clients {
+    /// Collects the traffic of all members.
+    pub async fn top(&self, request: &TopRequest) -> Top {
+        let (own, others) = tokio::join!(self.top_of_node(request), self.ask_all(request));
+        let others = others
+            .into_iter()
+            .map(|(node, answer)| answer.unwrap_or_else(|reason| missing(node, reason)));
+        merge([own].into_iter().chain(others))
+    }
+
+    /// Measures the traffic that enters at this node.
+    pub async fn top_of_node(&self, request: &TopRequest) -> Top {
+        let node = &self.inputs.config.name;
+        let lacks = |reason: String| missing(node.clone(), format!("member {node}: {reason}"));
+        let measured = timeout(READ_TIMEOUT, self.measure(request)).await;
+        let measured =
+            measured.unwrap_or_else(|_| Err("its agent is busy".to_owned())).unwrap_or_else(lacks);
+        let planes = self.forwarding.plane_status().unwrap_or_default();
+        let mut dockers = planes.frontends.iter().filter(|(frontend, it)| {
+            it.server == Server::Docker && request.selects(&it.spec.service, frontend)
+        });
+        let dockers = dockers.next().map(|(port, _)| {
+            lacks(format!("Docker serves ports such as {port}, and does not count their clients"))
+        });
+        merge([measured].into_iter().chain(dockers))
+    }
+
+    async fn measure(&self, request: &TopRequest) -> Result<Top, String> {
+        let plane = &self.forwarding.plane;
+        let (before, begun) = (plane.stats().await, Instant::now());
+        sleep(SAMPLE_PERIOD).await;
+        let (after, period) = (plane.stats().await, begun.elapsed());
+        let selected = after
+            .planes
+            .iter()
+            .flat_map(|(_, plane)| &plane.frontends)
+            .filter(|it| request.selects(&it.service, &it.frontend));
+        let names: BTreeMap<_, _> = selected.map(|it| (&it.frontend, &it.service_name)).collect();
+        let mut clients = plane.clients().await?;
+        clients.sort_unstable_by_key(|it| Reverse(it.attempts + it.open));
+        let bans = self.list.borrow().clone();
+        let clients = clients.into_iter().filter_map(|it| {
+            Some(TopClient {
+                service: (*names.get(&it.frontend)?).clone(),
+                client: format!("{}{}", it.client, if it.client.is_ipv6() { "/64" } else { "" }),
+                port: it.frontend.to_string(),
+                open: it.open,
+                attempts: it.attempts,
+                refused: it.refused,
+                banned: bans.contains(it.client),
+                nodes: vec![self.inputs.config.name.clone()],
+            })
+        });
+        Ok(Top {
+            ports: rates(request, &before, &after, period),
+            clients: clients.take(MAX_CLIENTS).collect(),
+            missing: Vec::new(),
+        })
+    }
+}
+
+/// Returns a row for each port and plane.
+fn rates(
+    request: &TopRequest,
+    before: &PlanesStats,
+    after: &PlanesStats,
+    period: Duration,
+) -> Vec<PortTraffic> {
+    let before = before
+        .planes
+        .iter()
+        .flat_map(|(plane, all)| all.frontends.iter().map(move |it| ((plane, &it.frontend), it)));
+    let before: BTreeMap<_, _> = before.collect();
+    let after = after
+        .planes
+        .iter()
+        .flat_map(|(plane, all)| all.frontends.iter().map(move |it| (plane, it)));
+    let rows =
+        after.filter(|(_, it)| request.selects(&it.service, &it.frontend)).map(|(plane, now)| {
+            let then = before.get(&(plane, &now.frontend)).unwrap_or(&now);
+            let rate = |total: fn(&FrontendStats) -> u64| {
+                total(now).saturating_sub(total(then)) as f64 / period.as_secs_f64()
+            };
+            PortTraffic {
+                port: now.frontend.to_string(),
+                service: now.service_name.clone(),
+                open: sum(now, |it| it.active),
+                new_per_s: rate(|all| sum(all, |it| it.flows)),
+                bytes_in_per_s: rate(|all| sum(all, |it| it.bytes_in)),
+                bytes_out_per_s: rate(|all| sum(all, |it| it.bytes_out)),
+                failed_per_s: rate(|all| {
+                    sum(all, |it| it.connect_failures) + refused(all, &["no_backend", "limit"])
+                }),
+                refused_per_s: rate(|all| {
+                    refused(all, &CLIENT_REFUSALS) + refused(all, &["not_allowed"])
+                }),
+            }
+        });
+    rows.collect()
+}
+
+fn sum(stats: &FrontendStats, of: fn(&BackendStats) -> u64) -> u64 {
+    stats.backends.iter().map(|(.., backend)| of(backend)).sum()
+}
+
+fn refused(stats: &FrontendStats, reasons: &[&str]) -> u64 {
+    stats
+        .refused
+        .iter()
+        .filter(|(reason, _)| reasons.contains(reason))
+        .map(|(_, count)| count)
+        .sum()
+}
+
+fn missing(node: String, reason: String) -> Top {
+    Top { missing: vec![Unanswered { node, reason }], ..Top::default() }
+}
+
+/// Sums up the rows of each port and of each client, and puts the busiest first.
+fn merge(parts: impl Iterator<Item = Top>) -> Top {
+    let (mut ports, mut clients, mut missing) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+    for part in parts {
+        missing.extend(part.missing);
+        for row in part.ports {
+            let add = |all: &mut PortTraffic| {
+                all.open += row.open;
+                all.new_per_s += row.new_per_s;
+                all.bytes_in_per_s += row.bytes_in_per_s;
+                all.bytes_out_per_s += row.bytes_out_per_s;
+                all.failed_per_s += row.failed_per_s;
+                all.refused_per_s += row.refused_per_s;
+            };
+            ports.entry((row.service.clone(), row.port.clone())).and_modify(add).or_insert(row);
+        }
+        for row in part.clients {
+            let add = |all: &mut TopClient| {
+                all.open += row.open;
+                all.attempts += row.attempts;
+                all.refused += row.refused;
+                all.nodes.extend(row.nodes.iter().cloned());
+                all.nodes.sort();
+                all.nodes.dedup();
+            };
+            clients
+                .entry((row.client.clone(), row.port.clone(), row.service.clone()))
+                .and_modify(add)
+                .or_insert(row);
+        }
+    }
+    let mut top = Top {
+        ports: ports.into_values().collect(),
+        clients: clients.into_values().collect(),
+        missing,
+    };
+    top.ports.sort_by_key(|it| {
+        Reverse(it.open + (it.new_per_s + it.failed_per_s + it.refused_per_s).ceil() as u64)
+    });
+    top.clients.sort_by_key(|it| Reverse(it.attempts + it.open));
+    top.clients.truncate(MAX_CLIENTS);
+    top
+}

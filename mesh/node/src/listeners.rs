@@ -1,0 +1,58 @@
+//! The tasks that get IPv6 clients because they listen on `[::]`. Only these tasks get an IPv6 address.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use portolan_model::{Listeners, PlaneChoice, TaskId};
+use portolan_provider::TaskLocator;
+
+use crate::{Node, state::LocalTask};
+
+impl Node {
+    /// Turns `ipv6_clients = "auto"` on or off.
+    #[must_use]
+    pub const fn with_auto_ipv6(mut self, is_on: bool) -> Self {
+        self.auto_ipv6 = is_on;
+        self
+    }
+
+    /// Stores the sockets that were found. A port that is closed for now keeps its last finding.
+    pub fn set_listeners(&mut self, found: &BTreeMap<TaskId, Listeners>) {
+        for (id, new) in found {
+            let Some(task) = self.state.tasks.get_mut(id) else { continue };
+            let known = task.listeners.get_or_insert_default();
+            for (known, ports) in
+                [(&mut known.ipv6, &new.ipv6), (&mut known.ipv4_only, &new.ipv4_only)]
+            {
+                known.retain(|port| new.takes_ipv6(*port).is_none());
+                known.truncate(Listeners::MAX.saturating_sub(ports.len()));
+                known.extend(ports);
+                known.sort();
+            }
+        }
+    }
+
+    /// Sets the tasks whose interfaces have no IPv6 address yet. Other nodes must not send them IPv6 clients.
+    pub fn set_lacking_ipv6(&mut self, tasks: BTreeSet<TaskId>) {
+        self.lacking_ipv6 = tasks;
+    }
+
+    /// Returns a task's sockets, or `None` if they do not decide on its IPv6 clients.
+    pub(crate) fn listeners(&self, task: &LocalTask) -> Option<Listeners> {
+        let service = &self.snapshot.services.get(task.service.as_ref()?)?.service;
+        let is_carried = service.on_ingress()
+            && service.plane != PlaneChoice::Relay
+            && service.proxy_protocol.is_none();
+        let is_auto = self.auto_ipv6 && self.ipv6 && !service.ipv6 && !service.refuses_ipv6;
+        (is_auto && is_carried && !matches!(task.place, TaskLocator::Address(_)))
+            .then(|| task.listeners.clone().unwrap_or_default())
+    }
+
+    /// Returns the same for the task's record.
+    pub(crate) fn published_listeners(&self, task: &LocalTask) -> Option<Listeners> {
+        let mut listeners = self.listeners(task)?;
+        if self.lacking_ipv6.contains(&task.id) {
+            listeners.ipv6.clear();
+        }
+        Some(listeners)
+    }
+}
