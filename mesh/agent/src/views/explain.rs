@@ -431,12 +431,12 @@ mod tests {
     #[test]
     fn a_client_learns_which_ports_are_closed_to_it() {
         let mut facts = facts();
-        assert_eq!(facts.client([10, 77, 0, 100].into()).closed, Vec::<String>::new());
+        assert_eq!(facts.client([10, 77, 0, 100].into(), Vec::new()).closed, Vec::<String>::new());
         let frontends = &mut facts.components.forwarding.planes.as_mut().unwrap().frontends;
         let (first, status) = frontends.iter_mut().next().unwrap();
         status.problem = Some("held by another process".to_owned());
         let (first, all) = (first.clone(), frontends.len());
-        let client = facts.client([10, 77, 0, 100].into());
+        let client = facts.client([10, 77, 0, 100].into(), Vec::new());
         assert_eq!(client.closed, [format!("{first} of web: held by another process")]);
         assert_eq!(client.open, all - 1);
     }
