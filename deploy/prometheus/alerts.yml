@@ -55,7 +55,7 @@ groups:
           summary: "{{ $labels.instance }}: {{ $value }} published ports or virtual addresses are not served"
       # The reason is one of those in docs/metrics.md. For `limit`, raise `max_connections` or look for a flood.
       - alert: PortolanFlowsRefused
-        expr: sum by (service, reason) (rate(portolan_plane_refused_total{reason!="not_allowed"}[5m])) > 0
+        expr: sum by (service, reason) (rate(portolan_plane_refused_total{reason!~"not_allowed|banned|client_connections|client_rate"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -291,8 +291,8 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	}
 	count_bytes(index, p->data, CLIENT);
 	admit_client(is_attempt);
-	/* Without an entry, a UDP client seems new with each datagram. That alone would keep up a flood. */
-	if (!caller.by_table || is_test || (p->tuple.proto == IPPROTO_UDP && !(bpf_get_prandom_u32() & 15))) {
+	/* Without an entry, a UDP client seems new with each datagram. That would keep up a flood, and use up its limits. */
+	if (!caller.by_table || is_test || (p->tuple.proto == IPPROTO_UDP && (frontend->flags & FRONTEND_LIMITED || !(bpf_get_prandom_u32() & 15)))) {
 		track(&scratch->flow, p, CLIENT);
 		if (!calm)
 			recycle_entry();

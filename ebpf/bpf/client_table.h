@@ -112,11 +112,15 @@ static __always_inline int hold_back(const struct packet *p, struct flow *f)
 		track(f, p, CLIENT);
 		return drop(DROP_BANNED);
 	}
-	if ((p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK || !f->opens || p->ack != f->opens || f->state & CLOSED)
+	if ((p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK || !f->opens || p->ack != f->opens )
 		return 0;
 	int refusal = apply_limits(f->frontend, CHECK | CHARGE);
-	if (refusal)
+	if (refusal && f->state & HELD)
+		return drop(DROP_LIMITED);
+	if (refusal) {
+		f->state |= HELD;
 		return count_attempt(f->frontend, refusal);
+	}
 	f->state = (f->state & ~(UNCHARGED | TESTING)) | CHARGED;
 	return 0;
 }

@@ -126,10 +126,11 @@ static __always_inline void track_segment(struct flow *f, const struct packet *p
 {
 	if (from == CLIENT) {
 		if (p->tcp & TCP_RST) {
-			if (f->ack_out && p->seq == f->ack_out)
-				f->state |= CLOSED;
+			f->state |= f->ack_out && p->seq == f->ack_out ? CLOSED : CLIENT_RST;
 			return;
 		}
+		if (f->state & CLIENT_RST)
+			f->state &= ~CLIENT_RST;
 		if (p->tcp & TCP_ACK) {
 			if (f->opens && p->ack == f->opens)
 				f->state |= ESTABLISHED;

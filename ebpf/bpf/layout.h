@@ -74,6 +74,10 @@ enum flow_kind {
 #define BANNED 262144
 /* FLOW_ENTRY: the flow began in flood mode. Later flows of the flood evict its entries from `opening`. */
 #define FLOODED 524288
+/* The client's last packet was a RST, and it is unknown if the task has accepted it. */
+#define CLIENT_RST 1048576
+/* FLOW_ENTRY: a limit has held back the end of the handshake, and that has been counted. */
+#define HELD 2097152
 
 struct flow {
 	__u64 created;

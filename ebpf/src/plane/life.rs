@@ -1,6 +1,8 @@
 //! The state of a flow, derived from its entry at the client's node.
 
-use crate::layout::{CLOSED, ESTABLISHED, Flow, REFUSED, TESTING};
+use crate::layout::{
+    CLIENT_RST, CLOSED, ESTABLISHED, Flow, REFUSED, TASK_CLOSED, TESTING, UNCHARGED,
+};
 
 /// A millisecond, in ns.
 pub(super) const MS: u64 = 1_000_000;
@@ -77,9 +79,25 @@ pub(super) fn is_forgotten(flow: &Flow, protocol: u8, is_crowded: bool, now: u64
     now.saturating_sub(flow.seen) > limit
 }
 
+/// Returns true if a live connection counts against its client. One that an end has left may keep its entry for days.
+pub(super) fn is_held_open(flow: &Flow, now: u64) -> bool {
+    let is_left =
+        flow.state & (CLIENT_RST | TASK_CLOSED) != 0 && now.saturating_sub(flow.seen) > 10 * SECOND;
+    flow.state & (ESTABLISHED | UNCHARGED) == ESTABLISHED && !is_left
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn abandoned_and_forged_connections_do_not_count_against_a_client() {
+        let counts = |state, now| {
+            is_held_open(&Flow { state: ESTABLISHED | state, ..Flow::default() }, now * SECOND)
+        };
+        assert!(counts(0, 3600) && counts(CLIENT_RST, 1));
+        assert!(!counts(CLIENT_RST, 11) && !counts(TASK_CLOSED, 11) && !counts(UNCHARGED, 0));
+    }
 
     #[test]
     fn silent_flows_are_forgotten_in_time() {

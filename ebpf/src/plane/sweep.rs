@@ -17,7 +17,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::{
     EbpfPlane,
-    life::{Life, MS, TCP, has_lost_its_client, is_forgotten, is_idle},
+    life::{Life, MS, TCP, has_lost_its_client, is_forgotten, is_held_open, is_idle},
 };
 use crate::{
     error::Doing,
@@ -95,9 +95,9 @@ impl Sweep {
         self.clients.get(client).copied().unwrap_or(0)
     }
 
-    fn count(&mut self, tuple: &Tuple, flow: &Flow) {
+    fn count(&mut self, tuple: &Tuple, flow: &Flow, now: u64) {
         *self.counting.entry((flow.backend, flow.generation)).or_default() += 1;
-        if flow.macs == [0; 12] && (tuple.proto != TCP || flow.state & ESTABLISHED != 0) {
+        if flow.macs == [0; 12] && (tuple.proto != TCP || is_held_open(flow, now)) {
             let [first, second, _, last]: [[u8; 4]; 4] = zerocopy::transmute!(tuple.saddr);
             let prefix = [first, if first == [0; 4] { last } else { second }];
             let key = ClientKey {
@@ -267,10 +267,7 @@ impl EbpfPlane {
         let is_live = flow.state & CLOSED == 0 || flow.seen + 2000 * MS > now;
         let is_banned = self.is_banned(tuple, flow);
         match (Life::of(flow, current, now), tuple.proto) {
-            (_, TCP)
-                if is_banned
-                    && (flow.state & CLOSED == 0 || is_live && flow.state & BANNED != 0) =>
-            {
+            (_, TCP) if is_banned && is_live => {
                 // Stop the client's packets first, so that the sequence numbers stand still.
                 let flow = self.mark_closed(tuple, flow, BANNED);
                 swept.untold += self.reset(tuple, &flow);
@@ -288,7 +285,7 @@ impl EbpfPlane {
             // If the address came back, the client's port might belong to another connection by then.
             (Life::Live, _) if self.has_floated_away(tuple, flow, now) => self.forget(tuple, flow),
             (Life::Live, _) if !is_forgotten(flow, tuple.proto, self.is_crowded(0), now) => {
-                self.sweep.count(tuple, flow);
+                self.sweep.count(tuple, flow, now);
             }
             // The connection may go on through the address's new node, which may also know its task better.
             (Life::Idle | Life::Gone, TCP) if self.has_moved(tuple, flow) => {

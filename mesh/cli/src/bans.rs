@@ -22,7 +22,7 @@ pub(crate) struct BanArgs {
     /// A note that `portolan bans` shows
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Keep this ban apart from other bans of the address, under the name of a jail on this node
+    /// Keep this ban apart from other bans of the address, under the name of a fail2ban jail on this node
     #[arg(long, value_name = "NAME")]
     jail: Option<String>,
     /// Accept a range wider than /16, or /32 for IPv6, and an address in a network of the Swarm
@@ -79,7 +79,7 @@ pub(crate) async fn list(client: &Client, Listing { format }: Listing) -> Result
 }
 
 pub(crate) fn table(rows: &[BanRow]) -> String {
-    let mut table = Table::new(["CLIENT", "ENDS IN", "BANNED ON", "JAIL", "REASON"]);
+    let mut table = Table::new(["CLIENT", "ENDS IN", "ADDED BY", "JAIL", "REASON"]);
     for BanRow { ban, left_s } in rows {
         let left = left_s.map_or("never".to_owned(), duration);
         table.row([

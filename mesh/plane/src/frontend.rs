@@ -159,9 +159,9 @@ impl FrontendSpec {
     /// path carry IPv6 clients.
     pub fn has_ipv6_backends(&self) -> bool {
         let is_active = |it: &&Backend| it.state == BackendState::Active && it.weight > 0;
-        let active = || self.backends.iter().filter(is_active);
-        let has_any = active().any(|backend| backend.ipv6.is_some());
-        active().all(|backend| backend.ipv6.is_some() || (backend.awaits_ipv6 && has_any))
+        let mut active = self.backends.iter().filter(is_active);
+        let has_any = self.backends.iter().any(|backend| backend.ipv6.is_some());
+        active.all(|backend| backend.ipv6.is_some() || (backend.awaits_ipv6 && has_any))
     }
 }
 

@@ -1,6 +1,9 @@
 //! Passes the bans to the planes and the packet filter, and ends them on time.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use portolan_plane::{BanList, Clients as Addresses};
 use tokio::{task::block_in_place, time::sleep};
@@ -11,6 +14,7 @@ use crate::{
     ledger::Ledger,
     monotonic_ms,
     report::Progress,
+    rest_after,
 };
 
 /// The interval at which a failure is retried, and a lost table noticed.
@@ -24,7 +28,7 @@ impl Clients {
             if next_end <= monotonic_ms() {
                 self.change(Ledger::expire);
             }
-            let ledger = changes.borrow_and_update().clone();
+            let (ledger, begun) = (changes.borrow_and_update().clone(), Instant::now());
             let inputs = (ledger.revision, self.exempt());
             if applied.as_ref() != Some(&inputs) {
                 self.update_planes(&ledger, &inputs.1);
@@ -46,6 +50,7 @@ impl Clients {
                 it.enforced.advance(Progress { revision, failure });
                 it.bans = count;
             });
+            rest_after(begun).await;
             let until_end = Duration::from_millis(next_end.saturating_sub(monotonic_ms()));
             tokio::select! {
                 _ = changes.changed() => {}
@@ -58,6 +63,16 @@ impl Clients {
 
     pub(crate) fn update_planes(&self, ledger: &Ledger, exempt: &Addresses) {
         let list = BanList::new(ledger.bans().map(|(_, ban, end)| (ban.range, end)), exempt);
+        let spared: Vec<_> = list
+            .prefixes()
+            .iter()
+            .filter(|(_, end)| **end == 0)
+            .map(|(prefix, _)| *prefix)
+            .collect();
+        self.change(|ledger, _| {
+            ledger.revision += u64::from(ledger.exempt != spared);
+            ledger.exempt = spared;
+        });
         if **self.list.borrow() != list {
             self.list.send_replace(Arc::new(list));
         }

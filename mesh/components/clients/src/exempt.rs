@@ -1,11 +1,17 @@
 //! The cluster's own addresses, which no ban affects. Behind the relay or Swarm's mesh, a log shows one of them as the client.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv6Addr},
+    time::Duration,
+};
 
 use ipnetwork::IpNetwork;
 use portolan_plane::Clients as Addresses;
 
 use crate::Clients;
+
+/// The time for which a new agent also exempts the addresses that the last one did.
+const JOIN_PERIOD: Duration = Duration::from_secs(30);
 
 impl Clients {
     pub(crate) fn exempt(&self) -> Addresses {
@@ -23,7 +29,11 @@ impl Clients {
         }
         let all =
             hosts.into_iter().map(IpNetwork::from).chain(ranges.into_iter().map(IpNetwork::V4));
-        all.chain(IpNetwork::new([127, 0, 0, 0].into(), 8)).collect()
+        let stored =
+            (self.started.elapsed() < JOIN_PERIOD).then(|| self.ledger.borrow().exempt.clone());
+        all.chain(stored.into_iter().flatten())
+            .chain(IpNetwork::new([127, 0, 0, 0].into(), 8))
+            .collect()
     }
 
     /// Returns the subnets of the Swarm's networks. A client outside may have such an address too.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use ipnetwork::IpNetwork;
 use portolan_api::{Ban, BanRow};
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +42,8 @@ pub(crate) struct Ledger {
     entries: OrdMap<u64, Held>,
     /// A number that rises with each change.
     pub revision: u64,
+    /// The cluster's own addresses inside banned ranges. They are stored, because a new agent needs a moment to learn them.
+    pub exempt: Vec<IpNetwork>,
 }
 
 #[derive(Debug, Clone)]
@@ -153,11 +156,14 @@ impl Ledger {
     }
 
     /// Returns the entries in the buckets whose hashes differ from another node's, or all entries without hashes.
+    /// They are sorted by bucket.
     pub(crate) fn differing(&self, theirs: &[u64], now: u64) -> Vec<BanEntry> {
         let own = self.hashes();
         let all =
             self.entries.iter().filter(|(id, _)| own.get(bucket(**id)) != theirs.get(bucket(**id)));
-        all.map(|(id, held)| held.entry(*id, now)).collect()
+        let mut all: Vec<_> = all.map(|(id, held)| held.entry(*id, now)).collect();
+        all.sort_by_key(|entry| bucket(entry.id));
+        all
     }
 
     /// Returns a hash for each bucket. Agents of different versions compare them, so they must never change.

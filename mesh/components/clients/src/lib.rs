@@ -16,7 +16,12 @@ mod sync;
 mod tests;
 mod top;
 
-use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use base::{Inputs, Tasks};
 use forwarding::Forwarding;
@@ -35,8 +40,8 @@ pub use top::TopRequest;
 /// The name of the component's tasks.
 pub const TASK: &str = "the bans";
 
-/// The time for which a request waits for the kernel and the disk.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a request waits for the kernel and the disk. A request between nodes ends after 3 s.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The handle to this component.
 #[derive(Clone)]
@@ -49,6 +54,7 @@ pub struct Clients {
     list: watch::Sender<Arc<BanList>>,
     status: watch::Sender<Status>,
     digest: watch::Sender<u64>,
+    started: Instant,
 }
 
 impl Clients {
@@ -71,6 +77,7 @@ impl Clients {
             ledger: watch::Sender::new(ledger),
             list: watch::Sender::default(),
             status: watch::Sender::new(status),
+            started: Instant::now(),
         };
         // The relay must have the bans before it opens a port.
         clients.update_planes(&clients.ledger(), &clients.exempt());
@@ -160,6 +167,11 @@ pub fn clean(state_dir: &Path) -> Result<(), String> {
         .remove()
         .map_err(|error| error.to_string())
         .and(store::remove(state_dir))
+}
+
+/// Pauses after work on all bans, so that a stream of changes to a long list is handled in batches.
+async fn rest_after(begun: Instant) {
+    tokio::time::sleep((begun.elapsed() * 4).min(Duration::from_millis(500))).await;
 }
 
 /// Returns the clock by which bans end. Nobody can set it, and the eBPF programs read it too.

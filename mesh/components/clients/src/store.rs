@@ -1,6 +1,10 @@
 //! Keeps the bans in the state directory.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use base::cache;
 use serde::{Deserialize, Serialize};
@@ -11,6 +15,7 @@ use crate::{
     ledger::{BanEntry, Ledger},
     monotonic_ms,
     report::Progress,
+    rest_after,
 };
 
 const FILE: &str = "bans.json";
@@ -29,6 +34,8 @@ pub(crate) struct Clocks {
 struct StoredBans {
     saved: Clocks,
     entries: Vec<BanEntry>,
+    #[serde(default)]
+    exempt: Vec<ipnetwork::IpNetwork>,
 }
 
 impl Clocks {
@@ -42,13 +49,14 @@ impl Clients {
     pub(crate) async fn save(self, boot: Option<u32>) {
         let mut changes = self.ledger.subscribe();
         loop {
-            let ledger = changes.borrow_and_update().clone();
+            let (ledger, begun) = (changes.borrow_and_update().clone(), Instant::now());
             let write = || write(&self.inputs.config.state_dir, &ledger, Clocks::read(boot));
             let failure = if ledger.revision == 0 { None } else { block_in_place(write).err() };
             let wait = if failure.is_some() { RETRY_DELAY } else { Duration::MAX };
             self.status.send_modify(|it| {
                 it.saved.advance(Progress { revision: ledger.revision, failure });
             });
+            rest_after(begun).await;
             drop(timeout(wait, changes.changed()).await);
         }
     }
@@ -57,7 +65,7 @@ impl Clients {
 /// Reads the bans. A file that cannot be read is moved aside.
 pub(crate) fn load(dir: &Path, now: Clocks) -> Result<Ledger, String> {
     let path = dir.join(FILE);
-    let StoredBans { saved, mut entries } = cache::read(&path).map_err(|error| {
+    let StoredBans { saved, mut entries, exempt } = cache::read(&path).map_err(|error| {
         let kept = fs::rename(&path, dir.join(DAMAGED)).map(|()| format!(", and is now {DAMAGED}"));
         format!("{} could not be read ({error}){}, so this node has only the bans that other nodes know", path.display(), kept.unwrap_or_default())
     })?;
@@ -72,13 +80,18 @@ pub(crate) fn load(dir: &Path, now: Clocks) -> Result<Ledger, String> {
     }
     let mut ledger = Ledger::default();
     ledger.merge(entries, now.monotonic_ms);
+    ledger.exempt = exempt;
     Ok(ledger)
 }
 
 pub(crate) fn write(dir: &Path, ledger: &Ledger, now: Clocks) -> Result<(), String> {
     let (path, stored) = (
         dir.join(FILE),
-        StoredBans { saved: now, entries: ledger.differing(&[], now.monotonic_ms) },
+        StoredBans {
+            saved: now,
+            entries: ledger.differing(&[], now.monotonic_ms),
+            exempt: ledger.exempt.clone(),
+        },
     );
     cache::write(&path, &stored)
         .map_err(|error| format!("cannot save the bans in {}: {error}", path.display()))

@@ -21,6 +21,9 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(300);
 const RETRY: (Duration, Duration) = (Duration::from_millis(800), Duration::from_secs(30));
 /// The number of exchanges at a time.
 const MAX_EXCHANGES: usize = 2;
+/// The most entries in a message, so that it passes a slow link in time, and the most messages of an exchange in each direction.
+const MAX_BATCH: usize = 1000;
+const MAX_ROUNDS: usize = 64;
 
 /// Gives a node bans and tombstones.
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,7 +65,7 @@ impl Clients {
         };
         let ledger = self.ledger();
         BansResponse {
-            entries: ledger.differing(theirs, monotonic_ms()),
+            entries: ledger.differing(theirs, monotonic_ms()).into_iter().take(MAX_BATCH).collect(),
             hashes: ledger.hashes(),
             failure: None,
         }
@@ -75,7 +78,9 @@ impl Clients {
             let own = changes.borrow_and_update().digest();
             publish(&self.digest, own);
             let (view, now) = (self.inputs.members.borrow_and_update().clone(), Instant::now());
-            let differing = self.digests(&view).into_iter().filter(|(_, digest)| *digest != own);
+            let digests = self.digests(&view);
+            let is_in_step = digests.iter().any(|(_, digest)| *digest == own);
+            let differing = digests.into_iter().filter(|(_, digest)| *digest != own);
             differences = differing
                 .map(|(id, digest)| {
                     let new =
@@ -104,7 +109,10 @@ impl Clients {
             let unreached = differences.iter().filter(|(_, it)| it.failures >= 3);
             let unreached =
                 unreached.filter_map(|(id, _)| Some(view.members.get(id)?.name.clone())).collect();
-            self.status.send_modify(|it| it.unreached = unreached);
+            self.status.send_modify(|it| {
+                it.unreached = unreached;
+                it.lost.take_if(|_| is_in_step && own != 0);
+            });
             sleep(COMPARE_INTERVAL).await;
             if differences.is_empty() {
                 tokio::select! {
@@ -145,12 +153,20 @@ impl Clients {
     }
 
     async fn exchange(&self, member: &Member) -> Result<(), String> {
-        let request = BansRequest { entries: Vec::new(), hashes: Some(self.ledger().hashes()) };
-        let theirs = self.peers.ask(member, &request).await?;
-        self.change(|ledger, now| ledger.merge(theirs.entries, now));
-        let entries = self.ledger().differing(&theirs.hashes, monotonic_ms());
-        if !entries.is_empty() {
-            self.peers.ask(member, &BansRequest { entries, hashes: None }).await?;
+        for _ in 0..MAX_ROUNDS {
+            let request = BansRequest { entries: Vec::new(), hashes: Some(self.ledger().hashes()) };
+            let theirs = self.peers.ask(member, &request).await?;
+            let received = theirs.entries.len();
+            self.change(|ledger, now| ledger.merge(theirs.entries, now));
+            let mut entries = self.ledger().differing(&theirs.hashes, monotonic_ms());
+            let is_last = received.max(entries.len()) < MAX_BATCH;
+            entries.truncate(MAX_BATCH);
+            if !entries.is_empty() {
+                self.peers.ask(member, &BansRequest { entries, hashes: None }).await?;
+            }
+            if is_last {
+                break;
+            }
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::Clients;
 /// The time between the two readings.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 /// The longest time for both readings.
-const READ_TIMEOUT: Duration = Duration::from_secs(4);
+const READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The number of clients in an answer.
 const MAX_CLIENTS: usize = 100;
 

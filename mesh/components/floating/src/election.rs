@@ -395,10 +395,11 @@ impl Situation<'_> {
             .map(|(node, _)| node)
     }
 
-    /// Returns true if a member announces the address while this node hears neither its agent nor most of the others.
+    /// Returns true if a member announces the address while this node hears neither its agent nor half of the cluster. In a tie,
+    /// the other member may be the one that was cut off.
     fn is_replaced_unseen(&self) -> bool {
         let mut announced = self.heard.iter().filter(|it| it.ip == self.ip && it.is_announcement);
-        self.snapshot.nodes.len() <= self.snapshot.away.len()
+        self.snapshot.nodes.len() < self.snapshot.away.len()
             && announced.any(|it| {
                 self.member_with(it.mac).is_some_and(|node| self.snapshot.away.contains_key(node))
             })

@@ -114,7 +114,11 @@ impl Reader {
             let last = self.last.get(plane);
             let reading: &mut HashMap<_, Counts> = readings.entry(*plane).or_default();
             for frontend in &stats.frontends {
-                let refused = frontend.refused.iter().map(|(_, count)| count).sum();
+                let faults = frontend
+                    .refused
+                    .iter()
+                    .filter(|(reason, _)| !portolan_plane::CLIENT_REFUSALS.contains(reason));
+                let refused = faults.map(|(_, count)| count).sum();
                 let refused = (None, Counts { flows: 0, failures: refused });
                 let backends = frontend.backends.iter().map(|(task, _, stats)| {
                     let failures = stats.connect_failures;
@@ -206,7 +210,7 @@ mod tests {
             service_name: "web".to_owned(),
             backends: vec![backend("t1", flows[0], 0), backend("t2", flows[1], failures)],
             retries: 0,
-            refused: vec![("no_backend", refused)],
+            refused: vec![("no_backend", refused), ("banned", refused)],
             idle_timeouts: 0,
         };
         let planes =

@@ -20,7 +20,8 @@ use crate::example;
 #[ignore = "needs Traefik and fail2ban: `make test-engines` runs it"]
 fn an_operator_finds_and_bans_clients_of_traefik() -> Result<()> {
     let cluster = installed_swarm("dt-door")?;
-    cluster.load_programs(&[], &[("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#)])?;
+    // Any program brings along the dynamic loader, which Traefik needs.
+    cluster.load_programs(&["websocketd"], &[("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#)])?;
     let manager = cluster.engine(0)?;
     sh(cluster.engine(1)?, "mkdir /run/traefik")?;
     sh(
@@ -82,7 +83,8 @@ fn a_flood_is_named_and_ended(cluster: &Cluster) -> Result<()> {
         Ok((ask(manager, "top")?["clients"][0]["client"] == *ip).then_some(()))
     })?;
     ensure!(begun.elapsed() < Duration::from_secs(5), "it took {:?}", begun.elapsed());
-    let screen = sh(manager, "$PORTOLAN top | tee /tmp/m/top.out")?; ensure!(screen.lines().any(|line| line.starts_with(&ip) && line.ends_with("n3")), "{screen}");
+    let screen = sh(manager, "$PORTOLAN top ")?;
+    ensure!(screen.lines().any(|line| line.starts_with(&ip) && line.ends_with("n3")), "{screen}");
     let printed = sh(manager, &format!("$PORTOLAN ban {ip}"))?;
     ensure!(printed.contains("for 24 h; 3 of 3 nodes confirmed"), "{printed}");
     for node in 0..3 {

@@ -46,7 +46,7 @@ pub(super) struct Watch {
     asked: Option<Instant>,
     /// The number of probes since the last answer, and the time of the first one.
     misses: Option<(u32, Instant)>,
-    /// The machine that has answered last while no node claimed the address, and if it did so twice in a row. A single answer
+    /// The machine that has answered last while no living node claimed the address, and if it did so twice in a row. A single answer
     /// may be the last one of a holder that has just given up.
     answerer: Option<(MacAddress, bool)>,
     /// True if any machine has answered since the second of the unanswered probes.
@@ -86,7 +86,8 @@ impl Watch {
             // All addresses of a group get the same time, and so share their next probe.
             (self.misses, self.asked) = (None, at.now.checked_sub(FAST_PROBE_INTERVAL));
         }
-        self.answerer.take_if(|_| !at.view.claims().is_empty());
+        self.answerer
+            .take_if(|_| holds || at.others().iter().any(|(node, ..)| at.alive.contains(node)));
         if at.heard.is_empty() {
             return;
         }
