@@ -147,6 +147,11 @@ test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machin
 	@.ci/deps build demo test kernels
 	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
+.PHONY: demo-arm64
+demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulated machine
+	@.ci/deps build debian arm64
+	@tests/arm64/run $(or $(CARGO_TARGET_DIR),target)/arm64
+
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
 PREVIOUS ?= c872df73
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
@@ -229,7 +234,7 @@ lint-workflow: ## Check the workflows with actionlint; if it is missing, it come
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps build lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
-	    tests/machines/init tests/machines/run
+	    tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address docs/pictures/screenshot tests/debian.sh \
 	    tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	$(CARGO) fmt --all --check
@@ -283,12 +288,12 @@ sim: ## Simulate the gossip of 1000 nodes, and print its figures
 	$(CARGO) run --locked --release -p portolan-gossip --example sim -- --nodes 1000
 
 .PHONY: bench
-bench: root release ## Measure Portolan beside other programs, and write the tables of docs/performance.md; ARGS selects parts
+bench: root release previous ## Measure Portolan beside other programs, and write the tables of docs/performance.md; ARGS selects parts
 	@.ci/deps demo bench kernels
 	$(STATIC) -p portolan-bench
 	@cp "$$($(STATIC) -p portolan-ebpf --bench scale --message-format json-render-diagnostics \
 	    | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')" $(STATIC_DIR)/scale
-	bench/run $(STATIC_DIR) $(or $(CARGO_TARGET_DIR),target)/kernels $(ARGS)
+	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan bench/run $(STATIC_DIR) $(or $(CARGO_TARGET_DIR),target)/kernels $(ARGS)
 
 .PHONY: clean
 clean: ## Remove all build results

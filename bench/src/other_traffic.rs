@@ -50,6 +50,8 @@ struct Host {
 
 pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     require(&["iptables-restore", "nginx"])?;
+    // The kernel may have the module built in, and the machine no `modprobe`.
+    drop(std::process::Command::new("modprobe").args(["-q", "br_netfilter"]).status());
     ensure!(
         Path::new("/proc/sys/net/bridge").exists(),
         "the module br_netfilter is not loaded; run `modprobe br_netfilter`"

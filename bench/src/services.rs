@@ -105,7 +105,7 @@ fn stack(services: u32, ports: u32, netns: &str) -> Result<String> {
     Ok(stack)
 }
 
-fn cpu_time(pid: &str) -> Result<Duration> {
+pub(crate) fn cpu_time(pid: &str) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The user and system times are the fields 14 and 15 (`proc_pid_stat(5)`).
     let ticks = stat.split(' ').skip(13).take(2).map(str::parse::<u32>).sum::<Result<u32, _>>()?;
@@ -122,7 +122,7 @@ fn map_bytes(pid: &str) -> Result<u64> {
     Ok(infos.filter_map(size).collect::<std::collections::BTreeMap<_, _>>().values().sum())
 }
 
-fn number_after(text: &str, key: &str) -> Result<u64> {
+pub(crate) fn number_after(text: &str, key: &str) -> Result<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key)).context(key.to_owned())?;
     Ok(rest.split_whitespace().next().unwrap_or_default().parse()?)
 }

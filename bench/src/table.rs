@@ -62,7 +62,7 @@ impl Ratios {
     }
 }
 
-fn cell(Ratio { value, spread }: Ratio) -> String {
+pub(crate) fn cell(Ratio { value, spread }: Ratio) -> String {
     if spread > NOTABLE_SPREAD {
         format!("{value:.2} ±{:.0} %", spread * 100.0)
     } else {

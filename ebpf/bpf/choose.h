@@ -179,7 +179,7 @@ static __always_inline int pick(const struct frontend *frontend, const struct pa
 	__u32 *ticket = bpf_map_lookup_elem(&tickets, &id);
 	if (!ticket || !frontend->slots)
 		return 0;
-	__u32 turn = __sync_fetch_and_add(ticket, 1);
+	__u32 turn = next_turn(ticket);
 	if (frontend->flags & FRONTEND_LEAST && !try)
 		return pick_least(frontend, turn, now, index);
 	__u32 *found = slot(frontend->id, frontend->generation, turn % frontend->slots);

@@ -95,6 +95,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 		return 0;
 	}
 	eject(index, now);
+	bpf_map_update_elem(&suspects, &backend->node, &index, BPF_ANY);
 	uncount(f);
 	scratch->avoided = backend->node;
 	count(RETRIED);
@@ -149,7 +150,7 @@ static __always_inline void count_flow(__u32 index, __u32 state)
 	}
 	__u32 *flows_of = bpf_map_lookup_elem(&load, &index);
 	if (flows_of)
-		__sync_fetch_and_add(flows_of, 1);
+		atomic_add(flows_of, 1);
 	count(NEW_FLOW);
 }
 
@@ -291,6 +292,8 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	}
 	count_bytes(index, p->data, CLIENT);
 	admit_client(is_attempt);
+	if (calm && is_syn(p) && reason != AGAIN)
+		scratch->delivery.flags |= DELIVER_FIRST;
 	/* Without an entry, a UDP client seems new with each datagram. That would keep up a flood, and use up its limits. */
 	if (!caller.by_table || is_test || (p->tuple.proto == IPPROTO_UDP && (frontend->flags & FRONTEND_LIMITED || !(bpf_get_prandom_u32() & 15)))) {
 		track(&scratch->flow, p, CLIENT);

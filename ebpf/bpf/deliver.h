@@ -56,8 +56,8 @@ __noinline int find_port(__u32 vacant)
 	return vacant ? PORT_FREE : PORT_NONE;
 }
 
-/* Creates the entry of a new flow at the task's node. */
-static __always_inline int begin_delivery(const struct packet *p, struct scratch *scratch)
+/* Creates the entry of a new flow at the task's node. `is_vacant` means that no old entry has its key. */
+static __always_inline int begin_delivery(const struct packet *p, struct scratch *scratch, int is_vacant)
 {
 	struct delivery *to = &scratch->delivery;
 	struct task *task = bpf_map_lookup_elem(&tasks, &to->key.saddr);
@@ -84,7 +84,8 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 	__builtin_memcpy(f->macs, task->macs, sizeof(f->macs));
 	if (to->flags & DELIVER_FLOODED)
 		recycle(&to->key, f->created);
-	bpf_map_delete_elem(&flows, &to->key);
+	if (!is_vacant)
+		bpf_map_delete_elem(&flows, &to->key);
 	return bpf_map_update_elem(&opening, &to->key, f, BPF_ANY) ? drop(DROP_FAILED) : READY;
 }
 
@@ -100,7 +101,8 @@ __noinline int deliver(struct __sk_buff *skb)
 	if (to->flags & DELIVER_FROM_TASK)
 		to->key.dport = shifted(p->tuple.sport);
 	struct flow *f = find(&to->key);
-	if (!f || !is_flow_of(f, p)) {
+	int is_vacant = !f && to->flags & DELIVER_FIRST;
+	if (!is_vacant && (!f || !is_flow_of(f, p))) {
 		int port = find_port(!f || is_over(f, p->now) ? to->key.dport : 0);
 		if (port == PORT_NONE)
 			return drop(DROP_COLLISION);
@@ -115,7 +117,7 @@ __noinline int deliver(struct __sk_buff *skb)
 			return TCX_NEXT;
 		if (to->asked)
 			return NOT_KNOWN;
-		int begun = begin_delivery(p, scratch);
+		int begun = begin_delivery(p, scratch, is_vacant);
 		if (begun != READY)
 			return begun;
 		count(NEW_FLOW_TO_TASK);

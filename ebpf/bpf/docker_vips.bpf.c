@@ -44,7 +44,7 @@ static __always_inline __be32 take_turn(struct vip *vip)
 	if (!count)
 		return 0;
 	__u32 at = vip->turn % count;
-	__sync_fetch_and_add(&vip->turn, 1);
+	atomic_add(&vip->turn, 1);
 	/* A mask, because after a 32-bit comparison clang 19 adds the 64-bit register, which the verifier rejects. */
 	return vip->tasks[at & (MAX_TASKS - 1)];
 }
@@ -82,7 +82,7 @@ static __always_inline void count_without_task(struct bpf_sock_addr *ctx, __be32
 	bpf_map_update_elem(&without_task, &call, &none, BPF_NOEXIST);
 	__u64 *count = bpf_map_lookup_elem(&without_task, &call);
 	if (count)
-		__sync_fetch_and_add(count, 1);
+		atomic_add(count, 1);
 }
 
 /* Chooses the address to which a socket really connects. Returns 0 to leave the address as it is. */

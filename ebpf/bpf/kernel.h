@@ -194,6 +194,28 @@ HELPER(155, long, bpf_redirect_peer, __u32, __u64);
 HELPER(160, __u64, bpf_ktime_get_coarse_ns, void);
 HELPER(163, long, bpf_check_mtu, void *, __u32, __u32 *, __s32, __u64);
 
+/* Adds to a number of 32 or 64 bits. For `__sync_fetch_and_add`, clang 20 emits the instruction that also fetches, even if nobody
+ * uses the result. Linux 5.10 lacks that instruction, and so does the JIT of arm64 before 5.18. */
+#define atomic_add(at, amount)                                                                               \
+	do {                                                                                                 \
+		if (sizeof(*(at)) == 8)                                                                      \
+			asm volatile("lock *(u64 *)(%0 + 0) += %1" ::"r"(at), "r"((__u64)(amount)) : "memory"); \
+		else                                                                                         \
+			asm volatile("lock *(u32 *)(%0 + 0) += %1" ::"r"(at), "r"((__u64)(amount)) : "memory"); \
+	} while (0)
+
+/* Returns the next turn of round robin. With NO_FETCH, two flows that begin at the same moment may get the same turn. */
+static __always_inline __u32 next_turn(__u32 *ticket)
+{
+#ifdef NO_FETCH
+	__u32 turn = *ticket;
+	atomic_add(ticket, 1);
+	return turn;
+#else
+	return __sync_fetch_and_add(ticket, 1);
+#endif
+}
+
 #define MAP(map_type, map_name, key_type, value_type, entries)                                               \
 	struct {                                                                                             \
 		__uint(type, map_type);                                                                      \

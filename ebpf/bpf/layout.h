@@ -408,6 +408,8 @@ SPARSE(BPF_MAP_TYPE_HASH, own_of, struct address, struct address, 256);
 MAP(BPF_MAP_TYPE_LRU_HASH, listeners, struct listener, __u32, 4096);
 /* The nodes that have returned a probe (proof.h), by their label in host order. */
 SPARSE(BPF_MAP_TYPE_HASH, proven, __u32, __u32, 4096);
+/* A backend that has not answered a client, by the label of its node. The agent empties the map, and probes these nodes. */
+MAP(BPF_MAP_TYPE_HASH, suspects, __u32, __u32, 64);
 /* The last step of each test of a port. The agent removes old entries. */
 SPARSE(BPF_MAP_TYPE_HASH, tested, struct tested_key, struct tested, 4096);
 /* The number of flows that began in the present slice of 2^28 ns (0.27 s), and in the one before. */

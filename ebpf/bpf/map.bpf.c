@@ -75,13 +75,13 @@ static __always_inline void closed(struct bpf_sock_ops *ctx, struct call *call)
 	}
 	if (!counts)
 		return;
-	__sync_fetch_and_add(&counts->sent, ctx->bytes_acked);
-	__sync_fetch_and_add(&counts->received, ctx->bytes_received);
-	__sync_fetch_and_add(&counts->rtt_us, ctx->srtt_us >> 3);
-	__sync_fetch_and_add(&counts->rtts, 1);
+	atomic_add(&counts->sent, ctx->bytes_acked);
+	atomic_add(&counts->received, ctx->bytes_received);
+	atomic_add(&counts->rtt_us, ctx->srtt_us >> 3);
+	atomic_add(&counts->rtts, 1);
 	__u32 retransmissions = ctx->total_retrans;
 	if (retransmissions)
-		__sync_fetch_and_add(&counts->retransmissions, retransmissions);
+		atomic_add(&counts->retransmissions, retransmissions);
 }
 
 SEC("sockops")
@@ -108,7 +108,7 @@ int count_calls(struct bpf_sock_ops *ctx)
 	}
 	struct call_counts *counts = counts_of(&call);
 	if (counts)
-		__sync_fetch_and_add(op == STATE_CB && now == TCP_CLOSE ? &counts->failures : &counts->connections, 1);
+		atomic_add(op == STATE_CB && now == TCP_CLOSE ? &counts->failures : &counts->connections, 1);
 	return 1;
 }
 

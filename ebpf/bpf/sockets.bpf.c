@@ -25,7 +25,7 @@ static __always_inline void tally(enum counter which)
 	__u32 key = which;
 	__u64 *counter = bpf_map_lookup_elem(&counters, &key);
 	if (counter)
-		__sync_fetch_and_add(counter, 1);
+		atomic_add(counter, 1);
 }
 
 static __always_inline int is_host(struct bpf_sock_addr *ctx)
@@ -123,7 +123,7 @@ static __always_inline int take_turn(const struct frontend *frontend, __be16 por
 	__u32 slots_of = frontend->slots;
 	if (!tickets_of || !slots_of)
 		return 0;
-	struct slot_key key = {frontend->id, frontend->generation, __sync_fetch_and_add(tickets_of, 1) % slots_of};
+	struct slot_key key = {frontend->id, frontend->generation, next_turn(tickets_of) % slots_of};
 	__u32 *index = bpf_map_lookup_elem(&slots, &key);
 	if (!index)
 		return 0;
@@ -143,7 +143,7 @@ static __always_inline void book_flow(__u32 index)
 {
 	struct backend_counters *counters = bpf_map_lookup_elem(&backend_stats, &index);
 	if (counters)
-		__sync_fetch_and_add(&counters->flows, 1);
+		atomic_add(&counters->flows, 1);
 	tally(SOCKET_FLOW);
 }
 

@@ -99,6 +99,8 @@ struct label {
 #define DELIVER_FROM_TASK 2
 /* The frontend is in flood mode. */
 #define DELIVER_FLOODED 4
+/* The packet is the first SYN of its connection, so the task cannot know it under another port. */
+#define DELIVER_FIRST 8
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
 /* The number of places, spread evenly over the slots, at which a search can begin. */
@@ -118,6 +120,14 @@ struct outer {
 	__be16 type;
 } __attribute__((packed, aligned(2)));
 
+/* A buffer for them, because the stack has no room. */
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct outer);
+} outers SEC(".maps");
+
 /* Writes the VXLAN headers of an IPv4 packet for the WireGuard link. The VXLAN link would do the same, with a route lookup
  * and the node's packet filters. Returns 0 on success. */
 static __always_inline int write_outer(struct __sk_buff *skb, const struct bpf_tunnel_key *key, __be16 port, const struct label *label)
@@ -125,8 +135,9 @@ static __always_inline int write_outer(struct __sk_buff *skb, const struct bpf_t
 	if (bpf_skb_adjust_room(skb, sizeof(struct outer), BPF_ADJ_ROOM_MAC, 0))
 		return -1;
 	__u32 length = skb->len - ETH_HLEN, from = key->local_ipv4, to = key->remote_ipv4;
-	struct outer *o = (void *)(long)skb->data + ETH_HLEN;
-	if ((void *)(o + 1) > (void *)(long)skb->data_end)
+	__u32 first = 0;
+	struct outer *o = bpf_map_lookup_elem(&outers, &first);
+	if (!o)
 		return -1;
 	__u32 sum = 0x4500 + length + (64 << 8 | IPPROTO_UDP) + (from >> 16) + (from & 0xffff) + (to >> 16) + (to & 0xffff);
 	o->ip = (struct iphdr){.version = 4, .ihl = 5, .tot_len = htons(length), .ttl = 64, .protocol = IPPROTO_UDP, .check = htons(checksum(0xffff, sum)), .saddr = htonl(from), .daddr = htonl(to)};
@@ -135,7 +146,7 @@ static __always_inline int write_outer(struct __sk_buff *skb, const struct bpf_t
 	o->vni = htonl(key->tunnel_id << 8);
 	o->label = *label;
 	o->type = htons(ETH_P_IP);
-	return 0;
+	return put(skb, ETH_HLEN, *o);
 }
 
 /* Prepares a packet for the tunnel to a node. Returns the link by which it has to leave, or 0 on failure. */

@@ -1,6 +1,11 @@
 //! The errors of the plane.
 
-use std::{error::Error, fmt::Display, io, path::PathBuf};
+use std::{
+    error::Error,
+    fmt::Display,
+    io,
+    path::{Path, PathBuf},
+};
 
 use aya::{maps::MapError, programs::ProgramError};
 use portolan_plane::OpError;
@@ -48,9 +53,24 @@ pub enum EbpfError {
         #[source]
         source: io::Error,
     },
+    /// The verifier needs the kernel's own types for global functions.
+    #[error(
+        "this kernel has no BTF (CONFIG_DEBUG_INFO_BTF), which the fast path needs; those of Debian and Ubuntu have it, and that of Raspberry Pi OS does not"
+    )]
+    NoBtf(#[source] Box<Self>),
     /// Another operation failed.
     #[error(transparent)]
     Failed(#[from] OpError),
+}
+
+impl EbpfError {
+    /// Names missing BTF as the cause if the verifier has refused a program. `kernel` is `/sys/kernel`.
+    pub(crate) fn explained(self, kernel: &Path) -> Self {
+        let is_verdict = matches!(&self, Self::Refused { why, .. } if !why.is_empty());
+        let lacks_btf =
+            kernel.is_dir() && kernel.join("btf/vmlinux").try_exists().is_ok_and(|exists| !exists);
+        if is_verdict && lacks_btf { Self::NoBtf(Box::new(self)) } else { self }
+    }
 }
 
 /// Converts the result of loading a program. Keeps only the reason of the verifier's long log.
@@ -96,6 +116,22 @@ impl<T, E: Into<Cause>> Doing<T> for Result<T, E> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_btf_is_named_only_if_it_is_known_to_be_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let names_btf = |kernel: &Path| {
+            let (program, why) = ("from_mesh".into(), "btf_vmlinux is malformed".into());
+            matches!(
+                EbpfError::Refused { program, why, source: io::ErrorKind::InvalidInput.into() }
+                    .explained(kernel),
+                EbpfError::NoBtf(_)
+            )
+        };
+        assert!(names_btf(dir.path()) && !names_btf(&dir.path().join("unmounted")));
+        std::fs::create_dir_all(dir.path().join("btf/vmlinux")).unwrap();
+        assert!(!names_btf(dir.path()));
+    }
 
     #[test]
     fn of_a_verifiers_log_the_reason_is_kept() {

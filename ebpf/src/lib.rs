@@ -71,6 +71,11 @@ pub(crate) static OBJECT: &[u8] =
 /// The object file with the programs on sockets; empty if [`OBJECT`] is empty.
 pub(crate) static SOCKETS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sockets.bpf.o"));
+/// [`OBJECT`] and [`SOCKETS`] without atomic operations that return a value. A program for x86-64 leaves them out.
+pub(crate) static NO_FETCH: [&[u8]; 2] = [
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/fast_path_no_fetch.bpf.o")),
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/sockets_no_fetch.bpf.o")),
+];
 /// The object file with the programs for Docker's virtual addresses; empty if [`OBJECT`] is empty.
 pub(crate) static DOCKER_VIPS: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/docker_vips.bpf.o"));

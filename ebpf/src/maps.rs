@@ -6,12 +6,13 @@ use aya::{
     Ebpf, EbpfLoader,
     maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie},
     programs::Program,
+    util::KernelVersion,
 };
 use portolan_plane::OpError;
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{
-    ABSENT, EbpfError,
+    ABSENT, EbpfError, NO_FETCH, OBJECT, SOCKETS,
     error::{Doing, verified},
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, Client, ClientKey,
@@ -60,7 +61,7 @@ maps! {
     cards: Hash<u32, u32>,
     gate_of: Hash<Address, Address>,
     own_of: Hash<Address, Address>,
-    proven: Hash<u32, u32>,
+    proven: Hash<u32, u32>, suspects: Hash<u32, u32>,
     tested: Hash<TestedKey, Tested>,
     pace: Array<MapData, Pace>,
     floods: Hash<u32, u32>,
@@ -79,6 +80,14 @@ maps! {
     ranges: LpmTrie<MapData, Ranged, u32>,
     backend_labels: Hash<u32, BackendLabel>,
     frontend_labels: Hash<u32, FrontendLabel>,
+}
+
+/// Returns the objects with the programs on packets and on sockets that this kernel's JIT can compile.
+pub(crate) fn objects() -> [&'static [u8]; 2] {
+    let has_fetch = cfg!(target_arch = "x86_64")
+        || (cfg!(target_arch = "aarch64")
+            && KernelVersion::current().is_ok_and(|it| it >= KernelVersion::new(5, 18, 0)));
+    if has_fetch { [OBJECT, SOCKETS] } else { NO_FETCH }
 }
 
 /// Loads all programs of an object. Uses the maps that are pinned in a directory, and pins the others there. `sizes` apply

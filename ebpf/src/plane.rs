@@ -233,10 +233,17 @@ impl EbpfPlane {
         self.counters_that(|_| true)
     }
 
-    /// Returns the number of flows that started again with another backend, or 0 if that cannot be read.
-    pub fn unanswered(&self) -> u64 {
-        let retried = self.counters_that(|counter| counter.name == "retried");
-        retried.into_iter().flatten().map(|(_, count)| count).sum()
+    /// Returns the nodes whose tasks have left a client without an answer since the last call. If the map cannot be read, a
+    /// later call has them.
+    pub fn take_suspects(&mut self) -> Vec<portolan_model::NodeId> {
+        let all = crate::maps::read(&self.maps.suspects, "the silent backends").unwrap_or_default();
+        let nodes = all.iter().filter_map(|(node, backend)| {
+            let _ = self.maps.suspects.remove(node);
+            Some(portolan_model::NodeId::from_bytes(
+                self.maps.backend_labels.get(backend, 0).ok()?.node,
+            ))
+        });
+        nodes.collect()
     }
 
     fn counters_that(

@@ -15,7 +15,7 @@ use portolan_model::{Protocol, with_causes};
 use portolan_plane::{Frontend, FrontendAddress};
 
 use crate::{
-    EbpfError, SOCKETS,
+    EbpfError,
     error::Doing,
     hooks::rank,
     inherit, layout,
@@ -114,7 +114,8 @@ impl Loaded {
     fn new(pins: &Path, predecessor: Option<&Path>) -> Result<Self, EbpfError> {
         let is_new = !inherit::knows_sockets(pins);
         let sizes = inherit::SOCKETS.map(|name| (name, sizes::of_sockets()));
-        let mut object = maps::load(SOCKETS, pins, &sizes)?;
+        let [_, object] = maps::objects();
+        let mut object = maps::load(object, pins, &sizes)?;
         if let Some(from) = predecessor.filter(|_| is_new) {
             inherit::sockets(from, pins).doing(format_args!("copy from {}", from.display()))?;
         }

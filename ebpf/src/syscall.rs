@@ -163,6 +163,30 @@ pub(crate) fn map_info(map: BorrowedFd<'_>) -> io::Result<MapInfo> {
     Ok(about)
 }
 
+/// Returns the first instruction of a program as the verifier has rewritten it.
+#[cfg(test)]
+pub(crate) fn first_instruction(program: BorrowedFd<'_>) -> io::Result<[u8; 8]> {
+    /// The beginning of `struct bpf_prog_info`.
+    #[repr(C)]
+    #[derive(Default)]
+    struct ProgramInfo {
+        head: [u32; 5],
+        xlated_len: u32,
+        jited: u64,
+        xlated: u64,
+    }
+    let mut code = [0; 8];
+    info(
+        program,
+        &mut ProgramInfo {
+            xlated_len: 8,
+            xlated: code.as_mut_ptr() as u64,
+            ..ProgramInfo::default()
+        },
+    )?;
+    Ok(code)
+}
+
 /// Returns the types of a loaded object, as BTF.
 pub(crate) fn types(id: u32) -> io::Result<Vec<u8>> {
     let fd = bpf(BTF_GET_FD_BY_ID, &mut [id, 0, 0, 0])?;

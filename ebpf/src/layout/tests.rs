@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use object::{File, Object, ObjectSection, SectionKind};
 
-use crate::{COUNTERS, DOCKER_VIPS, OBJECT, SOCKETS};
+use crate::{CALLS, COUNTERS, DOCKER_VIPS, NO_FETCH, OBJECT, SOCKETS, STAMPS};
 
 /// Returns the constant operand of an instruction.
 fn immediate(instruction: &[u8]) -> u32 {
@@ -82,4 +82,20 @@ fn the_programs_use_nothing_that_their_oldest_kernel_lacks() {
         assert!(helpers.contains(&1), "the lookup in a map: {helpers:?}");
     }
     assert!(checked.contains(&69) && checked.contains(&2), "{checked:?}");
+}
+
+/// Returns the number of atomic operations in an object that are no plain addition.
+fn fetches(object: &[u8]) -> usize {
+    let object = File::parse(object).unwrap();
+    let code = object
+        .sections()
+        .filter(|it| it.kind() == SectionKind::Text)
+        .flat_map(|it| it.data().unwrap().chunks(8));
+    code.filter(|it| matches!(it[0], 0xc3 | 0xdb) && immediate(it) != 0).count()
+}
+
+#[test]
+fn only_exact_round_robin_needs_atomics_that_return_a_value() {
+    assert!(fetches(OBJECT) > 0 && fetches(SOCKETS) > 0);
+    assert_eq!([NO_FETCH[0], NO_FETCH[1], DOCKER_VIPS, CALLS, STAMPS].map(fetches), [0; 5]);
 }

@@ -12,7 +12,7 @@ use super::{
     EbpfPlane, Free, allow::Lists, proof::Proofs, sweep::Sweep, totals::Totals, verdicts::Rechecks,
 };
 use crate::{
-    ABI, DEFAULT_PINS, EbpfError, NodeConfig, OBJECT,
+    ABI, DEFAULT_PINS, EbpfError, NodeConfig,
     error::Doing,
     flow_table::FlowTable,
     inherit,
@@ -102,7 +102,9 @@ impl EbpfPlane {
                 return Err(EbpfError::Size { path, present, wanted: *wanted });
             }
         }
-        let mut object = maps::load(OBJECT, &pins, sizes)?;
+        let [object, _] = maps::objects();
+        let mut object = maps::load(object, &pins, sizes)
+            .map_err(|error| error.explained(Path::new("/sys/kernel")))?;
         let mut predecessor = Predecessor::None;
         for from in others(&pins)?.filter(|dir| new && dir.join("flows").exists()) {
             match inherit::all(&from, &pins) {

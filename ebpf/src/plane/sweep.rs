@@ -23,8 +23,7 @@ use crate::{
     error::Doing,
     flow_table::{Cursor, MAPS, Slice},
     layout::{
-        BANNED, CLOSED, ClientKey, ESTABLISHED, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple,
-        read_end,
+        BANNED, CLOSED, ClientKey, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple, read_end,
     },
     links::FROM_AGENT,
     maps::Maps,

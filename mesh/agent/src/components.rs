@@ -124,10 +124,11 @@ impl Components {
     }
 
     pub(crate) async fn readings(&self) -> Readings {
-        let Forwarding { overlay, plane, .. } = &self.forwarding;
         Readings {
-            dropped: overlay.counters(THREAD_TIMEOUT).await,
-            plane: timeout(THREAD_TIMEOUT, plane.stats()).await.unwrap_or_default(),
+            dropped: self.forwarding.overlay.counters(THREAD_TIMEOUT).await,
+            plane: timeout(THREAD_TIMEOUT, self.forwarding.stats_for_metrics())
+                .await
+                .unwrap_or_default(),
             calls: self.service_map.of_node().await.rows,
         }
     }

@@ -131,6 +131,8 @@ keys! {
         "Let tasks' replies leave directly to the client, not through the node that it reached [default: false]";
     PortTests: "port_tests", Switch, "BOOL",
         "Test the published TCP ports and their tasks in the background, with SYNs that open no connection [default: true]";
+    TaskMetrics: "task_metrics", Switch, "BOOL",
+        "Export the metrics of traffic for each task; with false, only their sum for each port [default: true]";
     Map: "map", Switch, "BOOL",
         "Count the connections of containers for `portolan map` [default: true]";
     DnsUpstream: "dns_upstream", List, "IP[:PORT],...",

@@ -109,6 +109,8 @@ pub struct Config {
     pub port_tests: bool,
     /// True if the agent counts the connections of containers.
     pub map: bool,
+    /// True if the metrics of traffic name each task.
+    pub task_metrics: bool,
     /// DNS servers for names outside Portolan. Empty: those in `/etc/resolv.conf`, which is read
     /// again when it changes.
     pub dns_upstream: Vec<SocketAddr>,

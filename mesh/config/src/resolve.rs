@@ -139,6 +139,7 @@ impl Reader {
             fast_path_flows: self.one(ConfigKey::FastPathFlows, DEFAULT_FLOWS, value::flows),
             direct_server_return: self.one(ConfigKey::DirectServerReturn, false, value::switch),
             map: self.one(ConfigKey::Map, true, value::switch),
+            task_metrics: self.one(ConfigKey::TaskMetrics, true, value::switch),
             port_tests: self.one(ConfigKey::PortTests, true, value::switch),
             dns_upstream: self.many(ConfigKey::DnsUpstream, value::resolver),
             dns_port: self.one(ConfigKey::DnsPort, 53, value::port),

@@ -22,6 +22,15 @@ pub(super) const ANSWER: &str = "answer: ";
 /// The time after the first task within which Swarm has created all others.
 const SCHEDULING_WINDOW: Duration = Duration::from_secs(3);
 
+/// Words of Docker's errors, each with its remedy.
+const REMEDIES: [(&str, &str); 2] = [
+    ("is not a shared", "run `mount --make-rshared /` on that node, now and at each boot"),
+    (
+        "when user namespaces are enabled",
+        "with `userns-remap` the agent cannot be a service, so install the package on all nodes instead (docs/install.md)",
+    ),
+];
+
 /// The answer of a node, or the reason why there is none.
 pub(super) type Outcome<T> = Result<T, NoAnswer>;
 
@@ -187,7 +196,11 @@ pub(super) async fn failure(manager: &Manager, task: &Task) -> NoAnswer {
         return NoAnswer::NoImage;
     }
     if !error.contains("non-zero exit") {
-        return NoAnswer::Failed(format!("Docker cannot start the container: {error}"));
+        let remedy = REMEDIES
+            .iter()
+            .find(|(words, _)| error.contains(words))
+            .map_or_else(String::new, |(_, it)| format!("; {it}"));
+        return NoAnswer::Failed(format!("Docker cannot start the container: {error}{remedy}"));
     }
     let log = manager.engine.task_log(&task.id).await.unwrap_or_default();
     if log.contains("unrecognized subcommand") {

@@ -81,7 +81,9 @@ impl Manager {
     pub(super) async fn connect(socket: &Path) -> Result<Self> {
         let engine = match Control::connect(socket).await {
             Err(error @ EngineError::Unreachable { .. }) if is_in_container() => {
-                bail!("{error}; a container needs `-v /var/run/docker.sock:/var/run/docker.sock`")
+                bail!(
+                    "{error}; a container needs `-v /var/run/docker.sock:/var/run/docker.sock`, under SELinux also `--security-opt label=disable`, and with userns-remap `--userns host`"
+                )
             }
             connected => connected?,
         };

@@ -54,6 +54,10 @@ impl Spec {
         spec.complete(&shipped, MOUNTS, |mount| Some(text(mount, "/Target").to_owned()));
         spec.complete(&shipped, CAPABILITIES, word);
         spec.complete(&shipped, CONSTRAINTS, word);
+        // SELinux keeps a labelled container from the engine's socket and the node's files. A stack file cannot say this.
+        if !spec.0.pointer(SELINUX).is_some_and(Value::is_object) {
+            spec.set(SELINUX, Some(json!({"Disable": true})));
+        }
         // These are the platforms of the old image. The check of the nodes replaces them.
         spec.set("/TaskTemplate/Placement/Platforms", None);
         spec.set(IMAGE, Some(json!(image.reference)));
@@ -190,7 +194,7 @@ impl Spec {
     /// Returns the command that does the work of the job `clean` on one node.
     pub(super) fn clean_command(&self) -> String {
         let job = self.job("clean", &[]);
-        let capabilities = "--cap-add NET_ADMIN --cap-add SYS_ADMIN";
+        let capabilities = "--cap-add NET_ADMIN --cap-add SYS_ADMIN --security-opt label=disable";
         let variables = items(&job, ENV).iter().map(|variable| text(variable, ""));
         let variables = variables.filter(|variable| variable.starts_with("PORTOLAN_BPF_DIR="));
         let mounts = items(&job, MOUNTS).iter().filter_map(|mount| {
@@ -252,6 +256,7 @@ const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
 const ENV: &str = "/TaskTemplate/ContainerSpec/Env";
 const MOUNTS: &str = "/TaskTemplate/ContainerSpec/Mounts";
 const CAPABILITIES: &str = "/TaskTemplate/ContainerSpec/CapabilityAdd";
+const SELINUX: &str = "/TaskTemplate/ContainerSpec/Privileges/SELinuxContext";
 const CONSTRAINTS: &str = "/TaskTemplate/Placement/Constraints";
 
 fn exclusion(node: &str) -> Value {

@@ -25,6 +25,8 @@ pub enum Capability {
     FilterVerdicts = 6,
     /// The agent counts clients, and enforces bans and [`crate::ClientLimits`].
     ClientControl = 7,
+    /// In a large cluster, the agent expects the datagrams that test the overlay less often.
+    PacedTests = 8,
 }
 
 impl Capability {
@@ -38,6 +40,7 @@ impl Capability {
         Self::Rules,
         Self::FilterVerdicts,
         Self::ClientControl,
+        Self::PacedTests,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

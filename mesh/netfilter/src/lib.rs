@@ -22,7 +22,7 @@ mod watch;
 pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
     fingerprint::fingerprint,
-    netlink::{comments, counters, has_rules},
+    netlink::{SetChange, change_sets, comments, counters, has_rules},
     nft::{apply, check},
     run::Error,
     syntax::{list, map, removal},

@@ -1,10 +1,11 @@
 //! The few requests to nftables that must work whatever `nft` does. The numbers are from `linux/netfilter/nfnetlink.h`
 //! and `nf_tables.h`.
 
-use std::{cell::Cell, io};
+use std::{cell::Cell, io, net::IpAddr};
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NlasIterator,
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
+    NlasIterator,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 
@@ -15,6 +16,8 @@ const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
 const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
 const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
 const GET_SET: u16 = SUBSYSTEM << 8 | 0xa;
+const ADD_ELEMENT: u16 = SUBSYSTEM << 8 | 0xc;
+const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 0xe;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 0xd;
 const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
 
@@ -26,6 +29,7 @@ const SET_USER_DATA: u16 = 13;
 const GENERATION: u16 = 1;
 const ELEMENTS_SET: u16 = 2;
 const ELEMENTS: u16 = 3;
+const LIST_ITEM: u16 = 1;
 /// The nested attributes that lead from an element of a set to its key, and to the packets in its counter.
 const ELEMENT_KEY: [u16; 2] = [1, 1];
 const ELEMENT_PACKETS: [u16; 3] = [7, 2, 2];
@@ -92,16 +96,23 @@ pub fn comments(table: &str) -> io::Result<Vec<String>> {
     Ok(comments.collect())
 }
 
-/// Returns the keys of a set whose elements have counters, each with its packets. A missing set is empty.
+/// Returns the keys of some sets whose elements have counters, each with its packets. A missing set is empty.
 ///
 /// # Errors
 /// The kernel has no nftables.
-pub fn counters(table: &str, set: &str) -> io::Result<Vec<(Vec<u8>, u64)>> {
-    let request = message_with(GET_ELEMENT, NLM_F_DUMP, Some(table), &text(ELEMENTS_SET, set))?;
-    let answers = match exchange(&open()?, &request, usize::MAX) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        answers => answers?,
-    };
+pub fn counters(
+    table: &str,
+    sets: impl IntoIterator<Item = String>,
+) -> io::Result<Vec<(Vec<u8>, u64)>> {
+    let (socket, mut answers) = (open()?, Vec::new());
+    for set in sets {
+        let request =
+            message_with(GET_ELEMENT, NLM_F_DUMP, Some(table), &text(ELEMENTS_SET, &set))?;
+        match exchange(&socket, &request, usize::MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            more => answers.extend(more?),
+        }
+    }
     let mut all = Vec::new();
     for list in answers.iter().filter_map(|answer| attribute(answer, ELEMENTS)) {
         all.extend(NlasIterator::new(&list[..]).map_while(Result::ok).filter_map(|element| {
@@ -110,6 +121,46 @@ pub fn counters(table: &str, set: &str) -> io::Result<Vec<(Vec<u8>, u64)>> {
         }));
     }
     Ok(all)
+}
+
+/// An address that enters or leaves a named set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetChange {
+    /// The name of the set.
+    pub set: String,
+    /// The address.
+    pub ip: IpAddr,
+    /// False if the address leaves.
+    pub enters: bool,
+}
+
+/// Changes the sets of a table in one transaction. This is much cheaper than a run of `nft`.
+///
+/// # Errors
+/// A set or a leaving address is missing, or the changes do not fit into the socket's buffer. Nothing has changed.
+pub fn change_sets(table: &str, changes: &[SetChange]) -> io::Result<()> {
+    let mut batch = message(BEGIN_BATCH, 0, None)?;
+    for (number, SetChange { set, ip, enters }) in (1..).zip(changes) {
+        let [key, value] = ELEMENT_KEY;
+        let value = match ip {
+            IpAddr::V4(ip) => encode(value, &ip.octets()),
+            IpAddr::V6(ip) => encode(value, &ip.octets()),
+        };
+        let list = [key, LIST_ITEM, ELEMENTS]
+            .iter()
+            .fold(value, |inner, kind| encode(kind | NLA_F_NESTED, &inner));
+        // The kernel reports each error, and does so before it acknowledges the last change.
+        let flags = if number == changes.len() { NLM_F_ACK } else { 0 };
+        let kind = if *enters { ADD_ELEMENT } else { DELETE_ELEMENT };
+        batch.extend(message_with(
+            kind,
+            flags,
+            Some(table),
+            &[text(ELEMENTS_SET, set), list].concat(),
+        )?);
+    }
+    batch.extend(message(END_BATCH, 0, None)?);
+    exchange(&open()?, &batch, changes.len().min(1)).map(drop)
 }
 
 /// Deletes a table such as `ip filter`, if it exists.
@@ -175,9 +226,13 @@ fn message(kind: u16, flags: u16, table: Option<&str>) -> io::Result<Vec<u8>> {
 
 /// Encodes an attribute with a text.
 fn text(kind: u16, text: &str) -> Vec<u8> {
-    let length = 4 + text.len() + 1;
+    encode(kind, &[text.as_bytes(), &[0]].concat())
+}
+
+fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = 4 + value.len();
     let mut attribute = [length as u16, kind].map(u16::to_ne_bytes).concat();
-    attribute.extend(text.as_bytes());
+    attribute.extend(value);
     attribute.resize(length.next_multiple_of(4), 0);
     attribute
 }

@@ -217,7 +217,7 @@ impl PacketFilter {
         if self.applied.as_ref().is_none_or(|(rules, _)| rules.tunnel.is_none()) {
             return Ok(BTreeSet::new());
         }
-        let elements = portolan_netfilter::counters(TABLE, DIVERTED)
+        let elements = portolan_netfilter::counters(TABLE, [DIVERTED.to_owned()])
             .map_err(|error| OverlayError::Filter(error.to_string()))?;
         if !self.drops.continue_at(elements.iter().map(|(_, packets)| packets).sum(), now) {
             return Ok(BTreeSet::new());

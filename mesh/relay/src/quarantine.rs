@@ -4,7 +4,7 @@ use std::{
     collections::HashSet,
     io::{self, ErrorKind},
     net::IpAddr,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 
@@ -64,8 +64,8 @@ pub(crate) struct Quarantine {
     targets: DashMap<Target, Quarantined>,
     /// The number of entries. It is usually 0, and then no lock is needed.
     count: AtomicUsize,
-    /// The number of failures of the kind [`Fault::Unreachable`].
-    pub(crate) unanswered: AtomicU64,
+    /// The nodes with recent failures of the kind [`Fault::Unreachable`].
+    pub(crate) suspects: dashmap::DashSet<portolan_model::NodeId>,
 }
 
 impl Quarantine {
@@ -105,7 +105,9 @@ impl Quarantine {
     /// Records a failure. If the frontend accepts every port, a refusal does not count: perhaps no task serves this
     /// one.
     pub(crate) fn failed(&self, backend: &Backend, protocol: Protocol, fault: Fault, now: Instant) {
-        self.unanswered.fetch_add(u64::from(fault == Fault::Unreachable), Ordering::Relaxed);
+        if fault == Fault::Unreachable {
+            self.suspects.insert(backend.node);
+        }
         let target = match fault {
             Fault::Unreachable => Target::Address(backend.ip),
             Fault::Refused if backend.port == 0 => return,

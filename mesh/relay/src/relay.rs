@@ -5,7 +5,7 @@ mod succession;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
-    sync::{Arc, PoisonError, RwLock, atomic::Ordering},
+    sync::{Arc, PoisonError, RwLock},
     time::Duration,
 };
 
@@ -86,9 +86,14 @@ impl Relay {
         self.dockers = ports;
     }
 
-    /// Returns the number of times that a backend has not answered.
-    pub fn unanswered(&self) -> u64 {
-        self.engine.quarantine.unanswered.load(Ordering::Relaxed)
+    /// Returns the nodes whose tasks have not answered since the last call.
+    pub fn take_suspects(&self) -> Vec<portolan_model::NodeId> {
+        let mut nodes = Vec::new();
+        self.engine.quarantine.suspects.retain(|node| {
+            nodes.push(*node);
+            false
+        });
+        nodes
     }
 
     /// Replaces the bans for published ports, and ends the flows of banned clients.

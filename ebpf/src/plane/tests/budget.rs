@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use aya::{maps::MapData, util::KernelVersion};
 
 use super::*;
-use crate::{DOCKER_VIPS, OBJECT, SOCKETS, maps, pins};
+use crate::{DOCKER_VIPS, NO_FETCH, OBJECT, SOCKETS, maps, pins, syscall};
 
 const BUDGET: u32 = 100_000;
 
@@ -14,7 +14,9 @@ const BUDGET: u32 = 100_000;
 #[test]
 fn the_kernel_verifies_few_instructions() {
     in_namespaces(|bpf, _| {
-        for (object, programs) in [(OBJECT, 5), (SOCKETS, 7), (DOCKER_VIPS, 7)] {
+        for (object, programs) in
+            [(OBJECT, 5), (NO_FETCH[0], 5), (NO_FETCH[1], 7), (SOCKETS, 7), (DOCKER_VIPS, 7)]
+        {
             let loaded = maps::load(object, bpf, &[("flows", 1024)]).unwrap();
             assert_eq!(loaded.programs().count(), programs);
             for (name, program) in loaded.programs() {
@@ -23,6 +25,19 @@ fn the_kernel_verifies_few_instructions() {
                 println!("{name}: {verified:?} instructions verified");
                 assert!(verified.is_none_or(|count| count <= BUDGET), "{name}: {verified:?}");
             }
+        }
+    });
+}
+
+/// If a program writes to packets directly, the kernel puts code before it that copies the headers of every cloned packet.
+#[test]
+fn the_kernel_copies_no_packet_before_a_program() {
+    // `r6 = skb->cloned`, the first instruction of `bpf_unclone_prologue` in net/core/filter.c.
+    const PROLOGUE: [u8; 2] = [0x71, 0x16];
+    in_namespaces(|bpf, _| {
+        for (name, program) in maps::load(OBJECT, bpf, &[("flows", 1024)]).unwrap().programs() {
+            let first = syscall::first_instruction(program.fd().unwrap().as_fd()).unwrap();
+            assert!(first != [0; 8] && !first.starts_with(&PROLOGUE), "{name}: {first:x?}");
         }
     });
 }

@@ -256,8 +256,8 @@ fn between_the_nodes_a_packet_keeps_the_addresses_that_the_client_sees() {
         let syn = tcp(CLIENT, FRONTEND, SYN, &mss_after(1), b"");
         let (verdict, sent) = rig.run_alone("lo", FROM_OUTSIDE, &syn, 0);
         assert_eq!((verdict, ends(&sent)), (REDIRECT, (CLIENT, FRONTEND)));
-        // The Ethernet header has the task's address and port. The service has no idle timeout.
-        assert_eq!(sent[..12], [2, 0x71, 10, 208, 2, 2, 2, 0, 0, 80, 0, 0]);
+        // The Ethernet header has the task's address, `DELIVER_FIRST` and the port. The service has no idle timeout.
+        assert_eq!(sent[..12], [2, 0x71, 10, 208, 2, 2, 2, 8, 0, 80, 0, 0]);
         let node = host_order(FRONTEND.0.into());
         let (verdict, got) = rig.run_alone("lo", FROM_MESH, &sent, node);
         assert_eq!((verdict, ends(&got)), (REDIRECT, (CLIENT, REMOTE)));

@@ -45,7 +45,7 @@ pub(super) async fn explain(
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
         Subject::Client(ip) => {
-            explanation.client = Some(facts.client(ip, shared.components.clients.bans_of(ip)))
+            explanation.client = Some(facts.client(ip, shared.components.clients.bans_of(ip)));
         }
         Subject::Services(ids, port) => {
             for id in ids {

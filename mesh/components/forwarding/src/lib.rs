@@ -17,6 +17,7 @@ mod overload;
 pub mod planes;
 mod report;
 mod stamps;
+mod task_sums;
 pub mod trace;
 
 use std::{
@@ -52,6 +53,8 @@ pub struct Forwarding {
     udp_failure: watch::Receiver<Option<String>>,
     /// The client of the running trace. There can be only one at a time, because the programs have one filter.
     tracing: Arc<Mutex<Option<TraceClient>>>,
+    /// `None` if each task has metrics of its own.
+    task_sums: Option<Arc<tokio::sync::Mutex<task_sums::TaskSums>>>,
 }
 
 impl Forwarding {
@@ -81,7 +84,24 @@ impl Forwarding {
             "the planes",
             planes::follow_overlay(plane.clone(), overlay.clone(), tasks.ends()),
         );
-        Self { overlay, plane, docker_vips, udp_failure, tracing: Arc::default() }
+        Self {
+            overlay,
+            plane,
+            docker_vips,
+            udp_failure,
+            tracing: Arc::default(),
+            task_sums: (!inputs.config.task_metrics).then(Arc::default),
+        }
+    }
+
+    /// Returns the planes' counters as the metrics show them.
+    pub async fn stats_for_metrics(&self) -> planes::PlanesStats {
+        let Some(sums) = &self.task_sums else { return self.plane.stats().await };
+        // The lock comes first, so that the readings of two scrapes are added in their order.
+        let mut sums = sums.lock().await;
+        let mut stats = self.plane.stats().await;
+        sums.fold(&mut stats);
+        stats
     }
 
     /// Returns false if the agent fails to serve Docker's virtual addresses.

@@ -134,7 +134,11 @@ fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats) {
     let (port, protocol) = (port(&stats.frontend), stats.frontend.protocol.to_string());
     let service = [plane, stats.service_name.as_str(), port.as_str(), protocol.as_str()];
     let and = |last| [service.as_slice(), &[last]].concat();
-    for (_, task, backend) in &stats.backends {
+    // Each node knows every task of the cluster, and most of them never get a client from it.
+    let used = stats.backends.iter().filter(|(.., it)| {
+        [it.flows, it.active, it.bytes_in, it.bytes_out, it.connect_failures] != [0; 5]
+    });
+    for (_, task, backend) in used {
         let labels = and(task.as_str());
         to.add(&PLANE_FLOWS, &labels, backend.flows);
         to.add(&PLANE_FLOWS_ACTIVE, &labels, backend.active);

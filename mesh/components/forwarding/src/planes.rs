@@ -123,7 +123,7 @@ impl PlanesStatus {
 #[derive(Debug, Clone)]
 pub struct PlaneHandle {
     mailbox: Arc<Mailbox<Desired, Request>>,
-    unanswered: watch::Receiver<u64>,
+    unanswered: watch::Receiver<Vec<portolan_model::NodeId>>,
     status: watch::Receiver<Option<PlanesStatus>>,
 }
 
@@ -137,7 +137,7 @@ pub fn start(
     (looks, rules): (Looks, Watch),
 ) -> (PlaneHandle, JoinHandle<Relay>) {
     let (mailbox, inbox) = mailbox();
-    let (unanswered_sender, unanswered) = watch::channel(0);
+    let (unanswered_sender, unanswered) = watch::channel(Vec::new());
     let (status, watcher) = watch::channel(None);
     let thread = base::spawn(c"planes", move || {
         Worker::new(
@@ -224,8 +224,8 @@ impl PlaneHandle {
         self.status.clone()
     }
 
-    /// Returns a receiver of a number that changes within a second after a task has not answered a new flow.
-    pub fn unanswered(&self) -> watch::Receiver<u64> {
+    /// Returns a receiver that gets, within a second, the nodes whose tasks have not answered a new flow.
+    pub fn unanswered(&self) -> watch::Receiver<Vec<portolan_model::NodeId>> {
         self.unanswered.clone()
     }
 }

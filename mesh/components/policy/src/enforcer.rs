@@ -66,6 +66,22 @@ impl Enforcer {
         }
     }
 
+    /// Checks the filters while no input has changed. Returns true if a [step](Self::step) has to follow.
+    pub(crate) fn check(
+        &mut self,
+        kernel: &impl Kernel,
+        inventory: &Inventory,
+        now: Instant,
+    ) -> bool {
+        let before = self.filters.clone();
+        self.read_filters(kernel, inventory, now);
+        self.filters != before
+            || [self.find_routers_at, self.findings.next_due]
+                .into_iter()
+                .flatten()
+                .any(|at| at <= now)
+    }
+
     /// Programs the filters that differ.
     pub(crate) fn step(
         &mut self,

@@ -66,7 +66,8 @@ impl Filter {
 
     /// Replaces the filter, or with `None` removes it.
     pub(crate) fn program(&mut self, kernel: &impl Kernel, contents: Option<Contents>) {
-        self.failure = kernel.set_filter(&self.netns, contents.as_ref()).err();
+        let old = if let Installed::Own(old) = &self.installed { Some(&**old) } else { None };
+        self.failure = kernel.set_filter(&self.netns, contents.as_ref(), old).err();
         if self.failure.is_none() {
             self.installed = contents.map_or(Installed::Absent, |it| Installed::Own(Arc::new(it)));
         }

@@ -31,8 +31,14 @@ pub(crate) trait Kernel: Sync {
     /// Returns `None` if the filter has no origin that this version can read.
     fn origin(&self, netns: &Netns) -> Result<Option<FilterOrigin>, NetnsError>;
 
-    /// Replaces the filter, or with `None` removes it. After an error the filter is unchanged.
-    fn set_filter(&self, netns: &Netns, contents: Option<&Contents>) -> Result<(), NetnsError>;
+    /// Replaces the filter, or with `None` removes it. `old` is its present contents, if known.
+    /// After an error the filter is unchanged.
+    fn set_filter(
+        &self,
+        netns: &Netns,
+        contents: Option<&Contents>,
+        old: Option<&Contents>,
+    ) -> Result<(), NetnsError>;
 
     /// Returns true if the namespace is known to route packets for others.
     fn has_forwarded(&self, netns: &Netns) -> bool;
@@ -50,9 +56,18 @@ impl Kernel for Nftables {
         Ok(serde_json::from_slice(&netns.with(UNREADABLE, ContainerNetns::policy_note)?).ok())
     }
 
-    fn set_filter(&self, netns: &Netns, contents: Option<&Contents>) -> Result<(), NetnsError> {
+    fn set_filter(
+        &self,
+        netns: &Netns,
+        contents: Option<&Contents>,
+        old: Option<&Contents>,
+    ) -> Result<(), NetnsError> {
         netns.with("its packet filter cannot be changed", |inside| match contents {
-            Some(it) => inside.set_policy(&it.policy, &serde_json::to_vec(&it.origin)?),
+            Some(it) => inside.set_policy(
+                &it.policy,
+                &serde_json::to_vec(&it.origin)?,
+                old.filter(|old| old.origin == it.origin).map(|old| &old.policy),
+            ),
             None => inside.remove_policy(),
         })
     }

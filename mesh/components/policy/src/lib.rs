@@ -153,7 +153,13 @@ async fn follow(
         let changed = tokio::select! {
             changed = snapshots.changed() => changed,
             changed = inventories.changed() => changed,
-            () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => Ok(()),
+            () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => {
+                let inventory = inventories.borrow().clone();
+                if !block_in_place(|| enforcer.check(&Nftables, &inventory, Instant::now())) {
+                    continue;
+                }
+                Ok(())
+            }
             Some(services) = listed.recv() => {
                 enforcer.note_listed(services);
                 Ok(())

@@ -28,10 +28,10 @@ use crate::{
 /// The time for which a probe waits. It ends before the kernel would repeat it.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(950);
 
-/// Probes until it is told to end. `unanswered` changes when a task has not answered a plane.
+/// Probes until it is told to end. `unanswered` gets the nodes whose tasks have not answered a plane.
 pub(crate) async fn follow(
     mut inputs: Inputs,
-    mut unanswered: watch::Receiver<u64>,
+    mut unanswered: watch::Receiver<Vec<NodeId>>,
     silence: watch::Sender<Silence>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -57,7 +57,7 @@ pub(crate) async fn follow(
         } else if has_news {
             watches.set_peers(peers(&snapshot, &inputs.members.borrow()));
         } else if has_failures {
-            watches.suspect_all();
+            watches.suspect(&unanswered.borrow());
         }
         for (node, to) in watches.probes() {
             match gateway(&snapshot, &snapshot.me).map(probe_socket).zip(to) {

@@ -4,7 +4,7 @@
 //! Every few seconds each node sends three datagrams through the tunnel to each other node: a small
 //! one, an empty one without a UDP checksum, and one as large as the overlay's packets can be. Both
 //! nodes use the port of gossip on their addresses in the network `ingress`. The overlay's packet
-//! filter accepts the datagrams as answers to the ones that this node sends.
+//! filter accepts the datagrams as answers to the ones that this node sends. In a large cluster the other nodes take turns.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use nix::{
 };
 use portolan_api::Arrived;
 use portolan_gossip::{MemberState, View};
-use portolan_model::{NetworkName, NodeId, NodeState, Setting, Snapshot};
+use portolan_model::{Capability, NetworkName, NodeId, NodeState, Setting, Snapshot};
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, watch},
@@ -29,10 +29,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The time between two rounds of datagrams. It is below the minute for which the packet filter
-/// remembers a flow.
+/// The time between two rounds of datagrams.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The silence after which packets count as lost: three rounds.
+/// The number of nodes that get datagrams in one round.
+const PER_ROUND: usize = 8;
+/// The most rounds between two turns of a node. The packet filter remembers a flow for a minute.
+const MAX_PERIOD: usize = 8;
+/// The silence after which packets count as lost if each round has a turn of each node.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(16);
 /// The size of the IPv4 and UDP headers, in bytes.
 const HEADERS: usize = 28;
@@ -106,11 +109,12 @@ pub(crate) async fn follow(
 ) -> anyhow::Result<()> {
     let mut socket: Option<(Ipv4Addr, UdpSocket)> = None;
     let mut round = tokio::time::interval(INTERVAL);
+    let mut rounds = 0;
     let mut buffer = vec![0; LARGEST];
     loop {
         let greeted = tokio::select! {
             () = ends.cancelled() => return Ok(()),
-            _ = round.tick() => None,
+            _ = round.tick() => { rounds += 1; None }
             Some(node) = greetings.recv() => Some(node),
             (length, from) = receive(socket.as_ref(), &mut buffer) => {
                 let snapshot = Arc::clone(&inputs.snapshots.borrow());
@@ -136,10 +140,21 @@ pub(crate) async fn follow(
             continue;
         };
         let peers = peers(&snapshot, &inputs.members.borrow());
-        arrivals.send_modify(|arrivals| arrivals.expect(peers.keys().copied(), Instant::now()));
+        let period =
+            snapshot.all_nodes().count().saturating_sub(1).div_ceil(PER_ROUND).clamp(1, MAX_PERIOD);
+        arrivals
+            .send_modify(|arrivals| arrivals.expect(peers.keys().copied(), period, Instant::now()));
+        let has_turn = |node: &NodeId| {
+            let place = node.as_bytes().last().copied().map_or(0, usize::from);
+            (rounds + place).is_multiple_of(period)
+                || snapshot.node(node).is_none_or(|it| !it.has(Capability::PacedTests))
+        };
         let mtu = usize::try_from(overlay.borrow().mtu).unwrap_or(LARGEST);
         let large = ZEROS.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();
-        for (_, peer) in peers.iter().filter(|(node, _)| greeted.is_none_or(|to| to == **node)) {
+        for (_, peer) in peers
+            .iter()
+            .filter(|(node, _)| greeted.map_or_else(|| has_turn(node), |to| to == **node))
+        {
             // If there is no route yet, the peer rightly receives nothing.
             drop(socket.send_to(&[0; SMALL], peer).await);
             if setsockopt(socket, NoChecksum, &true).is_ok() {
@@ -212,6 +227,8 @@ pub struct Arrivals(BTreeMap<NodeId, Last>);
 struct Last {
     /// The time since which datagrams have been expected.
     expected: Instant,
+    /// The silence after which they count as lost. If the cluster shrinks, it falls only gradually.
+    timeout: Duration,
     small: Option<Instant>,
     large: Option<Instant>,
     unchecked: Option<Instant>,
@@ -221,7 +238,14 @@ struct Last {
 
 impl Last {
     const fn new(expected: Instant) -> Self {
-        Self { expected, small: None, large: None, unchecked: None, trial: None }
+        Self {
+            expected,
+            timeout: LOSS_TIMEOUT,
+            small: None,
+            large: None,
+            unchecked: None,
+            trial: None,
+        }
     }
 
     /// Returns the kinds of datagrams that have arrived, as judged by their last times.
@@ -258,11 +282,14 @@ impl Arrivals {
         }
     }
 
-    /// Updates the set of members. A new member has some time before its datagrams count as lost.
-    fn expect(&mut self, members: impl Iterator<Item = NodeId>, now: Instant) {
+    /// Updates the set of members, which send once in `period` rounds. A new member has some time before its datagrams count as lost.
+    fn expect(&mut self, members: impl Iterator<Item = NodeId>, period: usize, now: Instant) {
         let before = std::mem::take(&mut self.0);
         let last = |node| before.get(&node).copied().unwrap_or(Last::new(now));
         self.0 = members.map(|node| (node, last(node))).collect();
+        for last in self.0.values_mut() {
+            last.timeout = last.timeout.saturating_sub(INTERVAL).max(LOSS_TIMEOUT * period as u32);
+        }
     }
 
     fn note(&mut self, node: NodeId, length: usize, now: Instant) {
@@ -277,7 +304,7 @@ impl Arrivals {
     fn lost(&self, now: Instant) -> LostPeers {
         let lost = self.0.iter().filter_map(|(node, last)| {
             let arrived =
-                last.arrived(|at| now.duration_since(at.unwrap_or(last.expected)) <= LOSS_TIMEOUT);
+                last.arrived(|at| now.duration_since(at.unwrap_or(last.expected)) <= last.timeout);
             Some((*node, Lost::of(arrived)?))
         });
         lost.collect()
@@ -289,21 +316,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn members_that_take_turns_have_more_time_also_after_the_cluster_has_shrunk() {
+        let (members, begin, mut arrivals) =
+            ([NodeId::of_name("n2")], Instant::now(), Arrivals::default());
+        arrivals.expect(members.into_iter(), 7, begin);
+        assert_eq!([21, 23].map(|rounds| arrivals.lost(begin + INTERVAL * rounds).len()), [0, 1]);
+        arrivals.expect(members.into_iter(), 1, begin);
+        assert!(arrivals.lost(begin + INTERVAL * 8).is_empty());
+    }
+
+    #[test]
     fn members_are_missed_after_some_rounds() {
         let [n2, n3, n4] = ["n2", "n3", "n4"].map(NodeId::of_name);
         let begin = Instant::now();
         let mut arrivals = Arrivals::default();
-        arrivals.expect([n2, n3, n4].into_iter(), begin);
+        arrivals.expect([n2, n3, n4].into_iter(), 1, begin);
         assert_eq!(arrivals.lost(begin + LOSS_TIMEOUT), LostPeers::new());
         arrivals.note(n2, SMALL, begin + LOSS_TIMEOUT);
         arrivals.note(n2, 1000, begin + LOSS_TIMEOUT);
         arrivals.note(n3, SMALL, begin + LOSS_TIMEOUT);
         let lost = arrivals.lost(begin + LOSS_TIMEOUT + INTERVAL);
         assert_eq!(lost, [(n3, Lost::Large), (n4, Lost::All)].into());
-        arrivals.expect([n2, n3].into_iter(), begin + LOSS_TIMEOUT + INTERVAL);
+        arrivals.expect([n2, n3].into_iter(), 1, begin + LOSS_TIMEOUT + INTERVAL);
         assert_eq!(arrivals.lost(begin + LOSS_TIMEOUT + INTERVAL), [(n3, Lost::Large)].into());
         arrivals.note(n2, UNCHECKED, begin + 3 * LOSS_TIMEOUT);
-        arrivals.expect([n2].into_iter(), begin + 3 * LOSS_TIMEOUT);
+        arrivals.expect([n2].into_iter(), 1, begin + 3 * LOSS_TIMEOUT);
         assert_eq!(arrivals.lost(begin + 3 * LOSS_TIMEOUT), [(n2, Lost::Checked)].into());
     }
 }

@@ -152,9 +152,13 @@ impl Watches {
         }
     }
 
-    /// Probes all nodes soon, because tasks have not answered.
-    pub(super) const fn suspect_all(&mut self) {
-        self.is_suspicious = true;
+    /// Probes some nodes at once, because their tasks have not answered. All others follow if one of them stays silent.
+    pub(super) fn suspect(&mut self, nodes: &[NodeId]) {
+        for node in nodes {
+            self.all
+                .entry(*node)
+                .and_modify(|watch| watch.due = watch.due.or(Some(Duration::ZERO)));
+        }
     }
 
     /// Notes an answer of a node's kernel.

@@ -50,10 +50,9 @@ impl Netns {
         failure: &str,
         work: impl FnOnce(&ContainerNetns) -> io::Result<T>,
     ) -> Result<T, NetnsError> {
-        let inside = enter(&self.at)?;
-        if inside.number().map_err(|error| unreadable(&self.at, &error))? != self.inode {
-            return Err(NetnsError::Ended);
-        }
+        let inside = ContainerNetns::reopen(&self.at, self.inode)
+            .map_err(|error| classify(&self.at, &error))?
+            .ok_or(NetnsError::Ended)?;
         work(&inside).map_err(|error| NetnsError::Failed(format!("{failure} ({error})")))
     }
 }

@@ -28,6 +28,15 @@ impl ContainerNetns {
         Ok((!netns.is_current()?).then_some(Self(netns)))
     }
 
+    /// Opens a namespace whose [number](Self::number) is known. Returns `None` if something else has taken its place.
+    ///
+    /// # Errors
+    /// The file cannot be opened.
+    pub fn reopen(at: &NetnsRef, number: u64) -> io::Result<Option<Self>> {
+        let netns = Self(Netns::open_unchecked(at)?);
+        Ok((netns.number()? == number).then_some(netns))
+    }
+
     /// Returns a number that no other namespace has while this one exists.
     ///
     /// # Errors
@@ -68,11 +77,24 @@ impl ContainerNetns {
         sock_diag::connections(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
     }
 
-    /// Programs the packet filter for a container's rules. The filter also stores a note for the next agent.
+    /// Programs the packet filter for a container's rules. The filter also stores a note for the next agent. `old` is
+    /// the present policy, if it is known and has the same note.
     ///
     /// # Errors
     /// Nothing has changed.
-    pub fn set_policy(&self, policy: &CompiledPolicy, note: &[u8]) -> io::Result<()> {
+    pub fn set_policy(
+        &self,
+        policy: &CompiledPolicy,
+        note: &[u8],
+        old: Option<&CompiledPolicy>,
+    ) -> io::Result<()> {
+        let changes = old.and_then(|old| policy::changes(old, policy));
+        // After an error, the script writes the whole filter.
+        if changes
+            .is_some_and(|it| self.run(|| portolan_netfilter::change_sets(TABLE, &it)).is_ok())
+        {
+            return Ok(());
+        }
         self.apply(&policy::script(policy, note))
     }
 
@@ -108,14 +130,11 @@ impl ContainerNetns {
         self.run(|| {
             let mut all = Vec::new();
             for side in Side::ALL {
-                for set in FAMILIES.iter().flat_map(|(family, _)| policy::sets(side, family)) {
-                    let counted = portolan_netfilter::counters(TABLE, &set)?;
-                    all.extend(
-                        counted
-                            .iter()
-                            .filter_map(|(key, n)| Some((Refused::of_key(side, key)?, *n))),
-                    );
-                }
+                let sets = FAMILIES.iter().flat_map(|(family, _)| policy::sets(side, family));
+                let counted = portolan_netfilter::counters(TABLE, sets)?;
+                all.extend(
+                    counted.iter().filter_map(|(key, n)| Some((Refused::of_key(side, key)?, *n))),
+                );
             }
             Ok(all)
         })

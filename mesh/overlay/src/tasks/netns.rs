@@ -72,10 +72,15 @@ pub(crate) struct Netns(File);
 impl Netns {
     /// Opens a namespace.
     pub(crate) fn open(at: &NetnsRef) -> io::Result<Self> {
-        let netns = Self(File::open(crate::visible_netns(&at.path()))?);
+        let netns = Self::open_unchecked(at)?;
         // Enter it once, so that a file that is no namespace fails here and not halfway through the work.
         netns.run(|| Ok(()))?;
         Ok(netns)
+    }
+
+    /// Opens a file that may be no namespace.
+    pub(super) fn open_unchecked(at: &NetnsRef) -> io::Result<Self> {
+        File::open(crate::visible_netns(&at.path())).map(Self)
     }
 
     /// Returns true if the calling thread is in this namespace.

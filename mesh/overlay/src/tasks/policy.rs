@@ -3,12 +3,16 @@
 //! It drops what it refuses, and sends no reset. The record of a new caller may come a moment after its first SYN, and its
 //! address may have been that of a caller that was not allowed. TCP's retry then gets through.
 
-use std::{fmt::Write as _, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::IpAddr,
+};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnetwork::IpNetwork;
 use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side, Target};
-use portolan_netfilter::list;
+use portolan_netfilter::{SetChange, list};
 
 pub(super) const TABLE: &str = "inet portolan_rules";
 /// The families, each with the type of its addresses.
@@ -63,6 +67,49 @@ pub(super) fn note(comments: &[String]) -> Vec<u8> {
 /// Returns the script that creates the table, or replaces its rules and keeps its counters. The table also stores a note.
 pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
     let mut script = format!("add table {TABLE}\n");
+    for (set, addresses) in known(policy) {
+        let family = if addresses.iter().any(IpAddr::is_ipv4) { "ip" } else { "ip6" };
+        let elements = list(&addresses).unwrap_or_default();
+        let _ = writeln!(
+            script,
+            "add set {TABLE} {set} {{ typeof {family} saddr; }}\nflush set {TABLE} {set}\nadd element {TABLE} {set} {elements}"
+        );
+    }
+    script + &chains(policy, note)
+}
+
+/// Returns the changes of sets that turn one filter into another, or `None` if their rules differ too.
+pub(super) fn changes(old: &CompiledPolicy, new: &CompiledPolicy) -> Option<Vec<SetChange>> {
+    let mut changes = Vec::new();
+    for ((set, old), new) in known(old).into_iter().zip(known(new).into_values()) {
+        changes.extend(old.symmetric_difference(&new).map(|ip| SetChange {
+            set: set.clone(),
+            ip: *ip,
+            enters: new.contains(ip),
+        }));
+    }
+    (chains(old, &[]) == chains(new, &[])).then_some(changes)
+}
+
+/// Returns the sets of the grants' single addresses, by their names. None is empty.
+fn known(policy: &CompiledPolicy) -> BTreeMap<String, BTreeSet<IpAddr>> {
+    let mut sets = BTreeMap::new();
+    for (end, grants) in [("saddr", &policy.from), ("daddr", &policy.to)] {
+        for (number, grant) in grants.iter().flatten().enumerate() {
+            let (v4, v6): (BTreeSet<_>, _) = grant.known.iter().partition(|ip| ip.is_ipv4());
+            sets.extend([(known_set(end, number, "ip"), v4), (known_set(end, number, "ip6"), v6)]);
+        }
+    }
+    sets.retain(|_, addresses| !addresses.is_empty());
+    sets
+}
+
+fn known_set(end: &str, grant: usize, family: &str) -> String {
+    format!("allowed_{end}_{grant}_{family}")
+}
+
+fn chains(policy: &CompiledPolicy, note: &[u8]) -> String {
+    let mut script = String::new();
     for (side, grants) in [(Side::From, &policy.from), (Side::To, &policy.to)] {
         let (hooks, refused, link, end) = match side {
             Side::From => (&["input"][..], "input_refused", "iif", "saddr"),
@@ -130,10 +177,14 @@ fn counting(side: Side, chain: &str, end: &str) -> String {
 fn judge(policy: &CompiledPolicy, grants: &[Grant], end: &str, refuse: &str) -> Vec<String> {
     let mut rules = Vec::new();
     let accept = |grant: &Grant, peers: String| format!("{peers} {} accept", ports(grant.ports));
-    for grant in grants {
+    for (number, grant) in grants.iter().enumerate() {
         for (family, is_v4) in [("ip", true), ("ip6", false)] {
-            let known = list(grant.known.iter().filter(|ip| ip.is_ipv4() == is_v4));
-            rules.extend(known.map(|known| accept(grant, format!("{family} {end} {known}"))));
+            if grant.known.iter().any(|ip| ip.is_ipv4() == is_v4) {
+                rules.push(accept(
+                    grant,
+                    format!("{family} {end} @{}", known_set(end, number, family)),
+                ));
+            }
         }
     }
     rules.extend(policy.overlays.iter().map(|it| format!("{} {refuse}", within(end, it))));

@@ -20,6 +20,7 @@ mod outside;
 mod packet_filter;
 mod path_mtu;
 mod plug;
+mod policy;
 mod reach;
 mod transfer;
 mod underlay;

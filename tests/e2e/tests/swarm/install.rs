@@ -151,6 +151,11 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
         ensure!(old[key] == new[key], "{key}: {} became {}", old[key], new[key]);
     }
     ensure!(new["Env"].to_string().contains("PORTOLAN_LOG=warn"), "{new}");
+    let options = sh(
+        manager,
+        "docker inspect -f '{{.HostConfig.SecurityOpt}}' $(docker ps -qf name=portolan_agent)",
+    )?;
+    says(&options, &["label=disable"])?;
 
     // Without the image's name and credentials, as if the registry were down.
     let running = containers(engines)?;
@@ -190,4 +195,27 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     sh(manager, "$PORTOLAN swarm uninstall")?;
     ensure!(!tables()?.contains("portolan"), "rules are left");
     engines.into_iter().try_for_each(installation::is_clean)
+}
+
+#[test]
+fn private_mounts_and_remapped_users_are_refused_with_a_remedy() -> Result<()> {
+    let mut cluster = Cluster::prepare("dt-odd", Options::nodes(1).on(Machines::Swarm))?;
+    let engine = cluster.engine_mut(0)?;
+    installation::prepare(engine)?;
+    let image = installation::pack(engine)?;
+    installation::load(engine, &image)?;
+    sh(engine, "mount --make-rprivate /")?;
+    changes_nothing(engine, INSTALL, &["run `mount --make-rshared /` on that node"])?;
+
+    engine.stop()?;
+    sh(
+        engine,
+        r#"mount --make-rshared / && echo nobody:200000:65536 >/run/ids && echo nogroup:200000:65536 >>/run/ids &&
+        mount --bind /run/ids /etc/subuid && mount --bind /run/ids /etc/subgid &&
+        echo '{"userns-remap": "nobody:nogroup"}' >/etc/docker/daemon.json"#,
+    )?;
+    engine.start_again()?;
+    engine.init_swarm()?;
+    installation::load(engine, &image)?;
+    changes_nothing(engine, INSTALL, &["with `userns-remap`", "install the package"])
 }

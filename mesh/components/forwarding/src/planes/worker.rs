@@ -65,7 +65,7 @@ pub(super) struct Worker {
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
     status: watch::Sender<Option<PlanesStatus>>,
-    unanswered: watch::Sender<u64>,
+    unanswered: watch::Sender<Vec<portolan_model::NodeId>>,
     firewall: firewall::Watcher,
     gate: Gate,
     overload: Overload,
@@ -82,7 +82,10 @@ impl Worker {
         config: &Config,
         (relay, snapshot): (Relay, Arc<Snapshot>),
         (overlay, looks, rules): (watch::Receiver<OverlayStatus>, Looks, Watch),
-        (status, unanswered): (watch::Sender<Option<PlanesStatus>>, watch::Sender<u64>),
+        (status, unanswered): (
+            watch::Sender<Option<PlanesStatus>>,
+            watch::Sender<Vec<portolan_model::NodeId>>,
+        ),
     ) -> Self {
         Self {
             planes: Planes::new(relay, &snapshot),
@@ -207,7 +210,7 @@ impl Worker {
         self.deadlines.check = now + CHECK_INTERVAL;
         pass.configures |= self.looks.are_due() || !self.fast.is_settled();
         self.firewall.reader.check();
-        self.count_unanswered();
+        self.report_unanswered();
         COALESCING_WINDOW
     }
 
@@ -277,10 +280,12 @@ impl Worker {
         }
     }
 
-    fn count_unanswered(&self) {
-        let fast = self.planes.fast_path().map_or(0, EbpfPlane::unanswered);
-        let now = self.planes.relay().unanswered() + fast;
-        self.unanswered.send_if_modified(|before| std::mem::replace(before, now) != now);
+    fn report_unanswered(&mut self) {
+        let mut nodes = self.planes.relay().take_suspects();
+        nodes.extend(self.planes.fast_path_mut().into_iter().flat_map(EbpfPlane::take_suspects));
+        if !nodes.is_empty() {
+            self.unanswered.send_replace(nodes);
+        }
     }
 
     /// Programs the kernel with the rules that the planes cannot apply. Returns true if the relay

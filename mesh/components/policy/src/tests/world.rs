@@ -47,7 +47,12 @@ impl Kernel for FakeKernel {
         Ok(serde_json::from_str(&self.filters.lock().unwrap()[&netns.inode].1).ok())
     }
 
-    fn set_filter(&self, netns: &Netns, contents: Option<&Contents>) -> Result<(), NetnsError> {
+    fn set_filter(
+        &self,
+        netns: &Netns,
+        contents: Option<&Contents>,
+        _: Option<&Contents>,
+    ) -> Result<(), NetnsError> {
         self.write_fault.clone().map_or(Ok(()), Err)?;
         let mut filters = self.filters.lock().unwrap();
         filters.remove(&netns.inode);

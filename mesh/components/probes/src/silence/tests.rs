@@ -92,7 +92,7 @@ fn a_node_that_is_back_is_a_last_resort_until_its_agent_is_heard_or_for_five_sec
 fn a_node_whose_agent_answers_is_cut_off() {
     let mut world = World::new(4);
     world.set(&[], &[1]);
-    world.watches.suspect_all();
+    world.watches.suspect(&[id(1)]);
     let silence = world.run(1.5);
     assert!(counted(&silence, 1).is_some() && silence.cut_off.is_empty());
     assert_eq!(world.run(3.0).cut_off, [id(1)].into());
@@ -143,4 +143,15 @@ fn an_idle_cluster_gets_few_probes_and_each_node_has_its_turn() {
     world.run(50.0);
     assert_eq!(world.probes, 10 * PER_ROUND);
     assert!(world.watches.all.values().all(|watch| watch.has_answered));
+}
+
+#[test]
+fn a_failing_task_costs_one_probe_and_still_shows_an_isolation_in_time() {
+    let mut world = World::new(49);
+    world.probes = 0;
+    world.watches.suspect(&[id(1)]);
+    assert_eq!((world.run(1.0), world.probes), (Silence::default(), 1));
+    world.set(&[], &(0..49).collect::<Vec<_>>());
+    world.watches.suspect(&[id(1)]);
+    assert!(world.run(1.7).isolated);
 }

@@ -1,0 +1,35 @@
+//! Changes of the packet filter inside a container.
+
+use anyhow::Result;
+use portolan_model::{Beyond, CompiledPolicy, Grant, Ports};
+use portolan_overlay::{ContainerNetns, NetnsRef};
+use portolan_testbed::Lab;
+
+#[test]
+fn a_new_caller_changes_only_a_set_unless_the_table_is_lost() -> Result<()> {
+    let lab = Lab::unique("ov")?;
+    let task = lab.task("t")?;
+    let inside = ContainerNetns::open(&NetnsRef::Path(task.path()))?.unwrap();
+    let [old, new] = [["10.1.0.1", "fd00::1"], ["10.1.0.2", "fd00::2"]].map(|callers| {
+        let grant = Grant {
+            ports: Ports::ALL,
+            known: callers.map(|it| it.parse().unwrap()).into(),
+            beyond: Beyond::Nothing,
+        };
+        CompiledPolicy { from: Some(vec![grant]), ..CompiledPolicy::default() }
+    });
+    let set = |policy, present| {
+        inside.set_policy(policy, b"note", present)?;
+        anyhow::Ok(task.run(["nft", "--handle", "list ruleset"])?.stdout)
+    };
+    let before = set(&old, None)?;
+    // Rules that were written again would have other handles.
+    assert_eq!(
+        set(&new, Some(&old))?,
+        before.replace("10.1.0.1", "10.1.0.2").replace("fd00::1", "fd00::2")
+    );
+    assert!(!set(&old, None)?.contains("10.1.0.2"));
+    inside.remove_policy()?;
+    assert!(set(&new, Some(&old))?.contains("10.1.0.2"));
+    Ok(())
+}
