@@ -84,7 +84,13 @@ fn times(pairs: Pairs, [new, old]: &[Contender; 2]) -> Result<()> {
         }
         rows.push(row);
     }
-    let head = ["leg", "requests", "share of the last release's time", "connections", "share"];
+    let head = [
+        "part of the path",
+        "requests",
+        "relative to the last release",
+        "connections",
+        "relative to the last release",
+    ];
     print_block("legs", &format!("{}\n{}\n", table(&head, rows), origin()?));
     Ok(())
 }

@@ -25,7 +25,7 @@ const IDLE: Duration = Duration::from_secs(35);
 const ROWS: [&str; 6] = [
     "CPU of an idle agent",
     "packets that an idle node sends in a second",
-    "series of a node",
+    "Prometheus series of a node",
     "until a new task answers at all nodes",
     "requests lost in a rolling update",
     "requests lost when a node dies",
@@ -101,7 +101,7 @@ fn start(nodes: usize) -> Result<(Cluster, Vec<Task>)> {
     for (number, port) in (0..nodes / REPLICAS).zip(FIRST_PORT..) {
         writeln!(
             stack,
-            "  s{number}: {{ports: ['{port}:80'], networks: [back], x-portolan: {{from: s0}}}}"
+            "  s{number}: {{ports: ['{port}:80'], networks: [back], x-portolan: {{from: s0, drain: 3s}}}}"
         )?;
     }
     cluster.apply(0, &stack)?;

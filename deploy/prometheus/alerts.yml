@@ -66,7 +66,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Task {{ $labels.task }}: connections to it fail"
+          summary: "Service {{ $labels.service }}: connections to its task {{ $labels.task }} fail"
 
       # Raise `fast_path_flows` (docs/install.md). New flows share a smaller table when this one is full.
       - alert: PortolanFlowTableFull

@@ -112,7 +112,7 @@ static __always_inline int hold_back(const struct packet *p, struct flow *f)
 		track(f, p, CLIENT);
 		return drop(DROP_BANNED);
 	}
-	if ((p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK || !f->opens || p->ack != f->opens )
+	if ((p->tcp & (TCP_ACK | TCP_RST)) != TCP_ACK || !f->opens || p->ack != f->opens)
 		return 0;
 	int refusal = apply_limits(f->frontend, CHECK | CHARGE);
 	if (refusal && f->state & HELD)

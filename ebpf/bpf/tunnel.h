@@ -99,7 +99,7 @@ struct label {
 #define DELIVER_FROM_TASK 2
 /* The frontend is in flood mode. */
 #define DELIVER_FLOODED 4
-/* The packet is the first SYN of its connection, so the task cannot know it under another port. */
+/* The packet is a SYN that is new to the client's node, so the task's node need not search for it under other ports. */
 #define DELIVER_FIRST 8
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255

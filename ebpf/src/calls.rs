@@ -82,11 +82,9 @@ impl Calls {
         Ok(Self { calls: maps::take(&mut object, "calls")?, root })
     }
 
-    /// Reads all counters. One may be missing if the kernel drops an entry meanwhile.
+    /// Reads all counters. Those of a map that cannot be read are missing.
     pub fn read(&self) -> BTreeMap<Call, CallCounts> {
-        // The walk begins anew at a dropped entry, so it needs a bound.
-        let limit = 2 * sizes::of_sockets() as usize;
-        let entries = self.calls.iter().take(limit).flatten();
+        let entries = maps::read_live(&self.calls, "the calls").into_iter().flatten();
         let entries = entries.map(|(key, it)| {
             let peer = Some(Ipv6Addr::from(key.peer)).filter(|ip| !ip.is_unspecified());
             let call = Call {
@@ -100,7 +98,8 @@ impl Calls {
         });
         let mut all: BTreeMap<Call, CallCounts> = entries.collect();
         if let Some(refused) = DockerVips::without_task(&self.root) {
-            for (key, count) in refused.iter().take(limit).flatten().collect::<BTreeMap<_, _>>() {
+            for (key, count) in maps::read_live(&refused, "the refused calls").into_iter().flatten()
+            {
                 let call = Call {
                     netns: key.netns,
                     peer: Some(key.ip.into()),

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, fs, os::fd::AsFd, path::Path};
 
 use aya::{
     Ebpf, EbpfLoader,
-    maps::{Array, HashMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie},
+    maps::{
+        Array, HashMap, IterableMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie,
+    },
     programs::Program,
     util::KernelVersion,
 };
@@ -163,24 +165,33 @@ pub(crate) fn read<K: aya::Pod + Ord, V: aya::Pod>(
     map.iter().collect::<Result<_, _>>().doing(format_args!("read {what}"))
 }
 
-/// Reads a pinned hash map that the programs change meanwhile. [`read`] would begin anew whenever its last key vanishes.
+/// Reads a hash map that the programs change meanwhile. [`read`] would begin anew whenever its last key vanishes.
 pub(crate) fn read_live<
-    K: FromBytes + IntoBytes + Default + Clone,
-    V: FromBytes + IntoBytes + Default + Clone,
+    K: aya::Pod + FromBytes + IntoBytes + Default,
+    V: aya::Pod + FromBytes + IntoBytes + Default,
 >(
-    pin: &Path,
+    map: &Hash<K, V>,
+    what: &str,
 ) -> Result<Vec<(K, V)>, OpError> {
-    let what = format_args!("read {}", pin.display());
-    let map = MapData::from_pin(pin).doing(what)?;
-    let size = map.info().doing(what)?.max_entries() as usize;
-    let (mut keys, mut values) = (vec![K::default(); size], vec![V::default(); size]);
-    let read = syscall::lookup_batch(
-        map.fd().as_fd(),
-        None,
-        &mut [0; 4],
-        keys.as_mut_bytes(),
-        values.as_mut_bytes(),
-        size,
-    );
-    Ok(keys.into_iter().zip(values).take(read.doing(what)?.0).collect())
+    const BATCH: usize = 256;
+    let what = format_args!("read {what}");
+    let (mut keys, mut values) = (vec![K::default(); BATCH], vec![V::default(); BATCH]);
+    let (mut all, mut from) = (Vec::new(), None::<[u8; 4]>);
+    loop {
+        let mut next = [0; 4];
+        let read = syscall::lookup_batch(
+            map.map().fd().as_fd(),
+            from.as_ref().map(|it| &it[..]),
+            &mut next,
+            keys.as_mut_bytes(),
+            values.as_mut_bytes(),
+            BATCH,
+        );
+        let (count, has_more) = read.doing(what)?;
+        all.extend(keys.iter().copied().zip(values.iter().copied()).take(count));
+        if !has_more {
+            return Ok(all);
+        }
+        from = Some(next);
+    }
 }

@@ -66,7 +66,7 @@ impl EbpfPlane {
             .filter(|(_, flows)| **flows > 1)
             .map(|(key, _)| (*key, Client::default()));
         let mut all: BTreeMap<_, _> = open.collect();
-        all.extend(read_live::<ClientKey, Client>(&self.pins.join("clients"))?);
+        all.extend(read_live(&self.maps.clients, "the clients")?);
         Ok(all)
     }
 

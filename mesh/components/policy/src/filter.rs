@@ -23,11 +23,13 @@ pub(crate) struct Filter {
     pub installed: Installed,
     /// The error of the last operation.
     pub failure: Option<NetnsError>,
+    /// True if the last write has failed. It may have taken effect nevertheless, so the next one replaces the whole filter.
+    is_dirty: bool,
 }
 
 impl Filter {
     pub(crate) const fn new(netns: Netns) -> Self {
-        Self { netns, installed: Installed::Unknown, failure: None }
+        Self { netns, installed: Installed::Unknown, failure: None, is_dirty: false }
     }
 
     pub(crate) const fn exists(&self) -> bool {
@@ -59,16 +61,23 @@ impl Filter {
     /// Returns true if [`Self::program`] would change nothing.
     pub(crate) fn has(&self, contents: Option<&Contents>) -> bool {
         match &self.installed {
-            Installed::Own(own) => Some(&**own) == contents,
+            Installed::Own(own) => !self.is_dirty && Some(&**own) == contents,
             other => contents.is_none() && *other == Installed::Absent,
         }
     }
 
     /// Replaces the filter, or with `None` removes it.
     pub(crate) fn program(&mut self, kernel: &impl Kernel, contents: Option<Contents>) {
-        let old = if let Installed::Own(old) = &self.installed { Some(&**old) } else { None };
+        let old = if let Installed::Own(old) = &self.installed
+            && !self.is_dirty
+        {
+            Some(&**old)
+        } else {
+            None
+        };
         self.failure = kernel.set_filter(&self.netns, contents.as_ref(), old).err();
-        if self.failure.is_none() {
+        self.is_dirty = self.failure.is_some();
+        if !self.is_dirty {
             self.installed = contents.map_or(Installed::Absent, |it| Installed::Own(Arc::new(it)));
         }
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use base::Inputs;
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use portolan_gossip::{MemberState, View};
 use portolan_model::{NodeId, Reach, Snapshot};
 use portolan_overlay::{PROBE_PORT, probe_socket};
@@ -49,12 +49,13 @@ pub(crate) async fn follow(
             Ok(()) = unanswered.changed() => has_failures = true,
             () = sleep(watches.rest()) => {}
         }
-        let now = Instant::now();
-        watches.pass(now - std::mem::replace(&mut last, now));
+        watches.pass(last.elapsed());
         let snapshot = Arc::clone(&inputs.snapshots.borrow());
-        if let Some(node) = answered {
-            watches.answered(node);
-        } else if has_news {
+        answered
+            .into_iter()
+            .chain(ready_answers(&mut waiting))
+            .for_each(|node| watches.answered(node));
+        if has_news {
             watches.set_peers(peers(&snapshot, &inputs.members.borrow()));
         } else if has_failures {
             watches.suspect(&unanswered.borrow());
@@ -65,12 +66,23 @@ pub(crate) async fn follow(
                 _ => watches.unsent(node),
             }
         }
+        // This also sends the new probes. Their time counts only from here, however long that has taken.
+        ready_answers(&mut waiting).for_each(|node| watches.answered(node));
+        last = Instant::now();
         let now = watches.silence();
         silence.send_if_modified(|before| {
             log_changes(before, &now, &snapshot);
             std::mem::replace(before, now) != *before
         });
     }
+}
+
+/// Takes all answers that have come. With one at a time, an agent short of CPU would probe faster than it reads, and find all
+/// nodes silent.
+fn ready_answers(
+    waiting: &mut FuturesUnordered<impl Future<Output = Option<NodeId>>>,
+) -> impl Iterator<Item = NodeId> {
+    std::iter::from_fn(|| tokio::task::unconstrained(waiting.next()).now_or_never()?).flatten()
 }
 
 /// Returns the node if its kernel answers.
@@ -119,5 +131,22 @@ fn log_changes(before: &Silence, now: &Silence, snapshot: &Snapshot) {
         tracing::warn!(
             "most nodes stopped answering together, so the fault is probably here; resetting no connections"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn all_answers_are_taken_at_once_beside_lost_and_pending_probes() {
+        let probe = async |number: u32| {
+            tokio::task::coop::consume_budget().await;
+            if number == 0 {
+                std::future::pending::<()>().await;
+            }
+            (number != 1).then(|| NodeId::of_name("n2"))
+        };
+        assert_eq!(ready_answers(&mut (0..1000).map(probe).collect()).count(), 998);
     }
 }

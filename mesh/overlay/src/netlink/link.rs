@@ -139,7 +139,7 @@ impl NewLink<'_> {
 
 impl Link {
     fn parse(kind: u16, payload: &[u8]) -> Option<Self> {
-        let message = (kind == NEW_LINK).then(|| LinkMessage::parse(payload).ok()).flatten()?;
+        let message = (kind == NEW_LINK).then(|| parse_briefly(payload)).flatten()?;
         let mut link = Self {
             index: message.header.index,
             name: String::new(),
@@ -174,6 +174,24 @@ impl Link {
         }
         Some(link)
     }
+}
+
+/// Parses a link without the settings of each address family. They are half of the message, and nothing here needs them.
+pub(super) fn parse_briefly(payload: &[u8]) -> Option<LinkMessage> {
+    /// The size of `struct ifinfomsg`.
+    const HEADER: usize = 16;
+    let (header, mut rest) = payload.split_at_checked(HEADER)?;
+    let mut brief = Vec::with_capacity(payload.len());
+    brief.extend(header);
+    while let Ok(attribute) = netlink_packet_core::NlaBuffer::new_checked(rest) {
+        let (whole, next) =
+            rest.split_at(usize::from(attribute.length()).next_multiple_of(4).min(rest.len()));
+        if attribute.kind() != libc::IFLA_AF_SPEC {
+            brief.extend(whole);
+        }
+        rest = next;
+    }
+    LinkMessage::parse(&brief[..]).ok()
 }
 
 fn kind_of(info: &[LinkInfo]) -> Kind {

@@ -8,7 +8,7 @@ use std::{
 use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, Parseable};
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    link::{LinkAttribute, LinkMessage},
+    link::{LinkAttribute, LinkExtentMask, LinkMessage},
     nsid::{NsidAttribute, NsidMessage},
 };
 
@@ -17,9 +17,11 @@ use super::{Netlink, NetlinkError};
 impl Netlink {
     /// Lists the ids of the namespaces to which links lead, such as the other ends of veth pairs.
     pub(crate) fn peer_namespaces(&mut self) -> Result<BTreeSet<i32>, NetlinkError> {
-        let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
+        let mut brief = LinkMessage::default();
+        brief.attributes = vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])];
+        let request = RouteNetlinkMessage::GetLink(brief);
         let peers = self.dump(&request, |_, payload| {
-            let link = LinkMessage::parse(payload).ok()?;
+            let link = super::link::parse_briefly(payload)?;
             link.attributes.iter().find_map(|attribute| match attribute {
                 LinkAttribute::LinkNetNsId(number) => Some(*number),
                 _ => None,

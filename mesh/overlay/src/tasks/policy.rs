@@ -68,12 +68,14 @@ pub(super) fn note(comments: &[String]) -> Vec<u8> {
 pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
     let mut script = format!("add table {TABLE}\n");
     for (set, addresses) in known(policy) {
-        let family = if addresses.iter().any(IpAddr::is_ipv4) { "ip" } else { "ip6" };
-        let elements = list(&addresses).unwrap_or_default();
+        let family = if addresses.iter().all(IpAddr::is_ipv4) { "ip" } else { "ip6" };
         let _ = writeln!(
             script,
-            "add set {TABLE} {set} {{ typeof {family} saddr; }}\nflush set {TABLE} {set}\nadd element {TABLE} {set} {elements}"
+            "add set {TABLE} {set} {{ typeof {family} saddr; }}\nflush set {TABLE} {set}"
         );
+        if let Some(elements) = list(&addresses) {
+            let _ = writeln!(script, "add element {TABLE} {set} {elements}");
+        }
     }
     script + &chains(policy, note)
 }
@@ -91,16 +93,16 @@ pub(super) fn changes(old: &CompiledPolicy, new: &CompiledPolicy) -> Option<Vec<
     (chains(old, &[]) == chains(new, &[])).then_some(changes)
 }
 
-/// Returns the sets of the grants' single addresses, by their names. None is empty.
+/// Returns the sets of the grants' single addresses, by their names. Only those of IPv4 may be empty.
 fn known(policy: &CompiledPolicy) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut sets = BTreeMap::new();
     for (end, grants) in [("saddr", &policy.from), ("daddr", &policy.to)] {
         for (number, grant) in grants.iter().flatten().enumerate() {
             let (v4, v6): (BTreeSet<_>, _) = grant.known.iter().partition(|ip| ip.is_ipv4());
-            sets.extend([(known_set(end, number, "ip"), v4), (known_set(end, number, "ip6"), v6)]);
+            sets.insert(known_set(end, number, "ip"), v4);
+            sets.extend((!v6.is_empty()).then(|| (known_set(end, number, "ip6"), v6)));
         }
     }
-    sets.retain(|_, addresses| !addresses.is_empty());
     sets
 }
 
@@ -179,7 +181,7 @@ fn judge(policy: &CompiledPolicy, grants: &[Grant], end: &str, refuse: &str) -> 
     let accept = |grant: &Grant, peers: String| format!("{peers} {} accept", ports(grant.ports));
     for (number, grant) in grants.iter().enumerate() {
         for (family, is_v4) in [("ip", true), ("ip6", false)] {
-            if grant.known.iter().any(|ip| ip.is_ipv4() == is_v4) {
+            if is_v4 || grant.known.iter().any(IpAddr::is_ipv6) {
                 rules.push(accept(
                     grant,
                     format!("{family} {end} @{}", known_set(end, number, family)),

@@ -83,7 +83,7 @@ fn a_flood_is_named_and_ended(cluster: &Cluster) -> Result<()> {
         Ok((ask(manager, "top")?["clients"][0]["client"] == *ip).then_some(()))
     })?;
     ensure!(begun.elapsed() < Duration::from_secs(5), "it took {:?}", begun.elapsed());
-    let screen = sh(manager, "$PORTOLAN top ")?;
+    let screen = sh(manager, "$PORTOLAN top")?;
     ensure!(screen.lines().any(|line| line.starts_with(&ip) && line.ends_with("n3")), "{screen}");
     let printed = sh(manager, &format!("$PORTOLAN ban {ip}"))?;
     ensure!(printed.contains("for 24 h; 3 of 3 nodes confirmed"), "{printed}");

@@ -44,7 +44,11 @@ fn rows(readme: &str) -> Result<Vec<(Version, Plane)>> {
         lines.next().map(cells).as_deref() == Some(&COLUMNS),
         "its columns have to be {COLUMNS:?}"
     );
-    let rows = lines.skip(1).map(|line| row(line).with_context(|| line.to_owned()));
+    // All kernels of the tests have BTF.
+    let rows = lines
+        .skip(1)
+        .filter(|line| !line.contains("without BTF"))
+        .map(|line| row(line).with_context(|| line.to_owned()));
     let rows = rows.collect::<Result<Vec<_>>>()?;
     ensure!(rows.is_sorted_by(|(a, _), (b, _)| a < b), "its kernels have to be in order");
     Ok(rows)
