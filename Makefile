@@ -142,6 +142,11 @@ test-engines: root ## Test the pages for Compose, Podman 5, Nomad and Traefik; m
 	@.ci/deps build demo test engines
 	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; $(RUN_TIER)
 
+.PHONY: test-browser
+test-browser: root ## Test the status page in Chromium, on a cluster with 50 services
+	@.ci/deps build demo namespaces browser
+	@$(RUN_TIER)
+
 .PHONY: test-kernels
 test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
 	@.ci/deps build demo test kernels
@@ -235,7 +240,7 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps build lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run tests/arm64/*
-	shellcheck .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address docs/pictures/screenshot tests/debian.sh \
+	shellcheck .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
 	    tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	$(CARGO) fmt --all --check
 	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs
@@ -268,9 +273,9 @@ docs: ## Generate docs/commands.md from the program's help, and the sample of al
 	    the_sample_of_all_metrics_is_current
 
 .PHONY: screenshot
-screenshot: root build ## Take the README's picture of the status page from the demo
-	@.ci/deps demo browser
-	docs/pictures/screenshot $(PORTOLAN)
+screenshot: ## Take the pictures of the status page for the README and the manual
+	@dir=$(abspath $(or $(CARGO_TARGET_DIR),target))/screenshots; \
+	    PORTOLAN_SCREENSHOTS=$$dir $(MAKE) --no-print-directory test-browser && cp "$$dir/status.png" "$$dir/map.png" docs/pictures
 
 .PHONY: build-fuzz
 build-fuzz:

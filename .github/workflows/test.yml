@@ -45,6 +45,7 @@ jobs:
           - test-swarm TEST_DOCKER=newest
           - test-engines TEST_DOCKER=newest
           - test-nft TEST_DOCKER=newest
+          - test-browser
           - test-upgrade
           - test-unsupported
           - test-chaos

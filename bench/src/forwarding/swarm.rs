@@ -70,10 +70,15 @@ fn restart_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
     start_agents(cluster, args)
 }
 
-/// Compares the mesh on an `ingress` with `--opt encrypted`, which is IPsec, and Portolan with WireGuard.
+/// Compares Portolan with WireGuard to the plain mesh, and to an `ingress` with `--opt encrypted`, which is IPsec.
 pub(crate) fn encrypted(pairs: Pairs) -> Result<()> {
     let (mesh, portolan) = ("Swarm's mesh, encrypted", "fast path on that Swarm, encrypted");
     let mut comparison = Comparison::new(pairs)?;
+    {
+        let plain = start()?;
+        let _far = publish(&plain, "far", FAR, 9000)?;
+        comparison.add(MESH, &plain, 9000, false)?;
+    }
     let mut cluster = start()?;
     sh(cluster.engine(0)?, "echo y | docker network rm ingress")?;
     let create = "network create -d overlay --ingress --opt encrypted sealed";
@@ -93,8 +98,11 @@ pub(crate) fn encrypted(pairs: Pairs) -> Result<()> {
     start_agents(&mut cluster, &[WITHOUT_MAP])?;
     cluster.cli(ENTRY, &["encryption", "on"])?;
     comparison.add(portolan, &cluster, 9000, true)?;
-    let row = ("Swarm's mesh, both encrypted", portolan, mesh);
-    print_block("headline", &comparison.quotients(&[row]).text(HEADLINE));
+    let rows = [
+        ("Swarm's mesh, with only Portolan encrypted", portolan, MESH),
+        ("Swarm's mesh, both encrypted", portolan, mesh),
+    ];
+    print_block("headline", &comparison.quotients(&rows).text(HEADLINE));
     Ok(())
 }
 

@@ -11,7 +11,6 @@ mod encryption;
 mod identity;
 mod plugin_calls;
 mod plugin_protocol;
-mod problems;
 mod refusal;
 mod socket;
 mod trace;
@@ -94,7 +93,12 @@ fn router(shared: Shared) -> Router {
                 Json(it.components.service_map.of_cluster().await)
             }),
         )
-        .route("/v1/problems", get(problems::of_cluster))
+        .route(
+            "/v1/problems",
+            get(async |State(shared): State<Shared>| {
+                Json(requests::cluster_problems(&shared).await)
+            }),
+        )
         .route("/v1/verify", get(diagnosis::verify))
         .route("/v1/verify/ports", get(diagnosis::verify_ports))
         .route("/v1/netcheck", get(diagnosis::netcheck))

@@ -8,10 +8,13 @@
 //! | `/readyz` | 200 when the node is ready, otherwise 503 and the reasons |
 //! | `/api/all.json` | [`All`] |
 //! | `/api/history.json` | [`probes::history::History`] |
-//! | `/api/map.json` | [`ClusterMap`], at most five seconds old |
+//! | `/api/map.json` | [`portolan_api::ClusterMap`], at most five seconds old |
+//! | `/page/...` | the files and the data of the status page, which may change with each version |
 //! | `/api/status.json`, `/api/nodes.json`, ... | the same as GET of that name in the admin API |
 
+mod cluster;
 pub(crate) mod connections;
+mod page;
 
 use std::{
     sync::{
@@ -26,29 +29,22 @@ use axum::{
     extract::{Request, State},
     http::{HeaderName, HeaderValue, Method, StatusCode, header},
     middleware::{self, Next},
-    response::{Html, IntoResponse, Response},
+    response::{IntoResponse, Response},
     routing::get,
 };
-use portolan_api::{AddressRow, ClusterMap, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
+use portolan_api::{AddressRow, NetworkRow, NodeRow, ServiceRow, Status, TaskRow};
 use serde::Serialize;
-use tokio::{
-    net::TcpListener,
-    sync::{Mutex, watch},
-    time::Instant,
-};
+use tokio::{net::TcpListener, sync::watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{metrics, readiness, shared::Shared, views::Facts};
 use connections::Limits;
 
-const PAGE: &str = include_str!("http/page.html");
 /// The time after which the runner counts as stuck. It sends a heartbeat at least every five seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The age up to which a map is shown again. A new one asks all members.
-const MAP_AGE: Duration = Duration::from_secs(5);
 const LIMITS: Limits = Limits { connections: 256, lifetime: Some(Duration::from_mins(5)) };
-/// The page contains everything that it needs, and connects only to this agent.
-const POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
+/// The page loads everything from this agent.
+const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; \
                       connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'";
 
@@ -72,7 +68,7 @@ pub(crate) async fn serve(
     listener: TcpListener,
     cancel: CancellationToken,
 ) -> anyhow::Result<()> {
-    let pages = Pages { shared: shared.clone(), last_beat_ms: Arc::default(), map: Arc::default() };
+    let pages = Pages { shared: shared.clone(), last_beat_ms: Arc::default() };
     let beats = pages.clone().follow_beats(shared.beat);
     tokio::select! {
         () = connections::serve(listener, router(pages), LIMITS, &cancel) => Ok(()),
@@ -85,7 +81,6 @@ struct Pages {
     shared: Shared,
     /// The time of the runner's last heartbeat, in milliseconds since the agent's start.
     last_beat_ms: Arc<AtomicU64>,
-    map: Arc<Mutex<Option<(Instant, ClusterMap)>>>,
 }
 
 impl Pages {
@@ -113,13 +108,13 @@ impl Pages {
 
 fn router(pages: Pages) -> Router {
     Router::new()
-        .route("/", get(async || Html(PAGE)))
+        .merge(page::routes())
+        .merge(cluster::routes(pages.shared.clone()))
         .route("/metrics", get(metrics))
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .route("/api/all.json", get(all))
         .route("/api/history.json", get(history))
-        .route("/api/map.json", get(map))
         .route("/api/status.json", get(async |s: State<Pages>| Json(facts(&s).await.status())))
         .route("/api/nodes.json", get(async |s: State<Pages>| Json(facts(&s).await.nodes())))
         .route("/api/networks.json", get(async |s: State<Pages>| Json(facts(&s).await.networks())))
@@ -172,15 +167,6 @@ async fn all(state: State<Pages>) -> Json<All> {
 
 async fn history(State(pages): State<Pages>) -> Response {
     Json(&*pages.shared.components.probes.history.borrow()).into_response()
-}
-
-async fn map(State(pages): State<Pages>) -> Response {
-    let mut last = pages.map.lock().await;
-    let map = match last.take().filter(|(at, _)| at.elapsed() < MAP_AGE) {
-        Some(fresh) => fresh,
-        None => (Instant::now(), pages.shared.components.service_map.of_cluster().await),
-    };
-    Json(&last.insert(map).1).into_response()
 }
 
 async fn healthz(State(pages): State<Pages>) -> (StatusCode, String) {

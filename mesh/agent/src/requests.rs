@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use peers::Request;
-use portolan_api::{NodeService, Problem, TraceFrontend};
+use portolan_api::{ClusterProblems, NodeService, Problem, TraceFrontend};
 use portolan_model::ServiceId;
 use serde::{Deserialize, Serialize};
 
@@ -89,4 +89,13 @@ pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
         facts.swarm = report;
     }
     facts
+}
+
+/// Collects the problems of all members.
+pub(crate) async fn cluster_problems(shared: &Shared) -> ClusterProblems {
+    let facts = facts_with_swarm(shared).await;
+    let request = ProblemsRequest { swarm: facts.swarm.clone() };
+    let answers = shared.peers.ask_all(&request, |_| true).await;
+    let own = (shared.inputs.config.name.clone(), Ok(facts.problems()));
+    ClusterProblems::merge([own].into_iter().chain(answers))
 }

@@ -12,7 +12,7 @@ mod swarm;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use base::Context;
-use portolan_api::{AddressRow, Code, Counts, Joining, Problem, Status};
+use portolan_api::{AddressRow, Code, Counts, Joining, Problem, Status, Traffic};
 use portolan_command::VERSION;
 use portolan_gossip::{Failures, KeyId, MemberState};
 use portolan_identity::message::Stage;
@@ -36,6 +36,7 @@ pub(crate) struct Facts {
     pub components: Statuses,
     /// The time since the agent's start.
     pub uptime: Duration,
+    pub traffic: Option<Traffic>,
     /// The addresses at which gossip's last connection has failed.
     pub failures: Failures,
     pub reasons: Reasons,
@@ -61,6 +62,7 @@ impl Facts {
             components: shared.components.statuses(&cx.view),
             cx,
             uptime: shared.started.elapsed(),
+            traffic: shared.components.probes.history.borrow().traffic(),
             failures: shared.gossip.failures(),
             reasons: shared.reasons(),
             swarm: SwarmReport::default(),
@@ -99,6 +101,7 @@ impl Facts {
             version: VERSION.to_owned(),
             state: self.own_state().to_owned(),
             uptime_s: self.uptime.as_secs(),
+            traffic: self.traffic,
             waiting_for: self.waiting_for.clone(),
             served_elsewhere: self.served_only_elsewhere(),
             not_ready: Some(self.not_ready.iter().map(Obstacle::line).collect()),

@@ -153,6 +153,20 @@ pub struct Status {
     /// All errors and warnings of this node and of the cluster's objects.
     #[serde(default)]
     pub findings: Vec<Problem>,
+    /// The traffic of this node. `None` until it has been measured, and from an agent of 0.3.
+    #[serde(default)]
+    pub traffic: Option<Traffic>,
+}
+
+/// The connections that a node balances, at most ten seconds ago. A UDP flow counts as a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The open connections.
+    pub open: u64,
+    /// The new connections of the last minute.
+    pub new: u64,
+    /// The failed attempts of the last minute.
+    pub failed: u64,
 }
 
 /// The Docker engine of a node.

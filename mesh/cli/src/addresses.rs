@@ -24,6 +24,9 @@ const SHOWN: usize = 4;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AddressCommand {
+    /// List the addresses, like `portolan addresses`
+    #[command(alias = "list")]
+    Ls(Listing),
     /// Add a floating address, or replace its settings. One ready node holds it, and it moves when that node fails
     #[command(
         after_help = "Changes nothing if another machine has the address, or if no node can hold it.\n\n\
@@ -70,6 +73,7 @@ fn mode() -> impl TypedValueParser<Value = AddressMode> {
 pub(super) async fn change(client: &Client, command: AddressCommand) -> Result<(), Failure> {
     let client = client.clone().with_timeout(TIMEOUT);
     match command {
+        AddressCommand::Ls(listing) => list(&client, listing).await,
         AddressCommand::Add { address, mode, nodes, exclusive, link, listing } => {
             let options = AddressOptions { mode, nodes, exclusive, link };
             let row: AddressRow =

@@ -54,21 +54,21 @@ pub(crate) enum Command {
                       Example: portolan agent --new-cluster, and on each other node: portolan agent --join-token TOKEN"
     )]
     Agent(AgentArgs),
-    /// Install, upgrade or remove Portolan on all nodes of a Docker Swarm
+    /// Install, upgrade or remove Portolan on a Docker Swarm
     #[command(subcommand)]
     Swarm(SwarmCommand),
     /// Run a demo cluster on this machine, in network namespaces
     #[command(after_help = "Example: sudo portolan demo --nodes 5")]
     Demo(DemoArgs),
-    /// Answer HTTP and UDP requests with the server's name and both addresses
+    /// Run a test server that replies with the client's address
     #[command(after_help = "Example: portolan whoami --http 8080 --udp 8080 --name web.1")]
     Whoami(WhoamiArgs),
     /// Show the state of this node
     #[command(after_help = "Example: portolan status --format json | jq .problems")]
     Status(Listing),
-    /// Show the problems of all nodes, each once; exit 1 if one is an error
+    /// Show the problems of all nodes
     #[command(
-        after_help = "Names the members that do not answer. docs/troubleshooting.md explains the codes.\n\n\
+        after_help = "Exits with 1 if a problem is an error. Names the members that do not answer. docs/troubleshooting.md explains the codes.\n\n\
                       Example: portolan problems --format json | jq -r '.problems[].code'"
     )]
     Problems(Listing),
@@ -78,27 +78,30 @@ pub(crate) enum Command {
     /// List the networks
     #[command(after_help = "Example: portolan networks")]
     Networks(Listing),
-    /// Change the subnet of a network while it is in use
+    /// List the networks, or change the subnet of a network
     #[command(subcommand)]
     Network(NetworkCommand),
-    /// List the floating addresses, their holders, and why they last moved
+    /// List the floating addresses and the nodes that hold them
     #[command(after_help = "Example: portolan addresses")]
     Addresses(Listing),
-    /// Add or remove a floating address: one address for the whole cluster
+    /// Add or remove a floating address of the cluster
     #[command(subcommand)]
     Address(AddressCommand),
     /// List the services
     #[command(after_help = "Example: portolan services")]
     Services(Listing),
+    /// List the services as in Docker, with `service ls`
+    #[command(subcommand)]
+    Service(ServiceCommand),
     /// List the tasks
     #[command(after_help = "Example: portolan tasks --format json | jq -r '.[].name'")]
     Tasks(Listing),
-    /// Show the traffic of the cluster's published ports, and their busiest clients
+    /// Show the traffic and the busiest clients of published ports
     #[command(
         after_help = "Refreshes in a terminal until Ctrl-C, and otherwise prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top 443/tcp --format json"
     )]
     Top(TopArgs),
-    /// Keep clients from all published ports of all nodes, and end their connections
+    /// Ban clients from all published ports, and end their connections
     #[command(
         after_help = "The nodes' own ports, such as SSH, stay open. Nodes that have not confirmed the ban are named.\n\nExample: portolan ban 198.51.100.7 --for 1h --reason 'guesses passwords'"
     )]
@@ -117,33 +120,37 @@ pub(crate) enum Command {
         after_help = "docs/rules.md explains the columns.\n\nExamples:\n  portolan map\n  portolan map --labels"
     )]
     Map(MapArgs),
-    /// Explain how each node serves a port, a service or a client, or if a call is allowed
+    /// Explain how a port, a service, a client or a call is handled
     #[command(
         after_help = "Shows the service, its tasks, what serves it on each node, and each problem with its remedy.\n\n\
                       Examples: portolan explain 8080/tcp\n          portolan explain shop_web\n          \
                       portolan explain 10.0.0.5\n          portolan explain api db:5432"
     )]
     Explain(ExplainArgs),
-    /// Compare the services, the kernel and the records of the other nodes; exit 1 if they differ
-    #[command(after_help = "Examples:\n  portolan verify\n  portolan verify --ports")]
+    /// Check that the kernel and the other nodes agree with this agent
+    #[command(
+        after_help = "Exits with 1 if they differ.\n\nExamples:\n  portolan verify\n  portolan verify --ports"
+    )]
     Verify(VerifyArgs),
-    /// Test the connections with each other node: gossip, overlay, packet size and delay
+    /// Test gossip, the overlay and the MTU between the nodes
     #[command(
         after_help = "Names the port, the firewall rule or the MTU that causes a problem. Exits with 1 if packets get lost.\n\n\
                       Example: portolan netcheck"
     )]
     Netcheck(Listing),
-    /// Write a tar file for a bug report: state, versions, configuration and log, without secrets
-    #[command(after_help = "Example: portolan support /tmp/portolan.tar")]
+    /// Write a tar file for a bug report
+    #[command(
+        after_help = "The file has the state, the versions, the configuration and the log, without secrets.\n\nExample: portolan support /tmp/portolan.tar"
+    )]
     Support(SupportArgs),
-    /// Trace the next flow of a client through the fast path, packet by packet
+    /// Trace the packets of a client's next flow through the fast path
     #[command(
         after_help = "Shows only the packets on this node. Run it on the task's node too, to see the packets there. \
                       Times are UTC.\n\n\
                       Example: portolan trace 10.0.0.5 :8080"
     )]
     Trace(TraceArgs),
-    /// Add, drain and remove tasks of this node
+    /// List tasks, or add, drain and remove the tasks of this node
     #[command(subcommand)]
     Task(TaskCommand),
     /// Attach a network namespace to a network, without being a task
@@ -158,7 +165,7 @@ pub(crate) enum Command {
     /// Remove a stack or a service
     #[command(after_help = "Example: portolan rm shop")]
     Rm(RmArgs),
-    /// Drain or activate this node; remove, promote or demote another one
+    /// List, drain, activate, remove, promote or demote nodes
     #[command(subcommand)]
     Node(NodeCommand),
     /// Show the encryption of the overlay, or switch it on all nodes
@@ -173,11 +180,13 @@ pub(crate) enum Command {
                       the old one.\n\nExample: portolan keys install new.key"
     )]
     Keys(KeysArgs),
-    /// List the admitted nodes and their keys, or move the cluster from a shared key to identities
+    /// List the nodes' keys, or replace a shared key by a key per node
     #[command(after_help = "Example: portolan identity")]
     Identity(IdentityArgs),
-    /// Print the commands that join another node. They contain a token or the key, so keep them secret
-    #[command(after_help = "Example: portolan join-token")]
+    /// Print the commands that join another node to the cluster
+    #[command(
+        after_help = "The commands contain a token or the key, so keep them secret.\n\nExample: portolan join-token"
+    )]
     JoinToken(JoinTokenArgs),
     /// Create a gossip key
     #[command(after_help = "Example: portolan keygen /etc/portolan/key")]
@@ -253,6 +262,9 @@ pub(crate) struct SupportArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetworkCommand {
+    /// List the networks, like `portolan networks`
+    #[command(alias = "list")]
+    Ls(Listing),
     /// Change the subnet of a network. Its tasks get new addresses on all nodes
     #[command(
         after_help = "Connections to the network's old addresses end. Published ports go on answering.\n\n\
@@ -273,15 +285,27 @@ pub(crate) struct NetworkMoveArgs {
 }
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum ServiceCommand {
+    /// List the services, like `portolan services`
+    #[command(alias = "list")]
+    Ls(Listing),
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum TaskCommand {
+    /// List the tasks, like `portolan tasks`
+    #[command(alias = "list")]
+    Ls(Listing),
     /// Add a task on this node to a service, and print its id and addresses
     #[command(after_help = "Example: portolan task add shop_web --netns /run/netns/web1")]
     Add(TaskAddArgs),
     /// Remove a task immediately
     #[command(after_help = "Example: portolan task rm ID")]
     Rm(TaskIdArgs),
-    /// Stop new flows to a task. It keeps its existing flows
-    #[command(after_help = "Example: portolan task drain ID")]
+    /// Stop new connections to a task, and end its open ones after the service's drain time
+    #[command(
+        after_help = "The drain time is 10 s by default. The task is then removed. Its container keeps running, but gets no clients.\n\nExample: portolan task drain ID"
+    )]
     Drain(TaskIdArgs),
 }
 
@@ -369,10 +393,13 @@ pub(crate) struct RmArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Stop new flows to the tasks of this node
+    /// List the nodes, like `portolan nodes`
+    #[command(alias = "list")]
+    Ls(Listing),
+    /// Stop new connections to this node's tasks, and end their open ones after each service's drain time
     #[command(after_help = "Example: portolan node drain")]
     Drain(Listing),
-    /// Allow new flows to the tasks of this node again
+    /// Allow new connections to the tasks of this node again
     #[command(after_help = "Example: portolan node activate")]
     Activate(Listing),
     #[command(flatten)]

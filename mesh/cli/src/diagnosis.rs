@@ -8,9 +8,9 @@ use portolan_command::{
     table::{Paint, Table, count, shorten},
 };
 
-use crate::{bans, status};
+use crate::{bans, folded, status};
 
-/// The highest number of ports for each node, and of differences for each check, to show.
+/// The highest number of ports for each client, and of differences for each check, to show.
 const SHOWN: usize = 15;
 
 pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
@@ -61,33 +61,11 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     let row = &explained.service;
     let ports = if row.ports.is_empty() { "no ports".to_owned() } else { shorten(&row.ports, 3) };
     let _ = writeln!(text, "{}", paint.title(&format!("service {} publishes {ports}", row.name)));
-    let mut tasks = Table::new(["TASK", "NODE", "STATE", "REASON"]);
-    for task in &explained.tasks {
-        let cells = [&task.name, &task.node, &task.state, &task.reason];
-        tasks.row(cells.map(Clone::clone));
-    }
     if !explained.tasks.is_empty() {
-        let _ = write!(text, "\n{}", tasks.render());
-    }
-    let mut nodes = Table::new(["NODE", "PORT", "ACTIVE", "SERVED BY", "PROBLEM"]);
-    for node in &explained.nodes {
-        for port in node.ports.iter().take(SHOWN) {
-            nodes.row([
-                node.node.clone(),
-                port.frontend.clone(),
-                port.active.to_string(),
-                status::plane(port),
-                port.problem.clone().unwrap_or_default(),
-            ]);
-        }
-        // A service without ports may still have a name that leads directly to its tasks.
-        if node.ports.is_empty() && !row.ports.is_empty() {
-            let none = "not served".to_owned();
-            nodes.row([node.node.clone(), String::new(), String::new(), none, String::new()]);
-        }
+        let _ = write!(text, "\n{}", folded::tasks(&explained.tasks));
     }
     if !row.ports.is_empty() || explained.nodes.iter().any(|node| !node.ports.is_empty()) {
-        let _ = write!(text, "\n{}", nodes.render());
+        let _ = write!(text, "\n{}", folded::ports(&explained.nodes, !row.ports.is_empty()));
     }
     let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
     let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
@@ -187,7 +165,7 @@ pub(crate) fn peers(rows: &[PeerRow]) -> String {
             row.tunnel.map_or("off".to_owned(), |endpoint| endpoint.to_string()),
         ]);
     }
-    let mut text = table.render();
+    let mut text = table.sorted().render();
     let problems: Vec<_> = rows.iter().flat_map(|row| row.problems.iter().cloned()).collect();
     status::problems(&mut text, &problems, Paint::for_stdout());
     text

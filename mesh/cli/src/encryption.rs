@@ -77,7 +77,7 @@ fn screen(report: &EncryptionReport) -> String {
         ]);
     }
     if !report.nodes.is_empty() {
-        let _ = write!(text, "\n{}", table.render());
+        let _ = write!(text, "\n{}", table.sorted().render());
     }
     unencrypted(&mut text, &report.unencrypted, Paint::for_stdout());
     text

@@ -49,6 +49,7 @@ enum IdentityCommand {
 pub(crate) enum SignerCommand {
     /// Remove a node from the cluster for ever, by its name or its key. Run this on a signer
     #[command(
+        visible_alias = "rm",
         after_help = "Names the members that have not confirmed.\n\nExample: portolan node remove n3"
     )]
     Remove {
@@ -170,7 +171,7 @@ fn list(list: &IdentityList) -> String {
             row.swarm_node.clone().unwrap_or_default(),
         ]);
     }
-    let mut text = table.render();
+    let mut text = table.sorted().render();
     for HiddenSigner { name, key } in &list.hidden_signers {
         let _ = writeln!(
             text,

@@ -8,6 +8,8 @@ mod bans;
 mod check;
 mod diagnosis;
 mod encryption;
+mod folded;
+mod help;
 mod identity;
 mod join;
 mod keys;
@@ -26,7 +28,7 @@ mod whoami;
 
 use std::{fs, path::Path, process::ExitCode};
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use portolan_command::{
     Host,
     failure::Failure,
@@ -42,7 +44,8 @@ pub use check::stack_file;
 /// Runs the command of the command line. Blocks until it is done. `agent` runs `portolan agent`, with the value of `--socket`.
 pub fn main(agent: fn(Option<String>, AgentArgs) -> Result<(), Failure>, host: &Host) -> ExitCode {
     swarm_service::detect_deployment().make_current();
-    let Cli { socket, command } = Cli::parse();
+    let Cli { socket, command } =
+        Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit());
     let done = match command {
         Command::Agent(args) => agent(socket, args),
         Command::Leave(args) => leave::leave(host, socket, args),

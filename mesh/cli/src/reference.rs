@@ -2,9 +2,9 @@
 
 use std::{env, fs, path::Path};
 
-use clap::{Command, CommandFactory};
+use clap::Command;
 
-use crate::args::Cli;
+use crate::help;
 
 const INTRODUCTION: &str = "\
 # Commands
@@ -29,7 +29,7 @@ fn sections(command: &Command, depth: usize) -> String {
 
 #[test]
 fn the_page_of_commands_is_current() {
-    let mut command = Cli::command().bin_name("portolan");
+    let mut command = help::command().bin_name("portolan");
     command.build();
     let page = INTRODUCTION.to_owned() + &sections(&command, 0);
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/commands.md");

@@ -21,7 +21,7 @@ use crate::{
     addresses,
     args::{
         ApplyArgs, Command, ExplainArgs, KeysArgs, KeysCommand, LocatorArgs, NetnsArgs,
-        NetworkCommand, NodeCommand, TaskCommand, VerifyArgs,
+        NetworkCommand, NodeCommand, ServiceCommand, TaskCommand, VerifyArgs,
     },
     bans,
     check::read_stack,
@@ -48,11 +48,12 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             show(format, &all, |all| problems::screen(all, Paint::for_stdout()))?;
             problems::without_errors(&all)
         }
-        Command::Nodes(Listing { format }) => {
+        Command::Nodes(Listing { format }) | Command::Node(NodeCommand::Ls(Listing { format })) => {
             let rows: Vec<NodeRow> = client.get("/v1/nodes").await?;
             show(format, &rows, |rows| lists::nodes(rows))
         }
-        Command::Networks(Listing { format }) => {
+        Command::Networks(Listing { format })
+        | Command::Network(NetworkCommand::Ls(Listing { format })) => {
             let rows: Vec<NetworkRow> = client.get("/v1/networks").await?;
             show(format, &rows, |rows| lists::networks(rows))
         }
@@ -64,14 +65,12 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
                 format!("network {} has subnet {}\n", row.name, row.subnet)
             })
         }
-        Command::Services(Listing { format }) => {
+        Command::Services(Listing { format })
+        | Command::Service(ServiceCommand::Ls(Listing { format })) => {
             let rows: Vec<ServiceRow> = client.get("/v1/services").await?;
             show(format, &rows, |rows| lists::services(rows))
         }
-        Command::Tasks(Listing { format }) => {
-            let rows: Vec<TaskRow> = client.get("/v1/tasks").await?;
-            show(format, &rows, |rows| lists::tasks(rows))
-        }
+        Command::Tasks(listing) => task(client, TaskCommand::Ls(listing)).await,
         Command::Flows(args) => {
             // Keep the flows as JSON, because the planes define their fields.
             let service = args.service.map(|service| format!("&service={service}"));
@@ -151,15 +150,13 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
                 text
             })
         }
-        Command::Node(command) => {
-            let (verb, Listing { format }) = match command {
-                NodeCommand::Drain(listing) => ("drain", listing),
-                NodeCommand::Activate(listing) => ("activate", listing),
-                NodeCommand::Signer(command) => return identity::sign(client, command).await,
-            };
-            let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
-            show(format, &row, |row| format!("{} is {}\n", row.name, row.state))
+        Command::Node(NodeCommand::Drain(listing)) => {
+            set_node_state(client, "drain", listing).await
         }
+        Command::Node(NodeCommand::Activate(listing)) => {
+            set_node_state(client, "activate", listing).await
+        }
+        Command::Node(NodeCommand::Signer(command)) => identity::sign(client, command).await,
         Command::Addresses(listing) => addresses::list(client, listing).await,
         Command::Address(command) => addresses::change(client, command).await,
         Command::Encryption(args) => encryption::run(client, args).await,
@@ -179,8 +176,17 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
     }
 }
 
+async fn set_node_state(client: &Client, verb: &str, listing: Listing) -> Result<(), Failure> {
+    let row: NodeRow = client.post(&format!("/v1/node/{verb}"), &()).await?;
+    show(listing.format, &row, |row| format!("{} is {}\n", row.name, row.state))
+}
+
 async fn task(client: &Client, command: TaskCommand) -> Result<(), Failure> {
     match command {
+        TaskCommand::Ls(Listing { format }) => {
+            let rows: Vec<TaskRow> = client.get("/v1/tasks").await?;
+            show(format, &rows, |rows| lists::tasks(rows))
+        }
         TaskCommand::Add(args) => {
             let body = AddTask {
                 service: args.service,

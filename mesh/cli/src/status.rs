@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use portolan_api::{DockerRow, PortRow, Problem, Status};
-use portolan_command::table::{Paint, Table, count, duration, shorten};
+use portolan_api::{DockerRow, PortRow, Problem, Status, Traffic};
+use portolan_command::table::{Paint, Table, count, duration};
 
 use crate::encryption;
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
-/// The highest number of pins to show.
-const PINS: usize = 4;
 
 pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     let mut text = String::new();
@@ -75,9 +73,11 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         let name = if plane.plane == "relay" { "Relay" } else { "Fast path" };
         line(name, format!("{serves}{reason}"));
     }
-    if !status.pins.is_empty() {
-        let pins = count(status.pins.len(), "pin");
-        line("Pinned", format!("{pins}: {}", shorten(&status.pins, PINS)));
+    if let Some(Traffic { open, new, failed }) = status.traffic {
+        line(
+            "Traffic",
+            format!("{new} new connections and {failed} failures in the last minute, {open} open"),
+        );
     }
     ports(&mut text, &status.ports, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
@@ -126,7 +126,7 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     let (mut shown, served): (Vec<_>, Vec<_>) =
         ports.iter().partition(|port| port.problem.is_some());
     shown.extend(served);
-    let mut table = Table::new(["PORT", "SERVICE", "ACTIVE", "DRAINING", "SERVED BY", "PROBLEM"]);
+    let mut table = Table::new(["PORT", "SERVICE", "TASKS", "DRAINING", "SERVED BY", "PROBLEM"]);
     for port in shown.iter().take(SHOWN) {
         table.row([
             port.frontend.clone(),
@@ -228,6 +228,7 @@ mod tests {
             version: "0.1.0".into(),
             state: "up".into(),
             uptime_s: 5,
+            traffic: Some(Traffic { open: 3, new: 120, failed: 2 }),
             waiting_for: vec![],
             is_starting: false,
             served_elsewhere: vec![],
@@ -266,7 +267,12 @@ mod tests {
         assert!(lines.contains(&"Members     2 alive, 1 suspect"), "{screen}");
         assert!(lines.contains(&"Cluster     3 nodes, 1 network, 1 service, 2 tasks"), "{screen}");
         assert!(lines.contains(&"Relay       serves 21 ports: chosen"), "{screen}");
-        assert!(lines.contains(&"Pinned      2 pins: v1/flows, v1/from_mesh-3"), "{screen}");
+        assert!(
+            lines.contains(
+                &"Traffic     120 new connections and 2 failures in the last minute, 3 open"
+            ),
+            "{screen}"
+        );
         let header = lines.iter().position(|line| line.starts_with("PORT")).unwrap();
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
         assert!(lines[header + 1].contains("relay: PROXY protocol"), "{screen}");

@@ -18,6 +18,15 @@ impl Table {
         self.rows.push(cells.into());
     }
 
+    /// Sorts the rows by the name in their first cell.
+    #[must_use]
+    pub fn sorted(mut self) -> Self {
+        if let Some((_, rows)) = self.rows.split_first_mut() {
+            rows.sort_by_cached_key(|row| row.first().map(|name| natural_key(name)));
+        }
+        self
+    }
+
     /// Returns the table as aligned lines.
     pub fn render(&self) -> String {
         let mut widths: Vec<usize> = Vec::new();
@@ -38,6 +47,15 @@ impl Table {
         }
         out
     }
+}
+
+/// Returns a key that sorts the numbers in a name by their values: `n2` comes before `n10`.
+pub fn natural_key(name: &str) -> Vec<(usize, Vec<u8>)> {
+    let runs = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit());
+    runs.map(|run| {
+        (if run.iter().all(u8::is_ascii_digit) { run.len() } else { usize::MAX }, run.to_vec())
+    })
+    .collect()
 }
 
 /// Joins the first `most` items, and says how many more there are.
@@ -127,6 +145,15 @@ mod tests {
         table.row(["a-long-name".into(), "1".into()]);
         table.row(["ü".into(), String::new()]);
         assert_eq!(table.render(), "NAME          N\na-long-name   1\nü\n");
+    }
+
+    #[test]
+    fn numbers_in_names_sort_by_value() {
+        let mut table = Table::new(["z"]);
+        for name in ["n10", "n2b", "web", "n2", "n", "api", "9"] {
+            table.row([name.into()]);
+        }
+        assert_eq!(table.sorted().render(), "z\n9\napi\nn\nn2\nn2b\nn10\nweb\n");
     }
 
     #[test]

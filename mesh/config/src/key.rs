@@ -101,6 +101,8 @@ keys! {
         "The agent's admin socket [default: /run/portolan/portolan.sock]";
     Http: "http", Text, "IP:PORT",
         "Address of metrics, health checks and the status page [default: 127.0.0.1:7947]";
+    HttpShowClients: "http_show_clients", Switch, "BOOL",
+        "Show the addresses of clients on the status page to every browser, not only on loopback [default: false]";
     DataPathPort: "data_path_port", Number, "PORT",
         "UDP port of the overlay, the same on all nodes [default: 4789, or 4799 next to Docker]";
     WireguardPort: "wireguard_port", Number, "PORT",

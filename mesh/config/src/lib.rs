@@ -74,6 +74,8 @@ pub struct Config {
     /// The address and port of `/metrics`, `/healthz`, `/readyz` and the status page. Port 0 stands
     /// for any free port.
     pub http: SocketAddr,
+    /// True if the status page shows the addresses of clients to every browser.
+    pub http_show_clients: bool,
     /// The UDP port of the overlay (VXLAN). It must be the same on every node.
     pub data_path_port: u16,
     /// The UDP port of WireGuard, which is in use while the overlay is encrypted. Nodes may have different ones.

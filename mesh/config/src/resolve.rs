@@ -120,6 +120,7 @@ impl Reader {
             state_dir,
             socket: self.one(ConfigKey::Socket, DEFAULT_SOCKET.into(), value::socket),
             http: self.one(ConfigKey::Http, ([127, 0, 0, 1], 7947).into(), value::listen),
+            http_show_clients: self.one(ConfigKey::HttpShowClients, false, value::switch),
             data_path_port: self.one(ConfigKey::DataPathPort, ports.data_path, value::port),
             wireguard_port: self.one(ConfigKey::WireguardPort, 7949, value::port),
             ingress_subnet: self

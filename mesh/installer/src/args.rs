@@ -43,7 +43,7 @@ pub struct InstallArgs {
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
-    /// A program on each node that leads a floating address to it, in a cloud. An empty path removes it [default: as installed]
+    /// A program on each node that leads a floating address to it, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
     #[arg(long, value_name = "FILE", value_parser = program)]
     pub(super) address_command: Option<String>,
 }
@@ -153,7 +153,7 @@ fn image(text: &str) -> Result<String, String> {
     if begins_well && text.chars().all(is_allowed) && !text.contains("..") {
         return Ok(text.to_owned());
     }
-    Err("not the name of an image; give one such as registry.example.com/portolan:0.3.0".to_owned())
+    Err("not the name of an image; give one such as registry.example.com/portolan:0.4.0".to_owned())
 }
 
 fn program(text: &str) -> Result<String, String> {

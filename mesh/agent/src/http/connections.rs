@@ -2,8 +2,10 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use axum::{Router, serve::Listener};
+use axum::{Router, extract::ConnectInfo, serve::Listener};
 use hyper::{
+    Request,
+    body::Incoming,
     server::conn::http1,
     service::{Service, service_fn},
 };
@@ -40,7 +42,7 @@ pub(crate) struct Limits {
 }
 
 /// Serves until cancelled, and then until the running requests are answered.
-pub(crate) async fn serve<L: Listener>(
+pub(crate) async fn serve<L: Listener<Addr: Clone + Sync>>(
     mut listener: L,
     router: Router,
     limits: Limits,
@@ -51,13 +53,13 @@ pub(crate) async fn serve<L: Listener>(
     loop {
         let accepted = async {
             let permit = Arc::clone(&permits).acquire_owned().await;
-            (permit, listener.accept().await.0)
+            (permit, listener.accept().await)
         };
         tokio::select! {
             () = cancel.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            (permit, io) = accepted => {
-                let connection = connection(io, router.clone(), limits, cancel.clone());
+            (permit, (io, peer)) = accepted => {
+                let connection = connection(io, peer, router.clone(), limits, cancel.clone());
                 connections.spawn(async move {
                     connection.await;
                     drop(permit);
@@ -71,6 +73,7 @@ pub(crate) async fn serve<L: Listener>(
 /// Serves one connection. Ignores its errors, because the client notices them itself.
 async fn connection(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    peer: impl Clone + Send + Sync + 'static,
     router: Router,
     limits: Limits,
     cancel: CancellationToken,
@@ -82,7 +85,8 @@ async fn connection(
         .max_headers(MAX_HEADERS)
         .max_buf_size(MAX_HEAD);
     let (router, asked) = (TowerToHyperService::new(router), CancellationToken::new());
-    let service = service_fn(|request| {
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(peer.clone()));
         asked.cancel();
         router.call(request)
     });

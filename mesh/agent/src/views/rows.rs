@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use base::service_problem;
 use portolan_api::{Code, NetworkRow, NodeRow, Problem, ServiceRow, TaskRow};
+use portolan_command::table::natural_key;
 use portolan_gossip::MemberState;
 use portolan_model::{
     EndpointMode, INGRESS_NETWORK, NetworkView, NodeId, PublishMode, ServiceView, Standing, TaskId,
@@ -25,7 +26,7 @@ impl Facts {
             .chain(self.cx.snapshot.away.keys())
             .collect();
         let mut rows: Vec<NodeRow> = ids.into_iter().map(|id| self.node(id)).collect();
-        rows.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+        rows.sort_by_cached_key(|row| natural_key(&row.name));
         rows
     }
 
@@ -58,7 +59,10 @@ impl Facts {
 
     /// Returns all networks, sorted by name.
     pub(crate) fn networks(&self) -> Vec<NetworkRow> {
-        self.cx.snapshot.networks.values().map(|view| self.network(view)).collect()
+        let mut rows: Vec<NetworkRow> =
+            self.cx.snapshot.networks.values().map(|view| self.network(view)).collect();
+        rows.sort_by_cached_key(|row| natural_key(&row.name));
+        rows
     }
 
     fn network(&self, view: &NetworkView) -> NetworkRow {
@@ -68,6 +72,8 @@ impl Facts {
             let prefixes = slices.iter().map(|slice| slice.prefix.to_string());
             (self.cx.snapshot.node_name(node), prefixes.collect())
         });
+        let mut slices: Vec<(String, Vec<String>)> = slices.collect();
+        slices.sort_by_cached_key(|(node, _)| natural_key(node));
         let tasks = self.cx.snapshot.tasks.values();
         let subject = Subject::Network(network.name.clone());
         let here = self
@@ -84,7 +90,7 @@ impl Facts {
             vni: network.vni,
             subnet: network.subnet.to_string(),
             internal: network.internal,
-            slices: slices.collect(),
+            slices,
             endpoints: tasks.filter(|task| task.endpoint(name).is_some()).count(),
             problems: declared.iter().map(Problem::without_subject).chain(here).collect(),
         }
@@ -99,14 +105,16 @@ impl Facts {
         conflicts.chain(self.clashes(view)).collect()
     }
 
-    /// Returns all services, sorted by ID.
+    /// Returns all services, sorted by name.
     pub(crate) fn services(&self) -> Vec<ServiceRow> {
         let mut unserved = self.forwarding().unserved();
         let views = self.cx.snapshot.services.iter();
-        views
+        let mut rows: Vec<ServiceRow> = views
             .map(|(id, view)| self.service(view, unserved.remove(id).unwrap_or_default()))
             .chain(self.unserved_services())
-            .collect()
+            .collect();
+        rows.sort_by_cached_key(|row| natural_key(&row.name));
+        rows
     }
 
     fn service(&self, view: &ServiceView, unserved: Vec<String>) -> ServiceRow {
@@ -180,7 +188,7 @@ impl Facts {
         let images = self.images();
         let mut rows: Vec<TaskRow> =
             self.cx.snapshot.tasks.values().map(|view| self.task_row(view, &images)).collect();
-        rows.sort_by(|a, b| (&a.service, a.slot, &a.id).cmp(&(&b.service, b.slot, &b.id)));
+        rows.sort_by_cached_key(|row| (natural_key(&row.service), row.slot));
         rows
     }
 

@@ -35,6 +35,7 @@ pub(crate) fn facts() -> Facts {
         cx,
         components,
         uptime: Duration::from_millis(61_500),
+        traffic: None,
         failures: Failures::new(),
         reasons: Reasons::default(),
         swarm: SwarmReport::default(),

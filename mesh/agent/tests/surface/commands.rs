@@ -23,7 +23,7 @@ pub(crate) fn of(program: &Path) -> Result<BTreeSet<String>> {
         let mut lists_commands = false;
         for line in String::from_utf8(output.stdout)?.lines() {
             let Some(entry) = line.strip_prefix("  ") else {
-                lists_commands = line == "Commands:";
+                lists_commands = line.ends_with("Commands:");
                 continue;
             };
             let name = entry.trim_start().split("  ").next().unwrap_or_default();

@@ -8,6 +8,7 @@ use std::{
 };
 
 use forwarding::planes::{PlaneHandle, PlanesStats};
+use portolan_api::Traffic;
 use portolan_model::{Snapshot, TaskId};
 use portolan_plane::{Frontend, PlaneKind};
 use serde::Serialize;
@@ -22,6 +23,7 @@ use crate::outcomes::{Clients, Judge};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of steps in 15 minutes.
 const STEPS: usize = 90;
+const STEPS_PER_MINUTE: usize = 6;
 /// The maximum number of lines for services, and for nodes. Both together need 300 kB.
 const MAX_LINES: usize = 200;
 
@@ -34,6 +36,11 @@ pub struct History {
     services: Lines,
     /// The lines by the name of the task's node.
     nodes: Lines,
+    /// The sums of all services for each step of the last minute, the newest first.
+    #[serde(skip)]
+    last_minute: VecDeque<Counts>,
+    #[serde(skip)]
+    open: u64,
 }
 
 type Lines = BTreeMap<String, Line>;
@@ -47,7 +54,25 @@ struct Line {
 
 impl Default for History {
     fn default() -> Self {
-        Self { step_s: SAMPLE_INTERVAL.as_secs(), services: Lines::new(), nodes: Lines::new() }
+        Self {
+            step_s: SAMPLE_INTERVAL.as_secs(),
+            services: Lines::new(),
+            nodes: Lines::new(),
+            last_minute: VecDeque::new(),
+            open: 0,
+        }
+    }
+}
+
+impl History {
+    /// Returns the node's traffic, or `None` before the first reading.
+    pub fn traffic(&self) -> Option<Traffic> {
+        let sum = Counts::sum(self.last_minute.iter());
+        (!self.last_minute.is_empty()).then_some(Traffic {
+            open: self.open,
+            new: sum.flows,
+            failed: sum.failures,
+        })
     }
 }
 
@@ -71,6 +96,10 @@ pub(crate) async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow());
         let [services, nodes] = reader.read(&stats, &snapshot);
         history.send_modify(|history| {
+            let frontends = stats.planes.iter().flat_map(|(_, plane)| &plane.frontends);
+            history.open = frontends.flat_map(|it| &it.backends).map(|(.., it)| it.active).sum();
+            history.last_minute.push_front(Counts::sum(services.values()));
+            history.last_minute.truncate(STEPS_PER_MINUTE);
             push(&mut history.services, services);
             push(&mut history.nodes, nodes);
         });
@@ -144,6 +173,13 @@ impl Reader {
 }
 
 impl Counts {
+    fn sum<'a>(all: impl Iterator<Item = &'a Self>) -> Self {
+        all.fold(Self::default(), |sum, it| Self {
+            flows: sum.flows + it.flows,
+            failures: sum.failures + it.failures,
+        })
+    }
+
     /// Returns the difference. A counter that has fallen was reset to zero.
     fn since(self, before: Self) -> Self {
         let new = |now: u64, before| now.checked_sub(before).unwrap_or(now);

@@ -1,15 +1,18 @@
 //! The map of who calls whom. Each node counts the calls of its containers, and `portolan map` asks all nodes.
 //!
 //! `collector.rs` decides when to read the kernel's counters, the open connections and the refusals of rules. `tally.rs` sums
-//! the readings up, and `names.rs` names their ends. Counters stay out of gossip.
+//! the readings up, and `names.rs` names their ends. Counters stay out of gossip. For the status page, `view.rs` selects a part of
+//! the map, and `layout.rs` draws it.
 
 mod collector;
 mod kernel;
+mod layout;
 mod metrics;
 mod names;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod view;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -28,7 +31,9 @@ use collector::{Collector, NodeState};
 use kernel::Ebpf;
 
 pub use kernel::clean;
+pub use layout::LayoutCache;
 pub use metrics::{METRICS, expose};
+pub use view::{MapView, Selection};
 
 /// The name of the component's task.
 pub const TASK: &str = "the map";

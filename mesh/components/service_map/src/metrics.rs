@@ -9,7 +9,7 @@ base::define_metrics! {
     CALL_CONNECTIONS = Counter "portolan_call_connections_total" ["from", "to", "port", "protocol"]
         "Connections that containers of this node have opened, or accepted from outside.";
     CALL_FAILURES = Counter "portolan_call_failures_total" ["from", "to", "port", "protocol"]
-        "Their attempts that ended without a connection.";
+        "Attempts from a caller to a destination that ended without a connection.";
     CALL_BYTES = Counter "portolan_call_bytes_total" ["from", "to", "port", "protocol", "direction"]
         "Bytes that the caller has sent or received.";
     CALL_RETRANSMISSIONS = Counter "portolan_call_retransmissions_total" ["from", "to", "port", "protocol"]

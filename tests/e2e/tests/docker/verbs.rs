@@ -97,7 +97,8 @@ fn left_to_docker(cluster: &Cluster) -> Result<()> {
     for node in 0..3 {
         let explained = cluster.cli(node, &["explain", "8082"])?;
         let by_docker = |line: &&str| line.contains("*:8082/tcp") && line.contains("docker");
-        ensure!(explained.lines().filter(by_docker).count() == 3, "{explained}");
+        let nodes = explained.lines().filter(by_docker).filter_map(|line| line.split("  ").next());
+        ensure!(nodes.flat_map(|cell| cell.split(", ")).count() == 3, "{explained}");
     }
     Ok(())
 }

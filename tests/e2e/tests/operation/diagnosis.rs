@@ -72,14 +72,9 @@ fn nothing_is_wrong(cluster: &Cluster) -> Result<()> {
     wait_says(cluster, 0, &["netcheck"], 0, &["n2", "No problems"])?;
     wait_says(cluster, 0, &["verify"], 0, &["overlay and kernel", "records and other nodes"])?;
     let explained = cluster.cli(0, &["explain", "8080/tcp"])?;
-    for text in [
-        "service web",
-        "web.1",
-        "web.2",
-        "n1     *:8080/tcp   2        ebpf",
-        "n2     *:8080/tcp",
-        "No problems",
-    ] {
+    for text in
+        ["service web", "web.1", "web.2", "n1, n2   *:8080/tcp   2       ebpf", "No problems"]
+    {
         ensure!(explained.contains(text), "{text}: {explained}");
     }
     // No service publishes port 80, and no service is called `wbe`.

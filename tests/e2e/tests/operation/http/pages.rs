@@ -27,6 +27,28 @@ fn the_pages_show_what_the_admin_api_shows() -> Result<()> {
     ensure!(page.status == 200 && page.head.contains("text/html"), "{}", page.head);
     ensure!(page.head.contains("content-security-policy: default-src 'none'"), "{}", page.head);
     ensure!(page.body.contains("api/all.json") && page.body.contains("api/history.json"));
+    for (path, kind) in [("main.js", "text/javascript"), ("style.css", "text/css")] {
+        ensure!(agent.get(&format!("/page/{path}"))?.head.contains(kind), "{path}");
+    }
+    ensure!(agent.get("/page/problems.json")?.ok()?["answered"][0] == "n1");
+    ensure!(agent.get("/page/map.json")?.ok()?["drawing"]["Ok"].is_object());
+    for (host, redacted) in [("localhost", false), ("example.com", true)] {
+        let asked =
+            format!("GET /page/top.json HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        ensure!(agent.send(&asked)?.ok()?["redacted"] == redacted, "{host}");
+    }
+    for (list, noun) in [
+        ("nodes", "node"),
+        ("networks", "network"),
+        ("services", "service"),
+        ("tasks", "task"),
+        ("addresses", "address"),
+    ] {
+        ensure!(
+            agent.cluster.cli(0, &[list])? == agent.cluster.cli(0, &[noun, "ls"])?,
+            "{noun} ls"
+        );
+    }
     let history: Value = agent.get("/api/history.json")?.ok()?;
     ensure!(history["step_s"] == 10 && history["services"].is_object(), "{history}");
     let outside = ["http://", "https://"].map(|scheme| page.body.matches(scheme).count());

@@ -1,0 +1,84 @@
+// The first screen: the problems, the ports and the clients of the whole cluster.
+
+import { bad, badge, bytes, el, href, link, mono, note, plural, serviceLink, short, soft, some, table } from "./widgets.js";
+
+const FIRST_PROBLEMS = 2, FIRST_ROWS = 10;
+const EXPANDED = href("overview", { all: true });
+
+export function overview({ all, problems, top, filter, options }) {
+  const expanded = options.has("all"), limit = expanded ? {} : { most: FIRST_ROWS, more: EXPANDED };
+  const head = [verdict(problems, all.status, expanded), tiles(all, top)];
+  if (!top) return [...head, note("Waiting for the traffic of all nodes.")];
+  const failingFirst = [...top.ports].sort((a, b) => (b.failed_per_s > 0) - (a.failed_per_s > 0));
+  const missing = [...new Set(top.missing.map(it => it.reason))].map(reason => note("Not counted: " + reason));
+  return [
+    ...head,
+    table({ ...PORTS, ...limit }, failingFirst, filter, ...missing),
+    table({ ...CLIENTS, ...limit }, top.clients, filter, top.redacted
+      ? note("Addresses are shown only to a browser on the node's loopback, or with ", mono("http_show_clients = true"), ". ", mono("portolan top"), " shows them too.")
+      : note(mono("portolan ban ADDRESS"), " stops a client on all nodes.")),
+  ];
+}
+
+export const errorsOf = problems => problems?.problems.filter(it => it.severity === "error").length ?? 0;
+
+function verdict(problems, status, expanded) {
+  const box = (tone, ...children) => el("section", { id: "problems", className: "verdict " + tone }, ...children);
+  if (!problems) return box("", el("h2", {}, "Waiting for the problems of all nodes"));
+  const errors = errorsOf(problems), warnings = problems.problems.length - errors, silent = problems.unanswered;
+  const items = [
+    ...problems.problems.map(problem),
+    ...silent.map(it => el("p", {}, it.reason)),
+    ...status.not_ready.map(reason => el("p", {}, `${status.node} is not ready: ${reason}`)),
+  ];
+  if (!items.length) return box("good", el("h2", {}, `No problems on ${plural(problems.answered.length, "node")}`));
+  const title = [
+    errors && plural(errors, "error"),
+    warnings && plural(warnings, "warning"),
+    silent.length && `no answer from ${some(silent.map(it => it.node), 3)}`,
+    status.not_ready.length && `${status.node} is not ready`,
+  ].filter(Boolean).join(", ");
+  const shown = expanded ? items : items.slice(0, FIRST_PROBLEMS);
+  return box(errors ? "bad" : "warn", el("h2", {}, title, shown.length < items.length ? soft(link("Show all", EXPANDED)) : ""), ...shown);
+}
+
+const problem = it => el("p", {},
+  el("span", { className: "badge " + (it.severity === "error" ? "bad" : "warn") }, it.code), " ",
+  el("b", {}, it.subject === "this node" ? some(it.nodes, 3) : it.subject), `: ${it.observed}`, el("br"),
+  soft(`Reported by ${some(it.nodes, 3)}. Remedy: ${it.remedy}`));
+
+function tiles({ status, nodes, services, tasks }, top) {
+  const tile = (label, value, detail) => el("div", {}, el("dt", {}, label), el("dd", {}, value, el("small", {}, detail)));
+  const total = (field, format) => top ? format(top.ports.reduce((sum, port) => sum + port[field], 0)) : "?";
+  const members = nodes.filter(it => it.membership !== "left"), alive = members.filter(it => it.membership === "alive").length;
+  const healthy = tasks.filter(it => it.state === "healthy").length;
+  return el("dl", { className: "tiles" },
+    tile("New connections per second", total("new_per_s", rate), `${total("open", short)} open` + (top?.missing.length ? ", not all nodes counted" : "")),
+    tile("Failures per second", total("failed_per_s", failures), `${total("refused_per_s", rate)} refused on purpose`),
+    tile("Sent per second", total("bytes_out_per_s", bytes), `${total("bytes_in_per_s", bytes)} received`),
+    tile("Nodes alive", (alive < members.length ? bad : String)(`${alive} of ${members.length}`), ""),
+    tile("Tasks healthy", `${healthy} of ${tasks.length}`, plural(services.length, "service")),
+    tile("Overlay encryption", status.overlay_encryption, status.unencrypted.length ? `not for ${status.unencrypted.length} of Docker's networks` : ""));
+}
+
+const rate = value => short(Math.round(value));
+const failures = value => value ? bad(rate(Math.max(value, 1))) : "0";
+
+const PORTS = { id: "ports", title: "Published ports", empty: "Portolan serves no published port.", columns: [
+  ["Port", r => mono(r.port)],
+  ["Service", r => serviceLink(r.service)],
+  ["Open", r => short(r.open), "num"],
+  ["New/s", r => rate(r.new_per_s), "num"],
+  ["In/s", r => bytes(r.bytes_in_per_s), "num"],
+  ["Out/s", r => bytes(r.bytes_out_per_s), "num"],
+  ["Failed/s", r => failures(r.failed_per_s), "num"],
+  ["Refused/s", r => rate(r.refused_per_s), "num"],
+] };
+
+const CLIENTS = { id: "clients", title: "Busiest clients of the last minute", empty: "No client has connected.", columns: [
+  ["Client", r => el("span", { title: "Enters at " + some(r.nodes, 8) }, r.client ? mono(r.client) : soft("hidden"), " ", r.banned ? badge("banned") : "")],
+  ["Port", r => el("span", { title: r.service }, mono(r.port))],
+  ["Open", r => short(r.open), "num"],
+  ["Attempts", r => short(r.attempts), "num"],
+  ["Refused", r => short(r.refused), "num"],
+] };
