@@ -11,7 +11,7 @@ use crate::{load::Measure, pairs::Ratio};
 const NOTABLE_SPREAD: f64 = 0.1;
 
 /// The text above the first column of the README's table.
-pub(crate) const HEADLINE: &str = "work per instruction, divided by that of";
+pub(crate) const HEADLINE: &str = "Portolan's efficiency relative to";
 
 /// A table of ratios, with a column for each measure.
 pub(crate) struct Ratios {

@@ -82,9 +82,12 @@ impl Calls {
         Ok(Self { calls: maps::take(&mut object, "calls")?, root })
     }
 
-    /// Reads all counters. Those of a map that cannot be read are missing.
-    pub fn read(&self) -> BTreeMap<Call, CallCounts> {
-        let entries = maps::read_live(&self.calls, "the calls").into_iter().flatten();
+    /// Reads all counters.
+    ///
+    /// # Errors
+    /// Fails if a map cannot be read.
+    pub fn read(&self) -> Result<BTreeMap<Call, CallCounts>, EbpfError> {
+        let entries = maps::read_live(&self.calls, "the calls")?.into_iter();
         let entries = entries.map(|(key, it)| {
             let peer = Some(Ipv6Addr::from(key.peer)).filter(|ip| !ip.is_unspecified());
             let call = Call {
@@ -98,8 +101,7 @@ impl Calls {
         });
         let mut all: BTreeMap<Call, CallCounts> = entries.collect();
         if let Some(refused) = DockerVips::without_task(&self.root) {
-            for (key, count) in maps::read_live(&refused, "the refused calls").into_iter().flatten()
-            {
+            for (key, count) in maps::read_live(&refused, "the refused calls")? {
                 let call = Call {
                     netns: key.netns,
                     peer: Some(key.ip.into()),
@@ -109,7 +111,7 @@ impl Calls {
                 all.entry(call).or_default().failures += count;
             }
         }
-        all
+        Ok(all)
     }
 
     /// Removes the counters of a call, if the kernel still has them.

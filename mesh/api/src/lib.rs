@@ -163,9 +163,11 @@ pub struct Status {
 pub struct Traffic {
     /// The open connections.
     pub open: u64,
-    /// The new connections of the last minute.
+    /// The measured period. It is a minute, unless the agent has just started.
+    pub period_s: u64,
+    /// The new connections of that period.
     pub new: u64,
-    /// The failed attempts of the last minute.
+    /// The failed attempts of that period.
     pub failed: u64,
 }
 

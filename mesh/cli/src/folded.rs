@@ -9,7 +9,7 @@ use crate::status;
 
 /// The most ports of a node to show. Ports with a problem come first.
 const MAX_PORTS: usize = 15;
-/// The most tasks in the same state that get a row each.
+/// The most healthy tasks that get a row each.
 const MAX_TASKS: usize = 5;
 /// The most names in a cell.
 const MAX_NAMES: usize = 4;
@@ -21,7 +21,7 @@ pub(crate) fn tasks(tasks: &[TaskRow]) -> String {
     }
     let mut table = Table::new(["TASK", "NODE", "STATE", "REASON"]);
     for ((state, reason), tasks) in groups {
-        if tasks.len() > MAX_TASKS {
+        if state == "healthy" && tasks.len() > MAX_TASKS {
             let nodes = names(tasks.iter().map(|task| task.node.as_str()).collect());
             table.row([count(tasks.len(), "task"), nodes, state.clone(), reason.clone()]);
             continue;
@@ -58,7 +58,7 @@ pub(crate) fn ports(nodes: &[NodeService], is_published: bool) -> String {
     let mut table = Table::new(["NODE", "PORT", "TASKS", "SERVED BY", "PROBLEM"]);
     for ([port, tasks, plane, problem], group) in groups {
         let is_all = group.len() == nodes.len() && group.len() > MAX_NAMES;
-        let group = if is_all { format!("all {} nodes", nodes.len()) } else { names(group) };
+        let group = if is_all { format!("{} nodes", nodes.len()) } else { names(group) };
         table.row([group, port, tasks, plane, problem]);
     }
     table.render()
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(
             rows(&ports(&nodes, true)),
             [
-                "all 50 nodes *:80/tcp 2 ebpf",
+                "50 nodes *:80/tcp 2 ebpf",
                 "n1, n2, n3, n4, +45 more *:443/tcp 2 ebpf",
                 "n40 *:443/tcp 2 ebpf held"
             ]

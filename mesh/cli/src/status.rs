@@ -73,10 +73,14 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         let name = if plane.plane == "relay" { "Relay" } else { "Fast path" };
         line(name, format!("{serves}{reason}"));
     }
-    if let Some(Traffic { open, new, failed }) = status.traffic {
+    if let Some(Traffic { open, period_s, new, failed }) = status.traffic {
+        let is_partial = status.ports.iter().any(|port| port.plane == "docker");
+        let caveat = if is_partial { ", without the ports that Docker serves" } else { "" };
         line(
             "Traffic",
-            format!("{new} new connections and {failed} failures in the last minute, {open} open"),
+            format!(
+                "{new} new connections and {failed} failures in the last {period_s} s, {open} open{caveat}"
+            ),
         );
     }
     ports(&mut text, &status.ports, paint);
@@ -228,7 +232,7 @@ mod tests {
             version: "0.1.0".into(),
             state: "up".into(),
             uptime_s: 5,
-            traffic: Some(Traffic { open: 3, new: 120, failed: 2 }),
+            traffic: Some(Traffic { open: 3, period_s: 60, new: 120, failed: 2 }),
             waiting_for: vec![],
             is_starting: false,
             served_elsewhere: vec![],
@@ -269,7 +273,7 @@ mod tests {
         assert!(lines.contains(&"Relay       serves 21 ports: chosen"), "{screen}");
         assert!(
             lines.contains(
-                &"Traffic     120 new connections and 2 failures in the last minute, 3 open"
+                &"Traffic     120 new connections and 2 failures in the last 60 s, 3 open"
             ),
             "{screen}"
         );

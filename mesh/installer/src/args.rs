@@ -43,7 +43,7 @@ pub struct InstallArgs {
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
-    /// A program on each node that leads a floating address to it, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
+    /// A program on each node that assigns a floating address to that node, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
     #[arg(long, value_name = "FILE", value_parser = program)]
     pub(super) address_command: Option<String>,
 }

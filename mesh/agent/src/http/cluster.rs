@@ -44,7 +44,7 @@ pub(super) fn routes<S>(shared: Shared) -> Router<S> {
             map: Cached::default(),
             problems: Cached::default(),
             top: Cached::default(),
-            layouts: Mutex::default(),
+            layouts: Mutex::new((LayoutCache::default(), Instant::now())),
         }))
 }
 
@@ -53,8 +53,8 @@ struct Cluster {
     map: Cached<ClusterMap>,
     problems: Cached<ClusterProblems>,
     top: Cached<Top>,
-    /// The lock lets only one layout run at a time.
-    layouts: Mutex<LayoutCache>,
+    /// The drawings, and the earliest time for the next one. Readers thus get at most a quarter of a CPU for layouts.
+    layouts: Mutex<(LayoutCache, Instant)>,
 }
 
 impl Cluster {
@@ -67,10 +67,14 @@ async fn map_view(
     State(cluster): State<Arc<Cluster>>,
     Query(selection): Query<Selection>,
 ) -> Json<MapView> {
-    let mut layouts = cluster.layouts.lock().await;
+    let (layouts, next) = &mut *cluster.layouts.lock().await;
+    sleep_until(*next).await;
     let map = cluster.map().await;
     let snapshot = Arc::clone(&cluster.shared.inputs.snapshots.borrow());
-    Json(block_in_place(|| MapView::new(map, &snapshot, &selection, &mut layouts)))
+    let begin = Instant::now();
+    let view = block_in_place(|| MapView::new(map, &snapshot, &selection, layouts));
+    *next = begin + begin.elapsed() * 4;
+    Json(view)
 }
 
 async fn problems(State(cluster): State<Arc<Cluster>>) -> Json<ClusterProblems> {

@@ -112,6 +112,8 @@ impl Visit<'_> for Facts {
         if call.method == "route"
             && let (Some(Expr::Lit(path)), Some(mut handlers)) =
                 (call.args.first(), call.args.last())
+// These serve only the status page of the same version.
+&& !text(path).contains("/page/")
         {
             // The handlers have the form `get(..).post(..)`.
             while let Expr::MethodCall(next) = handlers {

@@ -113,6 +113,9 @@ fn source_files(path: &Path) -> Result<Vec<PathBuf>> {
         "docker/src/observed",
         "installer/src/manager",
         "installer/src/spec",
+        // Only the status page of the same version reads these.
+        "service_map/src/layout",
+        "service_map/src/view",
     ];
     if SKIPPED.iter().any(|skipped| path.with_extension("").ends_with(skipped)) {
         return Ok(Vec::new());

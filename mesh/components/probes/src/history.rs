@@ -65,11 +65,12 @@ impl Default for History {
 }
 
 impl History {
-    /// Returns the node's traffic, or `None` before the first reading.
+    /// Returns the node's traffic, or `None` before the second reading.
     pub fn traffic(&self) -> Option<Traffic> {
         let sum = Counts::sum(self.last_minute.iter());
         (!self.last_minute.is_empty()).then_some(Traffic {
             open: self.open,
+            period_s: self.step_s * self.last_minute.len() as u64,
             new: sum.flows,
             failed: sum.failures,
         })
@@ -94,11 +95,14 @@ pub(crate) async fn follow(
         }
         let stats = plane.stats().await;
         let snapshot = Arc::clone(&snapshots.borrow());
+        let is_baseline = reader.last.is_empty();
         let [services, nodes] = reader.read(&stats, &snapshot);
         history.send_modify(|history| {
             let frontends = stats.planes.iter().flat_map(|(_, plane)| &plane.frontends);
             history.open = frontends.flat_map(|it| &it.backends).map(|(.., it)| it.active).sum();
-            history.last_minute.push_front(Counts::sum(services.values()));
+            if !is_baseline {
+                history.last_minute.push_front(Counts::sum(services.values()));
+            }
             history.last_minute.truncate(STEPS_PER_MINUTE);
             push(&mut history.services, services);
             push(&mut history.nodes, nodes);

@@ -38,7 +38,7 @@ pub(crate) struct NodeState {
 pub(crate) struct Collector {
     /// The result of attaching the program. A node without containers does not try.
     attached: Option<Result<(), String>>,
-    /// A container that could not be read, with the reason.
+    /// The reason why the counters or a container could not be read.
     failure: Option<String>,
     names: Names,
     tally: Tally,
@@ -100,9 +100,16 @@ impl Collector {
             if lists {
                 (self.list_at, self.failure) = (now + LIST_INTERVAL, None);
             }
-            let reading = self.read(kernel, node, lists);
-            for idle in self.tally.take(reading, &mut self.names, now) {
-                kernel.forget(&idle);
+            match self.read(kernel, node, lists) {
+                Ok(reading) => {
+                    for idle in self.tally.take(reading, &mut self.names, now) {
+                        kernel.forget(&idle);
+                    }
+                }
+                Err(reason) => {
+                    self.names.forget_departed();
+                    self.failure = Some(reason);
+                }
             }
             (self.read_at, self.earliest_read_at) = (now + READ_INTERVAL, now + MIN_READ_INTERVAL);
         } else if self.read_at <= now {
@@ -121,10 +128,19 @@ impl Collector {
     }
 
     /// Reads the counters first, so that a connection which closes meanwhile is not counted twice.
-    fn read(&mut self, kernel: &impl Kernel, node: &NodeState, lists: bool) -> Reading {
+    fn read(
+        &mut self,
+        kernel: &impl Kernel,
+        node: &NodeState,
+        lists: bool,
+    ) -> Result<Reading, String> {
         let open = (lists && self.attached == Some(Ok(()))).then(Vec::new);
-        let mut reading =
-            Reading { now_ms: node.now_ms, counted: kernel.counters(), open, ..Reading::default() };
+        let mut reading = Reading {
+            now_ms: node.now_ms,
+            counted: kernel.counters()?,
+            open,
+            ..Reading::default()
+        };
         for Sandbox { id, netns, .. } in node.sandboxes.iter() {
             if let Err(NetnsError::Failed(reason)) = netns {
                 self.failure = Some(format!("container {id}: {reason}"));
@@ -153,6 +169,6 @@ impl Collector {
                 }
             }
         }
-        reading
+        Ok(reading)
     }
 }

@@ -15,7 +15,7 @@ use sandboxes::{DockerNamespaces, Netns, NetnsError};
 pub(crate) trait Kernel {
     /// Attaches the program that counts, or returns the reason for the user.
     fn attach(&mut self) -> Result<(), String>;
-    fn counters(&self) -> BTreeMap<Call, CallCounts>;
+    fn counters(&self) -> Result<BTreeMap<Call, CallCounts>, String>;
     fn forget(&mut self, call: &Call);
     fn connections(&self, netns: &Netns) -> Result<Vec<TcpSocket>, NetnsError>;
     /// Returns the calls that a container's filter has refused, each with its number of packets.
@@ -56,8 +56,11 @@ impl Kernel for Ebpf {
         Ok(())
     }
 
-    fn counters(&self) -> BTreeMap<Call, CallCounts> {
-        self.calls.as_ref().map(Calls::read).unwrap_or_default()
+    fn counters(&self) -> Result<BTreeMap<Call, CallCounts>, String> {
+        self.calls
+            .as_ref()
+            .map_or_else(|| Ok(BTreeMap::new()), Calls::read)
+            .map_err(|error| with_causes(&error))
     }
 
     fn forget(&mut self, call: &Call) {

@@ -19,6 +19,9 @@ use serde::Serialize;
 
 const MAX_EDGES: usize = 300;
 const LAYOUT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which a failed layout is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_mins(2);
+const CACHED_DRAWINGS: usize = 8;
 const BOX_WIDTH: f64 = 130.0;
 const BOX_HEIGHT: f64 = 22.0;
 const REMEDY: &str = "Choose a stack, or a service in the table.";
@@ -59,18 +62,27 @@ struct Edge {
     points: Vec<[f64; 2]>,
 }
 
-/// The last drawing. An open page asks for the same one again and again.
+/// The latest drawings, the newest first. An open page asks for the same one again and again.
 #[derive(Debug, Default)]
-pub struct LayoutCache(Option<(CallGraph, Drawing)>);
+pub struct LayoutCache(Vec<CacheEntry>);
+
+#[derive(Debug)]
+struct CacheEntry {
+    graph: CallGraph,
+    drawing: Result<Drawing, String>,
+    made: Instant,
+}
 
 impl LayoutCache {
     pub(crate) fn draw(&mut self, graph: CallGraph) -> Result<Drawing, String> {
-        if let Some((_, drawing)) = self.0.as_ref().filter(|(last, _)| *last == graph) {
-            return Ok(drawing.clone());
+        self.0.retain(|it| it.drawing.is_ok() || it.made.elapsed() < RETRY_INTERVAL);
+        if let Some(known) = self.0.iter().find(|it| it.graph == graph) {
+            return known.drawing.clone();
         }
-        let drawing = draw(&graph, Deadline(Instant::now() + LAYOUT_TIMEOUT))?;
-        self.0 = Some((graph, drawing.clone()));
-        Ok(drawing)
+        let drawing = draw(&graph, Deadline(Instant::now() + LAYOUT_TIMEOUT));
+        self.0.insert(0, CacheEntry { graph, drawing: drawing.clone(), made: Instant::now() });
+        self.0.truncate(CACHED_DRAWINGS);
+        drawing
     }
 }
 
@@ -97,7 +109,7 @@ fn draw(calls: &CallGraph, mut deadline: Deadline) -> Result<Drawing, String> {
         rankdir: RankDir::LR,
         nodesep: 4.0,
         edgesep: 8.0,
-        ranksep: 64.0,
+        ranksep: 80.0,
         ..GraphLabel::default()
     });
     for (id, vertex) in &vertices {

@@ -17,6 +17,7 @@ use super::{
 #[derive(Default)]
 struct FakeKernel {
     refuses_program: bool,
+    read_error: Option<String>,
     counters: BTreeMap<Call, CallCounts>,
     open: Vec<TcpSocket>,
     refused: Vec<(Refused, u64)>,
@@ -29,8 +30,8 @@ impl Kernel for FakeKernel {
         if self.refuses_program { Err("too old".into()) } else { Ok(()) }
     }
 
-    fn counters(&self) -> BTreeMap<Call, CallCounts> {
-        self.counters.clone()
+    fn counters(&self) -> Result<BTreeMap<Call, CallCounts>, String> {
+        self.read_error.clone().map_or_else(|| Ok(self.counters.clone()), Err)
     }
 
     fn forget(&mut self, call: &Call) {
@@ -169,6 +170,16 @@ fn a_kernel_without_the_program_says_so_and_still_counts_refusals() {
     node.refuse(3);
     let map = node.map_after(Duration::ZERO);
     assert_eq!((map.off.as_deref(), map.rows[0].refused), (Some("too old"), 3));
+}
+
+#[test]
+fn unreadable_counters_are_reported_and_not_counted_twice() {
+    let mut node = Node::new(1, 1);
+    node.map_after(Duration::ZERO);
+    node.kernel.read_error = Some("no memory".into());
+    assert_eq!(node.map_after(READ_INTERVAL).off, node.kernel.read_error.take());
+    let map = node.map_after(LIST_INTERVAL);
+    assert_eq!((map.rows[0].connections, map.off), (1, None));
 }
 
 #[test]

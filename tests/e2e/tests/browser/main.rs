@@ -37,7 +37,6 @@ fn the_page_explains_a_cluster_of_fifty_services() -> Result<()> {
     browser.resize(1300, 720)?;
     browser.screenshot("status")?;
     browser.resize(1440, 900)?;
-    eprintln!("{}", cluster.cli(0, &["top"])?);
     cluster.wait_for(1, "status shows the traffic", &["status"], |it| {
         it["traffic"]["new"].as_u64() > Some(100)
     })?;
@@ -55,7 +54,7 @@ fn the_page_explains_a_cluster_of_fifty_services() -> Result<()> {
     browser.click("nav [href='#overview']")?;
 
     cluster.kill_agent(2)?;
-    browser.expect("/no answer from n3.*Not counted/.test(text('main'))", true)?;
+    browser.expect("/no answer from n3.*missing from n3/.test(text('main'))", true)?;
     browser.expect_no_errors()?;
     cluster.kill_agent(0)?;
     browser.expect("text('#outage').includes('has not answered since')", true)?;

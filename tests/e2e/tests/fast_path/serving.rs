@@ -155,7 +155,7 @@ services:
     let reason = reason.as_str().context("no reason")?.to_owned();
     ensure!(plane == "relay" && reason.contains("PROXY"), "{reason}");
     let text = cluster.cli(0, &["status"])?;
-    ensure!(text.contains(&reason) && text.contains("Pinned"), "{text}");
+    ensure!(text.contains(&reason) && status["pins"][0].is_string(), "{text}");
 
     let seen = http_get(&cluster.client, &cluster.node(0).at(8081).to_string())?.body;
     ensure!(!seen.contains(&cluster.client.ipv4().to_string()), "{seen}");

@@ -32,7 +32,8 @@ function navigate() {
   const before = needs ?? [];
   [view, needs] = VIEWS.get(name);
   options = new URLSearchParams(query);
-  sources.calls = source(`page/map.json?${options}`, 10000, 60000);
+  const path = `page/map.json?${new URLSearchParams([...options].filter(([key]) => key !== "zoom"))}`;
+  if (sources.calls?.path !== path) sources.calls = source(path, 10000, 60000);
   for (const key of needs.filter(it => !before.includes(it))) Object.assign(sources[key], { value: null, error: null, due: 0 });
   for (const tab of $("nav").children) tab.ariaCurrent = tab.hash === "#" + name ? "page" : null;
   render();

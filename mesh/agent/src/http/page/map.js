@@ -1,6 +1,6 @@
 // The view Map. The agent selects the calls and lays them out.
 
-import { bad, bytes, el, href, link, note, plural, serviceLink, short, mono, svg, table } from "./widgets.js";
+import { bad, bytes, el, href, link, missingNotes, note, plural, serviceLink, short, mono, svg, table } from "./widgets.js";
 
 const MARGIN = 22, MAX_LABEL = 15;
 
@@ -8,7 +8,7 @@ export function map({ calls, filter, options }) {
   if (!calls) return [note("Waiting for the calls of all nodes.")];
   const service = options.get("service"), { Ok: drawing, Err: error } = calls.drawing;
   const picture = drawing?.boxes.length ? draw(drawing, calls, options) : el("div", { className: "none" }, error ?? CALLS.empty);
-  const missing = calls.missing.map(it => note("Calls are missing from " + it.reason));
+  const missing = missingNotes(calls.missing);
   const head = [toolbar(calls, options), el("section", { id: "drawing" }, el("div", { className: "card" }, picture), ...missing)];
   if (!service) return [...head, table(CALLS, calls.rows, filter)];
   return [

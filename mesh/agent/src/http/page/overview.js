@@ -1,6 +1,6 @@
 // The first screen: the problems, the ports and the clients of the whole cluster.
 
-import { bad, badge, bytes, el, href, link, mono, note, plural, serviceLink, short, soft, some, table } from "./widgets.js";
+import { bad, badge, bytes, el, href, link, missingNotes, mono, note, plural, serviceLink, short, soft, some, table } from "./widgets.js";
 
 const FIRST_PROBLEMS = 2, FIRST_ROWS = 10;
 const EXPANDED = href("overview", { all: true });
@@ -10,11 +10,11 @@ export function overview({ all, problems, top, filter, options }) {
   const head = [verdict(problems, all.status, expanded), tiles(all, top)];
   if (!top) return [...head, note("Waiting for the traffic of all nodes.")];
   const failingFirst = [...top.ports].sort((a, b) => (b.failed_per_s > 0) - (a.failed_per_s > 0));
-  const missing = [...new Set(top.missing.map(it => it.reason))].map(reason => note("Not counted: " + reason));
+  const unknown = top.missing.length ? { empty: "Nothing has been counted, but figures are missing." } : {};
   return [
     ...head,
-    table({ ...PORTS, ...limit }, failingFirst, filter, ...missing),
-    table({ ...CLIENTS, ...limit }, top.clients, filter, top.redacted
+    table({ ...PORTS, ...limit, ...unknown }, failingFirst, filter, ...missingNotes(top.missing)),
+    table({ ...CLIENTS, ...limit, ...unknown }, top.clients, filter, top.redacted
       ? note("Addresses are shown only to a browser on the node's loopback, or with ", mono("http_show_clients = true"), ". ", mono("portolan top"), " shows them too.")
       : note(mono("portolan ban ADDRESS"), " stops a client on all nodes.")),
   ];
@@ -49,13 +49,15 @@ const problem = it => el("p", {},
 
 function tiles({ status, nodes, services, tasks }, top) {
   const tile = (label, value, detail) => el("div", {}, el("dt", {}, label), el("dd", {}, value, el("small", {}, detail)));
-  const total = (field, format) => top ? format(top.ports.reduce((sum, port) => sum + port[field], 0)) : "?";
+  const isPartial = top?.missing.length > 0, isUnknown = !top || isPartial && !top.ports.length;
+  const total = (field, format) => isUnknown ? "?" : format(top.ports.reduce((sum, port) => sum + port[field], 0));
+  const traffic = (label, value, detail) => tile(label, value, detail + (isPartial ? "; incomplete" : ""));
   const members = nodes.filter(it => it.membership !== "left"), alive = members.filter(it => it.membership === "alive").length;
   const healthy = tasks.filter(it => it.state === "healthy").length;
   return el("dl", { className: "tiles" },
-    tile("New connections per second", total("new_per_s", rate), `${total("open", short)} open` + (top?.missing.length ? ", not all nodes counted" : "")),
-    tile("Failures per second", total("failed_per_s", failures), `${total("refused_per_s", rate)} refused on purpose`),
-    tile("Sent per second", total("bytes_out_per_s", bytes), `${total("bytes_in_per_s", bytes)} received`),
+    traffic("Connections per second", total("new_per_s", rate), `${total("open", short)} open`),
+    traffic("Failures per second", total("failed_per_s", failures), `${total("refused_per_s", rate)} banned or limited`),
+    traffic("Sent per second", total("bytes_out_per_s", bytes), `${total("bytes_in_per_s", bytes)} received`),
     tile("Nodes alive", (alive < members.length ? bad : String)(`${alive} of ${members.length}`), ""),
     tile("Tasks healthy", `${healthy} of ${tasks.length}`, plural(services.length, "service")),
     tile("Overlay encryption", status.overlay_encryption, status.unencrypted.length ? `not for ${status.unencrypted.length} of Docker's networks` : ""));

@@ -63,6 +63,13 @@ export const href = (view, options) => `#${view}?${new URLSearchParams(options)}
 export const link = (text, target) => el("a", { href: target }, text);
 export const serviceLink = name => el("a", { className: "name", href: href("map", { service: name }) }, name);
 
+// Returns notes on the nodes whose figures are missing. Many nodes often have the same reason.
+export function missingNotes(missing) {
+  if (!missing.length) return [];
+  const nodes = [...new Set(missing.map(it => it.node))], reasons = [...new Set(missing.map(it => it.reason))];
+  return [note(`Figures are missing from ${some(nodes, 6)}:`), ...reasons.slice(0, 3).map(reason => note(reason))];
+}
+
 function cell([label, make, className], row) {
   const td = el("td", { className: className || "" }, make(row));
   td.dataset.label = label;
