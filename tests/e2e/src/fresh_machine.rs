@@ -89,7 +89,7 @@ pub fn connect_through_both(cluster: &Cluster, machines: &[Booted; 2]) -> Result
     machines[0].sh(PUBLISH_ECHO)?;
     for machine in machines {
         // One active task, no draining one, and the plane.
-        machine.wait_status("   1        0          ebpf")?;
+        machine.wait_status("   1       0          ebpf")?;
     }
     wait_until(PATIENCE, "the service answers", || {
         let stream = PacedStream::start(&cluster.client, cluster.node(1).at(8080))?;
