@@ -39,6 +39,7 @@ pub fn main() -> ExitCode {
         has_last_signer: admission::has_last_signer,
         closed_ports: installation::closed_ports,
         release_ports: installation::release_ports,
+        has_ipvs: installation::has_ipvs,
         remove_rules: policy::clean_engine,
     };
     portolan_cli::main(launch::agent, &host)

@@ -76,11 +76,11 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     if let Some(Traffic { open, period_s, new, failed }) = status.traffic {
         let is_partial = status.ports.iter().any(|port| port.plane == "docker");
         let caveat = if is_partial { ", without the ports that Docker serves" } else { "" };
+        let [new, failed] = [(new, "new connection"), (failed, "failure")]
+            .map(|(number, noun)| count(usize::try_from(number).unwrap_or(usize::MAX), noun));
         line(
             "Traffic",
-            format!(
-                "{new} new connections and {failed} failures in the last {period_s} s, {open} open{caveat}"
-            ),
+            format!("{new} and {failed} in the last {period_s} s, {open} open{caveat}"),
         );
     }
     ports(&mut text, &status.ports, paint);

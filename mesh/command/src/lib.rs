@@ -33,6 +33,8 @@ pub struct Host {
     pub closed_ports: fn(&Config, &[IpAddr]) -> ClosedPorts,
     /// Leaves new flows to Swarm's mesh.
     pub release_ports: fn(&Config) -> Result<(), String>,
+    /// Returns true if IPVS is loaded.
+    pub has_ipvs: fn() -> bool,
     /// Removes the rules from all containers of the engine at a socket.
     pub remove_rules: fn(&Path) -> Result<(), String>,
 }

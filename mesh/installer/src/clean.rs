@@ -19,7 +19,7 @@ use crate::{
     job::POLL_INTERVAL,
     json::text,
     program,
-    spec::{SERVICE, VOLUME},
+    spec::{SERVICE, STACK, VOLUME},
 };
 
 /// The time that Docker has to stop an agent, or to remove its container.
@@ -41,7 +41,12 @@ pub(super) fn node(
     let mut errors = (host.clean)(config).err().unwrap_or_default();
     // The list of the containers with rules is in the volume, which a job does not have.
     let rules = (host.remove_rules)(socket).map_err(anyhow::Error::msg);
-    let rest = [rules, remove_files(config), runtime.block_on(remove_volume(engine))];
+    let rest = [
+        rules,
+        remove_files(config),
+        runtime.block_on(remove_volume(engine)),
+        runtime.block_on(remove_job_containers(engine)),
+    ];
     errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
     ensure!(errors.is_empty(), "{}", errors.join("; "));
     Ok(())
@@ -63,6 +68,23 @@ pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Removes the stopped containers of earlier jobs. Docker 20.10 keeps them when a job is removed (moby/moby#42789).
+async fn remove_job_containers(engine: &Control) -> Result<()> {
+    let containers: Vec<Value> = engine.list("/containers/json", ("status", "exited")).await?;
+    let is_of_job = |container: &&Value| {
+        let service = text(container, "/Labels/com.docker.swarm.service.name");
+        let step = service.strip_prefix(&format!("{STACK}_"));
+        step.is_some_and(|step| {
+            text(container, "/Command").contains(&format!(" swarm node {step}"))
+        })
+    };
+    for container in containers.iter().filter(is_of_job) {
+        // This fails if a newer Docker is already removing the container.
+        drop(engine.remove(&format!("/containers/{}", text(container, "/Id"))).await);
+    }
+    Ok(())
 }
 
 /// Waits for the end of an agent's task. Returns true once the node has left its Swarm, and false if another agent starts first.

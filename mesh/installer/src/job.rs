@@ -158,7 +158,7 @@ impl<'a> Job<'a> {
         Ok(news.into_iter().collect())
     }
 
-    /// Removes the job and its containers.
+    /// Removes the job.
     pub(super) async fn remove(self) -> Result<()> {
         Ok(self.manager.engine.remove(&format!("/services/{}", self.id)).await?)
     }

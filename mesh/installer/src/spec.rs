@@ -15,7 +15,7 @@ use crate::{
 const STACK_FILE: &str = include_str!("../../../deploy/portolan-stack.yml");
 
 /// The names that `docker stack deploy -c deploy/portolan-stack.yml portolan` gives.
-const STACK: &str = "portolan";
+pub(super) const STACK: &str = "portolan";
 pub(super) const SERVICE: &str = portolan_config::swarm_service::SERVICE;
 pub(super) const SECRET: &str = "portolan_key";
 pub(super) const VOLUME: &str = "portolan_state";

@@ -57,6 +57,8 @@ pub(super) struct Checked {
     pub(super) nft_error: Option<String>,
     /// True if the node's agent encrypts Docker's networks.
     pub(super) encrypts_docker: bool,
+    /// True if IPVS is not loaded, which Swarm's own mesh needs.
+    pub(super) lacks_ipvs: bool,
 }
 
 /// The answer of the step `report`.
@@ -104,7 +106,14 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = (host.closed_ports)(&config, &peers);
             let encrypts_docker = runtime.block_on(encryption::covers_docker(&client));
-            serde_json::to_string(&Checked { firewall, nft_error, encrypts_docker, ..checked })?
+            let lacks_ipvs = !(host.has_ipvs)();
+            serde_json::to_string(&Checked {
+                firewall,
+                nft_error,
+                encrypts_docker,
+                lacks_ipvs,
+                ..checked
+            })?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);

@@ -13,7 +13,7 @@ use crate::{
     args::UninstallArgs,
     credentials, encryption,
     image::Image,
-    job::{self, NoAnswer},
+    job::{self, NoAnswer, Outcome},
     json::{items, text},
     lines::say,
     manager::{Manager, Node, Obstacle, names},
@@ -42,6 +42,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     preflight::refuse_other_agents(&checked)?;
     let encrypting = checked.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.encrypts_docker));
     let encrypting = encrypting.map(|(node, _)| *node);
+    warn_of_missing_ipvs(&checked);
     let (mut able, mut unable) = (Vec::new(), Vec::new());
     for (node, outcome) in checked {
         match outcome {
@@ -121,8 +122,22 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         "the service is removed, but parts of Portolan may remain on {}; run the command above there",
         names(left)
     );
-    say(&format!("Portolan is removed. The nodes keep only its image, {}.", image.name));
+    say(&format!(
+        "Portolan is removed. The nodes keep its image, {}, and an older Docker also keeps the stopped container portolan_clean.",
+        image.name
+    ));
     Ok(())
+}
+
+/// Names the nodes on which Swarm's mesh cannot take the ports back.
+fn warn_of_missing_ipvs(checked: &[(&Node, Outcome<Checked>)]) {
+    let lacking = checked.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.lacks_ipvs));
+    let lacking = names(lacking.map(|(node, _)| *node));
+    if !lacking.is_empty() {
+        say(&format!(
+            "Warning: IPVS is not loaded on {lacking}. Swarm's own mesh needs the kernel module ip_vs to serve published ports and virtual addresses."
+        ));
+    }
 }
 
 /// Returns the image for the jobs. The nodes certainly have that of the running agents.

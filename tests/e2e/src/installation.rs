@@ -108,10 +108,11 @@ pub fn refused(engine: &Engine, line: &str) -> Result<String> {
     Ok(printed)
 }
 
-/// Checks that a node has nothing of Portolan, except its image.
+/// Checks that a node has nothing of Portolan, except its image and the container of the last job.
 pub fn is_clean(engine: &Engine) -> Result<()> {
     let list = "ip -br link | cut -d' ' -f1; ip -o address; nft list tables; iptables-save; docker volume ls -q; \
         docker ps --format '{{.Names}}'; docker service ls 2>/dev/null; docker secret ls 2>/dev/null; \
+        docker ps -f status=exited -f name=portolan_check --format '{{.Names}}'; \
         ls -A /run /sys/fs/bpf /usr/local/bin";
     let all = sh(engine, list)?;
     let is_ours = |line: &&str| {

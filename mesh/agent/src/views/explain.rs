@@ -208,7 +208,7 @@ impl Facts {
         let vips = self.docker_vips(view).zip(&view.service.docker_vips);
         let rows = vips.map(|((network, ip), vip)| PortRow {
             plane: if is_ours(vip) { PlaneKind::Ebpf.to_string() } else { DOCKERS.to_owned() },
-            plane_reason: Some(format!("its name on network {network}")),
+            plane_reason: Some(format!("virtual address on network {network}")),
             problem: problem.clone(),
             ..docker_row(view, format!("{ip}:*"), active)
         });

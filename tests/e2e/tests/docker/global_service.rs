@@ -144,7 +144,9 @@ fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<
         report.with_context(|| logs(&cluster))?;
     }
 
-    println!("{}", sh(manager, "/usr/local/bin/portolan swarm uninstall")?);
+    let printed = sh(manager, "/usr/local/bin/portolan swarm uninstall")?;
+    let has_ipvs = std::fs::exists("/proc/net/ip_vs")?;
+    ensure!(printed.contains("IPVS is not loaded on n1") != has_ipvs, "{printed}");
     engines.into_iter().try_for_each(installation::is_clean)?;
     ensure!(cluster.ask(meshed, Protocol::Tcp)?.contains("mesh"), "the port is not given back");
     steady.stop()?.without_failures().map(drop)
