@@ -100,7 +100,7 @@ impl Calls {
             (call, CallCounts { connections: it.connections, failures: it.failures, volume, rtt })
         });
         let mut all: BTreeMap<Call, CallCounts> = entries.collect();
-        if let Some(refused) = DockerVips::without_task(&self.root) {
+        if let Some(refused) = DockerVips::without_task(&self.root)? {
             for (key, count) in maps::read_live(&refused, "the refused calls")? {
                 let call = Call {
                     netns: key.netns,
@@ -116,7 +116,7 @@ impl Calls {
 
     /// Removes the counters of a call, if the kernel still has them.
     pub fn forget(&mut self, call: &Call) {
-        if let (Some(IpAddr::V4(ip)), Some(mut refused)) =
+        if let (Some(IpAddr::V4(ip)), Ok(Some(mut refused))) =
             (call.peer, DockerVips::without_task(&self.root))
         {
             let _ = refused.remove(&layout::VipCall {

@@ -12,8 +12,9 @@ use std::{
 
 use aya::{
     Ebpf,
-    maps::{Array, Map, MapData},
+    maps::{Array, Map, MapData, MapError},
 };
+use portolan_plane::OpError;
 use rustix::{
     io::Errno,
     net::sockopt::socket_cookie,
@@ -169,9 +170,18 @@ impl DockerVips {
     }
 
     /// Opens the counters of connections to VIPs without tasks, if the programs are pinned below a directory.
-    pub(crate) fn without_task(pins: &Path) -> Option<Hash<VipCall, u64>> {
-        let map = MapData::from_pin(pins.join(Self::DIR).join("without_task")).ok()?;
-        Map::LruHashMap(map).try_into().ok()
+    pub(crate) fn without_task(pins: &Path) -> Result<Option<Hash<VipCall, u64>>, OpError> {
+        match MapData::from_pin(pins.join(Self::DIR).join("without_task")) {
+            Err(MapError::SyscallError(call))
+                if call.io_error.kind() == io::ErrorKind::NotFound =>
+            {
+                Ok(None)
+            }
+            opened => opened
+                .and_then(|map| Map::LruHashMap(map).try_into())
+                .map(Some)
+                .doing("open the counters of refused calls"),
+        }
     }
 
     /// Returns the cookie of the network namespace at a path. The programs have to be attached, because before Linux

@@ -110,7 +110,9 @@ fn a_service_without_tasks_refuses_connections_at_once() {
         for to in [IpAddr::from(VIP), VIP.to_ipv6_mapped().into()] {
             assert_eq!(dial(to).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{to}");
         }
-        let counted = DockerVips::without_task(vips.pins.parent().unwrap()).unwrap();
+        let counted = DockerVips::without_task(vips.pins.parent().unwrap()).unwrap().unwrap();
+        assert!(matches!(DockerVips::without_task(&vips.pins.join("absent")), Ok(None)));
+        assert!(DockerVips::without_task(&vips.pins.join("without_task")).is_err());
         let counted: Vec<_> =
             counted.iter().flatten().map(|(call, n)| (call.ip, call.port, n)).collect();
         assert_eq!(counted, [(VIP.octets(), 80, 2)]);

@@ -44,7 +44,7 @@ pub(super) fn node(
     let rest = [
         rules,
         remove_files(config),
-        runtime.block_on(remove_volume(engine)),
+        runtime.block_on(remove_with_retries(engine, &format!("/volumes/{VOLUME}"))),
         runtime.block_on(remove_job_containers(engine)),
     ];
     errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
@@ -72,7 +72,6 @@ pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
 
 /// Removes the stopped containers of earlier jobs. Docker 20.10 keeps them when a job is removed (moby/moby#42789).
 async fn remove_job_containers(engine: &Control) -> Result<()> {
-    let containers: Vec<Value> = engine.list("/containers/json", ("status", "exited")).await?;
     let is_of_job = |container: &&Value| {
         let service = text(container, "/Labels/com.docker.swarm.service.name");
         let step = service.strip_prefix(&format!("{STACK}_"));
@@ -80,9 +79,11 @@ async fn remove_job_containers(engine: &Control) -> Result<()> {
             text(container, "/Command").contains(&format!(" swarm node {step}"))
         })
     };
-    for container in containers.iter().filter(is_of_job) {
-        // This fails if a newer Docker is already removing the container.
-        drop(engine.remove(&format!("/containers/{}", text(container, "/Id"))).await);
+    for status in ["exited", "created", "dead"] {
+        let containers: Vec<Value> = engine.list("/containers/json", ("status", status)).await?;
+        for container in containers.iter().filter(is_of_job) {
+            remove_with_retries(engine, &format!("/containers/{}", text(container, "/Id"))).await?;
+        }
     }
     Ok(())
 }
@@ -162,11 +163,11 @@ fn remove_files(config: &Config) -> Result<()> {
     program::remove(Path::new(NODE_USR)).context("cannot remove /usr/local/bin/portolan")
 }
 
-/// Removes the volume, once Swarm has removed the ended containers that use it.
-async fn remove_volume(engine: &Control) -> Result<()> {
+/// Removes a volume or a container. The engine refuses while Swarm is still removing that container, or one that uses the volume.
+async fn remove_with_retries(engine: &Control, path: &str) -> Result<()> {
     let begin = Instant::now();
     loop {
-        match engine.remove(&format!("/volumes/{VOLUME}")).await {
+        match engine.remove(path).await {
             Err(_) if begin.elapsed() < REMOVAL_TIMEOUT => sleep(POLL_INTERVAL).await,
             done => return Ok(done?),
         }

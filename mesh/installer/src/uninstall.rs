@@ -123,7 +123,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         names(left)
     );
     say(&format!(
-        "Portolan is removed. The nodes keep its image, {}, and an older Docker also keeps the stopped container portolan_clean.",
+        "Portolan is removed. The nodes keep its image, {}, and with Docker 20.10 one stopped container (docs/swarm.md).",
         image.name
     ));
     Ok(())
@@ -135,7 +135,7 @@ fn warn_of_missing_ipvs(checked: &[(&Node, Outcome<Checked>)]) {
     let lacking = names(lacking.map(|(node, _)| *node));
     if !lacking.is_empty() {
         say(&format!(
-            "Warning: IPVS is not loaded on {lacking}. Swarm's own mesh needs the kernel module ip_vs to serve published ports and virtual addresses."
+            "Warning: IPVS is not loaded on {lacking}. Swarm's own mesh needs it, so published ports and virtual addresses will not answer there; run `modprobe ip_vs` and restart Docker, or install Portolan again."
         ));
     }
 }

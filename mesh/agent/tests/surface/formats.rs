@@ -109,11 +109,11 @@ impl Visit<'_> for Facts {
     }
 
     fn visit_expr_method_call(&mut self, call: &ExprMethodCall) {
+        // The routes below /page/ serve only the status page of the same version.
         if call.method == "route"
             && let (Some(Expr::Lit(path)), Some(mut handlers)) =
                 (call.args.first(), call.args.last())
-// These serve only the status page of the same version.
-&& !text(path).contains("/page/")
+            && !text(path).contains("/page/")
         {
             // The handlers have the form `get(..).post(..)`.
             while let Expr::MethodCall(next) = handlers {

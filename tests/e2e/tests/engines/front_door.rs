@@ -45,6 +45,11 @@ fn an_operator_finds_and_bans_clients_of_traefik() -> Result<()> {
         load.wait_answers(10, PATIENCE)?;
         let mut report = load.stop()?;
         // A new Traefik listens a moment before it has loaded its routers, and answers with 404 meanwhile.
+        ensure!(
+            report.failures.len() <= 20,
+            "more than a second for each task: {:?}",
+            report.failures
+        );
         report.failures.retain(|it| it.at < before_update || it.error != "status 404");
         report.without_failures()?;
     }

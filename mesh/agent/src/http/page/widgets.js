@@ -63,11 +63,12 @@ export const href = (view, options) => `#${view}?${new URLSearchParams(options)}
 export const link = (text, target) => el("a", { href: target }, text);
 export const serviceLink = name => el("a", { className: "name", href: href("map", { service: name }) }, name);
 
-// Returns notes on the nodes whose figures are missing. Many nodes often have the same reason.
+// Returns notes on the nodes whose figures are missing. Only the first reasons are shown.
 export function missingNotes(missing) {
   if (!missing.length) return [];
   const nodes = [...new Set(missing.map(it => it.node))], reasons = [...new Set(missing.map(it => it.reason))];
-  return [note(`Figures are missing from ${some(nodes, 6)}:`), ...reasons.slice(0, 3).map(reason => note(reason))];
+  const more = reasons.length > 3 ? [`+${reasons.length - 3} more. The command line lists all reasons.`] : [];
+  return [`Figures are missing from ${some(nodes, 6)}:`, ...reasons.slice(0, 3), ...more].map(text => note(text));
 }
 
 function cell([label, make, className], row) {
