@@ -8,6 +8,7 @@
  * A task can also be the client, of a virtual address. Its packets then come through `from_task`. All other packets go
  * to the next program and to the kernel. IPv4 and IPv6 are treated alike, and neither is translated into the other. */
 #include "client.h"
+#include "client_replies.h"
 #include "floating.h"
 #include "gate.h"
 #include "proof.h"
