@@ -269,12 +269,19 @@ impl Served {
 
     /// Returns true if the client may connect. `dialled` tells the port, if that matters.
     pub(crate) fn allows(&self, client: IpAddr, dialled: impl FnOnce() -> Option<u16>) -> bool {
-        let route = self.route.load();
-        let is_caller = route.spec.policy.callers.as_ref().is_none_or(|callers| {
+        self.allows_caller(client, dialled) && self.route.load().spec.policy.allow.contains(client)
+    }
+
+    /// Returns true if the service's network policy allows the client, or if it has none.
+    pub(crate) fn allows_caller(
+        &self,
+        client: IpAddr,
+        dialled: impl FnOnce() -> Option<u16>,
+    ) -> bool {
+        self.route.load().spec.policy.callers.as_ref().is_none_or(|callers| {
             let port = (self.frontend.protocol, dialled().unwrap_or(0));
             callers.iter().any(|(ports, tasks)| ports.contains(port) && tasks.contains(client))
-        });
-        is_caller && route.spec.policy.allow.contains(client)
+        })
     }
 
     /// Counts a flow that was refused.

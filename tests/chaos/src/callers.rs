@@ -4,7 +4,6 @@
 //! `docs/security.md` promises nothing for a task's first moments or for one that starts without an agent.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr},
     panic::{AssertUnwindSafe, catch_unwind},
     sync::atomic::{AtomicBool, Ordering},
@@ -63,10 +62,6 @@ impl Callers {
             .parse()?;
         let addresses: Vec<IpAddr> = nodes.iter().map(|it| it.vault).chain([vip]).collect();
         for Tasks { friend, stranger, .. } in &nodes {
-            // With the address and a source port of an earlier friend, a stranger would continue its UDP flow (`docs/security.md`).
-            stranger.netns.enter(|| {
-                Ok(fs::write("/proc/sys/net/ipv4/ip_local_port_range", "10000 30000")?)
-            })?;
             ensure!(
                 answered(stranger, &addresses)? == 0,
                 "the forbidden caller {} is served",

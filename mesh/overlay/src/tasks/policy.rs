@@ -1,4 +1,5 @@
-//! The packet filter inside a container that has rules. It judges the first packet of a call, so open connections stay.
+//! The packet filter inside a container that has rules. It judges only the SYN of a TCP connection, so open ones stay.
+//! With other protocols it judges every packet of the caller, because the next holder of an address could continue its flows.
 //!
 //! It drops what it refuses, and sends no reset. The record of a new caller may come a moment after its first SYN, and its
 //! address may have been that of a caller that was not allowed. TCP's retry then gets through.
@@ -130,14 +131,12 @@ fn chains(policy: &CompiledPolicy, note: &[u8]) -> String {
         // The verdict has a rule of its own, because a full set ends the rule that counts.
         let verdict = if policy.audit { "accept" } else { "drop" };
         let _ = writeln!(script, "add rule {TABLE} {refused} {verdict}");
-        // An audit also counts exchanges that began before it, because their next start would be refused.
-        let known = if policy.audit { "ct direction reply" } else { "ct state established" };
         let mut rules = vec![
             "tcp flags & (syn | ack) != syn accept".to_owned(),
             format!("{link} lo accept"),
             // ICMP, IGMP and ICMPv6. Their names would need `/etc/protocols`.
             "meta l4proto { 1, 2, 58 } accept".to_owned(),
-            format!("meta l4proto != tcp {known} accept"),
+            "meta l4proto != tcp ct direction reply accept".to_owned(),
         ];
         let ingress = policy.ingress.iter().filter(|_| side == Side::From);
         rules.extend(

@@ -157,6 +157,11 @@ impl UdpFlow {
     /// Sends datagrams to the backend. If it fails at once, sends them to the next one. Returns false if the flow has
     /// ended and a new one must begin.
     pub(super) fn forward(&self, payloads: &[&[u8]]) -> bool {
+        // The client's address may belong to another task by now.
+        if !self.served.allows_caller(self.client.ip(), || Some(self.destination.port())) {
+            self.served.refuse(Refusal::NotAllowed);
+            return true;
+        }
         self.mark();
         let mut state = lock(&self.state);
         let Some(upstream) = state.upstream.clone() else {

@@ -24,6 +24,7 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
 on_both_planes!(the_kernel_follows_drawn_rules);
+on_both_planes!(a_udp_flow_ends_with_the_permission_of_its_address);
 
 const NAMES: [&str; 4] = ["api", "app", "db", "queue"];
 
@@ -91,6 +92,31 @@ fn the_kernel_follows_drawn_rules(plane: Plane) -> Result<()> {
     matrix::wait_enforced(&cluster, &members)?;
     cluster.cli(0, &["leave", "--clean"])?;
     ensure!(!tasks[2].netns.run(["nft", "list tables"])?.stdout.contains("portolan_rules"));
+    Ok(())
+}
+
+/// Otherwise a container that gets the address of an allowed caller could continue that caller's flows.
+fn a_udp_flow_ends_with_the_permission_of_its_address(plane: Plane) -> Result<()> {
+    let with_rules = |api: &str, db: &str| {
+        stack(|name| format!("x-portolan: {{{}}}", if name == "api" { api } else { db }))
+    };
+    // Neither list has to allow the replies.
+    let open = with_rules("from: none, to: db", "from: api, to: none");
+    let mut cluster = Cluster::with_stack("rudp", Options::nodes(1).plane(plane), &open)?;
+    let (api, db) = (cluster.task("api", 0, "api")?, cluster.task("db", 0, "db")?);
+    echo_servers(&db.netns, 7)?;
+    for ip in [db.address("back")?.parse()?, vip(&cluster, "db")?] {
+        let socket = udp_from(&api.netns, 0, (ip, 7).into())?;
+        for closed in [with_rules("to: db", "from: app"), with_rules("to: app", "from: api")] {
+            cluster.apply(0, &open)?;
+            datagram_echoes(&socket, 5)?;
+            cluster.apply(0, &closed)?;
+            wait_until(PATIENCE, format!("{ip} stops answering with\n{closed}"), || {
+                let exchange = || socket.send(b"x").and_then(|_| socket.recv(&mut [0; 8]));
+                Ok((0..3).all(|_| exchange().is_err()).then_some(()))
+            })?;
+        }
+    }
     Ok(())
 }
 
