@@ -23,9 +23,9 @@ pub struct MapRow {
     pub connections: u64,
     /// The attempts that ended without a connection.
     pub failures: u64,
-    /// The first packets that rules have dropped.
+    /// The packets that rules have dropped.
     pub refused: u64,
-    /// The first packets that rules would have dropped without `audit`.
+    /// The packets that rules would have dropped without `audit`.
     pub would_refuse: u64,
     /// The bytes from the caller.
     pub bytes_sent: u64,

@@ -17,7 +17,7 @@ base::define_metrics! {
     CALL_RTT = Gauge "portolan_call_rtt_seconds" ["from", "to", "port", "protocol"]
         "Mean round-trip time of the latest connections.";
     CALL_REFUSALS = Counter "portolan_call_refusals_total" ["from", "to", "port", "protocol", "policy"]
-        "First packets of calls that no rule allows, by policy: enforce or audit.";
+        "Packets of calls that no rule allows, by policy: enforce or audit.";
 }
 
 /// Adds the samples for this node's rows.

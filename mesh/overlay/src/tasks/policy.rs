@@ -1,5 +1,6 @@
 //! The packet filter inside a container that has rules. It judges only the SYN of a TCP connection, so open ones stay.
-//! With other protocols it judges every packet of the caller, because the next holder of an address could continue its flows.
+//! With other protocols it judges every packet of the caller, because a container that reuses an allowed caller's address
+//! could otherwise continue that caller's flows.
 //!
 //! It drops what it refuses, and sends no reset. The record of a new caller may come a moment after its first SYN, and its
 //! address may have been that of a caller that was not allowed. TCP's retry then gets through.

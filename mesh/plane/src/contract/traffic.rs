@@ -8,7 +8,7 @@
 //! | removed backend | none | reset at both ends | move to another backend at once |
 //! | removed frontend | refused | reset at both ends | end |
 //! | backend that refuses | tried elsewhere, counted | | |
-//! | client not on the list | refused, counted as `not_allowed` | stay | stay |
+//! | client not in `allow` | refused, counted as `not_allowed` | stay | stay |
 //! | banned client | refused or dropped, counted as `banned` | reset at both ends | end |
 //! | client at a limit | refused or dropped, counted by the limit's name | stay | stay |
 //! | idle timeout | | reset at both ends, counted | end: the next datagram begins a new flow |

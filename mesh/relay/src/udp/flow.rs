@@ -155,7 +155,7 @@ impl UdpFlow {
     }
 
     /// Sends datagrams to the backend. If it fails at once, sends them to the next one. Returns false if the flow has
-    /// ended and a new one must begin.
+    /// ended and a new one must begin. Drops the datagrams if the network policy no longer allows the client.
     pub(super) fn forward(&self, payloads: &[&[u8]]) -> bool {
         // The client's address may belong to another task by now.
         if !self.served.allows_caller(self.client.ip(), || Some(self.destination.port())) {

@@ -24,7 +24,7 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 
 on_both_planes!(the_kernel_follows_drawn_rules);
-on_both_planes!(a_udp_flow_ends_with_the_permission_of_its_address);
+on_both_planes!(a_udp_flow_stops_when_the_rules_no_longer_allow_it);
 
 const NAMES: [&str; 4] = ["api", "app", "db", "queue"];
 
@@ -96,7 +96,7 @@ fn the_kernel_follows_drawn_rules(plane: Plane) -> Result<()> {
 }
 
 /// Otherwise a container that gets the address of an allowed caller could continue that caller's flows.
-fn a_udp_flow_ends_with_the_permission_of_its_address(plane: Plane) -> Result<()> {
+fn a_udp_flow_stops_when_the_rules_no_longer_allow_it(plane: Plane) -> Result<()> {
     let with_rules = |api: &str, db: &str| {
         stack(|name| format!("x-portolan: {{{}}}", if name == "api" { api } else { db }))
     };
