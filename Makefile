@@ -158,7 +158,7 @@ demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulat
 	@tests/arm64/run $(or $(CARGO_TARGET_DIR),target)/arm64
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= c872df73
+PREVIOUS ?= 3b041830
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: previous-source
@@ -179,8 +179,8 @@ previous: previous-source build
 
 .PHONY: test-upgrade test-unsupported
 test-upgrade: ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
-test-unsupported: ## Check that agents of 0.2 are reported, and that their Swarm is not upgraded
-test-unsupported: PREVIOUS = 5d6d6446
+test-unsupported: ## Check that agents of 0.3 are reported, and that their Swarm is not upgraded
+test-unsupported: PREVIOUS = c872df73
 test-upgrade test-unsupported: root
 	@.ci/deps build demo test
 	@$(MAKE) --no-print-directory previous PREVIOUS=$(PREVIOUS)
@@ -240,8 +240,9 @@ lint: ## Check format, clippy, docs and scripts
 	@.ci/deps build lint
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run tests/arm64/*
-	shellcheck .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
+	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
 	    tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	.ci/format-c
 	$(CARGO) fmt --all --check
 	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
@@ -276,11 +277,6 @@ docs: ## Generate docs/commands.md from the program's help, and the sample of al
 screenshot: ## Take the pictures of the status page for the README and the manual
 	@dir=$(abspath $(or $(CARGO_TARGET_DIR),target))/screenshots; \
 	    PORTOLAN_SCREENSHOTS=$$dir $(MAKE) --no-print-directory test-browser && cp "$$dir/status.png" "$$dir/map.png" docs/pictures
-
-.PHONY: build-fuzz
-build-fuzz:
-	@.ci/deps fuzz
-	tests/fuzz/run --build
 
 .PHONY: test-fuzz fuzz-smoke
 fuzz-smoke: test-fuzz

@@ -1,6 +1,6 @@
 //! Every test belongs to one tier of `tests/tiers`, and something runs each tier.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, process::Command, time::UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::rows;
@@ -99,5 +99,26 @@ fn the_workflow_publishes_only_after_the_tests_and_the_audit() -> Result<()> {
     ensure!(job("release").contains("needs: [test, audit, packages]"));
     let may_publish = |text: &str| text.matches(": write").count();
     ensure!(may_publish(&workflow) == may_publish(&job("release")), "another job may publish");
+    Ok(())
+}
+
+#[test]
+fn ci_leaves_out_only_the_optional_stages_that_would_end_too_late() -> Result<()> {
+    let deadline = UNIX_EPOCH.elapsed()?.as_secs() + 600;
+    let output = Command::new(root().join(".ci/stages"))
+        .args(["11:long A=1", "1:short", "required ONLY=dns::"])
+        .env("MAKE", "false")
+        .env("STAGE_DEADLINE", deadline.to_string())
+        .env_remove("STAGE_TIMES")
+        .output()?;
+    let printed = String::from_utf8(output.stdout)?;
+    for line in [
+        "LEFT OUT for lack of time: make long A=1",
+        "FAILED  make short",
+        "FAILED  make required ONLY=dns::",
+    ] {
+        ensure!(printed.contains(line), "{printed}");
+    }
+    ensure!(!printed.contains("==== make long") && !output.status.success(), "{printed}");
     Ok(())
 }
