@@ -32,6 +32,20 @@ __noinline int forward(struct __sk_buff *skb)
 	return into_tunnel(skb, scratch, id, to->node, &label);
 }
 
+/* Returns true if a link to a client is private, or unknown (0). */
+__noinline int is_private_link(__u32 link)
+{
+	__u32 key = 0;
+	const struct host *node = bpf_map_lookup_elem(&host, &key);
+	if (!node || !link)
+		return 1;
+	/* The main link is never private, which saves most packets the lookup. */
+	if (link == node->main_link)
+		return 0;
+	const __u32 *card = bpf_map_lookup_elem(&cards, &link);
+	return card && *card & CARD_PRIVATE;
+}
+
 static __always_inline void set_delivery(struct scratch *scratch, const struct packet *p, const struct flow *f)
 {
 	struct delivery *to = &scratch->delivery;
@@ -42,6 +56,9 @@ static __always_inline void set_delivery(struct scratch *scratch, const struct p
 	to->asked = 0;
 	to->flags = (f->state & GATED ? DELIVER_NO_DIRECT : 0) | (has_task_as_client(f) ? DELIVER_FROM_TASK : 0) |
 		    (f->state & FLOODED ? DELIVER_FLOODED : 0);
+	/* Agents of 0.4 know only the second flag. */
+	if (f->node && !has_task_as_client(f) && is_private_link(f->ifindex))
+		to->flags |= DELIVER_PRIVATE | DELIVER_NO_DIRECT;
 }
 
 /* The reasons why a client's packet begins a new flow. */

@@ -47,3 +47,4 @@ COUNTER(PASSED_ON, "passed_on", "sent on to the holder of a floating address: a 
 COUNTER(MOVED_FLOW, "moved_flow", "this node learned a flow from the task's reply, because the flow began at another node or in a flood")
 COUNTER(DROP_BANNED, "drop_banned", "dropped: the client is banned")
 COUNTER(DROP_LIMITED, "drop_limited", "dropped: the client is at the limit of client_connections or client_rate")
+COUNTER(FROM_IPSEC, "from_ipsec", "left to the kernel: the client came through IPsec, which has to encrypt the replies")

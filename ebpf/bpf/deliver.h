@@ -134,6 +134,8 @@ __noinline int deliver(struct __sk_buff *skb)
 		/* The client's new node learns the connection only from replies that pass it. */
 		f->direct = LOOPBACK_IFINDEX;
 	}
+	if (to->flags & DELIVER_PRIVATE && !to->asked && !(f->state & PRIVATE_CLIENT))
+		f->state |= PRIVATE_CLIENT;
 	/* The client's packets may now come through another node. */
 	if (__builtin_expect(f->node != to->node, 0)) {
 		if (to->node && !bpf_map_lookup_elem(&peers, &to->node))

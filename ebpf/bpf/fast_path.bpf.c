@@ -120,9 +120,9 @@ __noinline int reply(struct __sk_buff *skb)
 		return send_too_big(skb, p, mtu_of(network, p), &gateway, 0);
 	}
 	int after_silence = track(f, p, TASK);
-	int is_usual = node && node == f->node;
-	__u32 direct = is_usual ? direct_link(skb, p, f, network, after_silence) : 0;
-	if (is_usual && !direct && is_repeated)
+	int may_leave_directly = node && node == f->node && !(f->state & PRIVATE_CLIENT);
+	__u32 direct = may_leave_directly ? direct_link(skb, p, f, network, after_silence) : 0;
+	if (may_leave_directly && !direct && is_repeated)
 		direct = link_past_node(skb, scratch, f, network);
 	/* Only the client's node can tell the task that the packet is too big. */
 	if (direct && exceeded_link_mtu(skb, p, direct))

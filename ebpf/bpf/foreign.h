@@ -59,6 +59,16 @@ static __always_inline int is_martian(struct __sk_buff *skb, struct scratch *scr
 	return card & CARD_STRICT && scratch->back != skb->ifindex;
 }
 
+/* The loader clears this on a kernel without IPsec, which would refuse a call of the helper. */
+const volatile __u32 kernel_has_ipsec = 1;
+
+/* Returns true if IPsec has decrypted a packet. In tunnel mode, the packet then arrives on its link a second time. */
+static __always_inline int is_from_ipsec(struct __sk_buff *skb)
+{
+	struct bpf_xfrm_state state;
+	return kernel_has_ipsec && !bpf_skb_get_xfrm_state(skb, 0, &state, sizeof(state), 0);
+}
+
 /* Returns a verdict if a packet from a card that has no flow belongs to the kernel, and 0 otherwise. Takes the tuple from
  * `scratch`, and corrects `back` there. */
 __noinline int leave_if_foreign(struct __sk_buff *skb)
@@ -81,6 +91,9 @@ __noinline int leave_if_foreign(struct __sk_buff *skb)
 	/* Every engine hands out the same addresses, so the task may have the client's. */
 	if (card & CARD_CONTAINERS)
 		return leave(FROM_CONTAINER);
+	/* The programs send replies past the kernel's IPsec policies, and so in clear text. */
+	if (is_from_ipsec(skb))
+		return leave(FROM_IPSEC);
 	if (is_martian(skb, scratch, card))
 		return leave(MARTIAN);
 	if (!yields(skb, t, p->now) || (t->proto == IPPROTO_TCP && !is_syn(p)))

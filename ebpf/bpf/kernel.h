@@ -162,6 +162,12 @@ struct udphdr {
 	__be16 sport, dport, length, check;
 };
 
+struct bpf_xfrm_state {
+	__u32 reqid, spi;
+	__u16 family, ext;
+	__be32 remote[4];
+};
+
 #define HELPER(id, ret, name, ...) static ret (*const name)(__VA_ARGS__) = (void *)(id)
 HELPER(1, void *, bpf_map_lookup_elem, void *, const void *);
 HELPER(2, long, bpf_map_update_elem, void *, const void *, const void *, __u64);
@@ -183,6 +189,7 @@ HELPER(38, long, bpf_skb_change_tail, struct __sk_buff *, __u32, __u64);
 HELPER(39, long, bpf_skb_pull_data, struct __sk_buff *, __u32);
 HELPER(43, long, bpf_skb_change_head, struct __sk_buff *, __u32, __u64);
 HELPER(50, long, bpf_skb_adjust_room, struct __sk_buff *, __s32, __u32, __u64);
+HELPER(66, long, bpf_skb_get_xfrm_state, struct __sk_buff *, __u32, struct bpf_xfrm_state *, __u32, __u64);
 HELPER(68, long, bpf_skb_load_bytes_relative, const void *, __u32, void *, __u32, __u32);
 HELPER(69, long, bpf_fib_lookup, void *, struct bpf_fib_lookup *, int, __u32);
 HELPER(85, struct bpf_sock *, bpf_sk_lookup_udp, void *, struct bpf_sock_tuple *, __u32, __u64, __u64);

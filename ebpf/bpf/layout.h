@@ -78,6 +78,8 @@ enum flow_kind {
 #define CLIENT_RST 1048576
 /* FLOW_ENTRY: a limit has held back the end of the handshake, and that has been counted. */
 #define HELD 2097152
+/* FLOW_TASK: a packet had DELIVER_PRIVATE (tunnel.h), so no reply leaves directly to the client. */
+#define PRIVATE_CLIENT 4194304
 
 struct flow {
 	__u64 created;
@@ -331,6 +333,8 @@ struct way {
 /* The kernel forwards the link's packets of IPv4, and of IPv6. */
 #define CARD_FORWARDS 8
 #define CARD_FORWARDS_V6 16
+/* Other nodes may lack a safe route to the link's clients, as with a VPN. */
+#define CARD_PRIVATE 32
 
 /* A TCP port of a task. */
 struct listener {

@@ -93,7 +93,7 @@ struct label {
 #define ASK_TASK 0x74
 /* Never in the tunnel: the packet passes the VXLAN link once more, and leaves by the link in `task` (exit.h). */
 #define ONWARD 0x75
-/* Replies must pass the client's node. */
+/* Replies must pass the client's node while it answers. */
 #define DELIVER_NO_DIRECT 1
 /* The client is a task that dialled a virtual address. */
 #define DELIVER_FROM_TASK 2
@@ -101,6 +101,8 @@ struct label {
 #define DELIVER_FLOODED 4
 /* The packet is a SYN that is new to the client's node, so the task's node need not search for it under other ports. */
 #define DELIVER_FIRST 8
+/* The client is behind a private link. A reply that left directly could take the default route in clear text. */
+#define DELIVER_PRIVATE 16
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
 /* The number of places, spread evenly over the slots, at which a search can begin. */

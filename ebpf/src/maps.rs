@@ -7,7 +7,8 @@ use aya::{
     maps::{
         Array, HashMap, IterableMap, Map, MapData, PerCpuArray, PerCpuHashMap, lpm_trie::LpmTrie,
     },
-    programs::Program,
+    programs::{Program, ProgramType},
+    sys::{BpfHelper, is_helper_supported},
     util::KernelVersion,
 };
 use portolan_plane::OpError;
@@ -99,7 +100,9 @@ pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<E
         return Err(EbpfError::Absent(ABSENT));
     }
     fs::create_dir_all(dir).doing(format_args!("create {}", dir.display()))?;
+    let has_ipsec = u32::from(may_have_ipsec());
     let mut loader = EbpfLoader::new();
+    loader.override_global("kernel_has_ipsec", &has_ipsec, false);
     loader.default_map_pin_directory(dir).map_pin_path(SECTION, dir.join(TRACED));
     for (name, size) in sizes {
         loader.map_max_entries(name, pins::map_size(&dir.join(name))?.unwrap_or(*size));
@@ -119,6 +122,12 @@ pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<E
         verified(name, result)?;
     }
     Ok(object)
+}
+
+/// Returns false only if the kernel says that it lacks IPsec (`CONFIG_XFRM`).
+fn may_have_ipsec() -> bool {
+    is_helper_supported(ProgramType::SchedClassifier, BpfHelper::BPF_FUNC_skb_get_xfrm_state)
+        .unwrap_or(true)
 }
 
 /// Returns a program of an object.

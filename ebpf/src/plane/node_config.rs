@@ -15,10 +15,10 @@ use crate::{
     EbpfError, NodeConfig, Ways,
     error::Doing,
     layout::{
-        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_FORWARDS, CARD_FORWARDS_V6, CARD_STRICT,
-        FLOATING_ANSWERS, FLOATING_EXCLUSIVE, FLOW_TASK, Floating, Host, MAX_NETWORKS, Network,
-        OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER, WAYS_SEND_ENCRYPTED,
-        WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
+        Address, CARD_CHECKS_SOURCE, CARD_CONTAINERS, CARD_FORWARDS, CARD_FORWARDS_V6,
+        CARD_PRIVATE, CARD_STRICT, FLOATING_ANSWERS, FLOATING_EXCLUSIVE, FLOW_TASK, Floating, Host,
+        MAX_NETWORKS, Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER,
+        WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
     },
     maps::fill,
     netdev,
@@ -95,6 +95,8 @@ impl EbpfPlane {
         self.write_onward_ports(&node_config.onward_ports)?;
         let cards = node_config.cards.iter();
         let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
+        let private_gate = gate.filter(|gate| gate.has_private_clients);
+        let cards = cards.chain(private_gate.map(|_| (settings.gate_link, CARD_PRIVATE)));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
         let peers = node_config.peers.values();
         let state = |ip| if node_config.away.contains(ip) { PEER_AWAY } else { PEER };
@@ -315,7 +317,9 @@ const fn bits(card: Card) -> u32 {
     let containers = if card.has_containers { CARD_CONTAINERS } else { 0 };
     let ipv4 = if card.forwards_ipv4 { CARD_FORWARDS } else { 0 };
     let ipv6 = if card.forwards_ipv6 { CARD_FORWARDS_V6 } else { 0 };
+    let private = if card.is_private { CARD_PRIVATE } else { 0 };
     containers
+        | private
         | ipv4
         | ipv6
         | match card.source_check {

@@ -43,6 +43,7 @@ pub struct TaskLink {
 
 /// The way in which the kernel treats packets from a link on which clients arrive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent properties of a link")]
 pub struct Card {
     /// True if the kernel forwards its IPv4 packets.
     pub forwards_ipv4: bool,
@@ -52,6 +53,8 @@ pub struct Card {
     pub source_check: SourceCheck,
     /// True if the link leads only to containers of this node.
     pub has_containers: bool,
+    /// True if other nodes may lack a safe route to the link's clients, as with a VPN. They must not reply directly.
+    pub is_private: bool,
     /// The largest packet that the link carries, in bytes.
     pub mtu: u32,
     /// The kernel's number for the link.
@@ -88,4 +91,6 @@ pub struct GateLinks {
     pub mtu: u32,
     /// The addresses behind the gate: at most one range of each IP version.
     pub ranges: BTreeSet<IpNetwork>,
+    /// True if clients may come through IPsec or [a private link](Card::is_private). Behind the gate, all clients look alike.
+    pub has_private_clients: bool,
 }

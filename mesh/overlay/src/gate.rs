@@ -82,7 +82,13 @@ impl Gate {
             }
             self.routed = Some(wanted);
         }
-        Ok(GateLinks { near_end: near.name, far_end: far.name, mtu, ranges })
+        Ok(GateLinks {
+            near_end: near.name,
+            far_end: far.name,
+            mtu,
+            ranges,
+            has_private_clients: true,
+        })
     }
 
     /// Makes the next look set the routes again, which another program may have removed.

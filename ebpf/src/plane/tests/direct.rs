@@ -1,5 +1,7 @@
 //! Tests of direct server return: the task's node sends data directly to the client.
 
+use portolan_model::Card;
+
 use super::*;
 
 /// Begins a connection to a task of another node, up to the client's acknowledgement of the SYN-ACK with number 1.
@@ -72,6 +74,49 @@ fn a_lost_packet_does_not_change_a_way_that_works() {
         rig.put(REMOTE, CLIENT, 6, Flow { ack_in: 6_u32.to_be_bytes(), ..flow });
         for _ in 0..2 {
             assert!(is_direct(rig, &reply(ACK, 6, b"more")));
+        }
+    });
+}
+
+/// Marks the links by which the rig reaches its clients, which differ between IPv4 and IPv6.
+fn make_links_private(rig: &mut Rig) {
+    let card = Card { is_private: true, ..Card::default() };
+    rig.configure(|config| config.cards = ["lo", "outside"].map(|it| (it.to_owned(), card)).into());
+}
+
+#[test]
+fn replies_to_a_private_link_pass_the_clients_node() {
+    only(V4, |rig| {
+        make_links_private(rig);
+        connect(rig, true);
+        assert!(!is_direct(rig, &reply(ACK, 2, b"page")));
+    });
+}
+
+#[test]
+fn an_open_connection_stops_its_direct_replies_when_its_link_becomes_private() {
+    only(V4, |rig| {
+        connect(rig, true);
+        assert!(is_direct(rig, &reply(ACK, 2, b"page")));
+        make_links_private(rig);
+        rig.send(CLIENT, ACK);
+        assert!(!is_direct(rig, &reply(ACK, 6, b"more")));
+    });
+}
+
+#[test]
+fn retransmissions_to_a_private_link_do_not_bypass_a_node_that_is_away() {
+    on_rig(|rig| {
+        link("main");
+        rig.configure(|config| config.main_link = Some("main".into()));
+        make_links_private(rig);
+        connect(rig, false);
+        rig.configure(|config| config.away = [FRONTEND.0.into()].into());
+        for _ in 0..4 {
+            let flow = rig.flow(REMOTE, CLIENT, 6).unwrap();
+            let waits_ms = (sweep::now() / 1_000_000 - 2000) as u32;
+            rig.put(REMOTE, CLIENT, 6, Flow { waits_ms, ..flow });
+            assert!(!is_direct(rig, &reply(ACK, 2, b"page")));
         }
     });
 }

@@ -10,7 +10,13 @@ const GATE: End = ([10, 208, 0, 64], FRONTEND.1);
 fn with_gate(rig: &mut Rig, task: End) {
     cable("near", "far");
     let ranges = [ipnetwork::IpNetwork::from(ip_of(GATE.0))].into();
-    let gate = GateLinks { near_end: "near".into(), far_end: "far".into(), mtu: 1450, ranges };
+    let gate = GateLinks {
+        near_end: "near".into(),
+        far_end: "far".into(),
+        mtu: 1450,
+        ranges,
+        has_private_clients: false,
+    };
     rig.configure(|node| node.gate = Some(gate));
     let mut closed = spec(Protocol::Udp, &[task]);
     closed.policy.allow = portolan_plane::Clients::none();

@@ -125,13 +125,22 @@ impl NodeNetwork {
         node_network
     }
 
-    /// Reads the settings of the links on which clients' packets arrive.
-    pub(crate) fn read_cards(&mut self, links: &[Link], addresses: &[Address], underlay: IpAddr) {
+    /// Reads the settings of the links on which clients' packets arrive. `default_links` have a default route.
+    pub(crate) fn read_cards(
+        &mut self,
+        links: &[Link],
+        addresses: &[Address],
+        underlay: IpAddr,
+        default_links: &[u32],
+    ) {
         let is_card = |name| self.outside.contains(name) || self.without_ethernet.contains(name);
         let cards = links.iter().filter(|link| is_card(&link.name)).map(|link| {
             let mut card = Card { mtu: link.mtu, index: link.index, ..sysctl::card(&link.name) };
             card.has_containers =
                 node_address::has_only_containers(links, addresses, underlay, link.index);
+            let is_main = self.main_link.as_ref() == Some(&link.name);
+            let is_public = default_links.contains(&link.index) && !is_tunnel(link);
+            card.is_private = !(is_main || is_public || card.has_containers);
             // The routes of a VRF are in a table of its own, where the fast path does not look.
             if link.master.is_some() {
                 card.source_check = SourceCheck::None;
@@ -150,6 +159,10 @@ fn is_outside(link: &Link, by_index: &BTreeMap<u32, &Link>) -> bool {
     let master = link.master.and_then(|index| by_index.get(&index));
     let port = master.is_some_and(|master| master.kind != Kind::Vrf);
     link.up && !ours && !port && link.kind != Kind::Vrf
+}
+
+fn is_tunnel(link: &Link) -> bool {
+    link.framing == Framing::Other || matches!(link.kind, Kind::Tap | Kind::Vxlan { .. })
 }
 
 fn is_own(ip: IpAddr) -> bool {

@@ -1,5 +1,5 @@
 //! The private ranges to which the node's own routes lead. All nodes choose networks outside of
-//! them.
+//! them. The same reading finds the links of default routes.
 
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,8 @@ const SHARE: u32 = 100;
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
     ranges: Vec<Ipv4Network>,
+    /// The indexes of the links that have an IPv4 default route in any table.
+    pub(crate) default_links: Vec<u32>,
     next: Option<Instant>,
 }
 
@@ -43,7 +45,10 @@ impl Ranges {
         };
         match netlink.destinations() {
             Ok(routes) => {
-                let others = routes.into_iter().filter(|(_, link)| !link.is_some_and(ours));
+                let defaults = routes.iter().filter(|(to, _)| to.prefix() == 0);
+                self.default_links = defaults.flat_map(|(_, links)| links).copied().collect();
+                let others =
+                    routes.into_iter().filter(|(_, links)| !links.iter().copied().any(ours));
                 self.ranges = private_ranges(others.map(|(to, _)| to));
             }
             Err(error) => tracing::debug!(%error, "the node's routes cannot be listed"),

@@ -150,23 +150,27 @@ impl Route {
     }
 }
 
-fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Option<u32>)> {
+fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Vec<u32>)> {
     let message = (kind == NEW_ROUTE).then(|| RouteMessage::parse(payload).ok())??;
     let header = &message.header;
     let leads = matches!(header.kind, RouteType::Unicast | RouteType::Local);
     if !leads || header.protocol == RouteProtocol::Other(PROTOCOL) {
         return None;
     }
-    let (mut to, mut link) = (Ipv4Addr::UNSPECIFIED, None);
+    let mut to = Ipv4Addr::UNSPECIFIED;
+    let mut links = Vec::new();
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(ip)) => to = *ip,
-            RouteAttribute::Oif(index) => link = Some(*index),
+            RouteAttribute::Oif(index) => links.push(*index),
+            RouteAttribute::MultiPath(hops) => {
+                links.extend(hops.iter().map(|hop| hop.interface_index))
+            }
             _ => {}
         }
     }
     let to = Ipv4Network::new(to, header.destination_prefix_length).ok()?;
-    Some((to, link))
+    Some((to, links))
 }
 
 pub(super) fn address(address: &RouteAddress) -> Option<IpAddr> {
@@ -245,7 +249,7 @@ impl Netlink {
 
     /// Lists the destinations and links of other programs' IPv4 routes in all tables, except those
     /// that drop or refuse packets.
-    pub(crate) fn destinations(&mut self) -> Result<Vec<(Ipv4Network, Option<u32>)>, NetlinkError> {
+    pub(crate) fn destinations(&mut self) -> Result<Vec<(Ipv4Network, Vec<u32>)>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = Family::V4.number();
         self.dump(&RouteNetlinkMessage::GetRoute(message), destination)

@@ -47,17 +47,26 @@ impl Overlay {
         self.needs_repair = repair::is_needed(&links, &addresses, &self.known, &self.programmed)
             || self.tunnel_link.is_damaged(&links, &addresses);
         let mut node_network = NodeNetwork::new(&links, &addresses, &self.known, &self.config);
+        let has_ipsec = ipsec::protects_incoming().unwrap_or(true);
         // Only the kernel knows which packets have passed IPsec.
-        if self.tunnel.setting.stage == Stage::On || ipsec::protects_incoming().unwrap_or(true) {
+        if self.tunnel.setting.stage == Stage::On || has_ipsec {
             node_network.tunnel = None;
         }
         node_network.encryption.clone_from(&self.tunnel);
         node_network.resolver = self.config.node_address;
         let subnets = node_address::container_subnets(&links, &addresses, self.config.underlay);
         node_network.containers.extend(subnets);
-        node_network.read_cards(&links, &addresses, self.config.underlay);
+        node_network.read_cards(
+            &links,
+            &addresses,
+            self.config.underlay,
+            &self.ranges.default_links,
+        );
         let forwards = node_network.cards.values().any(Card::forwards);
-        node_network.gate = self.follow_gate(&links, forwards);
+        let has_private_clients =
+            has_ipsec || node_network.cards.values().any(|card| card.is_private);
+        let gate = self.follow_gate(&links, forwards);
+        node_network.gate = gate.map(|gate| GateLinks { has_private_clients, ..gate });
         self.read_next(&links);
         node_network.addresses.clone_from(&self.addresses);
         Ok(node_network)

@@ -229,3 +229,20 @@ fn only_the_kernel_unpacks_what_ipsec_protects() -> Result<()> {
     ensure!(tunnel()?.is_some());
     Ok(())
 }
+
+#[test]
+fn links_are_private_unless_they_lead_to_other_nodes_or_to_a_default_router() -> Result<()> {
+    let cluster = Cluster::new("ov", 1)?;
+    let script =
+        "for name in lan up1 up2; do ip link add $name up type veth peer name far-$name; done
+        ip tuntap add vpn mode tap; ip link set vpn up
+        ip route add default metric 900 nexthop dev up1 nexthop dev up2
+        ip route add default metric 901 dev vpn";
+    cluster.nodes[0].run(["sh", "-ec", script])?;
+    portolan_testbed::wait_until(std::time::Duration::from_secs(30), "the routes are read", || {
+        let cards = cluster.overlays[0].run(Overlay::node_network)?.cards;
+        let private = cards.iter().filter(|(_, card)| card.is_private).map(|(name, _)| name);
+        ensure!(cards.len() == 5 && private.eq(["lan", "vpn"]), "{cards:#?}");
+        Ok(Some(()))
+    })
+}

@@ -8,3 +8,4 @@ mod policies;
 mod proof;
 mod serving;
 mod trace;
+mod vpn;

@@ -3,6 +3,7 @@
 #![expect(clippy::print_stdout, reason = "the log of a virtual machine shows what users see")]
 
 mod forged;
+mod ipsec_clients;
 mod sites;
 
 use std::{net::TcpStream, time::Duration};

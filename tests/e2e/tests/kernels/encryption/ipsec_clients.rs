@@ -1,0 +1,42 @@
+//! Clients of a policy-based IPsec VPN, such as strongSwan sets up. Their packets arrive on the node's ordinary link.
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{
+    Cluster, Options, Plane,
+    stream::{connect, echo},
+};
+
+use super::{MARKER, start_tasks};
+
+#[test]
+#[ignore = "needs a kernel with ESP: `make test-kernels KERNELS=encryption` runs it on one"]
+fn replies_to_a_client_of_ipsec_are_encrypted() -> Result<()> {
+    let mut cluster = Cluster::prepare("ipsec", Options::nodes(2).plane(Plane::Ebpf))?;
+    // Only a node that forwards has a gate.
+    cluster.node(1).set_sysctl("net.ipv4.ip_forward", "1")?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    let _tasks = start_tasks(&mut cluster, 1)?;
+    let client = &cluster.client;
+    for index in 0..2 {
+        let node = cluster.node(index);
+        for (from, to) in [(client, node), (node, client)] {
+            let ends = format!("src {} dst {}", from.ipv4(), to.ipv4());
+            for (machine, direction) in [(from, "out"), (to, "in"), (to, "fwd")] {
+                let policy = format!(
+                    "ip xfrm policy add {ends} dir {direction} tmpl {ends} proto esp mode tunnel"
+                );
+                machine.run(policy.split(' '))?;
+            }
+            let cipher = format!("aead rfc4106(gcm(aes)) 0x{} 128", "07".repeat(20));
+            let state =
+                format!("ip xfrm state add {ends} proto esp spi 100{index} mode tunnel {cipher}");
+            from.run(state.split(' '))?;
+            to.run(state.split(' '))?;
+        }
+        // The client's policy drops replies in clear text.
+        echo(&mut connect(client, node.at(9000))?, &MARKER.repeat(1000))?;
+        ensure!(cluster.fast_path_counters(index)?.contains_key("from_ipsec"));
+    }
+    Ok(())
+}
