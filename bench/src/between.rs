@@ -7,6 +7,7 @@ use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane};
 use portolan_testbed::{Namespace, require, wait_until};
 
 use crate::{
+    ciphers,
     forwarding::{ENTRY, FAR},
     load::{Measure, Target},
     machines::{prepare, shell},
@@ -54,6 +55,7 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     add(BY_NAME, |it| it.call(it.far.vip))?;
     add("by name, task on the same node", |it| it.call(it.near.vip))?;
     own.cluster.cli(ENTRY, &["encryption", "on"])?;
+    ciphers::require_accelerated(ciphers::WIREGUARD)?;
     add("a server on the node, with `encryption on`", Swarm::node)?;
     own.cluster.cli(ENTRY, &["encryption", "on", "--docker"])?;
     add("a server on the node, with `--docker`", Swarm::node)?;

@@ -9,6 +9,7 @@ use portolan_testbed::{Node, require};
 
 pub(crate) use self::swarm::{encrypted, flooded};
 use crate::{
+    ciphers,
     load::{Measure, Target},
     machines::{prepare, shell},
     pairs::Pairs,
@@ -127,6 +128,7 @@ impl Comparison {
         let mut cluster = start_cluster(&[WITHOUT_MAP])?;
         let _far = publish(&mut cluster, "far", FAR, 9000, "ebpf")?;
         cluster.cli(ENTRY, &["encryption", "on"])?;
+        ciphers::require_accelerated(ciphers::WIREGUARD)?;
         self.add(ENCRYPTED, &cluster, 9000, true)
     }
 

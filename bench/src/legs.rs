@@ -44,7 +44,7 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     let previous = env::var("PORTOLAN_PREVIOUS")
         .context("PORTOLAN_PREVIOUS has to name the earlier program")?;
     let both = [Contender::start(&binary()?)?, Contender::start(previous.as_ref())?];
-    times(Pairs { turns: pairs.turns.div_ceil(8) }, &both)?;
+    times(Pairs { turns: pairs.turns.div_ceil(8), ..pairs }, &both)?;
     let [new, old] = &both;
     let mut rows = Ratios::new(&MEASURES);
     rows.add("no bans", pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?);

@@ -18,6 +18,8 @@ const WARM_UP: usize = 8;
 pub(crate) struct Pairs {
     /// The number of turns of each path in a round. Connections get three times as many.
     pub turns: u32,
+    /// The number of loads on each path. A transfer has one connection, so round robin needs one load for each task.
+    pub loads: usize,
 }
 
 /// The rate of a path, divided by that of another one.
@@ -57,9 +59,10 @@ impl Pairs {
     ) -> Result<f64> {
         let open = |measure, target: Target<'_>| {
             target.client.enter(|| {
-                let mut load = Load::open(measure, target.address)?;
-                (0..WARM_UP).try_for_each(|_| load.step())?;
-                Ok(load)
+                let loads = (0..self.loads).map(|_| Load::open(measure, target.address));
+                let mut loads = loads.collect::<Result<Vec<_>>>()?;
+                (0..WARM_UP).try_for_each(|_| step(&mut loads))?;
+                Ok(loads)
             })
         };
         let (mut own, mut other) = (open(measure, path)?, open(of_reference, reference)?);
@@ -75,15 +78,19 @@ impl Pairs {
 }
 
 /// Returns the steps per second in one turn.
-fn rate(load: &mut Load) -> Result<f64> {
+fn rate(loads: &mut [Load]) -> Result<f64> {
     // The first step fills the caches, which the other path has used.
-    load.step()?;
+    step(loads)?;
     let (begin, mut steps) = (Instant::now(), 0);
     while begin.elapsed() < TURN {
-        load.step()?;
+        step(loads)?;
         steps += 1;
     }
     Ok(f64::from(steps) / begin.elapsed().as_secs_f64())
+}
+
+fn step(loads: &mut [Load]) -> Result<()> {
+    loads.iter_mut().try_for_each(Load::step)
 }
 
 impl Ratio {

@@ -8,7 +8,8 @@ use portolan_testbed::{Namespace, wait_until};
 
 use super::{Comparison, ENTRY, FAR, WITHOUT_MAP, demand_gate, flood};
 use crate::{
-    load::{Measure, Target},
+    ciphers,
+    load::{Load, Measure, Target},
     machines::prepare,
     pairs::Pairs,
     server::{Server, published},
@@ -18,6 +19,8 @@ use crate::{
 pub(super) const MESH: &str = "Swarm's mesh";
 pub(super) const PORTOLAN: &str = "fast path on that Swarm";
 pub(super) const WITH_MAP: &str = "fast path on that Swarm, with the map";
+const GLOBAL_MESH: &str = "Swarm's mesh, global service";
+const GLOBAL_PORTOLAN: &str = "fast path on that Swarm, encrypted, global service";
 
 fn start() -> Result<Cluster> {
     ensure!(Command::new("modprobe").arg("ip_vs").status()?.success(), "this kernel has no IPVS");
@@ -73,11 +76,13 @@ fn restart_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
 /// Compares Portolan with WireGuard to the plain mesh, and to an `ingress` with `--opt encrypted`, which is IPsec.
 pub(crate) fn encrypted(pairs: Pairs) -> Result<()> {
     let (mesh, portolan) = ("Swarm's mesh, encrypted", "fast path on that Swarm, encrypted");
+    ciphers::load_drivers()?;
     let mut comparison = Comparison::new(pairs)?;
     {
         let plain = start()?;
         let _far = publish(&plain, "far", FAR, 9000)?;
         comparison.add(MESH, &plain, 9000, false)?;
+        measure_global(&mut comparison, GLOBAL_MESH, &plain, false)?;
     }
     let mut cluster = start()?;
     sh(cluster.engine(0)?, "echo y | docker network rm ingress")?;
@@ -95,14 +100,46 @@ pub(crate) fn encrypted(pairs: Pairs) -> Result<()> {
     comparison.add(mesh, &cluster, 9000, false)?;
     let states = cluster.node(ENTRY).run(["ip", "xfrm", "state"])?.stdout;
     ensure!(states.contains("proto esp"), "Swarm's mesh does not use IPsec");
+    ciphers::require_accelerated(ciphers::IPSEC)?;
     start_agents(&mut cluster, &[WITHOUT_MAP])?;
     cluster.cli(ENTRY, &["encryption", "on"])?;
+    ciphers::require_accelerated(ciphers::WIREGUARD)?;
     comparison.add(portolan, &cluster, 9000, true)?;
+    measure_global(&mut comparison, GLOBAL_PORTOLAN, &cluster, true)?;
     let rows = [
         ("Swarm's mesh, with only Portolan encrypted", portolan, MESH),
+        ("the same, for a global service with `local_first`", GLOBAL_PORTOLAN, GLOBAL_MESH),
         ("Swarm's mesh, both encrypted", portolan, mesh),
     ];
     print_block("headline", &comparison.quotients(&rows).text(HEADLINE));
+    Ok(())
+}
+
+/// Measures a service with a task on each node. Swarm's mesh takes them in turn, and agents prefer that of the entry node.
+fn measure_global(
+    comparison: &mut Comparison,
+    row: &str,
+    cluster: &Cluster,
+    has_agents: bool,
+) -> Result<()> {
+    create(cluster, "global", 9010, &["--mode", "global", "--label", "portolan.local_first=true"])?;
+    let tasks = [serve(cluster, "global", ENTRY)?, serve(cluster, "global", FAR)?];
+    if has_agents {
+        cluster.wait_served("global", tasks.len())?;
+    }
+    let path = Target { client: &cluster.client, address: cluster.node(ENTRY).at(9010) };
+    path.wait_until_seen(cluster.client.ipv4(), has_agents)?;
+    wait_until(PATIENCE, "the connections reach the right tasks", || {
+        let _open = cluster.client.enter(|| Load::open(Measure::Requests, path.address))?;
+        let is_used = |task: &Namespace| -> Result<bool> {
+            Ok(!task.run(["ss", "-Htn", "state", "established"])?.stdout.is_empty())
+        };
+        let [(_, near), (_, far)] = &tasks;
+        Ok((is_used(near)? && is_used(far)? != has_agents).then_some(()))
+    })?;
+    let pairs = Pairs { loads: tasks.len(), ..comparison.pairs };
+    let ratios = pairs.compare(&Measure::FORWARDED, path, comparison.reference.target())?;
+    comparison.rows.add(row, ratios);
     Ok(())
 }
 
@@ -126,16 +163,27 @@ pub(crate) fn flooded() -> Result<()> {
 
 /// Creates a service with one container on a node, and starts the servers in its network namespace.
 fn publish(cluster: &Cluster, name: &str, node: usize, first: u16) -> Result<(Server, Namespace)> {
-    let (ports, place) =
-        (published(first), format!("node.hostname=={}", cluster.node(node).label()));
-    let options = ports.iter().flat_map(|port| ["-p", port]).chain(["--constraint", &place]);
-    cluster.engine(0)?.create_service(name, &options.collect::<Vec<_>>(), &["sleep", "1d"])?;
+    let place = format!("node.hostname=={}", cluster.node(node).label());
+    create(cluster, name, first, &["--constraint", &place])?;
+    serve(cluster, name, node)
+}
+
+/// Creates a service that publishes the servers' ports, from `first` on.
+fn create(cluster: &Cluster, name: &str, first: u16, options: &[&str]) -> Result<()> {
+    let ports = published(first);
+    let mut words: Vec<&str> = ports.iter().flat_map(|port| ["-p", port]).collect();
+    words.extend(options);
+    cluster.engine(0)?.create_service(name, &words, &["sleep", "1d"]).map(drop)
+}
+
+/// Starts the servers in the network namespace of a service's container on a node.
+fn serve(cluster: &Cluster, name: &str, node: usize) -> Result<(Server, Namespace)> {
     let pid = wait_until(PATIENCE, "the container runs", || {
         let id = cluster.docker(node, &format!("ps -q -f name={name}"))?;
         let pid = cluster.docker(node, &format!("inspect -f {{{{.State.Pid}}}} {id}"))?;
         pid.parse().map(Some).context(pid)
     })?;
-    let netns = Namespace::of_process(&format!("pt-{}-{name}", cluster.lab.prefix()), pid)?;
+    let netns = Namespace::of_process(&format!("pt-{}-{name}{node}", cluster.lab.prefix()), pid)?;
     prepare(&cluster.lab, &[&netns])?;
     Ok((Server::start(&netns)?, netns))
 }
