@@ -65,5 +65,5 @@ pub use crate::{
         policy::Refused,
         udp_redirects::UdpRedirects,
     },
-    tunnel::{Diversion, Tunnel, TunnelPeer},
+    tunnel::{Diversion, Tunnel, TunnelPeer, napi::tunnel_may_stall},
 };

@@ -6,6 +6,7 @@
 
 pub(crate) mod docker;
 mod endpoints;
+pub(crate) mod napi;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -143,7 +143,7 @@ codes! {
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
-    MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node to 0.3, and then to this version (docs/operate.md)";
+    MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node one release at a time, up to this version (docs/operate.md)";
     NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";
     NodeSilent = "node_silent", Error, Subject, "`portolan netcheck` tells more";
     AgentSilent = "agent_silent", Error, Subject, "start the agent on that node";
@@ -163,6 +163,7 @@ codes! {
     EncryptionExcludesNode = "encryption_excludes_node", Error, Text, "`portolan encryption` lists the nodes";
     EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log tells why the kernel refuses the eBPF program";
     TunnelBypassed = "tunnel_bypassed", Error, Text, "`ip rule` lists the routing rules (docs/encryption.md)";
+    TunnelMayStall = "tunnel_may_stall", Warning, Subject, "turn threaded NAPI off (docs/encryption.md)";
     NetworkNotEncrypted = "network_not_encrypted", Error, Subject, "`portolan encryption` shows the state";
     OverlayExposed = "overlay_exposed", Error, Subject, "`portolan encryption` shows the state";
     DockerNetworksExposed = "docker_networks_exposed", Warning, Subject, "`portolan encryption` lists the networks";

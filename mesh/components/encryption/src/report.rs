@@ -142,10 +142,22 @@ impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         [
             Vec::from_iter(self.diversion()),
+            Vec::from_iter(self.threaded_napi()),
             self.overlay_problems(),
             self.docker_encryption_problems(),
         ]
         .concat()
+    }
+
+    fn threaded_napi(&self) -> Option<Problem> {
+        self.forwarding.status.overlay.encryption.may_stall.then(|| {
+            let observed = format!(
+                "the WireGuard link {TUNNEL_LINK} has threaded NAPI, with which Linux before 6.16 can stop receiving from a node for good"
+            );
+            Problem::new(Code::TunnelMayStall, "encryption", observed).remedy(format!(
+                "run `echo 0 | sudo tee /sys/class/net/{TUNNEL_LINK}/threaded` on this node, and update its kernel if the warning returns after a boot (docs/encryption.md)"
+            ))
+        })
     }
 
     /// Describes the packets that another program keeps out of the tunnel.

@@ -120,6 +120,8 @@ pub struct EncryptionStatus {
     pub no_stamps: Option<String>,
     /// The packets that have lately been dropped because they missed the tunnel.
     pub diversion: Option<Diversion>,
+    /// True if the WireGuard link has threaded NAPI, and this kernel is not safe with it.
+    pub may_stall: bool,
 }
 
 /// The state of the way through the tunnel to each node.
@@ -432,6 +434,7 @@ impl Worker {
         let vanished = self.overlay.vanished();
         let ranges = self.overlay.ranges().ok();
         let diversion = self.overlay.diversion(Instant::now());
+        let may_stall = portolan_overlay::tunnel_may_stall();
         let (mtu, problems, no_ipv6) =
             (self.overlay.mtu(), self.overlay.problems(), self.overlay.no_ipv6());
         self.status.send_if_modified(|status| {
@@ -440,6 +443,9 @@ impl Worker {
             (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
             if let Ok(diversion) = diversion {
                 status.encryption.diversion = diversion;
+            }
+            if let Ok(may_stall) = may_stall {
+                status.encryption.may_stall = may_stall;
             }
             if let Some(ranges) = ranges {
                 status.ranges = ranges;
