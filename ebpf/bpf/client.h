@@ -32,18 +32,27 @@ __noinline int forward(struct __sk_buff *skb)
 	return into_tunnel(skb, scratch, id, to->node, &label);
 }
 
-/* Returns true if a link to a client is private, or unknown (0). */
 __noinline int is_private_link(__u32 link)
 {
-	__u32 key = 0;
-	const struct host *node = bpf_map_lookup_elem(&host, &key);
-	if (!node || !link)
-		return 1;
-	/* The main link is never private, which saves most packets the lookup. */
-	if (link == node->main_link)
-		return 0;
 	const __u32 *card = bpf_map_lookup_elem(&cards, &link);
 	return card && *card & CARD_PRIVATE;
+}
+
+/* Sets PRIVATE_CLIENT in the new flow in `scratch` if its client is behind a private link, or may be. */
+__noinline int note_private_client(struct __sk_buff *skb)
+{
+	struct scratch *scratch = get_scratch();
+	if (!scratch)
+		return 0;
+	int is_private = is_private_link(scratch->flow.ifindex);
+	/* Behind the gate, only the route tells the client's link. */
+	if (!is_private && scratch->packet.gated) {
+		__u32 link = link_to_client(skb, &scratch->tuple, 0);
+		is_private = !link || is_private_link(link);
+	}
+	if (is_private)
+		scratch->flow.state |= PRIVATE_CLIENT;
+	return 0;
 }
 
 static __always_inline void set_delivery(struct scratch *scratch, const struct packet *p, const struct flow *f)
@@ -56,8 +65,7 @@ static __always_inline void set_delivery(struct scratch *scratch, const struct p
 	to->asked = 0;
 	to->flags = (f->state & GATED ? DELIVER_NO_DIRECT : 0) | (has_task_as_client(f) ? DELIVER_FROM_TASK : 0) |
 		    (f->state & FLOODED ? DELIVER_FLOODED : 0);
-	/* Agents of 0.4 know only the second flag. */
-	if (f->node && !has_task_as_client(f) && is_private_link(f->ifindex))
+	if (f->state & PRIVATE_CLIENT)
 		to->flags |= DELIVER_PRIVATE | DELIVER_NO_DIRECT;
 }
 
@@ -295,6 +303,8 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	else
 		scratch->flow.ifindex = scratch->back;
 	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
+	if (!link)
+		note_private_client(skb);
 	if (is_test)
 		scratch->flow.state |= TESTING;
 	else if (!caller.by_table && deserves_answer(p))

@@ -87,8 +87,8 @@ __noinline int adopt_connection(void)
 
 /* Sends a task's packet to its client. `tuple` in `scratch` is that of the client's packets. The packet comes from the
  * task with this IPv4 address, on this node (0) or another one, and already has the source address that the client
- * dialled. Returns READY or a verdict. */
-__noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
+ * dialled. `flags` may have DELIVER_PRIVATE. Returns READY or a verdict. */
+__noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node, __u32 flags)
 {
 	struct scratch *scratch = get_scratch();
 	if (!scratch)
@@ -108,6 +108,11 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node)
 		__u32 key = 0;
 		struct host *this_node = bpf_map_lookup_elem(&host, &key);
 		add_client(skb, scratch, this_node ? this_node->main_link : 0);
+		if (flags & DELIVER_PRIVATE) {
+			if (!is_private_link(scratch->flow.ifindex))
+				return drop(DROP_NO_RETURN);
+			scratch->flow.state |= PRIVATE_CLIENT;
+		}
 		gate_if_doubted();
 		/* `move` stores this entry if the packet proves that the flow exists. */
 		f = &scratch->flow;

@@ -81,6 +81,7 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 	f->ifindex = task->ifindex;
 	f->idle_ms = to->idle_ms;
 	f->direct = to->flags & DELIVER_NO_DIRECT ? LOOPBACK_IFINDEX : 0;
+	f->state = to->flags & DELIVER_PRIVATE ? PRIVATE_CLIENT : 0;
 	__builtin_memcpy(f->macs, task->macs, sizeof(f->macs));
 	if (to->flags & DELIVER_FLOODED)
 		recycle(&to->key, f->created);
@@ -134,8 +135,6 @@ __noinline int deliver(struct __sk_buff *skb)
 		/* The client's new node learns the connection only from replies that pass it. */
 		f->direct = LOOPBACK_IFINDEX;
 	}
-	if (to->flags & DELIVER_PRIVATE && !to->asked && !(f->state & PRIVATE_CLIENT))
-		f->state |= PRIVATE_CLIENT;
 	/* The client's packets may now come through another node. */
 	if (__builtin_expect(f->node != to->node, 0)) {
 		if (to->node && !bpf_map_lookup_elem(&peers, &to->node))

@@ -120,10 +120,14 @@ __noinline int reply(struct __sk_buff *skb)
 		return send_too_big(skb, p, mtu_of(network, p), &gateway, 0);
 	}
 	int after_silence = track(f, p, TASK);
-	int may_leave_directly = node && node == f->node && !(f->state & PRIVATE_CLIENT);
-	__u32 direct = may_leave_directly ? direct_link(skb, p, f, network, after_silence) : 0;
-	if (may_leave_directly && !direct && is_repeated)
+	int is_usual = node && node == f->node;
+	__u32 direct = is_usual ? direct_link(skb, p, f, network, after_silence) : 0;
+	if (is_usual && !direct && is_repeated)
 		direct = link_past_node(skb, scratch, f, network);
+	__u8 flags = f->state & PRIVATE_CLIENT ? DELIVER_PRIVATE : 0;
+	/* The default route would carry the reply to a VPN's client in clear text. */
+	if (direct && flags && !is_private_link(direct))
+		direct = 0;
 	/* Only the client's node can tell the task that the packet is too big. */
 	if (direct && exceeded_link_mtu(skb, p, direct))
 		direct = 0;
@@ -141,12 +145,13 @@ __noinline int reply(struct __sk_buff *skb)
 			return drop(DROP_FAILED);
 	}
 	if (!node)
-		return answer_client(skb, p->tuple.saddr.word[3], 0);
+		return answer_client(skb, p->tuple.saddr.word[3], 0, flags);
 	if (direct) {
 		count(DIRECT);
 		return set_exit(scratch, direct, TO_NEIGHBOUR);
 	}
 	struct label label = {.local = 2, .kind = TO_CLIENT, .task = p->tuple.saddr.word[3], .source = 2, .port = p->tuple.sport};
+	label.asked = flags;
 	clamp_mss(skb, p, network);
 	return into_tunnel(skb, scratch, id, node, &label);
 }
@@ -244,7 +249,7 @@ __noinline int handle_from_mesh(struct __sk_buff *skb)
 		return drop(DROP_MISDIRECTED);
 	if (label.kind == TO_CLIENT) {
 		set_tuple(&scratch->tuple, &p->tuple.daddr, &p->tuple.saddr, p->tuple.dport, p->tuple.sport, p->tuple.proto);
-		return answer_client(skb, label.task, from.node);
+		return answer_client(skb, label.task, from.node, label.asked);
 	}
 	if (label.kind == NOT_HERE && !label.task)
 		return accept_probe(&scratch->origin);

@@ -78,7 +78,7 @@ enum flow_kind {
 #define CLIENT_RST 1048576
 /* FLOW_ENTRY: a limit has held back the end of the handshake, and that has been counted. */
 #define HELD 2097152
-/* FLOW_TASK: a packet had DELIVER_PRIVATE (tunnel.h), so no reply leaves directly to the client. */
+/* The client came by a link with CARD_PRIVATE. Other nodes may send it replies only by such a link. */
 #define PRIVATE_CLIENT 4194304
 
 struct flow {

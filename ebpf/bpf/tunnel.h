@@ -101,7 +101,7 @@ struct label {
 #define DELIVER_FLOODED 4
 /* The packet is a SYN that is new to the client's node, so the task's node need not search for it under other ports. */
 #define DELIVER_FIRST 8
-/* The client is behind a private link. A reply that left directly could take the default route in clear text. */
+/* The flow has PRIVATE_CLIENT. A label of TO_CLIENT carries this flag too. */
 #define DELIVER_PRIVATE 16
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255

@@ -95,7 +95,7 @@ impl EbpfPlane {
         self.write_onward_ports(&node_config.onward_ports)?;
         let cards = node_config.cards.iter();
         let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
-        let private_gate = gate.filter(|gate| gate.has_private_clients);
+        let private_gate = gate.filter(|gate| gate.has_ipsec_clients);
         let cards = cards.chain(private_gate.map(|_| (settings.gate_link, CARD_PRIVATE)));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
         let peers = node_config.peers.values();

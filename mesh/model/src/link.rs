@@ -91,6 +91,6 @@ pub struct GateLinks {
     pub mtu: u32,
     /// The addresses behind the gate: at most one range of each IP version.
     pub ranges: BTreeSet<IpNetwork>,
-    /// True if clients may come through IPsec or [a private link](Card::is_private). Behind the gate, all clients look alike.
-    pub has_private_clients: bool,
+    /// True if clients may come through IPsec. No route tells them from others, so the gate is then [private](Card::is_private).
+    pub has_ipsec_clients: bool,
 }

@@ -87,7 +87,8 @@ impl Gate {
             far_end: far.name,
             mtu,
             ranges,
-            has_private_clients: true,
+            // The caller knows the node's policies of IPsec, and corrects this.
+            has_ipsec_clients: true,
         })
     }
 

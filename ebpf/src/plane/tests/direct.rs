@@ -78,45 +78,51 @@ fn a_lost_packet_does_not_change_a_way_that_works() {
     });
 }
 
-/// Marks the links by which the rig reaches its clients, which differ between IPv4 and IPv6.
-fn make_links_private(rig: &mut Rig) {
-    let card = Card { is_private: true, ..Card::default() };
+/// Says whether the links by which the rig reaches its clients are private. They differ between IPv4 and IPv6.
+fn set_private(rig: &mut Rig, is_private: bool) {
+    let card = Card { is_private, ..Card::default() };
     rig.configure(|config| config.cards = ["lo", "outside"].map(|it| (it.to_owned(), card)).into());
 }
 
 #[test]
 fn replies_to_a_private_link_pass_the_clients_node() {
     only(V4, |rig| {
-        make_links_private(rig);
+        set_private(rig, true);
         connect(rig, true);
         assert!(!is_direct(rig, &reply(ACK, 2, b"page")));
     });
 }
 
 #[test]
-fn an_open_connection_stops_its_direct_replies_when_its_link_becomes_private() {
+fn retransmissions_to_a_private_client_bypass_a_node_that_is_away_only_by_a_private_link() {
     only(V4, |rig| {
-        connect(rig, true);
-        assert!(is_direct(rig, &reply(ACK, 2, b"page")));
-        make_links_private(rig);
-        rig.send(CLIENT, ACK);
-        assert!(!is_direct(rig, &reply(ACK, 6, b"more")));
+        set_private(rig, true);
+        connect(rig, false);
+        rig.configure(|config| config.away = [FRONTEND.0.into()].into());
+        for is_private in [false, true] {
+            set_private(rig, is_private);
+            let bypassed = (0..4).filter(|_| {
+                let flow = rig.flow(REMOTE, CLIENT, 6).unwrap();
+                let waits_ms = (sweep::now() / 1_000_000 - 2000) as u32;
+                rig.put(REMOTE, CLIENT, 6, Flow { waits_ms, ..flow });
+                is_direct(rig, &reply(ACK, 2, b"page"))
+            });
+            assert_eq!(bypassed.count(), if is_private { 2 } else { 0 });
+        }
     });
 }
 
+/// The new holder of a floating address has no entry, and may lack the client's VPN.
 #[test]
-fn retransmissions_to_a_private_link_do_not_bypass_a_node_that_is_away() {
-    on_rig(|rig| {
-        link("main");
-        rig.configure(|config| config.main_link = Some("main".into()));
-        make_links_private(rig);
+fn a_node_learns_a_private_client_from_a_reply_only_by_a_private_link() {
+    only(V4, |rig| {
+        set_private(rig, true);
         connect(rig, false);
-        rig.configure(|config| config.away = [FRONTEND.0.into()].into());
-        for _ in 0..4 {
-            let flow = rig.flow(REMOTE, CLIENT, 6).unwrap();
-            let waits_ms = (sweep::now() / 1_000_000 - 2000) as u32;
-            rig.put(REMOTE, CLIENT, 6, Flow { waits_ms, ..flow });
-            assert!(!is_direct(rig, &reply(ACK, 2, b"page")));
+        rig.forget(CLIENT, FRONTEND, 6);
+        for is_private in [false, true] {
+            set_private(rig, is_private);
+            rig.run(FROM_MESH, &reply(ACK, 2, b"page"));
+            assert_eq!(rig.flow(CLIENT, FRONTEND, 6).is_some(), is_private);
         }
     });
 }

@@ -15,7 +15,7 @@ fn with_gate(rig: &mut Rig, task: End) {
         far_end: "far".into(),
         mtu: 1450,
         ranges,
-        has_private_clients: false,
+        has_ipsec_clients: false,
     };
     rig.configure(|node| node.gate = Some(gate));
     let mut closed = spec(Protocol::Udp, &[task]);

@@ -63,10 +63,8 @@ impl Overlay {
             &self.ranges.default_links,
         );
         let forwards = node_network.cards.values().any(Card::forwards);
-        let has_private_clients =
-            has_ipsec || node_network.cards.values().any(|card| card.is_private);
         let gate = self.follow_gate(&links, forwards);
-        node_network.gate = gate.map(|gate| GateLinks { has_private_clients, ..gate });
+        node_network.gate = gate.map(|gate| GateLinks { has_ipsec_clients: has_ipsec, ..gate });
         self.read_next(&links);
         node_network.addresses.clone_from(&self.addresses);
         Ok(node_network)
