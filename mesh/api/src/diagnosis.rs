@@ -100,7 +100,7 @@ pub struct PeerRow {
     pub tunnel: Option<SocketAddr>,
     /// The problems with their remedies. Those that the other node sees begin with its name.
     pub problems: Vec<String>,
-    /// The problems that the answering node sees itself. An agent of 0.3 sends none.
+    /// The problems that the answering node sees itself.
     #[serde(default)]
     pub local_problems: Vec<String>,
 }

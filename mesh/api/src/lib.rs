@@ -117,7 +117,7 @@ pub struct Status {
     /// All reasons why the node is not ready, as `/readyz` lists them.
     #[serde(default)]
     pub not_ready: Option<Vec<String>>,
-    /// True if the first of these reasons is that the node waits for `waiting_for`. An agent of 0.3 does not say.
+    /// True if the first of these reasons is that the node waits for `waiting_for`.
     #[serde(default)]
     pub is_starting: bool,
     /// The number of members in each state: `alive`, `suspect`, `down`, `left`.
@@ -153,7 +153,7 @@ pub struct Status {
     /// All errors and warnings of this node and of the cluster's objects.
     #[serde(default)]
     pub findings: Vec<Problem>,
-    /// The traffic of this node. `None` until it has been measured, and from an agent of 0.3.
+    /// The traffic of this node. `None` until it has been measured.
     #[serde(default)]
     pub traffic: Option<Traffic>,
 }

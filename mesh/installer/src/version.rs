@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::{clean::agents, spec::Spec};
 
 /// The oldest version with which this one works in one cluster.
-const OLDEST_SUPPORTED: [u64; 2] = [0, 3];
+const OLDEST_SUPPORTED: [u64; 2] = [0, 4];
 /// The wait for the node's agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ pub(super) async fn refuse_unsupported(engine: &Control, client: &Client) -> Res
     };
     if let Some((node, version)) = found {
         bail!(
-            "the agent on {node} runs version {version}, which is too old for this image; upgrade by way of 0.3: first run `portolan swarm install --image IMAGE` with the image of that release"
+            "the agent on {node} runs version {version}, which is too old for this image; upgrade one release at a time: first run `portolan swarm install --image IMAGE` with the installed program, and with the image of the release that follows {version}"
         );
     }
     Ok(())
@@ -60,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_running_members_before_0_3_stop_an_upgrade() {
+    fn only_running_members_before_0_4_stop_an_upgrade() {
         for (version, membership, is_refused) in [
-            ("0.2.0", "alive", true),
+            ("0.3.0", "alive", true),
             ("0.1.0", "suspect", true),
             ("0.2.0", "down", false),
-            ("0.3.0", "alive", false),
+            ("0.4.0", "alive", false),
             ("0.10.1-rc1", "alive", false),
             ("", "alive", false),
         ] {

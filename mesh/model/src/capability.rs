@@ -4,8 +4,8 @@ use crate::Node;
 
 /// Something that other nodes may rely on only if an agent lists it in its record.
 ///
-/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 5,
-/// but agents of 0.3 still look for them.
+/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 8,
+/// but agents of 0.4 still look for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     /// With direct server return, the node sends the replies of a flow that has passed a gate back through it.
@@ -55,8 +55,8 @@ impl Node {
         self.capabilities.as_ref().is_some_and(|listed| listed.contains(&(capability as u32)))
     }
 
-    /// Returns false for an agent of 0.1 or 0.2, which lists no capabilities. This version does not work with those.
-    pub const fn is_supported(&self) -> bool {
-        self.capabilities.is_some()
+    /// Returns false for an agent that is older than 0.4. This version does not work with those.
+    pub fn is_supported(&self) -> bool {
+        self.has(Capability::PacedTests)
     }
 }

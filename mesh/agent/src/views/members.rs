@@ -38,13 +38,13 @@ impl Facts {
         problems
     }
 
-    /// Names the members whose agents are older than 0.3.
+    /// Names the members whose agents are older than 0.4.
     fn unsupported_members(&self) -> impl Iterator<Item = Problem> {
-        const EFFECT: &str = "this agent works only with 0.3 and later, so ports, rules and encryption may fail there";
+        const EFFECT: &str = "this agent works only with 0.4 and later, so ports, rules, bans, limits and encryption may fail there";
         self.cx.snapshot.all_nodes().filter(|(_, node)| !node.is_supported()).map(|(_, node)| {
             let observed = format!("it runs version {}, and {EFFECT}", node.version);
             Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
-                .remedy("upgrade it to 0.3, and then to this version")
+                .remedy("upgrade it one release at a time, up to this version")
         })
     }
 

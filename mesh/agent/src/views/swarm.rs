@@ -117,7 +117,7 @@ impl Facts {
         self.managers_without_agent().into_iter().chain(nodes)
     }
 
-    /// Describes a node of the Swarm that is no member. `node` is `NAME (ADDRESS)`, the form in which agents of 0.3 exchange it.
+    /// Describes a node of the Swarm that is no member. `node` is `NAME (ADDRESS)`, the form in which agents exchange it.
     fn without_agent(&self, node: &str) -> Problem {
         let address = node.rsplit('(').next().and_then(|ip| ip.trim_end_matches(')').parse().ok());
         let cause = address.and_then(|ip| {

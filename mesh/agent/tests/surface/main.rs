@@ -32,6 +32,9 @@ const RENAMED: &[(&str, &[(&str, &str)])] = &[(
     ],
 )];
 
+/// The types that served only to ask agents of releases that are now unsupported.
+const RETIRED: &[&str] = &[" ListedServices", " ServicesRequest"];
+
 #[test]
 fn the_surface_of_each_release_still_exists() -> Result<()> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -48,11 +51,14 @@ fn the_surface_of_each_release_still_exists() -> Result<()> {
         let text: String = surface.iter().map(|fact| format!("{fact}\n")).collect();
         fs::write(releases.join(format!("{commit}.txt")), text)?;
     }
-    ensure!(releases.join("c872df73.txt").exists(), "the surface of 0.3 is missing");
+    for file in ["c872df73.txt", "3b041830.txt"] {
+        ensure!(releases.join(file).exists(), "the surface {file} is missing");
+    }
     for release in fs::read_dir(releases)? {
         let path = release?.path();
         let released: Surface = fs::read_to_string(&path)?
             .lines()
+            .filter(|fact| !RETIRED.iter().any(|name| fact.contains(name)))
             .map(|fact| with_present_names(&path, fact))
             .collect();
         ensure!(released.len() > 1000, "{} is incomplete", path.display());

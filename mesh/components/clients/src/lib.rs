@@ -27,7 +27,6 @@ use base::{Inputs, Tasks};
 use forwarding::Forwarding;
 use peers::{Answer, Peers, Request, fan_out};
 use portolan_api::BanRow;
-use portolan_model::Capability;
 use portolan_plane::BanList;
 use tokio::{sync::watch, time::timeout};
 
@@ -136,16 +135,16 @@ impl Clients {
         status.enforced.failure.clone().or_else(|| status.saved.failure.clone()).map_or(Ok(()), Err)
     }
 
-    /// Asks the other members. Does not wait for those that are down, or too old for the request.
+    /// Asks the other members. Does not wait for those that are down.
     async fn ask_all<R: Request>(&self, request: &R) -> Vec<(String, Answer<R>)> {
         let (view, snapshot) = (self.inputs.view(), self.inputs.snapshot());
         let others = view.remaining().filter(|(id, _)| *id != view.me);
-        let asked = others.map(async |(id, member)| {
+        let asked = others.map(async |(_, member)| {
             let name = &member.name;
-            let answer = match snapshot.node(&id) {
-                Some(node) if !node.has(Capability::ClientControl) => Err(format!("member {name} runs version {}, which neither bans nor counts clients; upgrade it", node.version)),
-                _ if !member.state.is_active() => Err(format!("member {name} is down")),
-                _ => self.peers.ask(member, request).await,
+            let answer = if member.state.is_active() {
+                self.peers.ask(member, request).await
+            } else {
+                Err(format!("member {name} is down"))
             };
             (name.clone(), answer)
         });

@@ -1,11 +1,8 @@
 //! The problems and metrics of bans and limits.
 
-use std::collections::BTreeSet;
-
 use base::{Context, metrics::Exposition, service_problem};
 use forwarding::planes::PlanesStatus;
 use portolan_api::{Code, Problem};
-use portolan_model::Capability;
 use portolan_plane::Server;
 
 base::define_metrics! {
@@ -60,20 +57,6 @@ impl Status {
                 "it has other bans, and does not answer requests to exchange them",
             ));
         }
-        let old = cx.snapshot.nodes.values().filter(|node| !node.has(Capability::ClientControl));
-        let old = old
-            .map(|node| node.name.as_str())
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect::<Vec<_>>()
-            .join(", ");
-        let upgrade = "upgrade the agents there";
-        if self.bans > 0 && !old.is_empty() {
-            all.push(
-                Problem::new(Code::BansDiffer, "bans", format!("banned clients get in at {old}"))
-                    .remedy(upgrade),
-            );
-        }
         for view in cx.snapshot.services.values().filter(|view| !view.service.limits.is_none()) {
             let problem =
                 |observed: String| service_problem(Code::LimitsNotEnforced, view, observed);
@@ -91,9 +74,6 @@ impl Status {
                 all.push(problem(
                     "Docker serves some of its clients, and applies no limits to them".to_owned(),
                 ));
-            }
-            if !old.is_empty() {
-                all.push(problem(format!("its clients have no limits at {old}")).remedy(upgrade));
             }
         }
         all

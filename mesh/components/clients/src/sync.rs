@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use base::publish;
 use peers::{Request, fan_out};
 use portolan_gossip::{Member, View};
-use portolan_model::{Capability, NodeId};
+use portolan_model::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
@@ -127,10 +127,8 @@ impl Clients {
     /// Returns the digests of the other living members that know bans.
     fn digests(&self, view: &View) -> Vec<(NodeId, u64)> {
         let snapshot = self.inputs.snapshot();
-        let others = snapshot
-            .nodes
-            .iter()
-            .filter(|(id, node)| **id != view.me && node.has(Capability::ClientControl));
+        let others =
+            snapshot.nodes.iter().filter(|(id, node)| **id != view.me && node.is_supported());
         let digests = others.filter_map(|(id, _)| {
             view.members.get(id).filter(|member| member.state.is_active())?;
             let record = view.owners.get(id)?.records.get(DIGEST_KEY);

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use portolan_model::{Directory, Scope, ServiceId, Snapshot, TaskId};
+use portolan_model::{Directory, Scope, Snapshot, TaskId};
 use sandboxes::{Inventory, Netns, Sandbox};
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::{
     findings::{self, Findings},
     kernel::{Contents, FilterOrigin, Kernel},
     memory::Memory,
-    resolve::{self, Resolved, Source},
+    resolve::{self, Resolved},
     status::{Enforcement, Obstacle, Status},
 };
 
@@ -30,8 +30,6 @@ pub(crate) const ROUTER_INTERVAL: Duration = Duration::from_mins(1);
 /// The filters of this node's sandboxes.
 pub(crate) struct Enforcer {
     pub(crate) memory: Memory,
-    /// The undeclared services that a manager of 0.3 still lists.
-    listed: BTreeSet<ServiceId>,
     filters: BTreeMap<TaskId, Filter>,
     findings: Findings,
     routers: BTreeSet<TaskId>,
@@ -43,7 +41,6 @@ impl Enforcer {
     pub(crate) fn new(memory: Memory, now: Instant) -> Self {
         Self {
             memory,
-            listed: BTreeSet::new(),
             filters: BTreeMap::new(),
             findings: Findings::default(),
             routers: BTreeSet::new(),
@@ -56,14 +53,6 @@ impl Enforcer {
     pub(crate) fn next_check(&self) -> Option<Instant> {
         let check_at = self.filters.values().any(needs_checks).then_some(self.check_at);
         [check_at, self.find_routers_at, self.findings.next_due].into_iter().flatten().min()
-    }
-
-    /// Notes that the Swarm has services for which its manager of 0.3 publishes no record. They have no rules.
-    pub(crate) fn note_listed(&mut self, services: BTreeSet<ServiceId>) {
-        for id in services {
-            self.memory.end_rules(&id);
-            self.listed.insert(id);
-        }
     }
 
     /// Checks the filters while no input has changed. Returns true if a [step](Self::step) has to follow.
@@ -111,20 +100,11 @@ impl Enforcer {
         let (mut status, mut found) =
             (Status { routers: self.routers.clone(), ..Status::default() }, Vec::new());
         for (id, it) in &all {
-            let missing = match &it.source {
-                Source::Unknown(id) => Some(id),
-                Source::Remembered(service) if service.has_rules() => Some(&service.id),
-                _ => None,
-            };
-            let missing = missing.filter(|id| {
-                it.sandbox.swarm_rules.is_some()
-                    && it.sandbox.netns.is_ok()
-                    && !self.listed.contains(id)
-            });
-            status.undeclared.extend(missing.filter(|_| snapshot.synced).cloned());
+            let is_unknown =
+                it.is_unknown() && it.sandbox.swarm_rules.is_some() && it.sandbox.netns.is_ok();
             let enforcement = Enforcement {
                 rules: it.workload.rules.clone(),
-                is_unknown: missing.is_some() && it.is_unknown() && self.memory.expects_rules(),
+                is_unknown: is_unknown && self.memory.expects_rules(),
                 network: it.network.clone(),
                 is_behind_ipvs: it.is_behind_ipvs(snapshot),
                 filter: netns(it.sandbox).map(|netns| {
@@ -203,7 +183,6 @@ impl Enforcer {
             inventory.all.iter().map(|it| resolve::record(snapshot, it, origin(it))).collect();
         let used = records.iter().filter_map(|it| it.service.as_ref()).collect();
         self.memory.update(snapshot, &used, inventory.is_complete);
-        self.listed.retain(|id| used.contains(id) && snapshot.declaration(id).is_none());
         let (mut completed, mut all) = (self.memory.complete(snapshot), BTreeMap::new());
         for (sandbox, record) in inventory.all.iter().zip(records) {
             all.insert(

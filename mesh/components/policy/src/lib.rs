@@ -12,7 +12,6 @@ mod findings;
 mod inspect;
 mod kernel;
 mod memory;
-mod old_managers;
 mod problems;
 mod resolve;
 mod status;
@@ -24,10 +23,10 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 use base::{Inputs, Tasks, cache, publish};
 use peers::{Peers, fan_out};
 use portolan_api::CallVerdict;
-use portolan_model::{Capability, Directory, NodeId, ServiceId, Snapshot};
+use portolan_model::{Directory, NodeId, Snapshot};
 use sandboxes::{Inventory, Sandboxes};
 use tokio::{
-    sync::{mpsc, watch},
+    sync::watch,
     task::block_in_place,
     time::{Instant, sleep_until},
 };
@@ -70,22 +69,11 @@ impl Policy {
         tasks.add_endless(TASK, writer);
         let (_, namespaces, writer) = cache::open(inputs.config.state_dir.join(clean::LIST));
         tasks.add_endless(TASK, writer);
-        let (answers, listed) = mpsc::channel(1);
-        tasks.add_endless(
-            TASK,
-            old_managers::follow(inputs.clone(), peers.clone(), status.clone(), answers),
-        );
         let filtered = namespaces.subscribe();
         let outputs = Outputs { status: sender, memory, namespaces };
         tasks.add_endless(
             TASK,
-            follow(
-                remembered,
-                inputs.snapshots.clone(),
-                sandboxes.inventory.clone(),
-                listed,
-                outputs,
-            ),
+            follow(remembered, inputs.snapshots.clone(), sandboxes.inventory.clone(), outputs),
         );
         Self { status, namespaces: filtered, inputs: inputs.clone(), peers: peers.clone() }
     }
@@ -127,14 +115,9 @@ impl Policy {
         serves_vips: bool,
     ) -> Result<NodeFilters, String> {
         let (snapshot, view) = (self.inputs.snapshot(), self.inputs.view());
-        match snapshot.nodes.get(&node).zip(view.members.get(&node)) {
+        match view.members.get(&node).filter(|_| snapshot.nodes.contains_key(&node)) {
             _ if node == snapshot.me => Ok(self.inspect(request, serves_vips)),
-            Some((it, member)) if it.has(Capability::FilterVerdicts) => {
-                self.peers.ask(member, request).await
-            }
-            Some((it, _)) => {
-                Err(format!("the agent of {} cannot report its filters; upgrade it", it.name))
-            }
+            Some(member) => self.peers.ask(member, request).await,
             None => Err(format!("the agent of {} is away", snapshot.node_name(&node))),
         }
     }
@@ -144,7 +127,6 @@ async fn follow(
     memory: Memory,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     mut inventories: watch::Receiver<Inventory>,
-    mut listed: mpsc::Receiver<BTreeSet<ServiceId>>,
     outputs: Outputs,
 ) {
     let mut enforcer = Enforcer::new(memory, Instant::now());
@@ -158,10 +140,6 @@ async fn follow(
                 if !block_in_place(|| enforcer.check(&Nftables, &inventory, Instant::now())) {
                     continue;
                 }
-                Ok(())
-            }
-            Some(services) = listed.recv() => {
-                enforcer.note_listed(services);
                 Ok(())
             }
         };

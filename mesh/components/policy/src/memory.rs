@@ -90,13 +90,6 @@ impl Memory {
         all
     }
 
-    /// Ends the rules of a service whose record was removed although the Swarm still has the service.
-    pub(crate) fn end_rules(&mut self, id: &ServiceId) {
-        if let Some(service) = self.services.get_mut(id).filter(|it| it.removed) {
-            Arc::make_mut(service).rules = None;
-        }
-    }
-
     /// Returns false if this node has seen the services of its Swarm, and none had rules.
     pub(crate) fn expects_rules(&self) -> bool {
         self.services.is_empty() || self.services.values().any(|it| it.has_rules())

@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 use ipnetwork::IpNetwork;
 use portolan_model::{
     CompiledPolicy, Container, Directory, INGRESS_NETWORK, NetworkContext, Ports, Rules, Scope,
-    Service, ServiceId, ServiceView, Snapshot, Workload,
+    Service, ServiceView, Snapshot, Workload,
 };
 use sandboxes::Sandbox;
 
@@ -29,7 +29,7 @@ pub(crate) enum Source {
     Declared(Arc<Service>),
     /// The cluster lacks the declaration, and this node or the sandbox's filter remembers it.
     Remembered(Arc<Service>),
-    Unknown(ServiceId),
+    Unknown,
 }
 
 /// Returns the record of a sandbox with its service, which may be known only from its filter.
@@ -72,7 +72,7 @@ impl<'a> Resolved<'a> {
                     Source::Declared(Arc::clone(known))
                 }
                 (None, Some(known)) => Source::Remembered(Arc::clone(known)),
-                (None, None) => Source::Unknown(id.clone()),
+                (None, None) => Source::Unknown,
             }
         });
         let mut own = Cow::Borrowed(completed);
@@ -92,7 +92,7 @@ impl<'a> Resolved<'a> {
 
     /// Returns true if the sandbox's service is unknown and would decide. Outside a Swarm, its own labels come first.
     pub(crate) fn is_unknown(&self) -> bool {
-        matches!(self.source, Source::Unknown(_)) && !self.has_own_rules()
+        matches!(self.source, Source::Unknown) && !self.has_own_rules()
     }
 
     pub(crate) fn has_own_rules(&self) -> bool {

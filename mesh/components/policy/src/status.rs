@@ -6,7 +6,7 @@ use std::{
 };
 
 use portolan_api::Problem;
-use portolan_model::{NetworkContext, Rules, ServiceId, TaskId};
+use portolan_model::{NetworkContext, Rules, TaskId};
 
 use crate::filter::Filter;
 
@@ -17,8 +17,6 @@ pub struct Status {
     pub(crate) problems: Vec<Problem>,
     /// The sandboxes that route packets for others.
     pub(crate) routers: BTreeSet<TaskId>,
-    /// The services of the Swarm that have a task here, and that no node declares.
-    pub(crate) undeclared: BTreeSet<ServiceId>,
 }
 
 /// The state of one sandbox.

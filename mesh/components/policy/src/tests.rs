@@ -72,18 +72,15 @@ fn a_container_that_cannot_have_a_filter_is_reported() {
 }
 
 #[test]
-fn a_removed_service_keeps_its_rules_unless_an_old_manager_still_lists_it() {
+fn a_removed_service_keeps_its_rules() {
     let mut world = World::new();
     world.remove("db");
     world.move_caller("api");
     assert_eq!((world.allowed("db"), &*world.problems()), (vec!["api"], ""));
     world.wait(STOP_TIMEOUT);
     assert!(world.reports("db", Code::RulesOutdated));
-    world.enforcer.note_listed(world.status.undeclared.clone());
-    world.step();
-    assert_eq!(world.allowed("db"), CALLERS);
     world.restart(true);
-    assert_eq!(world.allowed("db"), CALLERS);
+    assert_eq!(world.allowed("db"), ["api"]);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use nix::{
 };
 use portolan_api::Arrived;
 use portolan_gossip::{MemberState, View};
-use portolan_model::{Capability, NetworkName, NodeId, NodeState, Setting, Snapshot};
+use portolan_model::{NetworkName, NodeId, NodeState, Setting, Snapshot};
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, watch},
@@ -147,7 +147,6 @@ pub(crate) async fn follow(
         let has_turn = |node: &NodeId| {
             let place = node.as_bytes().last().copied().map_or(0, usize::from);
             (rounds + place).is_multiple_of(period)
-                || snapshot.node(node).is_none_or(|it| !it.has(Capability::PacedTests))
         };
         let mtu = usize::try_from(overlay.borrow().mtu).unwrap_or(LARGEST);
         let large = ZEROS.get(..mtu.saturating_sub(HEADERS)).unwrap_or_default();

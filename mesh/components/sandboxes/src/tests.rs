@@ -74,3 +74,13 @@ fn containers_in_one_namespace_are_one_sandbox_with_the_rules_of_both() {
     let callers = all.iter().map(|it| it.record.clone().unwrap().rules.unwrap().from.unwrap());
     assert_eq!(callers.collect::<Vec<_>>(), [vec!["app", "sidecar"], vec!["db"]]);
 }
+
+#[test]
+fn the_containers_that_0_4_has_stored_open_whole() {
+    let state =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/e2e/stored/3b041830/state");
+    let stored: serde_json::Value = cache::read(&state.join(FILE)).unwrap();
+    let opened: Remembered = cache::read(&state.join(FILE)).unwrap();
+    assert_eq!(opened.len(), 1);
+    assert_eq!(serde_json::to_value(opened).unwrap(), stored);
+}

@@ -122,7 +122,12 @@ fn a_node_has_the_capabilities_that_it_lists() {
     };
     assert_eq!(received(&unlisted), [false; 3]);
     assert!(own.is_supported() && !unlisted.is_supported());
-    assert!(Capability::own().starts_with(&[0, 1, 2, 3, 4, 5]), "agents of 0.3 read these");
+    assert!(
+        Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8]),
+        "agents of 0.4 read these"
+    );
+    let of_0_3 = Node { capabilities: Some((0..=5).collect()), ..unlisted.clone() };
+    assert!(!of_0_3.is_supported());
     assert_eq!(received(&own), [true; 3]);
     assert_eq!(received(&later), [false, true, false]);
 }

@@ -1,12 +1,13 @@
 //! The state directories that released versions wrote. `stored/RELEASE` has one of each, and the services that the
-//! release listed with it. From 5d6d6446 on, it also has the identities, and the state of a second member.
+//! release listed with it. From 5d6d6446 on, it also has the identities, and the state of a second member. From
+//! 3b041830 on, it has bans and remembered rules.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options};
+use portolan_e2e::{Cluster, Options, rows};
 use serde_json::Value;
 
 /// Returns true if `new` has everything that `old` has.
@@ -24,9 +25,13 @@ fn read(path: &Path) -> Result<Value> {
 
 #[test]
 fn the_state_of_each_release_opens_whole() -> Result<()> {
-    for (release, has_identities) in
-        [("027e98c", false), ("a160b14", false), ("5d6d6446", true), ("c872df73", true)]
-    {
+    for (release, has_identities) in [
+        ("027e98c", false),
+        ("a160b14", false),
+        ("5d6d6446", true),
+        ("c872df73", true),
+        ("3b041830", true),
+    ] {
         let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored").join(release);
         let states = &["state", "state-of-n2"][..=usize::from(has_identities)];
         let options = Options { shared_key: !has_identities, ..Options::nodes(states.len()) };
@@ -56,6 +61,9 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
                 !before[at][field].is_null() && now[at][field] == before[at][field],
                 "{release}: {field}: {now:#}"
             );
+        }
+        if stored.join("bans.json").exists() {
+            keeps_its_bans_and_rules(&cluster, &stored)?;
         }
         // This answers once the agent has saved its state.
         cluster.cli(0, &["node", "activate"])?;
@@ -91,5 +99,21 @@ fn keeps_its_identities(cluster: &Cluster, stored: &Path) -> Result<()> {
     let key =
         |state: &Path| anyhow::Ok(read(&state.join("identity.json"))?["membership"]["key"].clone());
     ensure!(!key(&before)?.is_null() && key(&now)? == key(&before)?, "n1 has another key");
+    Ok(())
+}
+
+/// Checks that both members list the bans of the release, and none that it has lifted or that has ended since.
+fn keeps_its_bans_and_rules(cluster: &Cluster, stored: &Path) -> Result<()> {
+    let before = read(&stored.join("bans.json"))?;
+    for node in 0..2 {
+        let now = cluster.json(node, &["bans"])?;
+        ensure!(contains(&now, &before) && rows(&now).count() == rows(&before).count(), "{now:#}");
+    }
+    let before = read(&stored.join("state/rules.json"))?;
+    let now = read(&cluster.file(0, "state/rules.json"))?;
+    ensure!(
+        before["services"]["shop_db"]["rules"].is_object() && contains(&now, &before),
+        "{now:#}"
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! This version beside the release 0.2, with which it does not work in one cluster.
+//! This version beside the release 0.3, with which it does not work in one cluster.
 
 use std::{env, path::PathBuf, process::Command, time::Duration};
 
@@ -14,20 +14,20 @@ fn path_in(variable: &str) -> Result<PathBuf> {
 }
 
 #[test]
-#[ignore = "needs the release 0.2: `make test-unsupported` builds it"]
+#[ignore = "needs the release 0.3: `make test-unsupported` builds it"]
 fn an_agent_reports_an_old_member_and_goes_on() -> Result<()> {
     let mut cluster = Cluster::prepare("old", Options::nodes(2))?;
     cluster.install(0, &path_in("PORTOLAN_PREVIOUS")?)?;
     (0..2).try_for_each(|node| cluster.start_agent(node))?;
     cluster.wait_ready()?;
-    cluster.wait_problem(1, "node n1: it runs version 0.2.")?;
+    cluster.wait_problem(1, "node n1: it runs version 0.3.")?;
     cluster.install(0, &portolan_testbed::binary()?)?;
     cluster.reload(0)?;
     cluster.wait_no_problem(1)
 }
 
 #[test]
-#[ignore = "needs the release 0.2: `make test-unsupported` builds it"]
+#[ignore = "needs the release 0.3: `make test-unsupported` builds it"]
 fn neither_installer_upgrades_an_old_swarm_and_the_new_one_removes_it() -> Result<()> {
     const OLD: &str = "portolan:previous";
     let cluster = Cluster::prepare("pl-old", Options::nodes(1).on(Machines::Swarm))?;
@@ -46,7 +46,7 @@ fn neither_installer_upgrades_an_old_swarm_and_the_new_one_removes_it() -> Resul
     let refuses = |installer: &str| {
         let printed =
             sh(manager, &format!("! {DOCKER_RUN} {installer} swarm install --image {IMAGE} 2>&1"))?;
-        ensure!(printed.contains("upgrade by way of 0.3") && spec()? == before, "{printed}");
+        ensure!(printed.contains("one release at a time") && spec()? == before, "{printed}");
         Ok(())
     };
     refuses(OLD)?;

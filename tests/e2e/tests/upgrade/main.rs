@@ -56,7 +56,7 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
         if node == 0 {
             both_versions_answer_each_other(&cluster)?;
             let banned = cluster.try_cli(0, &["ban", "192.0.2.7"])?.success()?;
-            ensure!(banned.stderr.contains("member n2 runs version"), "{banned:?}");
+            ensure!(banned.stderr.is_empty(), "{banned:?}");
         }
     }
     cluster.wait_for(2, "the ban", &["bans"], |bans| bans[0]["range"] == "192.0.2.7/32")?;
