@@ -125,7 +125,7 @@ impl NodeNetwork {
         node_network
     }
 
-    /// Reads the settings of the links on which clients' packets arrive. `default_links` have a default route.
+    /// Reads the settings of the links on which clients' packets arrive. `default_links` have the preferred default route.
     pub(crate) fn read_cards(
         &mut self,
         links: &[Link],

@@ -21,7 +21,7 @@ const SHARE: u32 = 100;
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
     ranges: Vec<Ipv4Network>,
-    /// The indexes of the links that have an IPv4 default route in any table.
+    /// The indexes of the links of the main table's preferred IPv4 default route.
     pub(crate) default_links: Vec<u32>,
     next: Option<Instant>,
 }
@@ -45,11 +45,13 @@ impl Ranges {
         };
         match netlink.destinations() {
             Ok(routes) => {
-                let defaults = routes.iter().filter(|(to, _)| to.prefix() == 0);
-                self.default_links = defaults.flat_map(|(_, links)| links).copied().collect();
-                let others =
-                    routes.into_iter().filter(|(_, links)| !links.iter().copied().any(ours));
-                self.ranges = private_ranges(others.map(|(to, _)| to));
+                // A private network often has a default route too, as a backup or in a table of its own.
+                let defaults = routes.iter().filter(|route| route.to.prefix() == 0);
+                let in_main = defaults.filter(|route| route.main_metric.is_some());
+                let preferred = in_main.min_by_key(|route| route.main_metric);
+                self.default_links = preferred.map(|route| route.links.clone()).unwrap_or_default();
+                let others = routes.iter().filter(|route| !route.links.iter().copied().any(ours));
+                self.ranges = private_ranges(others.map(|route| route.to));
             }
             Err(error) => tracing::debug!(%error, "the node's routes cannot be listed"),
         }

@@ -150,7 +150,16 @@ impl Route {
     }
 }
 
-fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Vec<u32>)> {
+/// An IPv4 route of another program.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub(crate) to: Ipv4Network,
+    pub(crate) links: Vec<u32>,
+    /// The route's metric, if it is in the main table.
+    pub(crate) main_metric: Option<u32>,
+}
+
+fn destination(kind: u16, payload: &[u8]) -> Option<Destination> {
     let message = (kind == NEW_ROUTE).then(|| RouteMessage::parse(payload).ok())??;
     let header = &message.header;
     let leads = matches!(header.kind, RouteType::Unicast | RouteType::Local);
@@ -158,9 +167,10 @@ fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Vec<u32>)> {
         return None;
     }
     let mut to = Ipv4Addr::UNSPECIFIED;
-    let mut links = Vec::new();
+    let (mut links, mut metric) = (Vec::new(), 0);
     for attribute in &message.attributes {
         match attribute {
+            RouteAttribute::Priority(number) => metric = *number,
             RouteAttribute::Destination(RouteAddress::Inet(ip)) => to = *ip,
             RouteAttribute::Oif(index) => links.push(*index),
             RouteAttribute::MultiPath(hops) => {
@@ -170,7 +180,8 @@ fn destination(kind: u16, payload: &[u8]) -> Option<(Ipv4Network, Vec<u32>)> {
         }
     }
     let to = Ipv4Network::new(to, header.destination_prefix_length).ok()?;
-    Some((to, links))
+    let main_metric = (u32::from(header.table) == MAIN_TABLE).then_some(metric);
+    Some(Destination { to, links, main_metric })
 }
 
 pub(super) fn address(address: &RouteAddress) -> Option<IpAddr> {
@@ -249,7 +260,7 @@ impl Netlink {
 
     /// Lists the destinations and links of other programs' IPv4 routes in all tables, except those
     /// that drop or refuse packets.
-    pub(crate) fn destinations(&mut self) -> Result<Vec<(Ipv4Network, Vec<u32>)>, NetlinkError> {
+    pub(crate) fn destinations(&mut self) -> Result<Vec<Destination>, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = Family::V4.number();
         self.dump(&RouteNetlinkMessage::GetRoute(message), destination)

@@ -231,18 +231,19 @@ fn only_the_kernel_unpacks_what_ipsec_protects() -> Result<()> {
 }
 
 #[test]
-fn links_are_private_unless_they_lead_to_other_nodes_or_to_a_default_router() -> Result<()> {
+fn links_are_private_unless_they_lead_to_other_nodes_or_to_the_default_router() -> Result<()> {
     let cluster = Cluster::new("ov", 1)?;
     let script =
-        "for name in lan up1 up2; do ip link add $name up type veth peer name far-$name; done
+        "for name in backup lan up1 up2; do ip link add $name up type veth peer name far-$name; done
         ip tuntap add vpn mode tap; ip link set vpn up
-        ip route add default metric 900 nexthop dev up1 nexthop dev up2
-        ip route add default metric 901 dev vpn";
+        ip route replace default nexthop dev up1 nexthop dev up2 nexthop dev vpn
+        ip route add default metric 900 dev backup
+        ip route add default table 101 dev lan";
     cluster.nodes[0].run(["sh", "-ec", script])?;
     portolan_testbed::wait_until(std::time::Duration::from_secs(30), "the routes are read", || {
         let cards = cluster.overlays[0].run(Overlay::node_network)?.cards;
         let private = cards.iter().filter(|(_, card)| card.is_private).map(|(name, _)| name);
-        ensure!(cards.len() == 5 && private.eq(["lan", "vpn"]), "{cards:#?}");
+        ensure!(cards.len() == 6 && private.eq(["backup", "lan", "vpn"]), "{cards:#?}");
         Ok(Some(()))
     })
 }
