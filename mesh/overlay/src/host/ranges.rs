@@ -20,7 +20,7 @@ const SHARE: u32 = 100;
 /// The ranges at the last reading.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
-    ranges: Vec<Ipv4Network>,
+    private: Vec<Ipv4Network>,
     /// The indexes of the links of the main table's preferred IPv4 default route.
     pub(crate) default_links: Vec<u32>,
     next: Option<Instant>,
@@ -28,7 +28,7 @@ pub(crate) struct Ranges {
 
 impl Ranges {
     pub(crate) fn get(&self) -> &[Ipv4Network] {
-        &self.ranges
+        &self.private
     }
 
     /// Returns true if it is time to read the ranges again.
@@ -51,7 +51,7 @@ impl Ranges {
                 let preferred = in_main.min_by_key(|route| route.main_metric);
                 self.default_links = preferred.map(|route| route.links.clone()).unwrap_or_default();
                 let others = routes.iter().filter(|route| !route.links.iter().copied().any(ours));
-                self.ranges = private_ranges(others.map(|route| route.to));
+                self.private = private_ranges(others.map(|route| route.to));
             }
             Err(error) => tracing::debug!(%error, "the node's routes cannot be listed"),
         }

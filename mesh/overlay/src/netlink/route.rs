@@ -174,7 +174,7 @@ fn destination(kind: u16, payload: &[u8]) -> Option<Destination> {
             RouteAttribute::Destination(RouteAddress::Inet(ip)) => to = *ip,
             RouteAttribute::Oif(index) => links.push(*index),
             RouteAttribute::MultiPath(hops) => {
-                links.extend(hops.iter().map(|hop| hop.interface_index))
+                links.extend(hops.iter().map(|hop| hop.interface_index));
             }
             _ => {}
         }

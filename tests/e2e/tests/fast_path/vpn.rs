@@ -54,7 +54,9 @@ fn check_replies(takes_gate: bool) -> Result<()> {
     ensure!(!has_leaked(&cluster)?, "direct server return has bypassed the VPN");
 
     cluster.lab.cut(cluster.node(0))?;
-    cluster.wait_for(1, "n1 is away", &["status"], |status| status["counts"]["nodes"] == 1)?;
+    cluster.wait_for(1, "n1 is away", &["status"], |status| {
+        status.pointer("/counts/nodes") == Some(&1.into())
+    })?;
     server.write_all(SECRET)?;
     wait_until(PATIENCE, "the task has sent its data five more times", || {
         let sockets = task.netns.run(["ss", "-tni"])?.stdout;
