@@ -38,6 +38,19 @@ __noinline int is_private_link(__u32 link)
 	return card && *card & CARD_PRIVATE;
 }
 
+/* Returns the link of the route to the IPv6 client in `scratch`, or 0. The kernel tells it only if it forwards IPv6. */
+static __always_inline __u32 link_to_ipv6_client(struct __sk_buff *skb, struct scratch *scratch)
+{
+	struct bpf_fib_lookup *route = &scratch->route;
+	__builtin_memset(route, 0, sizeof(*route));
+	route->family = AF_INET6;
+	route->ifindex = LOOPBACK_IFINDEX;
+	route->src = scratch->tuple.daddr;
+	route->dst = scratch->tuple.saddr;
+	long result = bpf_fib_lookup(skb, route, sizeof(*route), 0);
+	return !result || result == BPF_FIB_LKUP_RET_NO_NEIGH ? route->ifindex : 0;
+}
+
 /* Sets PRIVATE_CLIENT in the new flow in `scratch` if its client is behind a private link, or may be. */
 __noinline int note_private_client(struct __sk_buff *skb)
 {
@@ -47,7 +60,9 @@ __noinline int note_private_client(struct __sk_buff *skb)
 	int is_private = is_private_link(scratch->flow.ifindex);
 	/* Behind the gate, only the route tells the client's link. */
 	if (!is_private && scratch->packet.gated) {
-		__u32 link = link_to_client(skb, &scratch->tuple, 0);
+		const struct address *client = &scratch->tuple.saddr;
+		int is_ipv4 = !client->word[0] && client->word[2] == MAPPED;
+		__u32 link = is_ipv4 ? link_to_client(skb, &scratch->tuple, 0) : link_to_ipv6_client(skb, scratch);
 		is_private = !link || is_private_link(link);
 	}
 	if (is_private)
