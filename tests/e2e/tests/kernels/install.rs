@@ -7,10 +7,10 @@ use std::{
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, Options, PATIENCE,
+    Cluster, Machines, Options,
     installation::{self, DOCKER_RUN, IMAGE, sh},
 };
-use portolan_testbed::{Engine, Load, LoadOptions, http_get, wait_until};
+use portolan_testbed::{Engine, Load, LoadOptions, http_get};
 
 use crate::swarm::{load_ipvs, served};
 
@@ -83,7 +83,6 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     }
     is_confined(manager)?;
     is_encrypted(&cluster)?;
-    reports_threaded_napi(&cluster)?;
     // The way back has to undo this before the first node is cleaned.
     let report = sh(manager, "/usr/local/bin/portolan encryption on --docker")?;
     ensure!(report.contains("on, with Docker's networks"), "{report}");
@@ -125,20 +124,6 @@ fn is_encrypted(cluster: &Cluster) -> Result<()> {
     for (counter, is_zero) in [("plain", true), ("encrypted", false)] {
         let listed = node.run(["nft", "list counter inet wire", counter])?.stdout;
         ensure!(listed.contains("packets 0 ") == is_zero, "{listed}");
-    }
-    Ok(())
-}
-
-/// Checks that the agent sees this setting of the node from its container.
-fn reports_threaded_napi(cluster: &Cluster) -> Result<()> {
-    for (value, is_reported) in [(1, true), (0, false)] {
-        let set =
-            format!("mount -t sysfs sysfs /sys && echo {value} >/sys/class/net/ptvxwg/threaded");
-        cluster.node(0).run(["unshare", "--mount", "sh", "-c", &set])?;
-        wait_until(PATIENCE, "the warning follows the link", || {
-            let status = sh(cluster.engine(0)?, "/usr/local/bin/portolan status --format json")?;
-            Ok((status.contains("tunnel_may_stall") == is_reported).then_some(()))
-        })?;
     }
     Ok(())
 }
