@@ -111,7 +111,7 @@ fn a_project_keeps_its_rules_through_stops_and_starts() -> Result<()> {
         let map = matrix::map(&cluster, 0)?;
         let calls = map
             .values()
-            .filter(|row| row["to"] == "api")
+            .filter(|row| row["to"] == "api" && row["from"] != "(outside)")
             .filter_map(|row| row["connections"].as_u64());
         ensure!(calls.sum::<u64>() == 4, "{map:#?}");
         Ok(Some(()))
