@@ -96,6 +96,8 @@ __noinline int leave_if_foreign(struct __sk_buff *skb)
 		return leave(FROM_IPSEC);
 	if (is_martian(skb, scratch, card))
 		return leave(MARTIAN);
+	if (scratch->frontend.flags & FRONTEND_NO_PROXY)
+		return 0;
 	if (!yields(skb, t, p->now) || (t->proto == IPPROTO_TCP && !is_syn(p)))
 		return 0;
 	if (t->proto == IPPROTO_TCP)

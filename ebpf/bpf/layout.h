@@ -137,6 +137,8 @@ struct frontend {
 #define FRONTEND_PARTIAL 16
 /* The frontend is in `client_limits`. */
 #define FRONTEND_LIMITED 32
+/* Tasks must see their clients' addresses, so the programs keep the frontend after their lease has run out. */
+#define FRONTEND_NO_PROXY 64
 
 /* A client of a published port. The port tells a frontend from an earlier one with its id. */
 struct client_key {

@@ -14,8 +14,9 @@ use super::{EbpfPlane, served::Served};
 use crate::{
     error::Doing,
     layout::{
-        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_SOURCE,
-        FrontendKey, FrontendLabel, FrontendValue, protocol, read_address, read_text,
+        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LIMITED, FRONTEND_LISTED,
+        FRONTEND_NO_PROXY, FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, protocol,
+        read_address, read_text,
     },
     maps::read,
 };
@@ -149,6 +150,7 @@ impl EbpfPlane {
                 allow,
                 plane: PlaneChoice::Auto,
                 is_swarms: false,
+                requires_client_address: value.flags & FRONTEND_NO_PROXY != 0,
                 limits: if value.flags & FRONTEND_LIMITED == 0 {
                     ClientLimits::default()
                 } else {

@@ -14,8 +14,8 @@ use crate::{
     error::Doing,
     layout::{
         BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LIMITED,
-        FRONTEND_LISTED, FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey, FrontendLabel,
-        FrontendValue, PORT_WORDS, address, number, text,
+        FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey,
+        FrontendLabel, FrontendValue, PORT_WORDS, address, number, text,
     },
     maps::read,
     sockets,
@@ -388,8 +388,10 @@ fn flags(spec: &FrontendSpec) -> u32 {
     let ipv6 = if spec.has_ipv6_backends() { FRONTEND_IPV6 } else { 0 };
     let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
     let limited = if spec.policy.limits.is_none() { 0 } else { FRONTEND_LIMITED };
+    let no_proxy = if spec.policy.requires_client_address { FRONTEND_NO_PROXY } else { 0 };
     listed
         | limited
+        | no_proxy
         | ipv6
         | match spec.policy.balancing {
             Balancing::RoundRobin => 0,

@@ -99,6 +99,10 @@ fn router(shared: Shared) -> Router {
                 Json(requests::cluster_problems(&shared).await)
             }),
         )
+        .route(
+            "/v1/entrances",
+            get(async |State(it): State<Shared>| Json(Facts::gather(&it).await.entrances().rows())),
+        )
         .route("/v1/verify", get(diagnosis::verify))
         .route("/v1/verify/ports", get(diagnosis::verify_ports))
         .route("/v1/netcheck", get(diagnosis::netcheck))

@@ -7,6 +7,7 @@ use admission::Identities;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
 use clients::Clients;
 use encryption::{DockerOverlays, Encryption};
+use entrances::Entrances;
 use floating::Floating;
 use forwarding::{
     Forwarding,
@@ -44,6 +45,7 @@ pub(crate) struct Components {
     pub identities: Arc<Identities>,
     pub sandboxes: Sandboxes,
     pub forwarding: Forwarding,
+    pub entrances: Entrances,
     pub clients: Clients,
     pub probes: Probes,
     pub encryption: Encryption,
@@ -69,6 +71,7 @@ pub(crate) struct Statuses {
     pub identity: admission::Summary,
     pub forwarding: forwarding::Status,
     pub probes: probes::Status,
+    pub entrances: Arc<entrances::Status>,
     clients: clients::Status,
     docker_overlays: DockerOverlays,
     policy: Arc<policy::Status>,
@@ -93,7 +96,8 @@ impl Components {
         tasks.add("the identities", task);
         let sandboxes = Sandboxes::new(inputs, tasks);
         let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
-        let clients = Clients::new(inputs, &peers, &forwarding, boot, tasks);
+        let entrances = Entrances::new(inputs, &sandboxes, &forwarding, tasks);
+        let clients = Clients::new(inputs, &peers, &forwarding, &entrances, boot, tasks);
         let probes = Probes::new(inputs, gossip, &sandboxes, &forwarding, tasks);
         let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
         let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
@@ -102,6 +106,7 @@ impl Components {
             identities,
             sandboxes,
             forwarding,
+            entrances,
             clients,
             probes,
             encryption,
@@ -116,6 +121,7 @@ impl Components {
             identity: self.identities.summary(view),
             forwarding: self.forwarding.status(),
             probes: self.probes.status(),
+            entrances: self.entrances.status.borrow().clone().unwrap_or_default(),
             clients: self.clients.status(),
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
             policy: self.policy.status.borrow().clone(),
@@ -136,6 +142,7 @@ impl Components {
     /// Removes the programs that nobody would tell about new and removed tasks once the node has left. Returns the failures.
     pub(crate) async fn take_down(&self, config: &Config, tasks: &mut Tasks) -> Vec<String> {
         tasks.stop(clients::TASK).await;
+        tasks.stop(entrances::TASK).await;
         tasks.stop(forwarding::VIPS_TASK).await;
         let mut failed = Vec::from_iter(forwarding::clean_vips(&config.bpf_dir).err());
         tasks.stop(service_map::TASK).await;
@@ -151,6 +158,7 @@ impl Components {
 pub(crate) fn clean(config: &Config, filtered: BTreeSet<PathBuf>) -> Vec<String> {
     let mut failed = forwarding::clean(&config.bpf_dir);
     failed.extend(policy::clean(config, filtered).err());
+    failed.extend(entrances::clean(&config.state_dir).err());
     failed.extend(clients::clean(&config.state_dir).err());
     failed.extend(sandboxes::clean(&config.state_dir).err());
     failed
@@ -170,6 +178,14 @@ pub(crate) fn clean_without_agent(config: &Config) -> Vec<String> {
 impl Statuses {
     pub(crate) const fn forwarding<'a>(&'a self, cx: &'a Context) -> forwarding::Report<'a> {
         forwarding::Report { cx, status: &self.forwarding }
+    }
+
+    pub(crate) fn entrances<'a>(&'a self, cx: &'a Context) -> entrances::Report<'a> {
+        entrances::Report {
+            forwarding: self.forwarding(cx),
+            status: &self.entrances,
+            bans: self.clients.for_entrances(),
+        }
     }
 
     pub(crate) const fn probes<'a>(&'a self, cx: &'a Context) -> probes::Report<'a> {
@@ -192,7 +208,8 @@ impl Statuses {
     /// Returns the problems of the features that span the cluster. `without_agent` names the Swarm's nodes that have no agent.
     pub(crate) fn cluster_problems(&self, cx: &Context, without_agent: &[String]) -> Vec<Problem> {
         [
-            self.clients.problems(cx, self.forwarding.planes.as_ref()),
+            self.entrances(cx).problems(),
+            self.clients.problems(),
             self.encryption(cx).problems(),
             floating::Report { cx }.problems().collect(),
             policy::problems(&cx.snapshot, &self.policy, without_agent, &self.refusing_unknown),

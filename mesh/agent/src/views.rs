@@ -79,6 +79,10 @@ impl Facts {
         self.components.forwarding(&self.cx)
     }
 
+    pub(crate) fn entrances(&self) -> entrances::Report<'_> {
+        self.components.entrances(&self.cx)
+    }
+
     pub(crate) const fn probes(&self) -> probes::Report<'_> {
         self.components.probes(&self.cx)
     }
@@ -123,6 +127,7 @@ impl Facts {
             docker: self.docker(),
             overlay_mtu: self.components.forwarding.overlay.mtu,
             ports: self.forwarding().ports(),
+            hidden_clients: self.entrances().hidden_clients(),
             counts: Counts {
                 nodes: self.cx.snapshot.nodes.len(),
                 networks: self.cx.snapshot.networks.len(),

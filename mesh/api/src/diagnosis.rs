@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use portolan_model::Rules;
 use serde::{Deserialize, Serialize};
 
-use super::{PortRow, ServiceRow, TaskRow};
+use super::{EntranceRow, PortRow, ServiceRow, TaskRow};
 
 /// The answer to `portolan explain`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +44,9 @@ pub struct NodeService {
     pub ports: Vec<PortRow>,
     /// The node's problems that concern the service, with remedies.
     pub problems: Vec<String>,
+    /// The ways by which clients reach these ports, if the service restricts them.
+    #[serde(default)]
+    pub entrances: Vec<EntranceRow>,
 }
 
 /// The published ports that a client reaches on the answering node.
@@ -69,6 +72,9 @@ pub struct ExplainedClient {
     /// The bans of the client.
     #[serde(default)]
     pub bans: Vec<crate::BanRow>,
+    /// The restrictions that should keep the client out or limit it, and that may not, each with its port and the reason.
+    #[serde(default)]
+    pub not_enforced: Vec<String>,
 }
 
 /// A check of `portolan verify`.

@@ -23,6 +23,7 @@
 //! | GET `/v1/explain/call?from=A&to=B:PORT` | | a list of [`CallVerdict`] |
 //! | GET `/v1/map` | | [`ClusterMap`] |
 //! | GET `/v1/top?what=W` | | [`Top`] of all ports, or of a service or port, after one second |
+//! | GET `/v1/entrances` | | a list of [`EntranceRow`] |
 //! | GET `/v1/bans` | | a list of [`BanRow`] |
 //! | POST `/v1/bans`, `/v1/bans/lift` | [`AddBans`], [`LiftBans`] | [`BansChanged`] |
 //! | GET `/v1/problems` | | [`ClusterProblems`] |
@@ -45,6 +46,7 @@ mod addresses;
 mod clients;
 mod diagnosis;
 mod encryption;
+mod entrances;
 mod identity;
 mod map;
 mod ports;
@@ -68,6 +70,7 @@ pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
 };
 pub use encryption::{EncryptionReport, Obstacles, SwitchEncryption, TunnelRow};
+pub use entrances::{EntranceRow, HiddenClients, RestrictionRow};
 pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
     RemoveNode, Revoked, Signed, SwitchToIdentities,
@@ -156,6 +159,9 @@ pub struct Status {
     /// The traffic of this node. `None` until it has been measured.
     #[serde(default)]
     pub traffic: Option<Traffic>,
+    /// The entrances that hide clients' addresses, or that are closed for that reason.
+    #[serde(default)]
+    pub hidden_clients: Vec<HiddenClients>,
 }
 
 /// The connections that a node balances, at most ten seconds ago. A UDP flow counts as a connection.

@@ -8,7 +8,7 @@ use portolan_command::{
     table::{Paint, Table, count, shorten},
 };
 
-use crate::{bans, folded, status};
+use crate::{bans, entrances, folded, status};
 
 /// The highest number of ports for each client, and of differences for each check, to show.
 const SHOWN: usize = 15;
@@ -20,16 +20,23 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
         service(&mut text, explained, paint);
     }
     if let Some(client) = &explanation.client {
+        let not_enforced = client.not_enforced.iter().take(SHOWN);
         if !client.bans.is_empty() {
-            return format!(
-                "client {what} is banned from all published ports\n\n{}",
-                bans::table(&client.bans)
-            );
+            let scope = match client.not_enforced.len() {
+                0 => "banned from all published ports",
+                _ => "banned, but may still get in on this node",
+            };
+            let _ = writeln!(text, "client {what} is {scope}");
+            for line in not_enforced {
+                let _ = writeln!(text, "  {line}");
+            }
+            return format!("{text}\n{}", bans::table(&client.bans));
         }
         let verb = if client.uncertain.is_empty() { "can" } else { "may" };
         let open = count(client.open, "published port");
         let _ = writeln!(text, "client {what} {verb} reach {open} on this node");
-        for line in client.uncertain.iter().take(SHOWN).chain(client.limited.iter().take(SHOWN)) {
+        let limited = client.limited.iter().take(SHOWN);
+        for line in client.uncertain.iter().take(SHOWN).chain(limited).chain(not_enforced) {
             let _ = writeln!(text, "  {line}");
         }
         for (ports, way) in [
@@ -37,7 +44,7 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
             (&client.hidden, "through the relay or Docker; tasks do not see its address"),
         ] {
             if !ports.is_empty() {
-                let _ = writeln!(text, "  {} {way}", status::some(ports));
+                let _ = writeln!(text, "  {} {way}", shorten(ports, SHOWN));
             }
         }
         status::problems(&mut text, &client.closed, paint);
@@ -67,6 +74,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     if !row.ports.is_empty() || explained.nodes.iter().any(|node| !node.ports.is_empty()) {
         let _ = write!(text, "\n{}", folded::ports(&explained.nodes, !row.ports.is_empty()));
     }
+    entrances::restrictions(text, &explained.nodes);
     let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
     let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
     for rules in &explained.rules {

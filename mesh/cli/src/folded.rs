@@ -64,7 +64,7 @@ pub(crate) fn ports(nodes: &[NodeService], is_published: bool) -> String {
     table.render()
 }
 
-fn names(mut nodes: Vec<&str>) -> String {
+pub(crate) fn names(mut nodes: Vec<&str>) -> String {
     nodes.sort_by_cached_key(|node| natural_key(node));
     nodes.dedup();
     shorten(&nodes, MAX_NAMES)

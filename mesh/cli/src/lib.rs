@@ -8,6 +8,7 @@ mod bans;
 mod check;
 mod diagnosis;
 mod encryption;
+mod entrances;
 mod folded;
 mod help;
 mod identity;

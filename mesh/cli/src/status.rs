@@ -1,11 +1,11 @@
 //! Formats the status of a node.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::fmt::Write as _;
 
 use portolan_api::{DockerRow, PortRow, Problem, Status, Traffic};
 use portolan_command::table::{Paint, Table, count, duration};
 
-use crate::encryption;
+use crate::{encryption, entrances};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
@@ -84,6 +84,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         );
     }
     ports(&mut text, &status.ports, paint);
+    entrances::hidden_clients(&mut text, status, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
     problems(&mut text, &status.problems, paint);
     warnings(&mut text, &status.findings, paint);
@@ -144,27 +145,6 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     let _ = write!(text, "\n{}", table.render());
     if ports.len() > SHOWN {
         let _ = writeln!(text, "and {} more: portolan services", ports.len() - SHOWN);
-    }
-    let mut hidden = BTreeMap::<&str, Vec<String>>::new();
-    for port in ports {
-        if let Some(reason) = &port.hidden {
-            hidden.entry(reason).or_default().push(port.frontend.clone());
-        }
-    }
-    if !hidden.is_empty() {
-        let _ =
-            writeln!(text, "\n{}", paint.title("Tasks do not see the addresses of all clients"));
-    }
-    for (reason, ports) in hidden {
-        let _ = writeln!(text, "  at {}: {reason}", some(&ports));
-    }
-}
-
-/// Names the first of some ports, and the number of the others.
-pub(crate) fn some(ports: &[String]) -> String {
-    match ports.split_at_checked(SHOWN) {
-        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
-        _ => ports.join(", "),
     }
 }
 
@@ -234,6 +214,7 @@ mod tests {
             uptime_s: 5,
             traffic: Some(Traffic { open: 3, period_s: 60, new: 120, failed: 2 }),
             waiting_for: vec![],
+            hidden_clients: vec![],
             is_starting: false,
             served_elsewhere: vec![],
             not_ready: Some(vec![]),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
-use portolan_model::{MacAddress, PublishedPort};
+use portolan_model::{MacAddress, PortBinding, PublishedPort};
 
 pub(crate) use read::Listed;
 pub use read::{Readable, read, read_list};
@@ -281,6 +281,8 @@ pub struct Container {
     pub runtime: String,
     /// The host ports that the engine or Nomad maps to the container.
     pub published: Vec<PublishedPort>,
+    /// The node's side of these ports, at each of its addresses.
+    pub bindings: Vec<PortBinding>,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,
     /// True if the container has received its stop signal and has not ended yet. The engine does

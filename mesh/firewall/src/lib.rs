@@ -21,7 +21,7 @@ mod walk;
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 pub use clients::Clients;
@@ -41,7 +41,7 @@ pub struct Rules {
 }
 
 /// The IP version of the packets that a table filters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// IPv4 packets.
     V4,
@@ -133,7 +133,13 @@ impl Table {
 }
 
 impl Family {
-    const BOTH: [Self; 2] = [Self::V4, Self::V6];
+    /// Both IP versions.
+    pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
+
+    /// Returns the IP version of an address.
+    pub const fn of(ip: IpAddr) -> Self {
+        if ip.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
 
     /// Returns all addresses of the IP version.
     pub fn clients(self) -> Clients {

@@ -2,14 +2,14 @@
 //! these never reach the relay. The fast path gets packets before Docker does, and Docker still serves those that the fast
 //! path lets pass.
 //!
-//! The Swarm tells which ports are its own. The node's rules only tell whether Docker serves one at the moment.
+//! The Swarm and the engine tell which ports are theirs. The node's rules only tell whether Docker translates one at the moment.
 
 use std::net::SocketAddr;
 
 use portolan_model::Protocol;
 use serde_json::Value;
 
-use crate::Clients;
+use crate::{Clients, Family};
 
 /// A rule that replaces the destination of the packets to one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +18,6 @@ pub struct Translation {
     pub port: (Protocol, u16),
     /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
     to: Option<SocketAddr>,
-    /// True if the rule applies only to some destination addresses.
-    has_address: bool,
 }
 
 impl Translation {
@@ -28,9 +26,9 @@ impl Translation {
         self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
     }
 
-    /// Returns true if the rule leads from all addresses of the node to one of these containers.
-    pub fn publishes_everywhere(&self, containers: &Clients) -> bool {
-        !self.has_address && self.to.is_some_and(|to| containers.contains(to.ip()))
+    /// Returns the IP version of the packets that the rule translates.
+    pub fn family(&self) -> Family {
+        if self.to.is_some_and(|to| to.is_ipv6()) { Family::V6 } else { Family::V4 }
     }
 
     /// Returns the translations in the output of `iptables-save`.
@@ -39,11 +37,7 @@ impl Translation {
             let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
             let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
             let to = value("--to-destination")?.parse().ok()?;
-            Some(Self {
-                port,
-                to: (value("-A")? != "DOCKER-INGRESS").then_some(to),
-                has_address: value("-d").is_some(),
-            })
+            Some(Self { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
         })
     }
 
@@ -68,10 +62,7 @@ impl Translation {
             let to = statements().find_map(|statement| statement.get("dnat"))?;
             let to =
                 SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-            let has_address = statements().any(|it| {
-                it.pointer("/match/left/payload/field").is_some_and(|name| name == "daddr")
-            });
-            Some(Self { port, to: Some(to), has_address })
+            Some(Self { port, to: Some(to) })
         };
         rules.filter_map(translation).collect()
     }

@@ -18,7 +18,7 @@ use crate::{
     manager::{Manager, Node, Service, names},
     port_test, ports,
     preflight::{self, Plan},
-    repair, rollout,
+    repair, restrictions, rollout,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
 };
@@ -36,6 +36,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     say(&format!("Checking {} with {}", count(nodes.len(), "node"), image.name));
     let running = manager.running(installed.as_ref()).await?;
     let plan = preflight::run(&manager, args, (&spec, &image), &nodes, &running).await?;
+    if old.as_ref().is_none_or(|old| old.image() != spec.image()) {
+        restrictions::confirm_closures(&manager).await?;
+    }
 
     let service = deploy(&manager, args, &image, &plan).await?;
     let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();

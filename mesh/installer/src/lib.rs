@@ -20,6 +20,7 @@ mod ports;
 mod preflight;
 mod program;
 mod repair;
+mod restrictions;
 mod rollout;
 mod spec;
 mod ssh;

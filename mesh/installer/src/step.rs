@@ -28,7 +28,7 @@ use crate::{
     job::{ANSWER, POLL_INTERVAL},
     json::text,
     manager::is_manager,
-    port_test, program, repair,
+    port_test, program, repair, restrictions,
     spec::SERVICE,
     version,
 };
@@ -59,6 +59,8 @@ pub(super) struct Checked {
     pub(super) encrypts_docker: bool,
     /// True if IPVS is not loaded, which Swarm's own mesh needs.
     pub(super) lacks_ipvs: bool,
+    /// The ports of containers and stack files that will open or close without the agent. A removal asks for them.
+    pub(super) port_changes: Vec<String>,
 }
 
 /// The answer of the step `report`.
@@ -102,6 +104,11 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             if !peers.is_empty() && !checked.has_other_agent {
                 runtime.block_on(version::refuse_unsupported(&engine, &client))?;
             }
+            let port_changes = if peers.is_empty() {
+                runtime.block_on(restrictions::changes_on_node(&client))
+            } else {
+                Vec::new()
+            };
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
             let firewall = (host.closed_ports)(&config, &peers);
@@ -112,6 +119,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                 nft_error,
                 encrypts_docker,
                 lacks_ipvs,
+                port_changes,
                 ..checked
             })?
         }

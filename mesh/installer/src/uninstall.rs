@@ -17,7 +17,7 @@ use crate::{
     json::{items, text},
     lines::say,
     manager::{Manager, Node, Obstacle, names},
-    preflight,
+    preflight, restrictions,
     spec::{SECRET, SERVICE, Spec},
     step::Checked,
 };
@@ -42,6 +42,9 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     preflight::refuse_other_agents(&checked)?;
     let encrypting = checked.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.encrypts_docker));
     let encrypting = encrypting.map(|(node, _)| *node);
+    if installed.is_some() {
+        restrictions::name_changes(&manager, &checked).await?;
+    }
     warn_of_missing_ipvs(&checked);
     let (mut able, mut unable) = (Vec::new(), Vec::new());
     for (node, outcome) in checked {

@@ -27,6 +27,8 @@ pub enum Capability {
     ClientControl = 7,
     /// In a large cluster, the agent expects the datagrams that test the overlay less often.
     PacedTests = 8,
+    /// The agent applies [`crate::Restrictions`] and bans to all ports that its engine publishes.
+    Entrances = 9,
 }
 
 impl Capability {
@@ -41,6 +43,7 @@ impl Capability {
         Self::FilterVerdicts,
         Self::ClientControl,
         Self::PacedTests,
+        Self::Entrances,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

@@ -26,6 +26,7 @@ mod port;
 mod ranges;
 mod record;
 mod remedy;
+mod restrictions;
 mod rules;
 mod service;
 pub mod shares;
@@ -60,6 +61,7 @@ pub use record::{
     NodeSlices, NodeState, Record, RecordKey, Slice, Task, TaskState,
 };
 pub use remedy::{Deployment, Remedy};
+pub use restrictions::{PortBinding, Restrictions};
 pub use rules::{
     Beyond, CompiledPolicy, Directory, Grant, NOT_INTERNET, NetworkContext, Peer, Ports, Rule,
     RuleError, Rules, Side, Subnet, Target, Workload, is_internet, is_workload_name,

@@ -195,7 +195,8 @@ pub struct Service {
     #[n(12)]
     #[cbor(default)]
     pub plane: PlaneChoice,
-    /// The clients that may connect to the published ports. An empty list allows everyone.
+    /// The clients that may connect to the published ports. An empty list allows everyone, and
+    /// [`crate::Restrictions::nobody`] no one.
     #[n(13)]
     #[cbor(default, with = "crate::cbor::networks")]
     pub allow: Vec<IpNetwork>,
@@ -272,6 +273,11 @@ pub struct Service {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refuses_ipv6: bool,
+    /// True if the published ports must serve no client in a way that hides its address from the task.
+    #[n(29)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub requires_client_address: bool,
 }
 
 impl Service {
@@ -318,6 +324,7 @@ impl Service {
             rules: None,
             limits: ClientLimits::default(),
             refuses_ipv6: false,
+            requires_client_address: false,
         }
     }
 

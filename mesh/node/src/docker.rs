@@ -100,7 +100,7 @@ impl Node {
             let declared = self.declare_service(service, &mut taken);
             if declared.is_err() && service.origin == Origin::Swarm {
                 // Docker runs its tasks nevertheless.
-                unserved.push(service.service.for_rules());
+                unserved.push(service.service.left_to_docker());
             }
             self.note(declared, Some(&service.service.id));
             let by = declarer(service.origin, swarm);
@@ -432,10 +432,12 @@ impl Node {
     }
 }
 
-/// Drops ports and then virtual addresses of an unserved service until it fits into a record.
+/// Drops allowed clients, ports and then virtual addresses of an unserved service until it fits into a record.
 fn shortened(mut service: Service) -> Service {
     while Record::Unserved(service.clone()).encode().is_err()
-        && (service.docker_ports.pop().is_some() || service.docker_vips.pop().is_some())
+        && (service.allow.len() > 1 && service.allow.pop().is_some()
+            || service.docker_ports.pop().is_some()
+            || service.docker_vips.pop().is_some())
     {}
     service
 }

@@ -47,6 +47,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             callers: None,
             plane: PlaneChoice::Auto,
             is_swarms: false,
+            requires_client_address: false,
             limits: portolan_model::ClientLimits::default(),
         },
         sources: None,

@@ -170,6 +170,7 @@ fn spec(
             callers: None,
             plane: service.plane,
             limits: if east_west { ClientLimits::default() } else { service.limits },
+            requires_client_address: !east_west && service.requires_client_address,
             is_swarms,
         },
         sources: sources(snapshot, network),

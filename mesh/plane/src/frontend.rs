@@ -107,6 +107,7 @@ pub struct Backend {
 
 /// The settings for a frontend's flows. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Policy {
     /// The method by which a backend is chosen.
     pub balancing: Balancing,
@@ -135,6 +136,10 @@ pub struct Policy {
     /// The limits for each client.
     #[serde(default)]
     pub limits: ClientLimits,
+    /// True if a plane that hides the client's address may serve only the node's own processes. The fast path then keeps
+    /// the port after its lease has run out.
+    #[serde(default)]
+    pub requires_client_address: bool,
 }
 
 /// A frontend with everything that a plane needs to know.

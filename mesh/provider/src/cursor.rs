@@ -42,6 +42,11 @@ impl<'a> At<'a> {
         self.fault(Fault::new(message, remedy));
     }
 
+    /// Adds the clients that are shut out to the fault that was reported last.
+    pub(crate) fn add_effect(&self, effect: &str) {
+        self.report.add_effect(effect);
+    }
+
     fn unfit(&self, expected: &str) {
         if let Value::Text(text) = &self.node.value
             && has_variable(text)

@@ -31,6 +31,9 @@ pub struct Diagnostic {
     pub message: String,
     /// The remedy, unless the message makes it obvious.
     pub remedy: Option<String>,
+    /// True if the problem is in a restriction, which therefore shuts clients out.
+    #[serde(skip)]
+    pub shuts_out: bool,
 }
 
 impl Diagnostic {
@@ -45,6 +48,7 @@ impl Diagnostic {
             path: text(path),
             message: text(message),
             remedy: remedy.map(text),
+            shuts_out: false,
         }
     }
 
@@ -118,7 +122,16 @@ impl Report {
             path: printable(path.to_owned()),
             message: printable(fault.message),
             remedy: fault.remedy.map(printable),
+            shuts_out: false,
         });
+    }
+
+    /// Adds a clause about the clients that are shut out to the last problem.
+    pub(crate) fn add_effect(&self, effect: &str) {
+        if let Some(last) = self.wrong.borrow_mut().last_mut() {
+            last.message = format!("{}, {effect}", last.message);
+            last.shuts_out = true;
+        }
     }
 
     /// Notes a key that does not concern the network.

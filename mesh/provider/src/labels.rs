@@ -11,7 +11,7 @@ use crate::{
     cursor::{At, Field, instead},
     diagnostic::{Diagnostic, Position, Report},
     port::parse_port,
-    stack::{floating, options, rules, service},
+    stack::{floating, options, restrictions, rules, service},
     yaml::{Key, Node, Value},
 };
 
@@ -109,6 +109,7 @@ impl Labels {
                 mend(service);
             }
         }
+        restrictions::shorten_allow(&root, service);
         if let Some(fault) = service::too_long(service) {
             root.fault(fault);
             read.fits = false;
@@ -163,7 +164,11 @@ fn read_options(at: &At<'_>, service: &mut Service) {
         } else if !KEYS.contains(&field.name) {
             let known: Vec<_> = label_names().collect();
             field.error("unknown label", instead(field.name, &known, "use"));
-            // A typo in the name of a list must not open the service.
+            // A typo in the name of a restriction must not open the service.
+            if let Some(key) = restrictions::key_like(field.name, &field.value) {
+                field.value.add_effect(&format!("so it counts as {LABEL_PREFIX}{key}"));
+                restrictions::read(key, &field.value, service);
+            }
             if let Some(side) = rules::side_like(field.name) {
                 rules::read(&field.value, side, service);
             }

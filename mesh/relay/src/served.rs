@@ -267,9 +267,16 @@ impl Served {
         }
     }
 
-    /// Returns true if the client may connect. `dialled` tells the port, if that matters.
-    pub(crate) fn allows(&self, client: IpAddr, dialled: impl FnOnce() -> Option<u16>) -> bool {
-        self.allows_caller(client, dialled) && self.route.load().spec.policy.allow.contains(client)
+    /// Returns true if the client may connect. `dialled` is called only if the address or the port matters.
+    pub(crate) fn allows(&self, client: IpAddr, dialled: impl Fn() -> Option<SocketAddr>) -> bool {
+        let route = self.route.load();
+        let policy = &route.spec.policy;
+        // A process of the node has the address that it dials as its source.
+        let is_local = || client.is_loopback() || dialled().is_some_and(|to| to.ip() == client);
+        let may_hide = !policy.requires_client_address || policy.proxy_protocol.is_some();
+        policy.allow.contains(client)
+            && (may_hide || is_local())
+            && self.allows_caller(client, || Some(dialled()?.port()))
     }
 
     /// Returns true if the service's network policy allows the client, or if it has none.

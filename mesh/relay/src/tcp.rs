@@ -111,7 +111,7 @@ fn admit(
     client: Socket,
     peer: SocketAddr,
 ) {
-    if !served.allows(peer.ip(), || Some(client.local_addr().ok()?.as_socket()?.port())) {
+    if !served.allows(peer.ip(), || client.local_addr().ok()?.as_socket()) {
         return refuse(served, &client, Refusal::NotAllowed);
     }
     let admitted = match engine.admit(served, peer.ip()) {

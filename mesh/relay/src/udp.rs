@@ -202,7 +202,7 @@ fn begin(
 ) -> Result<(), Refusal> {
     let Datagram { key, received, .. } = first;
     let key = *key;
-    if !served.allows(key.client.ip(), || Some(key.destination.port())) {
+    if !served.allows(key.client.ip(), || Some(key.destination)) {
         return Err(Refusal::NotAllowed);
     }
     let admitted = engine.admit(served, key.client.ip())?;

@@ -13,6 +13,7 @@
 pub mod answers;
 pub mod booted;
 mod cluster;
+pub mod entrances;
 pub mod floating;
 pub mod flood;
 pub mod fresh_machine;

@@ -45,7 +45,8 @@ pub(super) async fn explain(
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
         Subject::Client(ip) => {
-            explanation.client = Some(facts.client(ip, shared.components.clients.bans_of(ip)));
+            explanation.client =
+                Some(facts.entrances().client(ip, shared.components.clients.bans_of(ip)));
         }
         Subject::Services(ids, port) => {
             for id in ids {
@@ -91,6 +92,7 @@ async fn service(
             node,
             ports: Vec::new(),
             problems: vec![reason],
+            entrances: Vec::new(),
         })
     }));
     for node in &mut explained.nodes {

@@ -4,15 +4,13 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use base::member_subject;
 use forwarding::{DOCKERS, VipsStatus, planes::PlanesStats, trace::is_asked};
-use portolan_api::{
-    BanRow, ExplainedClient, ExplainedService, NodeService, PortRow, TraceFrontend,
-};
+use portolan_api::{ExplainedService, NodeService, PortRow, TraceFrontend};
 use portolan_docker::is_of_swarm;
 use portolan_ebpf::DockerOverlay;
 use portolan_model::{
     DockerAddress, PublishMode, PublishedPort, Rules, ServiceId, ServiceView, TaskState, Workload,
 };
-use portolan_plane::{FrontendAddress, PlaneKind, Way};
+use portolan_plane::PlaneKind;
 
 use super::Facts;
 
@@ -163,7 +161,8 @@ impl Facts {
                 "task {task}: it did not answer this node lately, so new connections avoid it for up to 10 seconds"
             )
         }));
-        NodeService { node: self.cx.config.name.clone(), ports, problems }
+        let entrances = self.entrances().rows_of_service(id, asked);
+        NodeService { node: self.cx.config.name.clone(), ports, problems, entrances }
     }
 
     /// Adds the ports in host mode that Docker serves on a node. The node itself may not know them.
@@ -213,50 +212,6 @@ impl Facts {
             ..docker_row(view, format!("{ip}:*"), active)
         });
         rows.collect()
-    }
-
-    /// Explains which published ports of this node a client reaches.
-    pub(crate) fn client(&self, ip: IpAddr, bans: Vec<BanRow>) -> ExplainedClient {
-        let mut client = ExplainedClient { bans, ..ExplainedClient::default() };
-        let forwarding = self.forwarding();
-        for spec in portolan_plane::frontends(&self.cx.snapshot).values() {
-            if matches!(spec.frontend.address, FrontendAddress::Vip(..)) {
-                continue;
-            }
-            let status = forwarding.frontend_status(&spec.frontend);
-            let reason = if !client.bans.is_empty() {
-                Some("the client is banned".to_owned())
-            } else if spec.policy.allow.contains(ip) {
-                status.and_then(|status| status.refusal(ip))
-            } else {
-                Some("the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow".to_owned())
-            };
-            match reason.or_else(|| forwarding.frontend_problem(&spec.frontend)) {
-                None => {
-                    client.open += 1;
-                    let (port, limits) =
-                        (format!("{} of {}", spec.frontend, spec.service_name), spec.policy.limits);
-                    let doubt = status.and_then(|status| status.doubt(ip));
-                    client
-                        .uncertain
-                        .extend(doubt.map(|rules| format!("{port}: {rules} may drop it")));
-                    client.limited.extend(
-                        (!limits.is_none()).then(|| format!("{port}: limited by {limits}")),
-                    );
-                    match status.map_or(Way::Proxy, |status| status.way(ip)) {
-                        Way::Direct => {}
-                        Way::Gate => client.by_gate.push(spec.frontend.to_string()),
-                        Way::Proxy => client.hidden.push(spec.frontend.to_string()),
-                    }
-                }
-                Some(reason) => {
-                    client
-                        .closed
-                        .push(format!("{} of {}: {reason}", spec.frontend, spec.service_name));
-                }
-            }
-        }
-        client
     }
 
     /// Adds the reason if the fast path does not serve on this node at all.
@@ -426,18 +381,5 @@ mod tests {
         assert!(avoided.len() == 1 && avoided[0].starts_with("task web.1: it did not answer"));
         let unknown = facts.node_service(&"none".parse().unwrap(), None, &PlanesStats::default());
         assert!(unknown.problems[0].contains("does not know it yet"));
-    }
-
-    #[test]
-    fn a_client_learns_which_ports_are_closed_to_it() {
-        let mut facts = facts();
-        assert_eq!(facts.client([10, 77, 0, 100].into(), Vec::new()).closed, Vec::<String>::new());
-        let frontends = &mut facts.components.forwarding.planes.as_mut().unwrap().frontends;
-        let (first, status) = frontends.iter_mut().next().unwrap();
-        status.problem = Some("held by another process".to_owned());
-        let (first, all) = (first.clone(), frontends.len());
-        let client = facts.client([10, 77, 0, 100].into(), Vec::new());
-        assert_eq!(client.closed, [format!("{first} of web: held by another process")]);
-        assert_eq!(client.open, all - 1);
     }
 }

@@ -141,6 +141,9 @@ codes! {
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
     BansDiffer = "bans_differ", Warning, Text, "compare `portolan bans` on the nodes, and run `portolan netcheck`";
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
+    RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/restrictions.md)";
+    ClientAddressUnavailable = "client_address_unavailable", Error, Text, "remove that cause, use the PROXY protocol, or remove `client_address` (docs/restrictions.md)";
+
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
     MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node one release at a time, up to this version (docs/operate.md)";

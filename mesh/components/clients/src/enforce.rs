@@ -56,6 +56,7 @@ impl Clients {
                 _ = changes.changed() => {}
                 Ok(()) = self.inputs.snapshots.changed(), if is_active => {}
                 Ok(()) = planes.changed(), if is_active => {}
+                Ok(()) = self.entrances.status.changed(), if is_active => {}
                 () = sleep(until_end.min(if is_active { CHECK_INTERVAL } else { Duration::from_hours(1) })) => {}
             }
         }
@@ -80,7 +81,7 @@ impl Clients {
     }
 
     fn scope(&self) -> Option<Scope> {
-        let ports = self.forwarding.plane.status().borrow().as_ref()?.container_ports.clone();
+        let ports = self.entrances.status.borrow().as_ref()?.proxied_ports();
         let overlay = self.forwarding.overlay.status();
         let overlay = overlay.borrow();
         let bridges =

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, sync::Arc};
 
-use portolan_model::Protocol;
+use entrances::PortMatch;
 use portolan_netfilter::{Table, list};
 use portolan_plane::BanList;
 
@@ -18,8 +18,8 @@ const TABLE: &str = "inet portolan_bans";
 pub(crate) struct Scope {
     /// The bridges of containers. Each connection that the node translates to one of them has dialled a published port.
     pub bridges: BTreeSet<String>,
-    /// The ports at which `docker-proxy` accepts IPv6 clients.
-    pub ports: BTreeSet<(Protocol, u16)>,
+    /// The ports at which a proxy of the engine accepts clients.
+    pub ports: Vec<PortMatch>,
 }
 
 pub(crate) struct Filter {
@@ -55,7 +55,10 @@ impl Filter {
 fn script(bans: &BanList, scope: &Scope, now: u64) -> Option<String> {
     // `nft` has no way to write these characters in a name.
     let bridges = scope.bridges.iter().filter(|name| !name.contains(['"', '*', '\\']));
-    let bridges = list(bridges.map(|name| format!("\"{name}\"")))?;
+    let bridges = list(bridges.map(|name| format!("\"{name}\"")));
+    if bridges.is_none() && scope.ports.is_empty() {
+        return None;
+    }
     let [mut sets, mut forward, mut input] = [const { String::new() }; 3];
     // Writing to a string does not fail.
     for (ip, v4) in [("ip", true), ("ip6", false)] {
@@ -76,21 +79,26 @@ fn script(bans: &BanList, scope: &Scope, now: u64) -> Option<String> {
             sets,
             "set banned_{ip} {{ typeof {ip} saddr; flags interval,timeout; elements = {elements} }}"
         );
-        let _ = writeln!(
-            forward,
-            "ct status dnat ct direction original oifname {bridges} {ip} saddr @banned_{ip} goto refuse"
-        );
-        let _ = writeln!(
-            forward,
-            "ct status dnat ct direction reply iifname {bridges} {ip} daddr @banned_{ip} goto refuse"
-        );
-        for (protocol, port) in scope.ports.iter().filter(|_| !v4) {
-            let _ = writeln!(input, "{protocol} dport {port} goto refuse");
+        if let Some(bridges) = &bridges {
+            let _ = writeln!(
+                forward,
+                "ct status dnat ct direction original oifname {bridges} {ip} saddr @banned_{ip} goto refuse"
+            );
+            let _ = writeln!(
+                forward,
+                "ct status dnat ct direction reply iifname {bridges} {ip} daddr @banned_{ip} goto refuse"
+            );
+        }
+        if !scope.ports.is_empty() {
+            let _ = writeln!(input, "{ip} saddr @banned_{ip} goto proxied");
         }
     }
     if !input.is_empty() {
+        let proxied: Vec<String> =
+            scope.ports.iter().map(|it| format!("{it} goto refuse")).collect();
         input = format!(
-            "chain proxied {{\n{input}}}\nchain input {{\ntype filter hook input priority -10\nip6 saddr @banned_ip6 goto proxied\n}}\n"
+            "chain proxied {{\n{}\n}}\nchain input {{\ntype filter hook input priority -10\n{input}}}\n",
+            proxied.join("\n")
         );
     }
     (!sets.is_empty()).then(|| format!(

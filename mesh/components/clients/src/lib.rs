@@ -24,6 +24,7 @@ use std::{
 };
 
 use base::{Inputs, Tasks};
+use entrances::Entrances;
 use forwarding::Forwarding;
 use peers::{Answer, Peers, Request, fan_out};
 use portolan_api::BanRow;
@@ -48,6 +49,7 @@ pub struct Clients {
     inputs: Inputs,
     peers: Peers,
     forwarding: Forwarding,
+    entrances: Entrances,
     ledger: watch::Sender<Ledger>,
     /// The bans that the planes have got.
     list: watch::Sender<Arc<BanList>>,
@@ -62,6 +64,7 @@ impl Clients {
         inputs: &Inputs,
         peers: &Peers,
         forwarding: &Forwarding,
+        entrances: &Entrances,
         boot: Option<u32>,
         tasks: &mut Tasks,
     ) -> Self {
@@ -72,6 +75,7 @@ impl Clients {
             inputs: inputs.clone(),
             peers: peers.clone(),
             forwarding: forwarding.clone(),
+            entrances: entrances.clone(),
             digest: watch::Sender::new(ledger.digest()),
             ledger: watch::Sender::new(ledger),
             list: watch::Sender::default(),

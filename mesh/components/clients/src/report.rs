@@ -1,9 +1,8 @@
-//! The problems and metrics of bans and limits.
+//! The problems and metrics of bans.
 
-use base::{Context, metrics::Exposition, service_problem};
-use forwarding::planes::PlanesStatus;
+use base::metrics::Exposition;
+use entrances::BanStatus;
 use portolan_api::{Code, Problem};
-use portolan_plane::Server;
 
 base::define_metrics! {
     BANS = Gauge "portolan_bans" []
@@ -39,8 +38,8 @@ impl Progress {
 }
 
 impl Status {
-    /// Returns the places at which a ban or a limit does not hold.
-    pub fn problems(&self, cx: &Context, planes: Option<&PlanesStatus>) -> Vec<Problem> {
+    /// Returns the places at which a ban does not hold.
+    pub fn problems(&self) -> Vec<Problem> {
         let own = [
             (Code::BansNotEnforced, &self.enforced.failure),
             (Code::BansNotSaved, &self.saved.failure),
@@ -57,26 +56,12 @@ impl Status {
                 "it has other bans, and does not answer requests to exchange them",
             ));
         }
-        for view in cx.snapshot.services.values().filter(|view| !view.service.limits.is_none()) {
-            let problem =
-                |observed: String| service_problem(Code::LimitsNotEnforced, view, observed);
-            let mut ports = planes
-                .into_iter()
-                .flat_map(|it| it.frontends.values())
-                .filter(|it| it.spec.service == view.service.id);
-            let by_docker = ports.any(|it| {
-                it.behind == Server::Docker
-                    && (it.server == Server::Docker
-                        || !it.beyond_reach.is_empty()
-                        || it.rules_without_gate().is_some())
-            });
-            if by_docker || !view.service.docker_ports.is_empty() {
-                all.push(problem(
-                    "Docker serves some of its clients, and applies no limits to them".to_owned(),
-                ));
-            }
-        }
         all
+    }
+
+    /// Returns the facts from which the entrances tell if bans hold.
+    pub fn for_entrances(&self) -> BanStatus<'_> {
+        BanStatus { has_bans: self.bans > 0, failure: self.enforced.failure.as_deref() }
     }
 
     /// Adds the component's samples.

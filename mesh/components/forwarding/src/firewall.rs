@@ -1,12 +1,10 @@
 //! The node's firewall, which the planes obey. The agent reads its rules and never changes them.
 //!
 //! The planes cannot apply all rules themselves. In that case the kernel sends the relay's packets
-//! through Docker's chain for users ([`UserChain`]). If Docker serves a port, the kernel applies
-//! the service's list of clients, which Docker does not know ([`docker_ports`]). If the port is a Swarm's and
-//! Docker does not serve a client, the kernel leads it to the relay ([`detours`]).
+//! through Docker's chain for users ([`UserChain`]). If the port is a Swarm's and Docker does not serve a client, the
+//! kernel leads it to the relay ([`detours`]).
 
 mod detours;
-mod docker_ports;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,14 +15,11 @@ use std::{
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use portolan_firewall::{Clients, Family, Firewall, Link, Node};
-use portolan_model::{Protocol, Snapshot};
+use portolan_model::Protocol;
 use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Detours;
-
-use crate::ipvs::has_ipvs;
-use docker_ports::DockerPorts;
 
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
@@ -39,7 +34,6 @@ pub(crate) struct Watcher {
     known: Option<(Arc<Reading>, Node)>,
     user_chain: UserChain,
     user_chain_error: Option<Error>,
-    docker_ports: DockerPorts,
     detours: detours::Tables,
 }
 
@@ -51,7 +45,6 @@ impl Watcher {
             known: None,
             user_chain: UserChain::default(),
             user_chain_error: None,
-            docker_ports: DockerPorts::new(),
             detours: detours::Tables::new(),
         }
     }
@@ -83,20 +76,9 @@ impl Watcher {
         of_mesh.map(|one| one.port).collect()
     }
 
-    /// Returns the ports that an engine leads from all addresses of the node to a container.
-    pub(crate) fn container_ports(&self, node: Option<&NodeNetwork>) -> BTreeSet<Port> {
-        let containers = node
-            .into_iter()
-            .flat_map(|node| &node.containers)
-            .map(|it| IpNetwork::V4(*it))
-            .collect();
-        let all = self
-            .reader
-            .reading()
-            .translations
-            .iter()
-            .filter(|it| it.publishes_everywhere(&containers));
-        &all.map(|it| it.port).collect::<BTreeSet<_>>() - &self.dockers_ports()
+    /// Returns the ports that a rule of the node translates.
+    pub(crate) fn translated(&self) -> BTreeSet<(Family, Port)> {
+        self.reader.reading().translations.iter().map(|it| (it.family(), it.port)).collect()
     }
 
     /// Returns the published frontends that Swarm's own mesh serves for the same services.
@@ -118,21 +100,17 @@ impl Watcher {
         self.detours.program(detours, &self.dockers_ports(), &resolvers.collect());
     }
 
-    /// Sends packets through the rules that only the kernel can apply, and restricts the clients of
-    /// the ports that Docker serves. Returns the relay's ports whose packets pass `DOCKER-USER`.
+    /// Sends packets through the rules that only the kernel can apply. Returns the relay's ports whose packets pass `DOCKER-USER`.
     pub(crate) fn enforce(
         &mut self,
         firewall: &Firewall,
         desired: &Frontends,
         shared: &BTreeSet<Frontend>,
-        snapshot: &Snapshot,
     ) -> BTreeSet<Port> {
         let Some((reading, _)) = &self.known else {
             return BTreeSet::new();
         };
-        let (mut via_docker_user, mut lists) = (BTreeSet::new(), BTreeMap::new());
-        // Docker's mesh may take a port of its services at any moment.
-        let has_ipvs = has_ipvs();
+        let mut via_docker_user = BTreeSet::new();
         let published = desired
             .values()
             .filter(|spec| !matches!(spec.frontend.address, FrontendAddress::Vip(..)));
@@ -146,20 +124,7 @@ impl Watcher {
             {
                 via_docker_user.insert(port);
             }
-            if !(is_shared || has_ipvs && spec.policy.is_swarms) {
-                continue;
-            }
-            let service = snapshot.services.get(&spec.service);
-            let allow = service.map_or(&[][..], |view| &view.service.allow);
-            // The kernel applies all other rules to Docker's packets anyway.
-            let mut clients = Clients::all().less(&verdict.closed_beside_docker);
-            if !allow.is_empty() {
-                clients = clients.and(&allow.iter().copied().collect());
-            }
-            lists.insert(port, clients);
         }
-        lists.retain(|_, list| *list != Clients::all());
-        self.docker_ports.limit(&lists);
         self.user_chain_error = self.user_chain.install(&via_docker_user, reading).err();
         if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
     }
@@ -169,7 +134,7 @@ impl Watcher {
         let user_chain = self.user_chain_error.as_ref().map(|error| {
             format!("cannot apply the rules in DOCKER-USER to packets for the relay: {error}")
         });
-        let tables = self.docker_ports.problem.iter().chain(&self.detours.problem).cloned();
+        let tables = self.detours.problem.clone();
         self.reader.reading().problems().chain(user_chain).chain(tables).collect()
     }
 }
@@ -181,7 +146,7 @@ impl Watcher {
 pub(crate) fn clean() -> Result<(), String> {
     let reader = Reader::start(Watch::default());
     let chain = UserChain::default().install(&BTreeSet::new(), reader.reading());
-    let tables = DockerPorts::new().table.remove().and(detours::Tables::new().table.remove());
+    let tables = detours::Tables::new().table.remove();
     chain.and(tables).map_err(|error| error.to_string())
 }
 

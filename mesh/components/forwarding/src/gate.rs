@@ -140,6 +140,8 @@ impl Gate {
         let udp = frontends.iter().filter(|frontend| frontend.protocol == Protocol::Udp);
         self.udp = udp.cloned().chain(stay).collect();
         let shared = planes.shared().iter().map(|one| (one.protocol, one.port)).collect();
+        let kept = planes.desired_state().values().filter(|it| it.policy.requires_client_address);
+        let kept = kept.map(|it| (it.frontend.protocol, it.frontend.port)).collect();
         let own = dialled(node);
         let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
         let done = addresses.map_err(|error| with_causes(&error)).and_then(|pairs| {
@@ -151,6 +153,7 @@ impl Gate {
                 underlay: snapshot.node(&snapshot.me).map(|me| me.own_address()),
                 addresses: pairs.unwrap_or_default(),
                 shared,
+                kept,
                 entrances,
             })
         });

@@ -13,7 +13,7 @@ use std::{
 
 use portolan_config::Config;
 use portolan_ebpf::Counter;
-use portolan_firewall::Firewall;
+use portolan_firewall::{Family, Firewall};
 use portolan_model::{Protocol, Snapshot};
 use portolan_netfilter::Watch;
 use portolan_overlay::Looks;
@@ -107,8 +107,12 @@ pub struct PlanesStatus {
     pub firewall_problems: Vec<String>,
     /// The floods, and a full table of flows.
     pub overload: Overload,
-    /// The ports that an engine publishes for single containers, at all addresses of the node.
-    pub container_ports: BTreeSet<(Protocol, u16)>,
+    /// The ports whose destination a rule of the node replaces, as Docker's rules do.
+    pub translated: BTreeSet<(Family, (Protocol, u16))>,
+    /// True if the kernel has IPVS, so that Swarm's mesh may take a port of the Swarm's services at any moment.
+    pub has_ipvs: bool,
+    /// False while `frontends` may be incomplete, because the node has not heard from the cluster.
+    pub is_synced: bool,
 }
 
 impl PlanesStatus {

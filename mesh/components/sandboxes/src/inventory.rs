@@ -9,7 +9,10 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_docker::{EngineLink, EngineView, NamedContainer, NetnsLocation};
-use portolan_model::{Container, NetworkContext, Rules, Scope, Snapshot, Subnet, TaskId, Workload};
+use portolan_model::{
+    Container, NetworkContext, PortBinding, Restrictions, Rules, Scope, Snapshot, Subnet, TaskId,
+    Workload,
+};
 use portolan_overlay::NetnsRef;
 use tokio::time::Instant;
 
@@ -55,6 +58,10 @@ pub struct Sandbox {
     pub network: NetworkContext,
     /// See [`NamedContainer::swarm_rules`].
     pub swarm_rules: Option<Rules>,
+    /// The ports that the engine publishes for the sandbox.
+    pub bindings: Vec<PortBinding>,
+    /// See [`NamedContainer::restrictions`].
+    pub restrictions: Restrictions,
 }
 
 impl Sandbox {
@@ -67,6 +74,10 @@ impl Sandbox {
     fn share_with(&mut self, other: Self) {
         self.network.subnets.extend(other.network.subnets);
         self.network.published.extend(other.network.published);
+        self.bindings.extend(other.bindings);
+        if self.restrictions.is_none() {
+            self.restrictions = other.restrictions;
+        }
         let Some((own, other)) = self.record.as_mut().zip(other.record) else { return };
         own.names.extend(other.names);
         if own.project == other.project {
@@ -157,7 +168,9 @@ fn read(
     containers
         .sort_by_key(|it| (it.record.service.is_none(), it.is_placeholder, it.record.started_ms));
     let mut all = Vec::new();
-    for NamedContainer { record, place, network, swarm_rules, .. } in containers {
+    for NamedContainer { record, place, network, swarm_rules, bindings, restrictions, .. } in
+        containers
+    {
         let key = (record.id.clone(), record.started_ms);
         let netns = match place {
             NetnsLocation::Netns(path) => enter(key, NetnsRef::Path(path.clone())),
@@ -170,6 +183,8 @@ fn read(
             netns,
             network: network.clone(),
             swarm_rules: swarm_rules.clone(),
+            bindings: bindings.clone(),
+            restrictions: restrictions.clone(),
         });
     }
     for (id, at) in tasks {
@@ -180,6 +195,8 @@ fn read(
             netns,
             network: NetworkContext::default(),
             swarm_rules: None,
+            bindings: Vec::new(),
+            restrictions: Restrictions::default(),
         });
     }
     let (mut shared, mut alone) = (BTreeMap::<u64, Sandbox>::new(), Vec::new());

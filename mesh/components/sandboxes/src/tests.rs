@@ -20,6 +20,8 @@ fn engine(containers: &[(&str, u32)]) -> EngineView {
             network: made.network,
             is_placeholder: false,
             swarm_rules: None,
+            bindings: made.bindings,
+            restrictions: made.restrictions,
         });
     }
     EngineView { link: EngineLink::Up, known: Some(Arc::new(EngineState { observed, wanted })) }

@@ -38,6 +38,7 @@ impl ImageLabels {
 impl Client {
     /// Inspects a container, and adds keys to the engine's answer:
     /// - `OfSwarm`: true if the Swarm started the container;
+    /// - `OfPodman`: true if the engine is Podman;
     /// - `ImageLabels`: the relevant labels of its image, or null if the engine does not know them,
     ///   for example because the image was removed;
     /// - `PodMembers`: the containers of its pod, if it is a labelled container of Podman.
@@ -63,6 +64,7 @@ impl Client {
             if self.is_podman && is_labelled { self.pod_members(id).await? } else { Value::Null };
         if let Some(keys) = container.as_object_mut() {
             keys.insert("PodMembers".to_owned(), pod);
+            keys.insert("OfPodman".to_owned(), self.is_podman.into());
             keys.insert("OfSwarm".to_owned(), of_swarm.into());
             keys.insert("ImageLabels".to_owned(), image_labels);
         }

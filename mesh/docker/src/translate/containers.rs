@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    Container as Record, NetworkContext, Rules, Scope, Service, Side, Subnet, is_workload_name,
+    Container as Record, NetworkContext, PortBinding, Restrictions, Rules, Scope, Service, Side,
+    Subnet, is_workload_name,
 };
 use portolan_provider::{Labels, is_rule_label};
 
@@ -26,6 +27,10 @@ pub struct NamedContainer {
     pub is_placeholder: bool,
     /// Set for a task of a Swarm: the rules in the container's own labels, which count while its service is unknown.
     pub swarm_rules: Option<Rules>,
+    /// The ports that the engine publishes for the container.
+    pub bindings: Vec<PortBinding>,
+    /// The restrictions in the container's own labels, which count while no node declares its service.
+    pub restrictions: Restrictions,
 }
 
 /// Reads the labels of rules. Outside a Swarm it also removes them, because a container with only such labels is not a task.
@@ -116,7 +121,17 @@ pub(super) fn named(
         place: task::place(container)?,
         network: NetworkContext { subnets, published: container.published.clone() },
         swarm_rules,
+        bindings: container.bindings.clone(),
+        restrictions: own_restrictions(container).unwrap_or_default(),
         is_placeholder: container.name.starts_with("nomad_init_")
             || container.name.ends_with("-infra"),
     })
+}
+
+fn own_restrictions(container: &Container) -> Option<Restrictions> {
+    let mut service = Service::new("restrictions".parse().ok()?);
+    let labels = container.labels.iter().map(|(name, text)| (&**name, &**text));
+    // The declaration of the container's service reports their problems.
+    Labels::apply(labels, "", &mut service);
+    Some(service.restrictions())
 }

@@ -136,6 +136,7 @@ impl LabelPolicy {
 /// Returns true if a label can only keep clients out.
 fn restricts(name: &str, text: &str) -> bool {
     matches!(name, "portolan.allow" | "portolan.from" | "portolan.to")
+        || (name.replace('-', "_") == "portolan.client_address" && text.trim() != "preferred")
         || (name == "portolan.enable" && text.trim() == "false")
 }
 

@@ -90,7 +90,20 @@ pub(super) fn of_swarm(
     );
     let is_served = ours && labels.fits && labels.enabled;
     if !is_served {
-        service = service.for_rules();
+        service = service.left_to_docker();
+        let unlisted = service.docker_ports.get(4 * LISTED_HOST_PORTS);
+        if let Some(first) = unlisted.filter(|_| !service.restrictions().is_none()) {
+            let message = format!(
+                "its restrictions may not apply from {first} on, because Portolan does not serve the service and has no room to list so many ports"
+            );
+            findings.push(Finding::new(
+                Some(&id),
+                &source,
+                "",
+                &message,
+                "publish fewer ports, or let Portolan serve it",
+            ));
+        }
         service.docker_ports.truncate(4 * LISTED_HOST_PORTS);
         if !has_rules {
             unserved.push(service);

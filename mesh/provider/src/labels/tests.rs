@@ -189,6 +189,58 @@ fn a_header_in_every_datagram_is_a_form_of_v2() {
 }
 
 #[test]
+fn a_wrong_restriction_shuts_clients_out_and_says_so() {
+    let nobody = "255.255.255.255/32";
+    let all = "so every client of the published ports is shut out";
+    for (name, text, allowed, said) in [
+        ("portolan.allow", "192.0.2.10/24", nobody, all),
+        ("portolan.allow", "office.example.com", nobody, all),
+        ("portolan.allow", "", nobody, all),
+        ("portolan.allow", "${OFFICE}", nobody, all),
+        ("portolan.allow.office", "192.0.2.0/24", nobody, all),
+        (
+            "portolan.allow",
+            "192.0.2.0/24,x",
+            "192.0.2.0/24",
+            "the clients that it means are shut out",
+        ),
+        ("portolan.alow", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
+        ("portolan.Allowed-IPs", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
+        ("portolan.allow_from", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
+        ("portolan.client_connections", "ten", nobody, all),
+        ("portolan.client_rate", "20", nobody, all),
+        ("portolan.client_conections", "10", "", "counts as portolan.client_connections"),
+        ("portolan.client_address", "true", "", "whose addresses would be hidden are shut out"),
+    ] {
+        let (service, labels) = read(&[(name, text)]);
+        let listed: Vec<String> = service.allow.iter().map(ToString::to_string).collect();
+        assert_eq!(listed.join(","), allowed, "{name}={text}");
+        assert!(!service.restrictions().is_none(), "{name}={text}");
+        let [problem] = &labels.wrong[..] else { panic!("{name}={text}: {:?}", labels.wrong) };
+        assert!(problem.shuts_out && problem.message.contains(said), "{problem}");
+    }
+}
+
+#[test]
+fn an_allow_list_may_have_spaces_or_nobody() {
+    for (text, count) in [("192.0.2.0/24 198.51.100.7,\n2001:db8::/32", 3), ("none", 1)] {
+        let (service, labels) = read(&[("portolan.allow", text)]);
+        assert_eq!((service.allow.len(), labels.wrong), (count, vec![]));
+        assert!(!service.restrictions().allows([203, 0, 113, 9].into()));
+    }
+}
+
+#[test]
+fn an_allow_list_that_is_too_long_loses_its_end_and_stays_in_force() {
+    let long: Vec<String> = (0..5000).map(|at| format!("10.{}.{}.1", at / 256, at % 256)).collect();
+    let (service, labels) =
+        read(&[("portolan.allow", &long.join(",")), ("portolan.publish", "80:80")]);
+    assert!(labels.fits && service.allow.len() > 50, "{}", service.allow.len());
+    let first_dropped = &long[service.allow.len()];
+    assert!(labels.wrong[0].message.contains(&format!("in {first_dropped}/32 and the later")));
+}
+
+#[test]
 fn a_wrong_rule_is_named_and_opens_nothing() {
     let long = (0..100).map(|at| format!("service{at}")).collect::<Vec<_>>().join(",");
     for (name, text, kept, said) in [

@@ -1,15 +1,13 @@
 //! Reads `x-portolan` of a service: options that the Compose format does not have.
 
 use portolan_model::{
-    Balancing, ClientLimits, ClientRate, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol,
-    Service, Side,
+    Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
 };
 
-use super::{floating, rules};
+use super::{floating, restrictions, rules};
 use crate::{
     cursor::{At, Field},
     duration::parse_duration,
-    subnet::parse_cidr,
 };
 
 /// The keys of a service's `x-portolan`.
@@ -21,6 +19,7 @@ pub(crate) const KEYS: &[&str] = &[
     "address_nodes",
     "allow",
     "balancing",
+    "client_address",
     "client_connections",
     "client_rate",
     "drain",
@@ -71,8 +70,7 @@ pub(crate) fn read_option(
         "address" | "address_exclusive" | "address_link" | "address_mode" | "address_nodes" => {
             floating::read(option, service);
         }
-        "client_connections" => service.limits.connections = at.number(1, ClientLimits::MAX),
-        "client_rate" => service.limits.rate = client_rate(at),
+        key if restrictions::KEYS.contains(&key) => restrictions::read(key, at, service),
         "ipv6" => {
             if let Some(wanted) = at.flag() {
                 (service.ipv6, service.refuses_ipv6) = (wanted, !wanted);
@@ -102,15 +100,6 @@ pub(crate) fn read_option(
                 ]),
             );
         }
-        "allow" => {
-            service.allow = at.items().iter().filter_map(|range| range.parse(parse_cidr)).collect();
-            if at.is_empty() {
-                at.error(
-                    "an empty list allows everyone",
-                    "name the networks of the clients that may connect, or remove `allow`",
-                );
-            }
-        }
         "from" => rules::read(at, Side::From, service),
         "to" => rules::read(at, Side::To, service),
         "policy" => rules::read_policy(at, service),
@@ -133,22 +122,6 @@ fn positive(at: &At<'_>) -> Option<u32> {
         return None;
     }
     Some(ms)
-}
-
-fn client_rate(at: &At<'_>) -> Option<ClientRate> {
-    let text = at.text()?;
-    let rate = text.split_once('/').and_then(|(count, unit)| {
-        let count = count.parse().ok().filter(|count| (1..=ClientLimits::MAX).contains(count))?;
-        let (_, period_s) = ClientRate::UNITS.into_iter().find(|(name, _)| *name == unit)?;
-        Some(ClientRate { count, period_s })
-    });
-    if rate.is_none() {
-        at.error(
-            format!("{} is not a rate", crate::diagnostic::quoted(&text)),
-            "write a number from 1 to 1000000 and then /s, /m or /h, such as 20/s",
-        );
-    }
-    rate
 }
 
 fn node_timeout(at: &At<'_>) -> Option<u32> {

@@ -30,6 +30,7 @@ fn a_problem_has_its_place_and_its_remedy() {
             path: "services.web.ports[1]".into(),
             message: "sctp is not supported".into(),
             remedy: Some("publish tcp or udp".into()),
+            shuts_out: false,
         }]
     );
     assert_eq!(

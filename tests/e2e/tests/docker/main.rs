@@ -83,6 +83,11 @@ fn engines_without_a_swarm() -> Result<()> {
         .end()
 }
 
+#[test]
+fn each_restriction_holds_at_each_entrance_or_is_reported() -> Result<()> {
+    portolan_e2e::entrances::try_all(&mut start("entrances", 1, Machines::Swarm, Plane::Ebpf)?)
+}
+
 /// Starts nodes with a Docker engine, the images of the tests, and an agent.
 fn start(prefix: &str, nodes: usize, machines: Machines, plane: Plane) -> Result<Cluster> {
     let options = Options::nodes(nodes).on(machines).plane(plane);

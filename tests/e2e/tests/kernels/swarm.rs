@@ -59,6 +59,16 @@ fn a_real_swarm_keeps_its_mesh_and_gets_the_fast_path_before_it() -> Result<()> 
     served(&cluster, "Swarm's own mesh again", |seen| seen != client)
 }
 
+#[test]
+#[ignore = "needs a kernel with IPVS: `make test-kernels` runs it on one"]
+fn each_restriction_holds_beside_ipvs_or_is_reported() -> Result<()> {
+    load_ipvs()?;
+    let options = Options::nodes(1).on(Machines::Swarm).plane(Plane::Ebpf);
+    let mut cluster = Cluster::start("entrances", options)?;
+    cluster.load_images()?;
+    portolan_e2e::entrances::try_all(&mut cluster)
+}
+
 /// Docker 29.8 needs the socket of a port, and has its rule in the chain `DOCKER`.
 fn is_taken_over_from_docker_29_8(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(0);

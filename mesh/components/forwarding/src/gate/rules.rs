@@ -44,6 +44,8 @@ pub(super) struct Rules {
     pub(super) addresses: BTreeMap<IpAddr, IpAddr>,
     /// The ports that Swarm's own mesh serves too.
     pub(super) shared: Ports,
+    /// The ports that stay with the gate after its lease has run out, because their tasks must see the clients' addresses.
+    pub(super) kept: Ports,
     pub(super) entrances: Vec<Entrance>,
 }
 
@@ -151,13 +153,14 @@ impl Rules {
             );
         }
         let shared: String = by_protocol(&self.shared).map(|ports| ports + " accept\n").collect();
+        let kept: String = by_protocol(&self.kept).map(|ports| ports + " return\n").collect();
         // The lease is an element that expires. Without it, Swarm's mesh and other listeners get new flows, as in
         // `ebpf/bpf/lease.h`.
         tables + &format!(
             "table {TABLE} {{
 set lease {{ typeof meta pkttype; size 4; flags dynamic,timeout; timeout {seconds}s; elements = {{ host }} }}
 chain renewal {{\nmeta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }}\ndrop\n}}
-chain abandoned {{\n{shared}socket transparent 0 accept\n}}
+chain abandoned {{\n{kept}{shared}socket transparent 0 accept\n}}
 {chains}chain prerouting {{\ntype nat hook prerouting priority -101\n{arriving}}}
 chain postrouting {{\ntype nat hook postrouting priority 99\n{leaving}}}
 chain output {{\ntype nat hook output priority -101\n{own}}}

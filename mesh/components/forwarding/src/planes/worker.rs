@@ -18,8 +18,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log};
 use crate::{
-    fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox, overlay::OverlayStatus,
-    overload::Overload,
+    fast_path::FastPath, firewall, gate::Gate, ipvs::has_ipvs, mailbox::Inbox,
+    overlay::OverlayStatus, overload::Overload,
 };
 
 /// The interval at which the thread asks whether the node's network has changed.
@@ -296,7 +296,7 @@ impl Worker {
             return false;
         }
         let (desired, shared) = (self.planes.desired_state(), self.planes.shared());
-        let via_docker_user = self.firewall.enforce(firewall, desired, shared, &self.snapshot);
+        let via_docker_user = self.firewall.enforce(firewall, desired, shared);
         let news = self.via_docker_user != via_docker_user;
         self.via_docker_user = via_docker_user;
         news
@@ -350,9 +350,9 @@ impl Worker {
             relay: self.planes.relay_status().clone(),
             fast: self.fast.status(&self.planes),
             overload: self.overload.clone(),
-            container_ports: self
-                .firewall
-                .container_ports(self.overlay.borrow().node_network.as_ref()),
+            translated: self.firewall.translated(),
+            has_ipvs: has_ipvs(),
+            is_synced: self.planes.is_synced(),
             firewall_problems: self
                 .firewall
                 .problems()

@@ -7,6 +7,11 @@ use super::Report;
 impl Report<'_> {
     /// Returns why the tasks of a published port do not see the addresses of some clients, with the remedy.
     pub(crate) fn hidden(&self, status: &FrontendStatus) -> Option<String> {
+        self.why_proxied(status).filter(|_| !status.spec.policy.requires_client_address)
+    }
+
+    /// Returns why the fast path leaves some clients of a published port to a proxy that would hide their addresses.
+    pub fn why_proxied(&self, status: &FrontendStatus) -> Option<String> {
         let spec = &status.spec;
         let has_tasks = spec.backends.iter().any(|backend| backend.state == BackendState::Active);
         let is_vip = matches!(spec.frontend.address, FrontendAddress::Vip(..));

@@ -178,6 +178,7 @@ impl NodeAddress {
             (allow.is_empty() || allow.iter().any(|range| range.contains(ip)))
                 && status.refusal(ip).is_none()
                 && !verdict.is_metered
+                && (is_carried || !spec.policy.requires_client_address)
                 && (is_carried || status.behind == Server::Docker || !verdict.relay_is_shut)
         };
         let client = self.clients.iter().find(|(_, ip)| is_let_in(*ip));

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use ipnetwork::IpNetwork;
-use portolan_model::{Protocol, PublishedPort};
+use portolan_model::{PortBinding, Protocol, PublishedPort};
 use portolan_provider::LABEL_PREFIX;
 use serde::Deserialize;
 
@@ -33,6 +33,7 @@ pub(in crate::observed) struct Inspected {
     /// [`crate::engine::Client::container`] adds this key and the next ones.
     image_labels: Option<BTreeMap<String, String>>,
     of_swarm: bool,
+    of_podman: bool,
     pod_members: Vec<PodMember>,
 }
 
@@ -136,24 +137,42 @@ impl EndpointSettings {
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 struct Binding {
+    host_ip: String,
     host_port: String,
 }
 
-/// Returns the ports, such as `80/tcp`, that have bindings on the node.
+/// Parses a container's port, such as `80/tcp`.
+fn target(port: &str) -> Option<(u16, Protocol)> {
+    match port.split_once('/')? {
+        (port, "tcp") => Some((port.parse().ok()?, Protocol::Tcp)),
+        (port, "udp") => Some((port.parse().ok()?, Protocol::Udp)),
+        _ => None,
+    }
+}
+
+/// Returns the ports that have bindings on the node.
 fn published(ports: &BTreeMap<String, Vec<Binding>>) -> Vec<PublishedPort> {
     let bound = ports.iter().filter_map(|(port, bindings)| {
-        let (target, protocol) = match port.split_once('/')? {
-            (port, "tcp") => (port, Protocol::Tcp),
-            (port, "udp") => (port, Protocol::Udp),
-            _ => return None,
-        };
-        Some(PublishedPort::new(
-            bindings.first()?.host_port.parse().unwrap_or(0),
-            target.parse().ok()?,
-            protocol,
-        ))
+        let (target, protocol) = target(port)?;
+        Some(PublishedPort::new(bindings.first()?.host_port.parse().unwrap_or(0), target, protocol))
     });
     bound.collect()
+}
+
+/// Returns all bindings. Docker lists one for each IP version, while Podman writes `0.0.0.0` for both.
+fn bindings(ports: &BTreeMap<String, Vec<Binding>>, of_podman: bool) -> Vec<PortBinding> {
+    let all = ports.iter().flat_map(|(port, bindings)| {
+        bindings.iter().filter_map(move |binding| {
+            let address = binding.host_ip.parse::<IpAddr>().ok();
+            Some(PortBinding {
+                protocol: target(port)?.1,
+                port: binding.host_port.parse().ok()?,
+                address: address.filter(|ip| !(of_podman && ip.is_ipv4() && ip.is_unspecified())),
+                has_listener: true,
+            })
+        })
+    });
+    all.collect()
 }
 
 /// Returns the ports that Nomad maps by CNI, of which the engine knows nothing.
@@ -170,10 +189,17 @@ fn nomad_ports(env: &[String]) -> impl Iterator<Item = PublishedPort> {
 impl From<Inspected> for Container {
     fn from(container: Inspected) -> Self {
         let mut published = published(&container.network_settings.ports);
+        let mut bindings = bindings(&container.network_settings.ports, container.of_podman);
         if container.host_config.network_mode.starts_with("container:")
             && container.config.labels.contains_key(crate::NOMAD_LABEL)
         {
             published.extend(nomad_ports(&container.config.env));
+            bindings.extend(nomad_ports(&container.config.env).map(|port| PortBinding {
+                protocol: port.protocol,
+                port: port.published,
+                address: None,
+                has_listener: false,
+            }));
         }
         let state = container.state;
         let sandbox = container.network_settings.sandbox_key;
@@ -205,6 +231,7 @@ impl From<Inspected> for Container {
             stop_timeout_s: container.config.stop_timeout,
             runtime: container.host_config.runtime,
             published,
+            bindings,
             networks: container
                 .network_settings
                 .networks

@@ -1,0 +1,111 @@
+//! The ports that the engine publishes for containers, with their restrictions. The node remembers them, so that the packet
+//! filter is in place when a container starts again, and stays while its service is unknown.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use portolan_model::{PortBinding, Restrictions, ServiceId, Snapshot, TaskId};
+use sandboxes::{Inventory, NetnsError, Sandbox};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::list::Owner;
+
+/// The time for which the ports of a container that has ended stay restricted. The engine reports its successor only after
+/// that has opened them.
+pub(crate) const LINGER_PERIOD: Duration = Duration::from_mins(1);
+
+/// The containers with published ports. Later versions read its JSON.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ContainerPorts {
+    containers: BTreeMap<TaskId, Published>,
+}
+
+/// The published ports of one container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Published {
+    pub owner: Owner,
+    pub bindings: BTreeSet<PortBinding>,
+    /// The time since which the engine has not listed the container.
+    #[serde(skip)]
+    pub ended: Option<Instant>,
+}
+
+impl ContainerPorts {
+    /// Follows the engine and the declarations. Nothing is forgotten while the engine does not answer.
+    pub(crate) fn update(&mut self, inventory: &Inventory, snapshot: &Snapshot, now: Instant) {
+        let publishing = inventory.all.iter().filter(|it| !it.bindings.is_empty());
+        let running: BTreeMap<TaskId, Published> = publishing
+            .map(|sandbox| {
+                let owner = self.owner(sandbox, snapshot);
+                let bindings = sandbox.bindings.iter().copied().collect();
+                (sandbox.id.clone(), Published { owner, bindings, ended: None })
+            })
+            .collect();
+        let bindings = running.values().flat_map(|it| &it.bindings);
+        let taken: BTreeSet<_> = bindings.map(|it| (it.protocol, it.port)).collect();
+        self.containers.retain(|_, it| {
+            it.bindings.retain(|binding| !taken.contains(&(binding.protocol, binding.port)));
+            if let Some(view) = it.owner.service.as_ref().and_then(|id| snapshot.declaration(id)) {
+                it.owner = Owner::of(&view.service);
+            }
+            let is_gone = inventory.is_complete && inventory.is_current;
+            let is_over = is_gone && *it.ended.get_or_insert(now) + LINGER_PERIOD <= now;
+            !it.bindings.is_empty() && !is_over
+        });
+        self.containers.extend(running);
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {
+        self.containers.values()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.containers.is_empty()
+    }
+
+    /// Returns true if a container has ended, so that a later [`Self::update`] forgets it.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.iter().any(|it| it.ended.is_some())
+    }
+
+    /// Returns the restrictions of a sandbox. A Swarm's service keeps its last ones when its declaration disappears.
+    fn owner(&self, sandbox: &Sandbox, snapshot: &Snapshot) -> Owner {
+        let owner = owner(sandbox, snapshot);
+        let mut known = self.iter().map(|it| &it.owner).filter(|it| !it.is_unknown);
+        let last = known.find(|it| owner.is_unknown && it.service == owner.service);
+        last.cloned().unwrap_or(owner)
+    }
+}
+
+/// Returns the owners of the restricted containers that use the host's network.
+pub(crate) fn on_host_network(inventory: &Inventory, snapshot: &Snapshot) -> Vec<Owner> {
+    let all = inventory.all.iter().filter(|it| it.netns == Err(NetnsError::HostNetwork));
+    all.map(|it| owner(it, snapshot)).filter(|it| !it.restrictions.is_none()).collect()
+}
+
+/// Returns the declaration of a sandbox's service, or else its own labels.
+fn owner(sandbox: &Sandbox, snapshot: &Snapshot) -> Owner {
+    let service = service(sandbox, snapshot);
+    if let Some(view) = service.as_ref().and_then(|id| snapshot.declaration(id)) {
+        return Owner::of(&view.service);
+    }
+    let name = sandbox.record.as_ref().and_then(|it| it.names.first());
+    let is_of_swarm = sandbox.swarm_rules.is_some();
+    let kind = if is_of_swarm { "service" } else { "container" };
+    Owner {
+        name: format!("{kind} {}", name.map_or(sandbox.id.as_str(), String::as_str)),
+        service,
+        restrictions: Restrictions::clone(&sandbox.restrictions),
+        is_unknown: is_of_swarm,
+    }
+}
+
+fn service(sandbox: &Sandbox, snapshot: &Snapshot) -> Option<ServiceId> {
+    let task = snapshot.tasks.get(&sandbox.id).filter(|it| it.node == snapshot.me);
+    let of_task = task.and_then(|it| it.task.service.clone());
+    of_task.or_else(|| sandbox.record.as_ref()?.service.clone())
+}

@@ -1,0 +1,319 @@
+//! The packet filter that applies allow lists to the entrances that Docker carries, and closes the entrances that would hide a
+//! required client address. It stays in the kernel when the agent ends.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write as _},
+    net::{IpAddr, Ipv4Addr},
+};
+
+use forwarding::planes::PlanesStatus;
+use ipnetwork::IpNetwork;
+use portolan_firewall::{Clients, Family};
+use portolan_model::Protocol;
+use portolan_netfilter::{Table, list};
+
+use crate::list::{Carrier, Entrance, Role};
+
+const TABLE: &str = "inet portolan_docker";
+/// The node's own processes, and tasks that call a virtual address or the DNS server, are no clients of published ports.
+const EXEMPT: &str = "iif lo accept\niifname \"ptbr*\" accept\niifname ptvx accept";
+/// A priority behind the gate's chains, which take the packets that they screen out of `input`.
+const END_OF_INPUT: i32 = i32::MAX - 90;
+
+/// Some ports of one protocol at one address, or at all addresses of an IP version. `Display` writes a condition for `nft`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PortMatch {
+    destination: Destination,
+    ports: BTreeSet<u16>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Destination {
+    family: Family,
+    address: Option<IpAddr>,
+    protocol: Protocol,
+}
+
+/// The treatment of new connections to some ports.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Action {
+    /// Drop the clients outside these ranges, before Docker sees them.
+    Allow(Vec<IpNetwork>),
+    /// The same, but only if Docker leads them to a container. Until then, the port may be another program's.
+    AllowForwarded(Vec<IpNetwork>),
+    /// Keep all clients from the listeners on the node.
+    CloseListener(Closure),
+    /// Keep all clients from Swarm's mesh.
+    CloseMesh(Closure),
+}
+
+/// The answer to a client that is kept from an entrance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Closure {
+    /// There is none, so the client tries again, and the fast path gets it then.
+    Wait,
+    Refuse,
+}
+
+/// The contents of the table.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Rules {
+    groups: BTreeMap<(Action, Destination), BTreeSet<u16>>,
+    /// The clients that the node's firewall keeps from a port of the planes by a rule that Docker's packets do not pass.
+    closed: BTreeMap<(Protocol, u16), Clients>,
+    /// The address of the agent's DNS server.
+    resolver: Option<Ipv4Addr>,
+}
+
+/// The state of the table in the kernel.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum FilterState {
+    #[default]
+    Current,
+    /// The table of an earlier agent stays until this one knows the cluster's services.
+    Inherited,
+    Failed(String),
+}
+
+pub(crate) struct Filter {
+    table: Table,
+    applied: Option<Rules>,
+    pub state: FilterState,
+}
+
+impl Filter {
+    pub(crate) const fn new() -> Self {
+        Self { table: Table::new(&[TABLE]), applied: None, state: FilterState::Current }
+    }
+
+    pub(crate) fn remove() -> Result<(), String> {
+        Self::new().table.remove().map_err(|error| error.to_string())
+    }
+
+    /// Writes the table if the rules have changed, or if another program has removed it. Blocks.
+    pub(crate) fn apply(&mut self, rules: Rules, is_synced: bool) {
+        if self.applied.is_none() && !is_synced && self.table.exists() {
+            self.state = FilterState::Inherited;
+            return;
+        }
+        if self.applied.as_ref() == Some(&rules) && !self.needs_repair() {
+            return;
+        }
+        let state = match self.table.replace(&rules.script()) {
+            Ok(()) => FilterState::Current,
+            Err(error) => FilterState::Failed(format!(
+                "cannot apply the restrictions of services to the ports that Docker serves, so these may be open to all clients: {error}"
+            )),
+        };
+        if let FilterState::Failed(reason) = &state
+            && state != self.state
+        {
+            tracing::warn!("{reason}; trying again");
+        }
+        (self.applied, self.state) = (Some(rules), state);
+    }
+
+    /// Returns true if [`Self::needs_repair`] may become true.
+    pub(crate) fn is_active(&self) -> bool {
+        self.state != FilterState::Current || self.applied.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
+    pub(crate) fn needs_repair(&mut self) -> bool {
+        self.state != FilterState::Current || self.table.is_lost()
+    }
+}
+
+impl Rules {
+    pub(crate) fn new(all: &[Entrance], planes: &PlanesStatus, resolver: Option<Ipv4Addr>) -> Self {
+        let mut rules = Self { resolver, ..Self::default() };
+        // The ports that the fast path carries, or will carry once it is loaded.
+        let fast = all.iter().filter(|it| it.carrier == Carrier::FastPath);
+        let fast: BTreeSet<_> = fast.map(|it| (Destination::of(it), it.port)).collect();
+        for entrance in all.iter().filter(|it| it.role != Role::Failed) {
+            let destination = Destination::of(entrance);
+            let is_fast = fast.contains(&(destination, entrance.port))
+                || entrance.is_frontend && planes.fast.loading;
+            for action in actions(entrance, if is_fast { Closure::Wait } else { Closure::Refuse }) {
+                rules.groups.entry((action, destination)).or_default().insert(entrance.port);
+            }
+            if entrance.is_frontend && entrance.carrier == Carrier::SwarmMesh {
+                let verdict = planes.firewall.verdict(entrance.protocol, entrance.port);
+                if !verdict.closed_beside_docker.is_empty() {
+                    let closed = rules.closed.entry((entrance.protocol, entrance.port));
+                    closed.or_insert_with(|| verdict.closed_beside_docker.clone());
+                }
+            }
+        }
+        rules
+    }
+
+    fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.closed.is_empty()
+    }
+
+    /// Returns the definition of the table. It has only the hooks that it needs, because each costs every packet.
+    pub(crate) fn script(&self) -> String {
+        let [mut prerouting, mut forward, mut input] = [const { String::new() }; 3];
+        // Writing to a string does not fail.
+        for ((action, destination), ports) in &self.groups {
+            let at = PortMatch { destination: *destination, ports: ports.clone() };
+            let _ = match action {
+                Action::Allow(allow) => writeln!(prerouting, "{at} {}", at.drop_others(allow)),
+                Action::AllowForwarded(allow) => writeln!(
+                    forward,
+                    "oifname {{ docker0, docker_gwbridge }} {} {}",
+                    at.before_nat(),
+                    at.drop_others(allow)
+                ),
+                Action::CloseMesh(closure) => {
+                    writeln!(forward, "oifname docker_gwbridge {} {closure}", at.before_nat())
+                }
+                Action::CloseListener(closure) => writeln!(input, "{at} {closure}"),
+            };
+        }
+        for ((protocol, port), clients) in &self.closed {
+            for family in Family::BOTH {
+                let Some(closed) = list(clients.and(&family.clients()).prefixes()) else {
+                    continue;
+                };
+                let ip = header(family);
+                let _ = writeln!(
+                    prerouting,
+                    "{protocol} dport {port} {ip} saddr {closed} counter drop"
+                );
+            }
+        }
+        let queries = self.resolver.map(|ip| format!("ip daddr {ip} th dport 53 accept\n"));
+        let chains = [
+            // This hook comes after connection tracking, and before Docker replaces the destination.
+            (
+                "lists",
+                "prerouting priority mangle".to_owned(),
+                format!(
+                    "{EXEMPT}\nct state established,related accept\nfib daddr type != local accept\n{}",
+                    queries.unwrap_or_default()
+                ),
+                prerouting,
+            ),
+            (
+                "forwarded",
+                "forward priority -10".to_owned(),
+                "ct state != new accept\nct status & dnat == 0 accept\n".to_owned(),
+                forward,
+            ),
+            (
+                "listeners",
+                format!("input priority {END_OF_INPUT}"),
+                format!("{EXEMPT}\ntcp flags & (syn | ack) != syn accept\n"),
+                input,
+            ),
+        ];
+        let used = chains.into_iter().filter(|(.., rules)| !rules.is_empty());
+        let mut chains: String = used.fold(String::new(), |all, (name, hook, head, rules)| {
+            all + &format!("chain {name} {{\ntype filter hook {hook}\n{head}{rules}}}\n")
+        });
+        if self.groups.keys().any(|(action, _)| action.refuses()) {
+            chains.insert_str(
+                0,
+                "chain refuse {\nmeta l4proto tcp reject with tcp reset\nreject\n}\n",
+            );
+        }
+        if self.is_empty() { chains } else { format!("table {TABLE} {{\n{chains}}}\n") }
+    }
+}
+
+/// Returns the actions by which the restrictions of an entrance hold. [`crate::verdict::judge`] relies on them.
+fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
+    let asked = &entrance.owner.restrictions;
+    let mut all = Vec::new();
+    if !asked.allow.is_empty() && !entrance.carrier.is_plane() {
+        let is_awaited = (entrance.carrier, entrance.role) == (Carrier::DockerNat, Role::Possible);
+        let allow = asked.allow.clone();
+        all.push(if is_awaited { Action::AllowForwarded(allow) } else { Action::Allow(allow) });
+    }
+    if asked.requires_client_address && entrance.carrier.hides_clients() {
+        // The relay refuses such clients too, but only this rule can let them wait.
+        let is_mesh = entrance.carrier == Carrier::SwarmMesh;
+        all.extend(is_mesh.then_some(Action::CloseMesh(closure)));
+        all.extend((!is_mesh || !entrance.is_frontend).then_some(Action::CloseListener(closure)));
+    }
+    all
+}
+
+impl Action {
+    const fn refuses(&self) -> bool {
+        matches!(self, Self::CloseListener(Closure::Refuse) | Self::CloseMesh(Closure::Refuse))
+    }
+}
+
+impl Destination {
+    const fn of(entrance: &Entrance) -> Self {
+        Self { family: entrance.family, address: entrance.address, protocol: entrance.protocol }
+    }
+}
+
+impl PortMatch {
+    /// Returns the fewest conditions that match some entrances.
+    pub(crate) fn of<'a>(entrances: impl Iterator<Item = &'a Entrance>) -> Vec<Self> {
+        let mut groups: BTreeMap<Destination, BTreeSet<u16>> = BTreeMap::new();
+        for entrance in entrances {
+            groups.entry(Destination::of(entrance)).or_default().insert(entrance.port);
+        }
+        groups.into_iter().map(|(destination, ports)| Self { destination, ports }).collect()
+    }
+
+    /// Returns the condition for a packet whose destination Docker has replaced. It ignores the address.
+    fn before_nat(&self) -> String {
+        let Destination { family, protocol, .. } = self.destination;
+        let ports = list(&self.ports).unwrap_or_default();
+        format!(
+            "meta nfproto {} meta l4proto {protocol} ct original proto-dst {ports}",
+            nfproto(family)
+        )
+    }
+
+    /// Returns the end of a rule that drops the clients outside some ranges.
+    fn drop_others(&self, allow: &[IpNetwork]) -> String {
+        let family = self.destination.family;
+        let allowed = allow.iter().copied().collect::<Clients>().and(&family.clients());
+        match list(allowed.prefixes()) {
+            Some(allowed) => format!("{} saddr != {allowed} counter drop", header(family)),
+            None => "counter drop".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for PortMatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Destination { family, address, protocol } = self.destination;
+        match address {
+            Some(ip) => write!(f, "{} daddr {ip}", header(family))?,
+            None => write!(f, "meta nfproto {}", nfproto(family))?,
+        }
+        write!(f, " {protocol} dport {}", list(&self.ports).unwrap_or_default())
+    }
+}
+
+impl fmt::Display for Closure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Wait => "counter drop",
+            Self::Refuse => "counter goto refuse",
+        })
+    }
+}
+
+const fn header(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ip",
+        Family::V6 => "ip6",
+    }
+}
+
+const fn nfproto(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ipv4",
+        Family::V6 => "ipv6",
+    }
+}

@@ -1,0 +1,166 @@
+//! The entrances of this node, and the restrictions at each of them.
+//!
+//! An *entrance* is a way by which a client reaches a container: an IP version, a protocol, an address and a port, with what
+//! carries it. `list.rs` derives all of them from the planes and the engine. `verdict.rs` says if a restriction holds at one.
+//! The packet filter (`filter.rs`), the bans, the problems and `explain` (`report.rs`) all read that list.
+//!
+//! The planes apply restrictions to their own flows, and the component `clients` writes the bans.
+
+mod containers;
+mod filter;
+mod list;
+mod report;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use base::{Inputs, Tasks, cache, publish};
+use forwarding::{Forwarding, planes::PlanesStatus};
+use portolan_docker::EngineLink;
+use sandboxes::{Inventory, Sandboxes};
+use tokio::{
+    sync::watch,
+    task::block_in_place,
+    time::{Instant, sleep},
+};
+
+use containers::ContainerPorts;
+use filter::{Filter, FilterState, Rules};
+use list::{Carrier, Entrance, Owner};
+
+pub use filter::PortMatch;
+pub use report::Report;
+pub use verdict::BanStatus;
+
+/// The name of the component's tasks.
+pub const TASK: &str = "the entrances";
+/// The file in the state directory with the ports that the engine publishes.
+const FILE: &str = "ports.json";
+/// The interval at which a failure is retried, and a lost table noticed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The handle to this component.
+#[derive(Debug, Clone)]
+pub struct Entrances {
+    /// The latest state. It is `None` until the planes have started, and the engine has answered or failed to.
+    pub status: watch::Receiver<Option<Arc<Status>>>,
+}
+
+/// The entrances of this node at one moment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Status {
+    list: Vec<Entrance>,
+    /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them apart.
+    on_host_network: Vec<Owner>,
+    filter: FilterState,
+}
+
+impl Entrances {
+    /// Adds the component's tasks.
+    pub fn new(
+        inputs: &Inputs,
+        sandboxes: &Sandboxes,
+        forwarding: &Forwarding,
+        tasks: &mut Tasks,
+    ) -> Self {
+        let (status, receiver) = watch::channel(None);
+        let (containers, file, writer) = cache::open(inputs.config.state_dir.join(FILE));
+        let follower = Follower {
+            inputs: inputs.clone(),
+            inventory: sandboxes.inventory.clone(),
+            planes: forwarding.plane.status(),
+            containers,
+            filter: Filter::new(),
+            file,
+            status,
+        };
+        tasks.add_endless(TASK, writer);
+        tasks.add_endless(TASK, follower.run());
+        Self { status: receiver }
+    }
+}
+
+impl Status {
+    /// Returns the ports at which a proxy of the engine may accept clients.
+    pub fn proxied_ports(&self) -> Vec<PortMatch> {
+        let has_proxy = |it: &&Entrance| matches!(it.carrier, Carrier::DockerProxy);
+        PortMatch::of(self.list.iter().filter(has_proxy))
+    }
+}
+
+/// Removes the component's table and file. Call this after [`TASK`] has ended.
+pub fn clean(state_dir: &Path) -> Result<(), String> {
+    Filter::remove().and(cache::remove(&state_dir.join(FILE)))
+}
+
+/// The task that keeps the list and the packet filter up to date.
+struct Follower {
+    inputs: Inputs,
+    inventory: watch::Receiver<Inventory>,
+    planes: watch::Receiver<Option<PlanesStatus>>,
+    containers: ContainerPorts,
+    filter: Filter,
+    file: watch::Sender<ContainerPorts>,
+    status: watch::Sender<Option<Arc<Status>>>,
+}
+
+impl Follower {
+    async fn run(mut self) {
+        loop {
+            let begun = Instant::now();
+            block_in_place(|| self.update());
+            // The list of a large cluster is derived once for many changes.
+            sleep(begun.elapsed().min(Duration::from_millis(100))).await;
+            if self.wait_for_change().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn update(&mut self) {
+        let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
+        let inventory = self.inventory.borrow_and_update().clone();
+        self.containers.update(&inventory, &snapshot, Instant::now());
+        publish(&self.file, self.containers.clone());
+        let awaits_engine = !inventory.is_complete && self.is_engine_expected();
+        let (list, rules, is_synced) = {
+            // The planes' thread waits while this is borrowed, so `nft` runs afterwards.
+            let planes = self.planes.borrow_and_update();
+            let Some(planes) = planes.as_ref() else { return };
+            let list = list::entrances(planes, &snapshot, &self.containers);
+            let rules = Rules::new(&list, planes, self.inputs.config.dns_address);
+            (list, rules, planes.is_synced)
+        };
+        self.filter.apply(rules, is_synced);
+        if awaits_engine && self.containers.is_empty() && self.status.borrow().is_none() {
+            return;
+        }
+        let on_host_network = containers::on_host_network(&inventory, &snapshot);
+        let status = Status { list, on_host_network, filter: self.filter.state.clone() };
+        publish(&self.status, Some(Arc::new(status)));
+    }
+
+    /// Returns true if the engine is about to list its containers.
+    fn is_engine_expected(&self) -> bool {
+        let link = self.inputs.docker.as_ref().map(|engine| engine.borrow().link.clone());
+        matches!(link, Some(EngineLink::Connecting | EngineLink::Up))
+    }
+
+    async fn wait_for_change(&mut self) -> Result<(), watch::error::RecvError> {
+        loop {
+            let is_starting = self.status.borrow().is_none();
+            let has_timers = is_starting || self.filter.is_active() || self.containers.has_ended();
+            tokio::select! {
+                changed = self.inputs.snapshots.changed() => return changed,
+                changed = self.inventory.changed() => return changed,
+                changed = self.planes.changed() => return changed,
+                () = sleep(CHECK_INTERVAL), if has_timers => {}
+            }
+            if is_starting || self.filter.needs_repair() || self.containers.has_ended() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Derives the entrances of a node. The planes and the engine say which ports exist, and the kernel's rules only confirm who
+//! carries them.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use forwarding::planes::PlanesStatus;
+use portolan_firewall::Family;
+use portolan_model::{
+    PortBinding, Protocol, PublishMode, Restrictions, Service, ServiceId, Snapshot,
+};
+use portolan_plane::{Frontend, FrontendAddress, FrontendStatus, PlaneKind, Server};
+use serde::{Deserialize, Serialize};
+
+use crate::containers::{ContainerPorts, Published};
+
+/// A way by which clients reach a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Entrance {
+    pub family: Family,
+    pub protocol: Protocol,
+    /// `None` means every address of the node.
+    pub address: Option<IpAddr>,
+    pub port: u16,
+    pub carrier: Carrier,
+    pub role: Role,
+    /// True if the port is a frontend of the planes, even if Swarm's mesh carries this entrance.
+    pub is_frontend: bool,
+    pub owner: Arc<Owner>,
+}
+
+/// The program that takes the clients of an entrance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Carrier {
+    FastPath,
+    Relay {
+        has_proxy_protocol: bool,
+    },
+    SwarmMesh,
+    /// A DNAT rule of the engine, as for `docker run -p` and for ports in host mode.
+    DockerNat,
+    /// `docker-proxy`, or the forwarder of a rootless engine.
+    DockerProxy,
+}
+
+/// The share of a port's clients that an entrance gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The clients of its IP version come here first.
+    Main,
+    /// The fast path leaves some clients to it all the time.
+    Partial,
+    /// It gets the clients while the fast path is down.
+    Fallback,
+    /// It may open before the agent notices. The packet filter covers it, and no report shows it.
+    Possible,
+    /// The relay cannot serve the port, which may belong to another process.
+    Failed,
+}
+
+/// The service or container behind an entrance. It is stored with [`ContainerPorts`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    /// The subject of its problems, such as `service web`.
+    pub name: String,
+    pub service: Option<ServiceId>,
+    pub restrictions: Restrictions,
+    /// True if this node has never seen the declaration of the container's service, which may have more restrictions.
+    pub is_unknown: bool,
+}
+
+/// Returns all entrances of this node.
+pub(crate) fn entrances(
+    planes: &PlanesStatus,
+    snapshot: &Snapshot,
+    containers: &ContainerPorts,
+) -> Vec<Entrance> {
+    let mut all = Vec::new();
+    for status in planes.frontends.values().filter(|it| it.spec.frontend.is_published()) {
+        add_frontend(&mut all, status, planes, snapshot);
+    }
+    let mut taken: BTreeSet<_> = all.iter().map(|it| (it.protocol, it.port)).collect();
+    for container in containers.iter() {
+        add_container(&mut all, container, planes, &taken);
+    }
+    let bindings = containers.iter().flat_map(|it| &it.bindings);
+    taken.extend(bindings.map(|it| (it.protocol, it.port)));
+    let views = snapshot.services.values().chain(snapshot.unserved_services.values());
+    let with_ports = views.filter(|it| !it.service.docker_ports.is_empty());
+    for view in with_ports.filter(|it| snapshot.declaration(&it.service.id) == Some(it)) {
+        add_docker_ports(&mut all, &view.service, planes, &taken);
+    }
+    all
+}
+
+fn add_frontend(
+    all: &mut Vec<Entrance>,
+    status: &FrontendStatus,
+    planes: &PlanesStatus,
+    snapshot: &Snapshot,
+) {
+    let spec = &status.spec;
+    let declared = snapshot.services.get(&spec.service).or(snapshot.declaration(&spec.service));
+    // The planes follow a removal a moment later, and so does Docker.
+    let service = declared.map(|it| &it.service).or(snapshot.removed_services.get(&spec.service));
+    let Some(owner) = service.map(|it| Arc::new(Owner::of(it))) else { return };
+    let address = match spec.frontend.address {
+        FrontendAddress::Ip(ip) => Some(ip),
+        FrontendAddress::Node | FrontendAddress::Vip(..) => None,
+    };
+    for family in families(address) {
+        let mut add = |carrier, role| {
+            all.push(Entrance {
+                family,
+                protocol: spec.frontend.protocol,
+                address,
+                port: spec.frontend.port,
+                carrier,
+                role,
+                is_frontend: true,
+                owner: Arc::clone(&owner),
+            });
+        };
+        let is_fast = status.server == Server::Plane(PlaneKind::Ebpf)
+            && (family == Family::V4 || spec.has_ipv6_backends());
+        let role_behind = if !is_fast {
+            Role::Main
+        } else if status.beyond_reach.is_empty() && status.rules_without_gate().is_none() {
+            Role::Fallback
+        } else {
+            Role::Partial
+        };
+        if is_fast {
+            add(Carrier::FastPath, Role::Main);
+        }
+        let relay = Carrier::Relay { has_proxy_protocol: spec.policy.proxy_protocol.is_some() };
+        let has_mesh = status.behind == Server::Docker;
+        if has_mesh && family == Family::V4 {
+            add(Carrier::SwarmMesh, role_behind);
+            add(relay, Role::Possible);
+            continue;
+        }
+        add(relay, if status.problem.is_some() { Role::Failed } else { role_behind });
+        if has_mesh || planes.has_ipvs && spec.policy.is_swarms {
+            add(Carrier::SwarmMesh, Role::Possible);
+        }
+    }
+}
+
+/// Adds the ports of a container. `frontends` are the ports that the planes serve.
+fn add_container(
+    all: &mut Vec<Entrance>,
+    container: &Published,
+    planes: &PlanesStatus,
+    frontends: &BTreeSet<(Protocol, u16)>,
+) {
+    let owner = Arc::new(container.owner.clone());
+    let has_ended = container.ended.is_some();
+    for &PortBinding { protocol, port, address: bound, has_listener } in &container.bindings {
+        if bound.is_some_and(|ip| ip.is_loopback())
+            || has_ended && frontends.contains(&(protocol, port))
+        {
+            continue;
+        }
+        let has_nat = |family| planes.translated.contains(&(family, (protocol, port)));
+        for family in families(bound) {
+            let mut add = |carrier, role| {
+                all.push(Entrance {
+                    family,
+                    protocol,
+                    address: bound.filter(|ip| !ip.is_unspecified()),
+                    port,
+                    carrier,
+                    role,
+                    is_frontend: false,
+                    owner: Arc::clone(&owner),
+                });
+            };
+            if has_nat(family) && !has_ended {
+                add(Carrier::DockerNat, Role::Main);
+            }
+            // Podman does not say which IP versions it publishes. With NAT for IPv4 it has no proxy.
+            let is_idle = has_nat(family) || has_ended || bound.is_none() && has_nat(Family::V4);
+            if has_listener {
+                add(Carrier::DockerProxy, if is_idle { Role::Possible } else { Role::Main });
+            }
+        }
+    }
+}
+
+/// Adds the ports of a Swarm's service that are left to Docker, unless something else has them on this node.
+fn add_docker_ports(
+    all: &mut Vec<Entrance>,
+    service: &Service,
+    planes: &PlanesStatus,
+    taken: &BTreeSet<(Protocol, u16)>,
+) {
+    let owner = Arc::new(Owner::of(service));
+    for published in &service.docker_ports {
+        let protocol = published.protocol;
+        let ports = published.pairs().map(|(port, _)| port);
+        for port in ports.filter(|port| !taken.contains(&(protocol, *port))) {
+            for family in Family::BOTH {
+                let has_nat = planes.translated.contains(&(family, (protocol, port)));
+                let (carrier, role) = match published.mode {
+                    PublishMode::Ingress if has_nat => (Carrier::SwarmMesh, Role::Main),
+                    PublishMode::Ingress if planes.has_ipvs => (Carrier::SwarmMesh, Role::Possible),
+                    PublishMode::Ingress => continue,
+                    // A task may start here at any moment.
+                    PublishMode::Host => (Carrier::DockerNat, Role::Possible),
+                };
+                let owner = Arc::clone(&owner);
+                let (address, is_frontend) = (None, false);
+                all.push(Entrance {
+                    family,
+                    protocol,
+                    address,
+                    port,
+                    carrier,
+                    role,
+                    is_frontend,
+                    owner,
+                });
+            }
+        }
+    }
+}
+
+/// Returns the IP versions of the clients of an address, or of all addresses.
+fn families(address: Option<IpAddr>) -> impl Iterator<Item = Family> {
+    Family::BOTH.into_iter().filter(move |it| address.is_none_or(|ip| Family::of(ip) == *it))
+}
+
+impl Entrance {
+    /// Returns the address, the port and the protocol.
+    pub(crate) fn frontend(&self) -> Frontend {
+        let address = self.address.map_or(FrontendAddress::Node, FrontendAddress::Ip);
+        Frontend { address, port: self.port, protocol: self.protocol }
+    }
+
+    /// Returns true if clients can come this way now.
+    pub(crate) const fn is_open(&self) -> bool {
+        matches!(self.role, Role::Main | Role::Partial | Role::Fallback)
+    }
+}
+
+impl Carrier {
+    /// Returns true if the task sees a private address in place of the client's.
+    pub(crate) const fn hides_clients(self) -> bool {
+        match self {
+            Self::FastPath | Self::DockerNat => false,
+            Self::Relay { has_proxy_protocol } => !has_proxy_protocol,
+            Self::SwarmMesh | Self::DockerProxy => true,
+        }
+    }
+
+    /// Returns true for Portolan's own planes, which apply all restrictions themselves.
+    pub(crate) const fn is_plane(self) -> bool {
+        matches!(self, Self::FastPath | Self::Relay { .. })
+    }
+
+    /// Returns the name in JSON, and the words for a sentence.
+    pub(crate) const fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::FastPath => ("ebpf", "the fast path"),
+            Self::Relay { .. } => ("relay", "the relay"),
+            Self::SwarmMesh => ("swarm_mesh", "Swarm's mesh"),
+            Self::DockerNat => ("docker_nat", "Docker's NAT rule"),
+            Self::DockerProxy => ("docker_proxy", "docker-proxy"),
+        }
+    }
+}
+
+impl Owner {
+    pub(crate) fn of(service: &Service) -> Self {
+        Self {
+            name: format!("service {}", service.name),
+            service: Some(service.id.clone()),
+            restrictions: service.restrictions(),
+            is_unknown: false,
+        }
+    }
+}

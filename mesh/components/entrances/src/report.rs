@@ -1,0 +1,269 @@
+//! The problems of restrictions, the entrances that hide clients, and the rows of `explain`.
+
+mod client;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forwarding::trace::is_asked;
+use portolan_api::{Code, EntranceRow, HiddenClients, Problem, RestrictionRow, TraceFrontend};
+use portolan_firewall::Family;
+use portolan_model::{Capability, ServiceId};
+use portolan_plane::{BackendState, Frontend, FrontendStatus};
+
+use crate::{
+    Status,
+    filter::FilterState,
+    list::{Carrier, Entrance, Role},
+    verdict::{BanStatus, Restriction, Verdict, judge},
+};
+
+/// The number of ports that a problem names.
+const NAMED_PORTS: usize = 4;
+
+/// The rows and problems of the entrances at one moment.
+#[derive(Clone, Copy)]
+pub struct Report<'a> {
+    /// The cluster and the planes.
+    pub forwarding: forwarding::Report<'a>,
+    /// The component's state.
+    pub status: &'a Status,
+    /// The state of the bans.
+    pub bans: BanStatus<'a>,
+}
+
+/// Some ports, each with the IP versions to which something applies.
+#[derive(Default)]
+struct Ports(BTreeMap<Frontend, BTreeSet<Family>>);
+
+impl Report<'_> {
+    /// Returns the restrictions that do not hold, and the ports that `client_address` closes.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut found: BTreeMap<(Code, &str, String, String), Ports> = BTreeMap::new();
+        for entrance in self.open() {
+            let mut note = |code, effect: String, reason: String| {
+                found
+                    .entry((code, &entrance.owner.name, effect, reason))
+                    .or_default()
+                    .add(entrance);
+            };
+            for restriction in Restriction::of(entrance) {
+                let Verdict::NotEnforced(reason) = self.judge(entrance, restriction) else {
+                    continue;
+                };
+                let effect = format!("`{}` may not hold", restriction.name());
+                match restriction {
+                    // The manual says that limits end with the fast path.
+                    Restriction::Limits if entrance.role == Role::Fallback => {}
+                    Restriction::Limits => note(
+                        Code::LimitsNotEnforced,
+                        "some clients have no limits".to_owned(),
+                        reason,
+                    ),
+                    _ => note(Code::RestrictionNotEnforced, effect, reason),
+                }
+            }
+            if entrance.owner.is_unknown && self.forwarding.cx.snapshot.synced {
+                let reason = "this node has not got the service from a manager's agent";
+                let effect = "restrictions in `deploy.labels` would not hold";
+                note(Code::RestrictionNotEnforced, effect.to_owned(), reason.to_owned());
+            }
+            if let Some(reason) = self.lacks_required_address(entrance) {
+                let effect = "`client_address: required` shuts clients out";
+                note(Code::ClientAddressUnavailable, effect.to_owned(), reason);
+            }
+        }
+        let found = found.into_iter().map(|((code, owner, effect, reason), ports)| {
+            Problem::new(code, owner, format!("{effect} at {}: {reason}", ports.summary()))
+        });
+        let failure = match &self.status.filter {
+            FilterState::Failed(reason) => Some(Problem::of_node(Code::NetfilterFailed, reason)),
+            FilterState::Current | FilterState::Inherited => None,
+        };
+        failure.into_iter().chain(found).chain(self.beyond_the_list()).collect()
+    }
+
+    /// Returns the entrances that hide the addresses of clients, or that are closed for that reason.
+    pub fn hidden_clients(&self) -> Vec<HiddenClients> {
+        let mut groups: BTreeMap<(bool, bool, String), Ports> = BTreeMap::new();
+        for entrance in self.open().filter(|it| self.has_clients(it)) {
+            let is_closed = entrance.owner.restrictions.requires_client_address;
+            let reason = self.why_hidden(entrance);
+            let is_fallback = reason.is_none();
+            if entrance.carrier.hides_clients() && !(is_closed && is_fallback) {
+                let reason = reason
+                    .unwrap_or_else(|| format!("{} carries them", entrance.carrier.names().1));
+                groups.entry((is_fallback, is_closed, reason)).or_default().add(entrance);
+            }
+        }
+        let rows = groups.into_iter().map(|((is_fallback, is_closed, reason), ports)| {
+            HiddenClients { ports: ports.names(), reason, is_fallback, is_closed }
+        });
+        rows.collect()
+    }
+
+    /// Returns all entrances by which clients can come.
+    pub fn rows(&self) -> Vec<EntranceRow> {
+        self.open().map(|entrance| self.row(entrance)).collect()
+    }
+
+    /// Returns the entrances of a service with restrictions, or those of one of its ports.
+    pub fn rows_of_service(&self, id: &ServiceId, port: Option<TraceFrontend>) -> Vec<EntranceRow> {
+        let selected = self.open().filter(|it| {
+            it.owner.service.as_ref() == Some(id)
+                && !it.owner.restrictions.is_none()
+                && port.is_none_or(|port| is_asked(port, &it.frontend()))
+        });
+        selected.map(|entrance| self.row(entrance)).collect()
+    }
+
+    fn row(&self, entrance: &Entrance) -> EntranceRow {
+        let asked = Restriction::of(entrance).chain(self.bans.has_bans.then_some(Restriction::Ban));
+        let restrictions = asked.map(|restriction| {
+            let (enforced_by, reason) = match self.judge(entrance, restriction) {
+                Verdict::Enforced(by) => (Some(by.to_owned()), None),
+                Verdict::NotEnforced(reason) => (None, Some(reason)),
+            };
+            RestrictionRow { name: restriction.name().to_owned(), enforced_by, reason }
+        });
+        EntranceRow {
+            port: entrance.frontend().to_string(),
+            family: family_name(entrance.family).to_owned(),
+            owner: entrance.owner.name.clone(),
+            service_id: entrance.owner.service.as_ref().map(ToString::to_string),
+            carrier: entrance.carrier.names().0.to_owned(),
+            is_fallback: entrance.role == Role::Fallback,
+            hides_clients: entrance.carrier.hides_clients(),
+            restrictions: restrictions.collect(),
+        }
+    }
+
+    fn open(&self) -> impl Iterator<Item = &Entrance> {
+        self.status.list.iter().filter(|it| it.is_open())
+    }
+
+    fn judge(&self, entrance: &Entrance, restriction: Restriction) -> Verdict {
+        judge(entrance, restriction, &self.status.filter, self.bans)
+    }
+
+    fn frontend_status(&self, entrance: &Entrance) -> Option<&FrontendStatus> {
+        self.forwarding.frontend_status(&entrance.frontend()).filter(|_| entrance.is_frontend)
+    }
+
+    /// Returns false if the port has no task, or if the node has no address of the entrance's IP version.
+    fn has_clients(&self, entrance: &Entrance) -> bool {
+        let node = self.forwarding.status.overlay.node_network.as_ref();
+        let has_address =
+            |own: &BTreeSet<_>| own.iter().any(|ip| Family::of(*ip) == entrance.family);
+        let has_task = |status: &FrontendStatus| {
+            status.spec.backends.iter().any(|backend| backend.state == BackendState::Active)
+        };
+        node.is_none_or(|it| has_address(&it.own))
+            && self.frontend_status(entrance).is_none_or(has_task)
+    }
+
+    /// Returns why an entrance that hides clients gets some, or `None` if it only stands by.
+    fn why_hidden(&self, entrance: &Entrance) -> Option<String> {
+        let of_planes =
+            self.frontend_status(entrance).and_then(|it| self.forwarding.why_proxied(it));
+        let reason = match (entrance.carrier, entrance.family) {
+            _ if entrance.role == Role::Fallback => return of_planes,
+            (Carrier::Relay { .. }, Family::V6) => {
+                "the relay carries IPv6 clients, unless all tasks listen on IPv6 and the service has `ipv6: true`"
+            }
+            (Carrier::DockerProxy, Family::V6) => {
+                "docker-proxy carries IPv6 clients, unless the container's network has IPv6 and Docker has `ip6tables`"
+            }
+            (Carrier::DockerProxy, Family::V4) => {
+                "the engine has no NAT rule for the port, so its proxy carries the clients"
+            }
+            (Carrier::SwarmMesh, _) => "Swarm's mesh serves the port",
+            _ => "the relay serves the port",
+        };
+        Some(of_planes.unwrap_or_else(|| reason.to_owned()))
+    }
+
+    /// Returns why `client_address` closes an entrance that the operator needs. Closing IPv6 alone is the option's purpose.
+    fn lacks_required_address(&self, entrance: &Entrance) -> Option<String> {
+        let is_loading = self.forwarding.status.planes.as_ref().is_none_or(|it| it.fast.loading);
+        let is_closed = entrance.owner.restrictions.requires_client_address
+            && entrance.carrier.hides_clients()
+            && (entrance.family == Family::V4 || entrance.address.is_some());
+        self.why_hidden(entrance).filter(|_| is_closed && !is_loading && self.has_clients(entrance))
+    }
+
+    /// Returns the problems of the ways that this node's list cannot have.
+    fn beyond_the_list(&self) -> Vec<Problem> {
+        let cx = self.forwarding.cx;
+        let problem = |subject: &str, observed: String| {
+            Problem::new(Code::RestrictionNotEnforced, subject, observed)
+        };
+        let owners: BTreeSet<&String> =
+            self.status.on_host_network.iter().map(|it| &it.name).collect();
+        let on_host = owners.into_iter().map(|owner| {
+            let observed =
+                "its restrictions do not hold at the ports that it opens on the host's network";
+            problem(owner, observed.to_owned())
+                .remedy("give it a network of its own, or close these ports in the node's firewall")
+        });
+        let mut all: Vec<Problem> = on_host.collect();
+
+        let node = self.forwarding.status.overlay.node_network.as_ref();
+        let has_containers = node.is_some_and(|it| !it.containers.is_empty());
+        if self.bans.has_bans && has_containers && cx.docker.is_none() {
+            let observed = "bans miss the clients that docker-proxy carries, such as IPv6 clients, because the agent follows no engine";
+            all.push(
+                problem(Problem::THIS_NODE, observed.to_owned())
+                    .remedy("set `docker` in the agent's configuration"),
+            );
+        }
+
+        let older = cx.snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Entrances));
+        let older: Vec<&str> = older.map(|(_, node)| node.name.as_str()).collect();
+        if older.is_empty() {
+            return all;
+        }
+        let views = cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
+        let affected = views.map(|view| &view.service).filter(|it| {
+            it.requires_client_address || !it.allow.is_empty() && !it.docker_ports.is_empty()
+        });
+        all.extend(affected.map(|service| {
+            let observed = format!(
+                "the agents on {} know neither `client_address` nor allow lists for ports that are left to Docker",
+                older.join(", ")
+            );
+            problem(&format!("service {}", service.name), observed).remedy("upgrade these agents")
+        }));
+        all
+    }
+}
+
+impl Ports {
+    fn add(&mut self, entrance: &Entrance) {
+        self.0.entry(entrance.frontend()).or_default().insert(entrance.family);
+    }
+
+    /// Returns the ports, such as `*:25/tcp`. A port of which only IPv6 is meant says so.
+    fn names(&self) -> Vec<String> {
+        let name = |(port, families): (&Frontend, &BTreeSet<Family>)| {
+            if families.contains(&Family::V4) { port.to_string() } else { format!("{port} (IPv6)") }
+        };
+        self.0.iter().map(name).collect()
+    }
+
+    fn summary(&self) -> String {
+        let names = self.names();
+        match names.split_at_checked(NAMED_PORTS) {
+            Some((first, more @ [_, ..])) => {
+                format!("{} and {} more", first.join(", "), more.len())
+            }
+            _ => names.join(", "),
+        }
+    }
+}
+
+const fn family_name(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "IPv4",
+        Family::V6 => "IPv6",
+    }
+}

@@ -1,0 +1,97 @@
+//! Explains which published ports of this node a client reaches.
+
+use std::net::IpAddr;
+
+use portolan_api::{BanRow, ExplainedClient};
+use portolan_firewall::Family;
+use portolan_plane::Way;
+
+use super::Report;
+use crate::{
+    list::{Carrier, Entrance, Role},
+    verdict::{Restriction, Verdict},
+};
+
+impl Report<'_> {
+    /// Follows a client to the entrance that it would take at each port. `bans` are its bans.
+    pub fn client(&self, ip: IpAddr, bans: Vec<BanRow>) -> ExplainedClient {
+        let ip = ip.to_canonical();
+        let mut client = ExplainedClient { bans, ..ExplainedClient::default() };
+        let candidates = self.status.list.iter().filter(|it| it.family == Family::of(ip));
+        for entrance in candidates.filter(|it| it.role != Role::Possible) {
+            let status = self.frontend_status(entrance);
+            let way = status.map_or(Way::Proxy, |status| status.way(ip));
+            if (entrance.carrier == Carrier::FastPath) == (way == Way::Proxy) {
+                continue;
+            }
+            let frontend = entrance.frontend();
+            let (_, owner) = entrance.owner.name.split_once(' ').unwrap_or_default();
+            let port = format!("{frontend} of {owner}");
+            let refusal = self
+                .restrict(entrance, ip, &port, &mut client)
+                .or_else(|| status?.refusal(ip))
+                .or_else(|| status.and(self.forwarding.frontend_problem(&frontend)));
+            if let Some(reason) = refusal {
+                client.closed.push(format!("{port}: {reason}"));
+                continue;
+            }
+            client.open += 1;
+            let doubt = status.and_then(|status| status.doubt(ip));
+            client.uncertain.extend(doubt.map(|rules| format!("{port}: {rules} may drop it")));
+            let limits = entrance.owner.restrictions.limits;
+            if !limits.is_none() && self.holds(entrance, Restriction::Limits, &port, &mut client) {
+                client.limited.push(format!("{port}: limited by {limits}"));
+            }
+            if way == Way::Gate {
+                client.by_gate.push(frontend.to_string());
+            } else if entrance.carrier.hides_clients() {
+                client.hidden.push(frontend.to_string());
+            }
+        }
+        client
+    }
+
+    /// Returns the restriction that keeps a client from an entrance, as a reason. Notes those that should, and may not.
+    fn restrict(
+        &self,
+        entrance: &Entrance,
+        ip: IpAddr,
+        port: &str,
+        client: &mut ExplainedClient,
+    ) -> Option<String> {
+        let asked = &entrance.owner.restrictions;
+        let node = self.forwarding.status.overlay.node_network.as_ref();
+        let is_own = ip.is_loopback() || node.is_some_and(|it| it.own.contains(&ip));
+        let is_hidden = entrance.carrier.hides_clients() && !is_own;
+        let is_unlisted = !asked.allows(ip) && (entrance.carrier.is_plane() || !is_own);
+        let reasons = [
+            (Restriction::Ban, !client.bans.is_empty(), "the client is banned"),
+            (
+                Restriction::Allow,
+                is_unlisted,
+                "the service does not allow this client; add it to `allow` in x-portolan, or to the label portolan.allow",
+            ),
+            (
+                Restriction::ClientAddress,
+                asked.requires_client_address && is_hidden,
+                "the task would not see the client's address, and the service has `client_address: required`; `portolan status` tells why",
+            ),
+        ];
+        let mut applying = reasons.into_iter().filter(|(_, applies, _)| *applies);
+        let (.., reason) = applying.find(|(it, ..)| self.holds(entrance, *it, port, client))?;
+        Some(reason.to_owned())
+    }
+
+    /// Returns true if a restriction holds, and notes the reason otherwise.
+    fn holds(
+        &self,
+        entrance: &Entrance,
+        restriction: Restriction,
+        port: &str,
+        client: &mut ExplainedClient,
+    ) -> bool {
+        let Verdict::NotEnforced(reason) = self.judge(entrance, restriction) else { return true };
+        client.not_enforced.push(format!("{port}: {} not enforced: {reason}", restriction.name()));
+        false
+    }
+}

@@ -1,0 +1,223 @@
+use std::{collections::BTreeSet, net::IpAddr};
+
+use base::Context;
+use portolan_api::Code;
+use portolan_firewall::Family;
+use portolan_model::{
+    ClientLimits, PortBinding, Protocol, PublishMode, PublishedPort, Restrictions, Rules as Policy,
+    Service, ServiceView,
+};
+use portolan_plane::{FakePlane, PlaneKind, Planes, Server};
+use sandboxes::{NetnsError, Sandbox};
+
+use super::{containers::LINGER_PERIOD, *};
+
+const STRANGER: &str = "203.0.113.9";
+const STRANGER_V6: &str = "2001:db8::9";
+
+/// A node whose fast path serves the fixtures' service `web`, at port 8080.
+struct Node {
+    cx: Context,
+    sandboxes: Vec<Sandbox>,
+    containers: ContainerPorts,
+    behind: Server,
+    translated: BTreeSet<(Family, (Protocol, u16))>,
+    filter: FilterState,
+    now: Instant,
+}
+
+impl Node {
+    fn new() -> Self {
+        Self {
+            cx: portolan_fixtures::context(),
+            sandboxes: Vec::new(),
+            containers: ContainerPorts::default(),
+            behind: Server::Plane(PlaneKind::Relay),
+            translated: BTreeSet::new(),
+            filter: FilterState::Current,
+            now: Instant::now(),
+        }
+    }
+
+    fn change_web(&mut self, change: impl FnOnce(&mut Service)) {
+        let services = &mut Arc::make_mut(&mut self.cx.snapshot).services;
+        change(Arc::make_mut(
+            &mut services
+                .get_mut(&"web".parse::<portolan_model::ServiceId>().unwrap())
+                .unwrap()
+                .service,
+        ));
+    }
+
+    /// Declares a Swarm's service `db` with an allow list and the port 5432 in host mode.
+    fn declare_db(&mut self) {
+        let port = PublishedPort::new(5432, 5432, Protocol::Tcp);
+        let db = Service {
+            allow: vec!["192.0.2.0/24".parse().unwrap()],
+            docker_ports: vec![PublishedPort { mode: PublishMode::Host, ..port }],
+            ..Service::new("db".parse().unwrap())
+        };
+        let services = &mut Arc::make_mut(&mut self.cx.snapshot).services;
+        services.insert(db.id.clone(), ServiceView::unserved(Arc::new(db), BTreeSet::new()));
+    }
+
+    /// Starts a task of `db`, for which Docker has a NAT rule for IPv4 only.
+    fn start_db(&mut self) {
+        let mut task = portolan_fixtures::sandbox("db", 2, None);
+        task.record.as_mut().unwrap().service = Some("db".parse().unwrap());
+        task.swarm_rules = Some(Policy::default());
+        task.bindings = Vec::from(["0.0.0.0", "::"].map(|ip| PortBinding {
+            protocol: Protocol::Tcp,
+            port: 5432,
+            address: ip.parse().ok(),
+            has_listener: true,
+        }));
+        self.sandboxes = vec![task];
+        self.translated.insert((Family::V4, (Protocol::Tcp, 5432)));
+    }
+
+    fn step(&mut self) -> (forwarding::Status, Status) {
+        let all = Arc::new(self.sandboxes.clone());
+        let inventory = Inventory { all, is_complete: true, is_current: true };
+        self.containers.update(&inventory, &self.cx.snapshot, self.now);
+        let mut fake = Planes::<_, FakePlane>::new(FakePlane::default(), &self.cx.snapshot);
+        fake.step();
+        let mut planes =
+            PlanesStatus { translated: self.translated.clone(), ..PlanesStatus::default() };
+        planes.fast.serves = true;
+        planes.frontends = fake.frontends();
+        planes.frontends.retain(|frontend, _| frontend.port == 8080);
+        for status in planes.frontends.values_mut() {
+            status.server = Server::Plane(PlaneKind::Ebpf);
+            status.behind = self.behind;
+        }
+        let status = Status {
+            list: list::entrances(&planes, &self.cx.snapshot, &self.containers),
+            on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
+            filter: self.filter.clone(),
+        };
+        (forwarding::Status { planes: Some(planes), ..forwarding::Status::default() }, status)
+    }
+
+    fn report<T>(&mut self, read: impl FnOnce(Report<'_>) -> T) -> T {
+        let (forwarding, status) = self.step();
+        let forwarding = forwarding::Report { cx: &self.cx, status: &forwarding };
+        read(Report { forwarding, status: &status, bans: BanStatus::default() })
+    }
+
+    fn script(&mut self) -> String {
+        let (forwarding, status) = self.step();
+        Rules::new(&status.list, &forwarding.planes.unwrap(), None).script()
+    }
+
+    fn problems(&mut self, code: Code) -> Vec<String> {
+        let all = self.report(|it| it.problems());
+        let own = all.iter().filter(|it| it.is(code) && !it.observed.starts_with("the agents on"));
+        own.map(|it| format!("{}: {}", it.subject, it.observed)).collect()
+    }
+
+    fn closed_to(&mut self, client: &str) -> Vec<String> {
+        let client: IpAddr = client.parse().unwrap();
+        let closed = self.report(|it| it.client(client, Vec::new())).closed;
+        closed.iter().map(|line| line.split(": ").next().unwrap().to_owned()).collect()
+    }
+}
+
+#[test]
+fn a_node_without_restrictions_has_no_table() {
+    let mut node = Node::new();
+    node.start_db();
+    assert_eq!(node.script(), "");
+    assert_eq!(node.closed_to(STRANGER), [""; 0]);
+}
+
+#[test]
+fn an_allow_list_covers_a_port_in_host_mode_before_during_and_after_its_task() {
+    let mut node = Node::new();
+    node.declare_db();
+    let forwarded = "ct original proto-dst { 5432 } ip saddr != { 192.0.2.0/24 } counter drop";
+    assert!(node.script().contains(forwarded) && !node.script().contains("tcp dport"));
+
+    node.start_db();
+    let rules = [
+        "meta nfproto ipv4 tcp dport { 5432 } ip saddr != { 192.0.2.0/24 } counter drop",
+        "meta nfproto ipv6 tcp dport { 5432 } counter drop",
+    ];
+    let has_rules = |node: &mut Node| rules.iter().all(|rule| node.script().contains(rule));
+    assert!(has_rules(&mut node), "{}", node.script());
+    assert_eq!(node.closed_to(STRANGER_V6), ["*:5432/tcp of db"]);
+    assert_eq!(node.closed_to("192.0.2.7"), [""; 0]);
+
+    // `docker service rm` removes the declaration before the task ends.
+    Arc::make_mut(&mut node.cx.snapshot)
+        .services
+        .remove(&"db".parse::<portolan_model::ServiceId>().unwrap());
+    assert!(has_rules(&mut node));
+    node.containers = serde_json::from_value(serde_json::json!(node.containers)).unwrap();
+    node.sandboxes.clear();
+    assert!(has_rules(&mut node));
+    assert_eq!(node.closed_to(STRANGER), [""; 0], "the port is gone");
+    node.now += LINGER_PERIOD;
+    assert_eq!(node.script(), "");
+}
+
+#[test]
+fn a_restriction_that_does_not_hold_is_reported() {
+    let mut node = Node::new();
+    node.start_db();
+    assert!(node.problems(Code::RestrictionNotEnforced)[0].contains("has not got the service"));
+    node.declare_db();
+    assert_eq!(node.problems(Code::RestrictionNotEnforced), [""; 0]);
+
+    node.filter = FilterState::Failed("no nft".to_owned());
+    let problem = "service db: `allow` may not hold at *:5432/tcp: no nft";
+    assert_eq!(node.problems(Code::RestrictionNotEnforced), [problem]);
+    let client = node.report(|it| it.client(STRANGER.parse().unwrap(), Vec::new()));
+    assert_eq!((client.closed.len(), client.not_enforced.len()), (0, 1));
+
+    let mut on_host = portolan_fixtures::sandbox("redis", 3, None);
+    on_host.netns = Err(NetnsError::HostNetwork);
+    on_host.restrictions.allow = Restrictions::nobody();
+    (node.sandboxes, node.filter) = (vec![on_host], FilterState::Current);
+    assert!(node.problems(Code::RestrictionNotEnforced)[0].starts_with("container redis: "));
+}
+
+#[test]
+fn limits_are_reported_where_docker_carries_clients_all_the_time() {
+    let mut node = Node::new();
+    let limits = ClientLimits { connections: Some(1), rate: None };
+    node.change_web(|web| web.limits = limits);
+    node.behind = Server::Docker;
+    assert_eq!(node.problems(Code::LimitsNotEnforced), [""; 0]);
+    node.start_db();
+    node.sandboxes[0].restrictions.limits = limits;
+    assert_eq!(node.problems(Code::LimitsNotEnforced).len(), 2, "by NAT and by the proxy");
+}
+
+#[test]
+fn entrances_that_hide_clients_are_named_and_can_be_closed() {
+    let mut node = Node::new();
+    node.behind = Server::Docker;
+    node.start_db();
+    let hidden = |node: &mut Node| -> Vec<(String, bool, bool)> {
+        let all = node.report(|it| it.hidden_clients());
+        all.iter().map(|it| (it.ports.join(", "), it.is_fallback, it.is_closed)).collect()
+    };
+    let proxied = ("*:5432/tcp (IPv6)".to_owned(), false, false);
+    let relayed = |is_closed| ("*:8080/tcp (IPv6)".to_owned(), false, is_closed);
+    let fallback = ("*:8080/tcp".to_owned(), true, false);
+    assert_eq!(hidden(&mut node), [proxied.clone(), relayed(false), fallback]);
+
+    node.change_web(|web| web.requires_client_address = true);
+    assert_eq!(hidden(&mut node), [proxied, relayed(true)]);
+    assert_eq!(node.closed_to(STRANGER_V6), ["*:8080/tcp of web"]);
+    assert_eq!(node.closed_to(STRANGER), [""; 0]);
+    assert_eq!(node.problems(Code::ClientAddressUnavailable), [""; 0]);
+    for rule in [
+        "meta nfproto ipv4 meta l4proto tcp ct original proto-dst { 8080 } counter drop",
+        "meta nfproto ipv4 tcp dport { 8080 } counter drop",
+        "meta nfproto ipv6 tcp dport { 8080 } counter goto refuse",
+    ] {
+        assert!(node.script().contains(rule), "{}", node.script());
+    }
+}

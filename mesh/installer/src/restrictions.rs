@@ -1,0 +1,245 @@
+//! Names the ports that an installation will close, and those that a removal will open or close.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, IsTerminal},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use portolan_api::{EntranceRow, ServiceRow};
+use portolan_command::client::Client;
+use portolan_docker::{DesiredState, LabelPolicy, Observed, observed::read_list, translate};
+use portolan_model::{PublishedPort, Restrictions, Service};
+use serde_json::Value;
+
+use crate::{
+    job::Outcome,
+    lines::say,
+    manager::{Manager, Node, names},
+    step::Checked,
+};
+
+/// The wait for the node's agent.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most lines in a node's answer, which has to fit into a line of its log.
+const MAX_LINES: usize = 60;
+
+/// Prints the services that this version closes to some clients, although 0.4 and Swarm's mesh let them in. In a terminal, it
+/// asks before it goes on.
+pub(super) async fn confirm_closures(manager: &Manager) -> Result<()> {
+    let lines = closures(&services(manager).await?.1);
+    if lines.is_empty() {
+        return Ok(());
+    }
+    say("This version enforces restrictions that may close ports which are open now:");
+    lines.iter().for_each(|line| say(&format!("  {line}")));
+    if io::stdin().is_terminal() {
+        say("Continue? [y/N]");
+        // The runtime does not wait for this thread, so Ctrl-C still ends the command.
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || sender.send(io::stdin().lines().next()));
+        let answer = answer.await?.transpose()?.unwrap_or_default();
+        ensure!(
+            matches!(answer.trim(), "y" | "Y" | "yes"),
+            "correct or remove these labels, or answer y; the Swarm is unchanged"
+        );
+    }
+    Ok(())
+}
+
+/// Prints the ports that will open or close without Portolan.
+pub(super) async fn name_changes(
+    manager: &Manager,
+    checked: &[(&Node, Outcome<Checked>)],
+) -> Result<()> {
+    let (observed, wanted) = services(manager).await?;
+    let mut lines = changes_of_swarm(&observed, &wanted);
+    let mut of_nodes = BTreeMap::<&str, Vec<&Node>>::new();
+    for (node, outcome) in checked {
+        for line in outcome.iter().flat_map(|it| &it.port_changes) {
+            of_nodes.entry(line).or_default().push(node);
+        }
+    }
+    lines.extend(of_nodes.into_iter().map(|(line, nodes)| format!("{line} (on {})", names(nodes))));
+    if !lines.is_empty() {
+        say("Without Portolan, these ports change:");
+    }
+    lines.iter().for_each(|line| say(&format!("  {line}")));
+    Ok(())
+}
+
+/// Asks this node's agent for the changes that the Swarm does not know: those of bans, containers and stack files.
+pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
+    let client = client.clone().with_timeout(AGENT_TIMEOUT);
+    let (entrances, services) = tokio::join!(
+        client.get::<Vec<EntranceRow>>("/v1/entrances"),
+        client.get::<Vec<ServiceRow>>("/v1/services")
+    );
+    let (Ok(entrances), Ok(services)) = (entrances, services) else {
+        return vec!["the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer".to_owned()];
+    };
+    let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
+    let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
+    let has = |row: &EntranceRow, name| row.restrictions.iter().any(|it| it.name == name);
+    let mut lines = BTreeSet::new();
+    for row in &entrances {
+        if has(row, "bans") {
+            lines.insert("all bans end".to_owned());
+        }
+        if row.service_id.as_ref().is_some_and(|id| of_swarm.contains(id))
+            || row.carrier == "swarm_mesh"
+        {
+            continue;
+        }
+        let (owner, port) = (&row.owner, &row.port);
+        if matches!(row.carrier.as_str(), "ebpf" | "relay") {
+            lines.insert(format!("{owner}: {port} closes, because only Portolan publishes it"));
+        } else if has(row, "allow") || row.hides_clients && has(row, "client_address") {
+            lines.insert(format!("{owner}: {port} opens to all clients"));
+        }
+    }
+    let more = lines.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
+    lines
+        .into_iter()
+        .take(MAX_LINES)
+        .chain(more.map(|more| format!("{more} more ports change")))
+        .collect()
+}
+
+/// Reads the Swarm's services as the agents will.
+async fn services(manager: &Manager) -> Result<(Observed, DesiredState)> {
+    let listed: Value = manager.engine.get("/services").await?;
+    let (services, unreadable) = read_list(listed)
+        .map_err(|error| anyhow!(error.reason))
+        .context("cannot read the Swarm's services")?;
+    for service in &unreadable {
+        say(&format!(
+            "Warning: the ports of service {} are unknown: {}",
+            service.name, service.reason
+        ));
+    }
+    let observed = Observed { services, ..Observed::default() };
+    let wanted = translate(&observed, &LabelPolicy::default());
+    Ok((observed, wanted))
+}
+
+fn closures(wanted: &DesiredState) -> Vec<String> {
+    let misread = wanted.diagnostics.iter().filter(|it| it.diagnostic.shuts_out);
+    let mut lines: Vec<String> = misread.map(|it| it.diagnostic.to_string()).collect();
+    for service in declared(wanted) {
+        let (name, asked) = (&service.name, service.restrictions());
+        if !asked.allow.is_empty() && !service.docker_ports.is_empty() {
+            let clients = match &asked.allow {
+                allow if *allow == Restrictions::nobody() => "no client".to_owned(),
+                allow => format!("only {}", joined(allow)),
+            };
+            lines.push(format!(
+                "service {name}: {clients} can reach {}",
+                joined(&service.docker_ports)
+            ));
+        }
+        if asked.requires_client_address {
+            lines.push(format!(
+                "service {name}: clients whose addresses would be hidden are shut out"
+            ));
+        }
+    }
+    lines
+}
+
+fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
+    let mut lines = Vec::new();
+    for service in declared(wanted) {
+        let Some(swarm) = observed.services.iter().find(|it| it.id == service.id.as_str()) else {
+            continue;
+        };
+        let by_docker: BTreeSet<(u16, &str)> = swarm
+            .assigned
+            .iter()
+            .chain(&swarm.ports)
+            .map(|it| (it.published, it.protocol.as_str()))
+            .collect();
+        let is_dockers = |port: &PublishedPort| {
+            by_docker.contains(&(port.published, &port.protocol.to_string()))
+        };
+        let host_ports = wanted
+            .services
+            .iter()
+            .find(|it| it.service.id == service.id && !it.left_to_docker.is_empty());
+        let host_ports = host_ports.into_iter().flat_map(|it| &it.left_to_docker);
+        let ports: BTreeSet<&PublishedPort> =
+            service.ports.iter().chain(&service.docker_ports).chain(host_ports).collect();
+        for port in ports {
+            let change = if !is_dockers(port) {
+                "closes, because only Portolan publishes it"
+            } else if !service.allow.is_empty() {
+                "opens to all clients, because Docker ignores portolan.allow"
+            } else if service.requires_client_address {
+                "opens to clients whose addresses Docker hides"
+            } else if !service.limits.is_none() {
+                "loses its limits for each client"
+            } else {
+                continue;
+            };
+            lines.push(format!("service {}: {port} {change}", service.name));
+        }
+    }
+    lines
+}
+
+fn declared(wanted: &DesiredState) -> impl Iterator<Item = &Service> {
+    wanted.services.iter().map(|it| &it.service).chain(&wanted.unserved)
+}
+
+fn joined(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn swarm() -> (Observed, DesiredState) {
+        let service = |name: &str, port: u16, mode: &str, labels: Value| {
+            let ports = json!({"Ports": [{"PublishedPort": port, "TargetPort": 80, "Protocol": "tcp", "PublishMode": mode}]});
+            json!({"ID": name, "Spec": {"Name": name, "Labels": labels, "EndpointSpec": ports}, "Endpoint": ports})
+        };
+        let listed = json!([
+            service("db", 5432, "host", json!({"portolan.allow": "127.0.0.1"})),
+            service("open", 80, "ingress", json!({"portolan.publish": "81:80"})),
+            service("right", 8080, "ingress", json!({"portolan.allow": "192.0.2.0/24"})),
+            service("typo", 6379, "ingress", json!({"portolan.allow": "office"})),
+        ]);
+        let observed = Observed { services: read_list(listed).unwrap().0, ..Observed::default() };
+        let wanted = translate(&observed, &LabelPolicy::default());
+        (observed, wanted)
+    }
+
+    #[test]
+    fn an_upgrade_names_the_services_that_it_closes() {
+        let lines = closures(&swarm().1);
+        assert!(
+            lines[0].starts_with("service typo: ") && lines[0].contains("every client"),
+            "{lines:?}"
+        );
+        assert_eq!(lines[1..], ["service db: only 127.0.0.1/32 can reach 5432:80/tcp"]);
+    }
+
+    #[test]
+    fn a_removal_names_the_ports_that_open_and_close() {
+        let (observed, wanted) = swarm();
+        let opens = "opens to all clients, because Docker ignores portolan.allow";
+        assert_eq!(
+            changes_of_swarm(&observed, &wanted),
+            [
+                format!("service db: 5432:80/tcp {opens}"),
+                "service open: 81:80/tcp closes, because only Portolan publishes it".to_owned(),
+                format!("service right: 8080:80/tcp {opens}"),
+                format!("service typo: 6379:80/tcp {opens}"),
+            ]
+        );
+    }
+}

@@ -1,0 +1,73 @@
+//! The options by which a service keeps clients from its published ports, and the ports that an engine publishes itself.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::{ClientLimits, Protocol, Service};
+
+/// The restrictions of a service's published ports. Agents store this form.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Restrictions {
+    /// The same as [`Service::allow`].
+    pub allow: Vec<IpNetwork>,
+    /// The same as [`Service::limits`].
+    pub limits: ClientLimits,
+    /// The same as [`Service::requires_client_address`].
+    pub requires_client_address: bool,
+}
+
+/// A port that an engine publishes for one container, as with `docker run -p` or in host mode. Agents store this form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PortBinding {
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// The port of the node.
+    pub port: u16,
+    /// The node's address. `0.0.0.0` and `::` mean all addresses of one IP version, and `None` all of both.
+    pub address: Option<IpAddr>,
+    /// True if the engine listens on the port, and false if only a NAT rule can lead to the container.
+    pub has_listener: bool,
+}
+
+impl Restrictions {
+    /// Returns the value of `allow` that lets nobody in. An empty list allows everybody, also to agents of 0.4. This
+    /// list has only the broadcast address, which no kernel accepts as a source.
+    pub fn nobody() -> Vec<IpNetwork> {
+        vec![IpAddr::V4(Ipv4Addr::BROADCAST).into()]
+    }
+
+    /// Returns true if nothing is restricted.
+    pub fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns true if the allow list has a client, or if there is no list.
+    pub fn allows(&self, client: IpAddr) -> bool {
+        self.allow.is_empty() || self.allow.iter().any(|range| range.contains(client))
+    }
+}
+
+impl Service {
+    /// Returns the restrictions of the published ports.
+    pub fn restrictions(&self) -> Restrictions {
+        Restrictions {
+            allow: self.allow.clone(),
+            limits: self.limits,
+            requires_client_address: self.requires_client_address,
+        }
+    }
+
+    /// Returns the declaration of a service whose ports are left to Docker. Its rules and restrictions still apply.
+    #[must_use]
+    pub fn left_to_docker(&self) -> Self {
+        Self {
+            allow: self.allow.clone(),
+            limits: self.limits,
+            requires_client_address: self.requires_client_address,
+            ..self.for_rules()
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Reads the options that keep clients from published ports. An option that cannot be read restricts, and its problem says who
+//! is shut out. A stack file with such a problem is refused, but Docker accepts any label.
+
+use portolan_model::{ClientLimits, ClientRate, Restrictions, Service};
+
+use super::{rules, service::too_long};
+use crate::{
+    cursor::{At, nearest},
+    diagnostic::{Fault, quoted},
+    subnet::parse_cidr,
+};
+
+/// The names of the options.
+pub(crate) const KEYS: &[&str] = &["allow", "client_address", "client_connections", "client_rate"];
+/// The list that allows nobody.
+const NONE: &str = "none";
+/// The number of entries that an allow list keeps however long its service's record is.
+const MIN_ENTRIES: usize = 16;
+/// A number of entries that no record has room for.
+const MAX_ENTRIES: usize = 256;
+const ALL_SHUT_OUT: &str = "so every client of the published ports is shut out";
+
+/// Reads the option with one of the [`KEYS`].
+pub(crate) fn read(key: &str, at: &At<'_>, service: &mut Service) {
+    let is_unreadable_limit = match key {
+        "client_connections" => {
+            service.limits.connections = at.number(1, ClientLimits::MAX);
+            service.limits.connections.is_none()
+        }
+        "client_rate" => {
+            service.limits.rate = client_rate(at);
+            service.limits.rate.is_none()
+        }
+        "client_address" => return read_client_address(at, service),
+        _ => return read_allow(at, service),
+    };
+    if is_unreadable_limit {
+        service.allow = Restrictions::nobody();
+        at.add_effect(ALL_SHUT_OUT);
+    }
+}
+
+/// Returns the option that an unknown label probably means.
+pub(crate) fn key_like(name: &str, at: &At<'_>) -> Option<&'static str> {
+    let name = name.to_ascii_lowercase();
+    if rules::side_like(&name).is_some() {
+        // `allow_from` may name callers or clients.
+        let text = at.plain_text().unwrap_or_default();
+        let has_ranges = entries(&text).any(|entry| parse_cidr(entry).is_ok());
+        return (name.starts_with("allow") && has_ranges).then_some("allow");
+    }
+    nearest(&name, KEYS).or_else(|| KEYS.iter().copied().find(|key| name.starts_with(key)))
+}
+
+/// Drops entries from the end of the allow list while the service's record is too long.
+pub(crate) fn shorten_allow(root: &At<'_>, service: &mut Service) {
+    let listed = service.allow.clone();
+    service.allow.truncate(MAX_ENTRIES);
+    while service.allow.len() > MIN_ENTRIES && too_long(service).is_some() {
+        service.allow.pop();
+    }
+    if let Some(first_dropped) = listed.get(service.allow.len()) {
+        root.error(
+            format!(
+                "only {} of the {} entries of `allow` fit into the service's record",
+                service.allow.len(),
+                listed.len()
+            ),
+            "combine the entries into wider ranges",
+        );
+        root.add_effect(&format!(
+            "so the clients in {first_dropped} and the later entries are shut out"
+        ));
+    }
+}
+
+fn read_allow(at: &At<'_>, service: &mut Service) {
+    let items = at.is_list().then(|| at.items());
+    let mut listed = Vec::new();
+    let mut wrong: Vec<(&At<'_>, Option<Fault>)> = Vec::new();
+    let mut says_none = false;
+    for item in items.as_deref().unwrap_or(std::slice::from_ref(at)) {
+        let Some(text) = item.plain_text().filter(|text| !crate::cursor::has_variable(text)) else {
+            wrong.extend((!item.is_null()).then_some((item, None)));
+            continue;
+        };
+        for entry in entries(&text) {
+            match parse_cidr(entry) {
+                Ok(range) => listed.push(range),
+                Err(_) if entry == NONE => says_none = true,
+                Err(error) => wrong.push((item, Some(Fault::of(&error)))),
+            }
+        }
+    }
+    if listed.is_empty() && wrong.is_empty() && !says_none {
+        let remedy = format!("write `{NONE}` if you mean that, or remove `allow`");
+        wrong.push((at, Some(Fault::new("the list is empty", remedy))));
+    }
+    let effect =
+        if listed.is_empty() { ALL_SHUT_OUT } else { "so the clients that it means are shut out" };
+    for (item, fault) in wrong {
+        match fault {
+            Some(fault) => item.fault(fault),
+            // This reports why the item is no text.
+            None => drop(item.text()),
+        }
+        item.add_effect(effect);
+    }
+    // An unreadable limit may have closed the ports already.
+    if service.allow != Restrictions::nobody() {
+        service.allow.extend(listed);
+    }
+    if service.allow.is_empty() {
+        service.allow = Restrictions::nobody();
+    }
+}
+
+fn entries(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|it: char| it == ',' || it.is_whitespace()).filter(|entry| !entry.is_empty())
+}
+
+fn read_client_address(at: &At<'_>, service: &mut Service) {
+    let is_required = at.choice(&[("preferred", false), ("required", true)]);
+    service.requires_client_address = is_required.unwrap_or(true);
+    if is_required.is_none() {
+        at.add_effect("so clients whose addresses would be hidden are shut out");
+    }
+}
+
+fn client_rate(at: &At<'_>) -> Option<ClientRate> {
+    let text = at.text()?;
+    let rate = text.split_once('/').and_then(|(count, unit)| {
+        let count = count.parse().ok().filter(|count| (1..=ClientLimits::MAX).contains(count))?;
+        let (_, period_s) = ClientRate::UNITS.into_iter().find(|(name, _)| *name == unit)?;
+        Some(ClientRate { count, period_s })
+    });
+    if rate.is_none() {
+        at.error(
+            format!("{} is not a rate", quoted(&text)),
+            "write a number from 1 to 1000000 and then /s, /m or /h, such as 20/s",
+        );
+    }
+    rate
+}
