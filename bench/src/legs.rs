@@ -59,6 +59,11 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
         )?;
     }
     rows.add("10,000 bans", pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?);
+    let list = new.cluster.file(ENTRY, "list.txt");
+    fs::write(&list, (10_001..=210_000).map(around).collect::<Vec<_>>().join("\n"))?;
+    new.cluster.cli(ENTRY, &["ban", "--list", "full", "-f", &list.display().to_string()])?;
+    let full = pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?;
+    rows.add("the same, and a block list of 200,000", full);
     rows.print("bans", "share of the last release's rate")
 }
 

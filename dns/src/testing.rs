@@ -58,6 +58,7 @@ impl World {
             max_records: None,
             capabilities: None,
             boot: None,
+            addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -15,7 +15,9 @@ __noinline int is_banned(void)
 	scratch->ban_key.client.frontend = scratch->packet.v6 ? 6 : 4;
 	scratch->ban_key.client.ip = scratch->tuple.saddr;
 	const __u64 *end = bpf_map_lookup_elem(&bans, &scratch->ban_key);
-	return end && scratch->packet.now < *end;
+	if (end && scratch->packet.now < *end)
+		return 1;
+	return bpf_map_lookup_elem(&block_lists, &scratch->ban_key) != 0;
 }
 
 /* Returns the client's entry with its counts moved to the present quarter, or 0 if none can be created. */

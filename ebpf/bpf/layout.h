@@ -450,6 +450,8 @@ SPARSE(BPF_MAP_TYPE_HASH, client_limits, __u32, struct limits, 8192);
 SPARSE(BPF_MAP_TYPE_HASH, refusals, struct refusal_key, __u64, 4096);
 /* The end of each ban. The list's number is the IP version. The longest prefix decides, and exempt ones have the end 0. */
 SPARSE(BPF_MAP_TYPE_LPM_TRIE, bans, struct allow_key, __u64, 262144);
+/* The clients on block lists, with the same keys. Exempt clients split a range into several. */
+SPARSE(BPF_MAP_TYPE_LPM_TRIE, block_lists, struct allow_key, __u32, 524288);
 /* The node's own addresses. OWN_RESOLVER marks those where the node's DNS server answers. */
 #define OWN 1
 #define OWN_RESOLVER 2

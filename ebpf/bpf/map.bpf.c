@@ -29,7 +29,7 @@ static __always_inline int is_internet(const struct address *peer)
 		return ntohl(peer->word[0]) >> 29 == 1;
 	__u32 ip = ntohl(peer->word[3]), first = ip >> 24;
 	return first && first != 10 && first != 127 && first < 224 && ip >> 22 != 0x191 && ip >> 16 != 0xa9fe &&
-	       ip >> 20 != 0xac1 && ip >> 16 != 0xc0a8;
+	       ip >> 20 != 0xac1 && ip >> 16 != 0xc0a8 && ip != 0xa83f8110;
 }
 
 /* Describes a socket as an outgoing one. Returns 0 if it does not count. */

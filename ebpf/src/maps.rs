@@ -72,6 +72,7 @@ maps! {
     client_limits: Hash<u32, Limits>,
     refusals: Hash<RefusalKey, u64>,
     bans: LpmTrie<MapData, Listed, u64>,
+    block_lists: LpmTrie<MapData, Listed, u32>,
     own: Hash<Address, u32>,
     floating: Hash<Address, Floating>,
     peers: Hash<u32, u32>,

@@ -38,10 +38,17 @@ impl Life {
 /// The time in ms for which a task waits for an answer of its client. TCP gives up earlier (`tcp_retries2`, ip-sysctl).
 const UNANSWERED_MS: u32 = 16 * 60_000;
 
+/// The silence in ms after which a client counts as gone for its limit. A server may give up by itself without sending a packet.
+const ABANDONED_MS: u32 = 30_000;
+
 /// Returns true if the client has not answered the task's packets for so long that the task has given up.
 pub(super) fn has_lost_its_client(flow: &Flow, now: u64) -> bool {
+    is_unanswered_for(flow, UNANSWERED_MS, now)
+}
+
+fn is_unanswered_for(flow: &Flow, limit_ms: u32, now: u64) -> bool {
     let since = ((now / MS) as u32).wrapping_sub(flow.waits_ms);
-    flow.waits_ms != 0 && since > UNANSWERED_MS && since < u32::MAX / 2
+    flow.waits_ms != 0 && since > limit_ms && since < u32::MAX / 2
 }
 
 /// Returns true if no data has passed for the flow's idle timeout.
@@ -83,7 +90,9 @@ pub(super) fn is_forgotten(flow: &Flow, protocol: u8, is_crowded: bool, now: u64
 pub(super) fn is_held_open(flow: &Flow, now: u64) -> bool {
     let is_left =
         flow.state & (CLIENT_RST | TASK_CLOSED) != 0 && now.saturating_sub(flow.seen) > 10 * SECOND;
-    flow.state & (ESTABLISHED | UNCHARGED) == ESTABLISHED && !is_left
+    flow.state & (ESTABLISHED | UNCHARGED) == ESTABLISHED
+        && !is_left
+        && !is_unanswered_for(flow, ABANDONED_MS, now)
 }
 
 #[cfg(test)]
@@ -97,6 +106,11 @@ mod tests {
         };
         assert!(counts(0, 3600) && counts(CLIENT_RST, 1));
         assert!(!counts(CLIENT_RST, 11) && !counts(TASK_CLOSED, 11) && !counts(UNCHARGED, 0));
+        // The task repeats its data, so the flow is never silent.
+        let repeating =
+            |now| Flow { state: ESTABLISHED, waits_ms: 1000, seen: now, ..Flow::default() };
+        let counts = [20, 40].map(|now| is_held_open(&repeating(now * SECOND), now * SECOND));
+        assert_eq!(counts, [true, false]);
     }
 
     #[test]

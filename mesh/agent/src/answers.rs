@@ -1,6 +1,6 @@
 //! Answers the requests of other agents.
 
-use clients::{BansRequest, TopRequest};
+use clients::{BansRequest, BlockListRequest, LedgerRequest, TopRequest};
 use encryption::TrialRequest;
 use floating::AddressRequest;
 use peers::Request;
@@ -44,6 +44,8 @@ enum Question {
     Ports(PortsRequest),
     Dial(DialRequest),
     Bans(BansRequest),
+    Ledger(LedgerRequest),
+    BlockList(BlockListRequest),
     Top(TopRequest),
 }
 
@@ -97,7 +99,9 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             problems.truncate(MAX_PROBLEMS);
             request.respond(&problems)
         }
-        Question::Bans(request) => request.respond(&clients.answer(&request).await),
+        Question::Bans(request) => request.respond(&clients.answer_previous(&request).await),
+        Question::Ledger(request) => request.respond(&clients.answer(&request).await),
+        Question::BlockList(request) => request.respond(&clients.list_page(&request)),
         Question::Top(request) => request.respond(&clients.top_of_node(&request).await),
         Question::Map => MapRequest.respond(&service_map.of_node().await),
         Question::Filters(request) => {

@@ -74,7 +74,7 @@ pub(super) struct Wires {
     pub ended: watch::Receiver<Vec<TaskId>>,
     pub inventory: watch::Receiver<Inventory>,
     pub sandboxes: Sandboxes,
-    pub bans_digest: watch::Receiver<u64>,
+    pub bans_digest: watch::Receiver<clients::Digest>,
     pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     pub address_parts: watch::Receiver<Parts>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
@@ -290,14 +290,15 @@ impl Runner {
         self.let_go_of_vanished();
         let fast_path = self.fast_path();
         self.node.set_fast_path(fast_path.unwrap_or(self.left_at_work));
-        let (no_ipv6, ranges) = {
+        let (no_ipv6, ranges, addresses) = {
             let status = self.overlay.status();
             let status = status.borrow();
-            (status.no_ipv6.is_some(), status.ranges.clone())
+            (status.no_ipv6.is_some(), status.ranges.clone(), status.addresses.clone())
         };
         self.node.set_ipv6(!no_ipv6);
         self.node.set_lacking_ipv6(self.attachments.lacking_ipv6());
         self.node.set_ranges(ranges);
+        self.node.set_addresses(addresses);
         self.report_unserved();
         self.report_encryption();
         self.node.set_address_parts(self.wires.address_parts.borrow_and_update().clone());
@@ -440,8 +441,8 @@ impl Runner {
                 Err(error) => problems.push(with_causes(&error)),
             }
         }
-        if let digest @ 1.. = *self.wires.bans_digest.borrow() {
-            encoded.insert(clients::DIGEST_KEY.into(), digest.to_be_bytes().to_vec().into());
+        if let Some(digest) = self.wires.bans_digest.borrow().encode() {
+            encoded.insert(clients::DIGEST_KEY.into(), digest.into());
         }
         if let Err(error) = self.gossip.set_records(encoded) {
             problems.push(with_causes(&error));

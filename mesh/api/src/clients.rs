@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::Unanswered;
 
+/// The most entries of all block lists together.
+pub const MAX_LIST_ENTRIES: usize = 200_000;
+
 /// The traffic of published ports, at one node or at all.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Top {
@@ -86,7 +89,70 @@ pub struct LiftBans {
     pub jail: Option<String>,
 }
 
-/// A ban. Agents also exchange and store this form.
+/// A request to add a block list, or to replace the one of that name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplaceBlockList {
+    /// The list's name.
+    pub name: String,
+    /// The addresses and ranges.
+    pub ranges: Vec<IpNetwork>,
+    /// The operator's note.
+    #[serde(default)]
+    pub reason: String,
+    /// True to apply the list to the networks of the nodes too, and to accept a large part of the internet.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A request to remove a block list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveBlockList {
+    /// The list's name.
+    pub name: String,
+}
+
+/// A request to exempt clients from all bans and block lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddExemptions {
+    /// The addresses and ranges.
+    pub ranges: Vec<IpNetwork>,
+    /// The operator's note.
+    #[serde(default)]
+    pub reason: String,
+    /// True to accept a very wide range.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A request to end the exemptions of exactly these ranges.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EndExemptions {
+    /// The addresses and ranges.
+    pub ranges: Vec<IpNetwork>,
+}
+
+/// A block list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockListRow {
+    /// The list's name.
+    pub name: String,
+    /// The number of its different addresses and ranges.
+    pub entries: usize,
+    /// The node on which it was last replaced.
+    pub node: String,
+    /// The seconds since then, by the nodes' wall clocks.
+    pub age_s: u64,
+    /// The operator's note.
+    pub reason: String,
+    /// The parts of the list that do not apply, because they are networks of the nodes.
+    pub skipped: Vec<IpNetwork>,
+}
+
+/// A ban, or an exemption. Agents also exchange and store this form.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ban {
     /// The banned clients.
@@ -99,7 +165,7 @@ pub struct Ban {
     pub reason: String,
 }
 
-/// A ban that is in force.
+/// A ban or an exemption that is in force.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BanRow {
     /// The ban.
@@ -107,12 +173,15 @@ pub struct BanRow {
     pub ban: Ban,
     /// The seconds until its end; `None` is forever.
     pub left_s: Option<u64>,
+    /// The name of the block list, if this is one of its entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub list: Option<String>,
 }
 
-/// The result of [`AddBans`] or [`LiftBans`].
+/// The result of a change of the bans, the exemptions or a block list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BansChanged {
-    /// The new or the lifted bans.
+    /// The bans or exemptions that have begun or ended.
     pub bans: Vec<BanRow>,
     /// After lifting, the other bans that still cover a part of the ranges.
     pub remaining: Vec<BanRow>,
@@ -120,6 +189,12 @@ pub struct BansChanged {
     pub confirmed: Vec<String>,
     /// The other nodes.
     pub unconfirmed: Vec<Unanswered>,
+    /// The block list that was replaced or removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub list: Option<BlockListRow>,
+    /// The effects that the operator may not expect.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// Writes a range, and a single address without its prefix length.

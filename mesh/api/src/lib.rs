@@ -26,6 +26,10 @@
 //! | GET `/v1/entrances` | | a list of [`EntranceRow`] |
 //! | GET `/v1/bans` | | a list of [`BanRow`] |
 //! | POST `/v1/bans`, `/v1/bans/lift` | [`AddBans`], [`LiftBans`] | [`BansChanged`] |
+//! | GET `/v1/bans/of?client=ADDRESS`, `/v1/bans/exempt` | | a list of [`BanRow`] |
+//! | POST `/v1/bans/exempt`, `/v1/bans/exempt/lift` | [`AddExemptions`], [`EndExemptions`] | [`BansChanged`] |
+//! | GET `/v1/bans/lists` | | a list of [`BlockListRow`] |
+//! | POST `/v1/bans/lists`, `/v1/bans/lists/lift` | [`ReplaceBlockList`], [`RemoveBlockList`] | [`BansChanged`] |
 //! | GET `/v1/problems` | | [`ClusterProblems`] |
 //! | GET `/v1/verify` | | a list of [`Check`] |
 //! | GET `/v1/verify/ports` | | a list of [`NodePorts`] |
@@ -64,7 +68,8 @@ pub use portolan_provider::TaskLocator;
 
 pub use addresses::{AddAddress, AddressMove, AddressRow};
 pub use clients::{
-    AddBans, Ban, BanRow, BansChanged, LiftBans, PortTraffic, Top, TopClient, range_text,
+    AddBans, AddExemptions, Ban, BanRow, BansChanged, BlockListRow, EndExemptions, LiftBans,
+    MAX_LIST_ENTRIES, PortTraffic, RemoveBlockList, ReplaceBlockList, Top, TopClient, range_text,
 };
 pub use diagnosis::{
     Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,

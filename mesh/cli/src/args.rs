@@ -14,7 +14,7 @@ use portolan_installer::SwarmCommand;
 
 use crate::{
     addresses::AddressCommand,
-    bans::{BanArgs, UnbanArgs},
+    bans::{BanArgs, BansArgs, UnbanArgs},
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
@@ -103,15 +103,18 @@ pub(crate) enum Command {
     Top(TopArgs),
     /// Ban clients from all published ports, and end their connections
     #[command(
-        after_help = "The nodes' own ports, such as SSH, stay open. Nodes that have not confirmed the ban are named.\n\nExample: portolan ban 198.51.100.7 --for 1h --reason 'guesses passwords'"
+        after_help = "The nodes' own ports, such as SSH, stay open. Nodes that have not confirmed the ban are named.\n\n\
+                      Examples: portolan ban 198.51.100.7 --for 1h --reason 'guesses passwords'\n          \
+                      portolan ban --list drop -f drop.txt\n          \
+                      portolan ban --exempt 192.0.2.0/24 --reason office"
     )]
     Ban(BanArgs),
-    /// Lift bans on all nodes
+    /// Lift bans, remove a block list or end exemptions, on all nodes
     #[command(after_help = "Example: portolan unban 198.51.100.7")]
     Unban(UnbanArgs),
-    /// List the bans
+    /// List the bans, the block lists and the exemptions
     #[command(after_help = "Example: portolan bans")]
-    Bans(Listing),
+    Bans(BansArgs),
     /// List the newest flows through this node
     #[command(after_help = "Example: portolan flows --limit 20")]
     Flows(FlowsArgs),

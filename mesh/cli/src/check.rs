@@ -72,6 +72,16 @@ fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
     for warning in &stack.warnings {
         let _ = write!(line, "\n{source}: warning: {warning}");
     }
+    for service in &stack.services {
+        if let Some(address) = service.ports.iter().find_map(|port| port.address) {
+            let _ = write!(
+                line,
+                "\n{source}: warning: service {} publishes a port only at {address}, but `docker stack deploy` drops that \
+                 address and publishes the port at all; on a Swarm, restrict it with the label portolan.allow",
+                service.name
+            );
+        }
+    }
     for mistake in mistakes {
         let _ = write!(line, "\nwarning: {mistake}");
     }

@@ -1,39 +1,13 @@
-//! Formats the entrances that hide clients, and the restrictions at each entrance of a service.
+//! Formats the restrictions at each entrance of a service.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use portolan_api::{EntranceRow, HiddenClients, NodeService, Status};
-use portolan_command::table::{Paint, Table, natural_key, shorten};
+use portolan_api::{EntranceRow, NodeService};
+use portolan_command::table::{Table, natural_key};
 
 use crate::folded::names;
 
-/// The most ports in a line, and the most rows of a table.
-const SHOWN: usize = 8;
 const MAX_ROWS: usize = 24;
-
-pub(crate) fn hidden_clients(text: &mut String, status: &Status, paint: Paint) {
-    let sections = [
-        ((false, false), "Tasks do not see the addresses of all clients"),
-        (
-            (false, true),
-            "Clients are shut out, because `client_address: required` forbids hiding them",
-        ),
-        (
-            (true, false),
-            "While the fast path is down, as after a boot, clients' addresses are hidden",
-        ),
-    ];
-    for (kind, title) in sections {
-        let is_of_kind = |it: &&HiddenClients| (it.is_fallback, it.is_closed) == kind;
-        let mut groups = status.hidden_clients.iter().filter(is_of_kind).peekable();
-        if groups.peek().is_some() {
-            let _ = writeln!(text, "\n{}", paint.title(title));
-        }
-        for group in groups {
-            let _ = writeln!(text, "  at {}: {}", shorten(&group.ports, SHOWN), group.reason);
-        }
-    }
-}
 
 /// Adds a table of a restricted service's entrances. Nodes with equal rows share one.
 pub(crate) fn restrictions(text: &mut String, nodes: &[NodeService]) {

@@ -11,6 +11,7 @@ mod encryption;
 mod entrances;
 mod folded;
 mod help;
+mod hidden_clients;
 mod identity;
 mod join;
 mod keys;

@@ -71,8 +71,14 @@ pub(super) fn verdicts(all: &[CallVerdict], paint: Paint) -> String {
     let mut text = String::new();
     for CallVerdict { from, to, port, allowed, unknown, reasons } in all {
         let word = if *allowed { paint.good("allowed") } else { paint.bad("refused") };
-        let word = if *unknown { format!("unknown; by the declared rules, {word}") } else { word };
-        let _ = writeln!(text, "{from} to {to}, port {port}: {word}");
+        let _ = if *unknown {
+            writeln!(
+                text,
+                "{from} to {to}, port {port}: unknown\n  by the declared rules it would be {word}"
+            )
+        } else {
+            writeln!(text, "{from} to {to}, port {port}: {word}")
+        };
         for reason in reasons {
             let _ = writeln!(text, "  {reason}");
         }

@@ -131,7 +131,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         }
         Command::Ban(args) => bans::ban(client, args).await,
         Command::Unban(args) => bans::unban(client, args).await,
-        Command::Bans(listing) => bans::list(client, listing).await,
+        Command::Bans(args) => bans::list(client, args).await,
         Command::Support(args) => support::support(client, args).await,
         Command::Task(command) => task(client, command).await,
         Command::Attach(args) => {

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use portolan_api::{DockerRow, PortRow, Problem, Status, Traffic};
 use portolan_command::table::{Paint, Table, count, duration};
 
-use crate::{encryption, entrances};
+use crate::{encryption, hidden_clients};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
@@ -84,7 +84,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         );
     }
     ports(&mut text, &status.ports, paint);
-    entrances::hidden_clients(&mut text, status, paint);
+    hidden_clients::sections(&mut text, status, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
     problems(&mut text, &status.problems, paint);
     warnings(&mut text, &status.findings, paint);

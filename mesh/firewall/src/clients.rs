@@ -61,7 +61,7 @@ impl Clients {
 
     /// Returns true if the set contains this address.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        self.meets(&ip.into())
+        overlap(if ip.is_ipv4() { &self.v4 } else { &self.v6 }, &[(number(ip), number(ip))])
     }
 
     /// Returns the addresses that are in at least one of the two sets.
@@ -180,7 +180,7 @@ fn joined(mut ranges: Ranges) -> Ranges {
     all
 }
 
-fn overlap(many: &Ranges, few: &Ranges) -> bool {
+fn overlap(many: &Ranges, few: &[(u128, u128)]) -> bool {
     few.iter().any(|(first, last)| {
         let at = many.partition_point(|(_, end)| end < first);
         many.get(at).is_some_and(|(start, _)| start <= last)
@@ -280,7 +280,7 @@ mod tests {
             prop_assert_eq!(&joined(only.clone()), &only);
             let prefixes: Vec<_> = only.iter().flat_map(|range| blocks(*range, 32)).collect();
             for n in 0..100 {
-                prop_assert_eq!(overlap(&a, &vec![(n, n)]), has(&a, n));
+                prop_assert_eq!(overlap(&a, &[(n, n)]), has(&a, n));
                 prop_assert_eq!(has(&either, n), has(&a, n) || has(&b, n));
                 prop_assert_eq!(has(&only, n), has(&a, n) && !has(&b, n));
                 let covered = prefixes.iter().any(|(first, length)| *first == n & !((1 << (32 - length)) - 1));

@@ -82,6 +82,12 @@ impl Rules {
         nft::tables(output, true).map(|tables| self.add_unknown(tables))
     }
 
+    /// Returns the family and the name of each table in a terse output that may filter clients, or `None` for wrong JSON.
+    pub fn nft_table_names(output: &str) -> Option<Vec<(String, String)>> {
+        let tables = nft::tables(output, true).ok()?;
+        Some(tables.into_iter().map(|table| (table.family, table.name)).collect())
+    }
+
     /// Returns true if a table has a named set or map. Without any, the terse output of `nft` is complete.
     pub fn has_named_sets(&self) -> bool {
         self.tables.iter().any(|table| table.has_sets)

@@ -23,9 +23,12 @@ type Sets<'a> = BTreeMap<&'a str, &'a [Value]>;
 
 /// Returns the tables of an output. `is_terse` is true if the output lacks the elements of named sets.
 pub(crate) fn tables(output: &str, is_terse: bool) -> Result<Vec<Table>, serde_json::Error> {
-    let output: Value = serde_json::from_str(output)?;
+    // The outputs of several runs may follow one another.
+    let mut outputs = serde_json::Deserializer::from_str(output).into_iter::<Value>();
+    let first = outputs.next().unwrap_or_else(|| serde_json::from_str(output));
+    let outputs = [first].into_iter().chain(outputs).collect::<Result<Vec<_>, _>>()?;
     let mut tables = BTreeMap::<_, Vec<_>>::new();
-    for (kind, object) in list(get(&output, "nftables")).iter().map(tagged) {
+    for (kind, object) in outputs.iter().flat_map(|it| list(get(it, "nftables"))).map(tagged) {
         let name = text(object, if kind == "table" { "name" } else { "table" });
         tables.entry((text(object, "family"), name)).or_default().push((kind, object));
     }

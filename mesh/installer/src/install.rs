@@ -21,6 +21,7 @@ use crate::{
     repair, restrictions, rollout,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
+    version,
 };
 
 /// The highest number of the agents' problems to show.
@@ -36,7 +37,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     say(&format!("Checking {} with {}", count(nodes.len(), "node"), image.name));
     let running = manager.running(installed.as_ref()).await?;
     let plan = preflight::run(&manager, args, (&spec, &image), &nodes, &running).await?;
-    if old.as_ref().is_none_or(|old| old.image() != spec.image()) {
+    // Agents from 0.5 on enforce the same restrictions.
+    let enforces_less = |old: &Spec| version::numbers(old.version()) < vec![0, 5];
+    if old.as_ref().is_none_or(|old| old.image() != spec.image() && enforces_less(old)) {
         restrictions::confirm_closures(&manager).await?;
     }
 

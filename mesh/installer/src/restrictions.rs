@@ -14,10 +14,8 @@ use portolan_model::{PublishedPort, Restrictions, Service};
 use serde_json::Value;
 
 use crate::{
-    job::Outcome,
     lines::say,
     manager::{Manager, Node, names},
-    step::Checked,
 };
 
 /// The wait for the node's agent.
@@ -33,7 +31,9 @@ pub(super) async fn confirm_closures(manager: &Manager) -> Result<()> {
         return Ok(());
     }
     say("This version enforces restrictions that may close ports which are open now:");
-    lines.iter().for_each(|line| say(&format!("  {line}")));
+    for line in lines {
+        say(&format!("  {line}"));
+    }
     if io::stdin().is_terminal() {
         say("Continue? [y/N]");
         // The runtime does not wait for this thread, so Ctrl-C still ends the command.
@@ -48,24 +48,24 @@ pub(super) async fn confirm_closures(manager: &Manager) -> Result<()> {
     Ok(())
 }
 
-/// Prints the ports that will open or close without Portolan.
+/// Prints the ports that will open or close without Portolan. `changes` are the results of [`changes_on_node`].
 pub(super) async fn name_changes(
     manager: &Manager,
-    checked: &[(&Node, Outcome<Checked>)],
+    changes: impl Iterator<Item = (&Node, &String)>,
 ) -> Result<()> {
     let (observed, wanted) = services(manager).await?;
     let mut lines = changes_of_swarm(&observed, &wanted);
     let mut of_nodes = BTreeMap::<&str, Vec<&Node>>::new();
-    for (node, outcome) in checked {
-        for line in outcome.iter().flat_map(|it| &it.port_changes) {
-            of_nodes.entry(line).or_default().push(node);
-        }
+    for (node, line) in changes {
+        of_nodes.entry(line).or_default().push(node);
     }
     lines.extend(of_nodes.into_iter().map(|(line, nodes)| format!("{line} (on {})", names(nodes))));
     if !lines.is_empty() {
         say("Without Portolan, these ports change:");
     }
-    lines.iter().for_each(|line| say(&format!("  {line}")));
+    for line in lines {
+        say(&format!("  {line}"));
+    }
     Ok(())
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
     let mut lines = BTreeSet::new();
     for row in &entrances {
         if has(row, "bans") {
-            lines.insert("all bans end".to_owned());
+            lines.insert("all bans and block lists end".to_owned());
         }
         if row.service_id.as_ref().is_some_and(|id| of_swarm.contains(id))
             || row.carrier == "swarm_mesh"

@@ -43,7 +43,10 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let encrypting = checked.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.encrypts_docker));
     let encrypting = encrypting.map(|(node, _)| *node);
     if installed.is_some() {
-        restrictions::name_changes(&manager, &checked).await?;
+        let changes = checked.iter().flat_map(|(node, outcome)| {
+            outcome.iter().flat_map(|it| &it.port_changes).map(|line| (*node, line))
+        });
+        restrictions::name_changes(&manager, changes).await?;
     }
     warn_of_missing_ipvs(&checked);
     let (mut able, mut unable) = (Vec::new(), Vec::new());

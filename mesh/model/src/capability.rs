@@ -29,6 +29,8 @@ pub enum Capability {
     PacedTests = 8,
     /// The agent applies [`crate::Restrictions`] and bans to all ports that its engine publishes.
     Entrances = 9,
+    /// The agent knows block lists and exemptions, and exchanges the tombstones of bans as spans.
+    BlockLists = 10,
 }
 
 impl Capability {
@@ -44,6 +46,7 @@ impl Capability {
         Self::ClientControl,
         Self::PacedTests,
         Self::Entrances,
+        Self::BlockLists,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

@@ -19,12 +19,13 @@ use crate::{Protocol, PublishedPort};
 pub use directory::{Directory, Workload};
 pub use policy::{Beyond, CompiledPolicy, Grant, NetworkContext, Subnet};
 
-/// The IPv4 ranges that are not the internet (RFC 6890). `ebpf/bpf/map.bpf.c` has them too.
-pub const NOT_INTERNET: [([u8; 4], u8); 8] = [
+/// The IPv4 ranges that are not the internet (RFC 6890), and the address of Azure's platform services. `ebpf/bpf/map.bpf.c` has them too.
+pub const NOT_INTERNET: [([u8; 4], u8); 9] = [
     ([0, 0, 0, 0], 8),
     ([10, 0, 0, 0], 8),
     ([100, 64, 0, 0], 10),
     ([127, 0, 0, 0], 8),
+    ([168, 63, 129, 16], 32),
     ([169, 254, 0, 0], 16),
     ([172, 16, 0, 0], 12),
     ([192, 168, 0, 0], 16),

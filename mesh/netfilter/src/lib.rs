@@ -23,7 +23,7 @@ pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
     fingerprint::fingerprint,
     netlink::{SetChange, change_sets, comments, counters, has_rules},
-    nft::{apply, check},
+    nft::{BLOCK_LISTS_TABLE, apply, check},
     run::Error,
     syntax::{list, map, removal},
     table::Table,

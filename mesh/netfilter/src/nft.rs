@@ -8,6 +8,8 @@ mod of_node;
 
 use std::{os::unix::process::ExitStatusExt, process::Command};
 
+use portolan_firewall::Rules;
+
 use crate::{
     Error, netlink,
     run::{Limit, run_command},
@@ -17,6 +19,8 @@ use crate::{
 const PROGRAM: &str = "nft";
 /// The beginning of the names of Portolan's tables.
 const OWN: &str = "portolan_";
+/// The table with the entries of block lists, which are too many to list.
+pub const BLOCK_LISTS_TABLE: &str = "inet portolan_lists";
 
 /// Runs a script as one transaction. [`crate::Table`] has the rules for its sets.
 ///
@@ -48,6 +52,18 @@ pub fn check() -> Result<(), Error> {
         Err(error) if is_crash(&error) && own_harmful_tables().is_some() => Ok(()),
         listed => listed.map(drop),
     }
+}
+
+/// Returns the JSON of other programs' tables with the elements of their sets. `terse` is the output without these.
+pub(crate) fn list_with_elements(terse: &str, limit: Limit) -> Result<String, Error> {
+    let has_lists = netlink::instance(BLOCK_LISTS_TABLE).is_ok_and(|it| it.is_some());
+    let Some(tables) = Rules::nft_table_names(terse).filter(|_| has_lists) else {
+        return run(&["-j", "list", "ruleset"], "", limit);
+    };
+    // Listing full block lists takes `nft` seconds and 350 MB, so each other table gets a run of its own.
+    let list =
+        |(family, name): &(String, String)| run(&["-j", "list", "table", family, name], "", limit);
+    tables.iter().map(list).collect()
 }
 
 /// Runs `nft`, and returns its output.

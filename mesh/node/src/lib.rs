@@ -34,7 +34,7 @@ use std::{
     sync::Arc,
 };
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{
     Capability, Catalog, ClosedPorts, Container, HealthCheck, Labelled, NetworkName, NodeId,
     NodeSlices, NodeState, Protocol, PublishedPort, Record, ServiceId, Snapshot, Task, TaskId,
@@ -80,6 +80,8 @@ pub struct Node {
     ipv6: bool,
     /// The private ranges that this node uses outside the overlay.
     ranges: Vec<Ipv4Network>,
+    /// See [`portolan_model::Node::addresses`].
+    addresses: Vec<IpNetwork>,
     /// The private ranges of the hosts to which this node had connections when the agent started.
     used_ranges: Vec<Ipv4Network>,
     /// The subnet for the ingress network if the cluster has none yet. With `None` the node chooses
@@ -139,6 +141,7 @@ impl Node {
             fast_path: false,
             ipv6: false,
             ranges: Vec::new(),
+            addresses: Vec::new(),
             used_ranges: Vec::new(),
             ingress_subnet: None,
             port_limit: None,
@@ -221,6 +224,13 @@ impl Node {
     /// Sets whether tasks on this node can have IPv6 addresses.
     pub fn set_ipv6(&mut self, ipv6: bool) {
         self.ipv6 = ipv6;
+    }
+
+    /// Sets the addresses of this node's links. Floating addresses are left out, so that their moves change no node's record.
+    pub fn set_addresses(&mut self, mut addresses: Vec<IpNetwork>) {
+        addresses.retain(|own| self.snapshot().floating().all(|(ip, ..)| ip != own.ip()));
+        addresses.truncate(portolan_model::Node::MAX_ADDRESSES);
+        self.addresses = addresses;
     }
 
     /// Sets the private ranges that this node uses outside the overlay.
@@ -308,7 +318,7 @@ impl Node {
             (false, Some(_)) => NodeState::Draining,
             (false, None) => NodeState::Up,
         };
-        let node = Record::Node(portolan_model::Node {
+        let node = Record::of_node(portolan_model::Node {
             name: self.identity.name.clone(),
             underlay: self.identity.underlay,
             state,
@@ -324,6 +334,7 @@ impl Node {
             zone: self.zone.clone(),
             capabilities: Some(Capability::own()),
             boot: self.boot,
+            addresses: self.addresses.clone(),
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })

@@ -1,6 +1,6 @@
 //! The banned clients, in the forms that the planes and the packet filter need.
 
-use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
+use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnetwork::IpNetwork;
 use portolan_firewall::Clients;
@@ -10,6 +10,8 @@ use portolan_firewall::Clients;
 pub struct BanList {
     prefixes: BTreeMap<IpNetwork, u64>,
     ranges: Vec<([IpAddr; 2], u64)>,
+    /// The clients on block lists. They are many and change rarely, so versions of the list share them.
+    listed: Arc<Clients>,
 }
 
 /// The end that marks an exempt prefix.
@@ -50,11 +52,23 @@ impl BanList {
         list
     }
 
+    /// Adds the clients on block lists, from which the caller has removed the exempt ones.
+    #[must_use]
+    pub fn with_listed(self, listed: Arc<Clients>) -> Self {
+        Self { listed, ..self }
+    }
+
+    /// Returns the clients on block lists. [`Self::prefixes`] and [`Self::ranges`] do not have them.
+    pub const fn listed(&self) -> &Arc<Clients> {
+        &self.listed
+    }
+
     /// Returns true if the list has a client. Ignores the ends, because a running agent replaces the list at each end.
     pub fn contains(&self, client: IpAddr) -> bool {
         let client = client.to_canonical();
         let at = self.ranges.partition_point(|([_, last], _)| *last < client);
         self.ranges.get(at).is_some_and(|([first, _], _)| *first <= client)
+            || self.listed.contains(client)
     }
 
     /// Returns the ends for a longest prefix match. Exempt prefixes have the end 0.

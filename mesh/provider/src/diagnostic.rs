@@ -99,15 +99,22 @@ impl Fault {
 /// The problems and ignored keys found while reading a file.
 pub(crate) struct Report {
     source: String,
+    /// True for labels, which apply in spite of their problems. A file with a problem is refused.
+    is_applied: bool,
     wrong: RefCell<Vec<Diagnostic>>,
     ignored: RefCell<BTreeSet<String>>,
     warnings: RefCell<BTreeSet<String>>,
 }
 
 impl Report {
+    pub(crate) fn of_labels(source: &str) -> Self {
+        Self { is_applied: true, ..Self::new(source) }
+    }
+
     pub(crate) fn new(source: &str) -> Self {
         Self {
             source: printable(source.to_owned()),
+            is_applied: false,
             wrong: RefCell::default(),
             ignored: RefCell::default(),
             warnings: RefCell::default(),
@@ -128,7 +135,7 @@ impl Report {
 
     /// Adds a clause about the clients that are shut out to the last problem.
     pub(crate) fn add_effect(&self, effect: &str) {
-        if let Some(last) = self.wrong.borrow_mut().last_mut() {
+        if let Some(last) = self.wrong.borrow_mut().last_mut().filter(|_| self.is_applied) {
             last.message = format!("{}, {effect}", last.message);
             last.shuts_out = true;
         }

@@ -89,7 +89,7 @@ impl Labels {
         source: &str,
         service: &mut Service,
     ) -> Self {
-        let report = Report::new(source);
+        let report = Report::of_labels(source);
         let tree = tree(labels);
         let mut read = Self {
             enabled: true,
@@ -151,6 +151,7 @@ pub fn check_alias(text: &str) -> Result<String, NameError> {
 
 /// Reads the options of `x-portolan`, and reports unknown labels.
 fn read_options(at: &At<'_>, service: &mut Service) {
+    let given: Vec<&str> = at.fields().iter().map(|field| field.name).collect();
     for field in at.fields() {
         if field.name == "health" && !field.value.is_map() {
             field.error(
@@ -164,8 +165,9 @@ fn read_options(at: &At<'_>, service: &mut Service) {
         } else if !KEYS.contains(&field.name) {
             let known: Vec<_> = label_names().collect();
             field.error("unknown label", instead(field.name, &known, "use"));
-            // A typo in the name of a restriction must not open the service.
-            if let Some(key) = restrictions::key_like(field.name, &field.value) {
+            // A typo in the name of a restriction must not open the service. Beside the real label, it must not widen that.
+            let meant = restrictions::key_like(field.name, &field.value);
+            if let Some(key) = meant.filter(|key| !given.contains(key)) {
                 field.value.add_effect(&format!("so it counts as {LABEL_PREFIX}{key}"));
                 restrictions::read(key, &field.value, service);
             }

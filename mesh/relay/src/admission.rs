@@ -28,7 +28,8 @@ pub(crate) struct Admission {
 pub(crate) struct Admitted {
     _service: Share<ServiceId>,
     _client: Share<IpAddr>,
-    _charge: Option<Charge>,
+    /// `None` unless the flow is one of a published port.
+    pub(crate) charge: Option<Charge>,
 }
 
 impl Admission {
@@ -48,7 +49,7 @@ impl Admission {
         charge: Option<Charge>,
     ) -> Option<Admitted> {
         Some(Admitted {
-            _charge: charge,
+            charge,
             _service: self.services.take(served.route().spec.service.clone())?,
             _client: self.clients.take(source(client))?,
         })

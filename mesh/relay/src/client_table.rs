@@ -3,7 +3,10 @@
 use std::{
     collections::HashMap,
     net::IpAddr,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -42,6 +45,7 @@ struct Client {
 pub(crate) struct Charge {
     table: Arc<ClientTable>,
     key: Key,
+    is_counted: AtomicBool,
 }
 
 impl ClientTable {
@@ -61,7 +65,7 @@ impl ClientTable {
         let charged = limits
             .map_or(Err(Refusal::Banned), |it| client.charge(it, Duration::from_millis(now_ms)));
         charged.inspect_err(|_| client.refused.add(now_ms))?;
-        Ok(Charge { table: Arc::clone(self), key })
+        Ok(Charge { table: Arc::clone(self), key, is_counted: AtomicBool::new(true) })
     }
 
     /// Returns the clients that have flows, or made an attempt in the last minute.
@@ -110,11 +114,24 @@ impl Client {
     }
 }
 
-impl Drop for Charge {
-    fn drop(&mut self) {
-        if let Some(client) = lock(&self.table.0).all.get_mut(&self.key) {
+impl Charge {
+    /// Stops counting the flow against its client, or counts it again.
+    pub(crate) fn set_counted(&self, is_counted: bool) {
+        if self.is_counted.swap(is_counted, Ordering::Relaxed) == is_counted {
+            return;
+        }
+        let all = &mut lock(&self.table.0).all;
+        if is_counted {
+            all.entry(self.key.clone()).or_default().open += 1;
+        } else if let Some(client) = all.get_mut(&self.key) {
             client.open -= 1;
         }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set_counted(false);
     }
 }
 

@@ -1,14 +1,15 @@
-//! Carries out `portolan ban` and `portolan unban`. A refused command changes nothing.
+//! Carries out `portolan ban` and `portolan unban` for single bans. A refused command changes nothing.
 
 use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
-use portolan_api::{AddBans, Ban, BanRow, BansChanged, LiftBans, Unanswered, range_text};
+use portolan_api::{AddBans, Ban, BanRow, BansChanged, LiftBans, range_text};
 use portolan_plane::Clients as Addresses;
 
 use crate::{
-    BansRequest, Clients,
-    ledger::{BanEntry, Ledger, MAX_BANS},
+    Clients,
+    exempt::Spared,
+    ledger::{Delta, Ledger, MAX_BANS},
     monotonic_ms,
 };
 
@@ -17,87 +18,115 @@ const WIDEST: (u8, u8) = (16, 32);
 /// The longest reason and the longest name of a jail, in bytes.
 const MAX_TEXT: usize = 200;
 
-/// The entries that other nodes need, and the bans that the user is shown.
-type Change = (Vec<BanEntry>, Vec<BanRow>);
+/// The part of the ledger that other nodes need, and the entries that the user is shown.
+pub(crate) type Change = (Delta, Vec<BanRow>);
 
 impl Clients {
     /// Bans clients on all nodes.
     pub async fn ban(&self, request: &AddBans) -> Result<BansChanged, String> {
-        check(request, &self.exempt(), &self.swarm_subnets())?;
+        let spared = self.spared(&self.ledger());
+        check(request, &spared, &self.swarm_subnets())?;
         let change = self.change(|ledger, now| add(ledger, request, &self.inputs.config.name, now));
-        let change = change.transpose()?.unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = change.1.len(), reason = request.reason, "banned clients");
-        Ok(self.spread(change).await)
+        let (delta, bans) = change.transpose()?.unwrap_or_default();
+        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
+        let warnings = self.warnings(&request.ranges, &spared);
+        Ok(self.spread(delta, BansChanged { bans, warnings, ..BansChanged::default() }).await)
     }
 
     /// Lifts bans on all nodes.
     pub async fn unban(&self, request: &LiftBans) -> BansChanged {
-        let change = self
+        let (delta, bans) = self
             .change(|ledger, now| lift(ledger, request, &self.inputs.config.name, now))
             .unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = change.1.len(), "lifted bans");
+        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
         let asked: Addresses = request.ranges.iter().copied().collect();
         let remaining = self.ledger().rows(monotonic_ms(), |ban| asked.meets(&ban.range.into()));
-        BansChanged { remaining, ..self.spread(change).await }
+        let listed = self.in_planes.borrow().list.listed().and(&asked);
+        let contents = self.contents.borrow().clone();
+        let lists = contents.held.iter().filter(|(_, it)| it.addresses.meets(&listed));
+        let warnings = lists.map(|(name, _)| {
+            format!("the block list {name} still bans these clients; `portolan ban --exempt` lets them in")
+        });
+        let warnings = warnings.collect();
+        self.spread(delta, BansChanged { bans, remaining, warnings, ..BansChanged::default() })
+            .await
     }
 
-    async fn spread(&self, (entries, bans): Change) -> BansChanged {
-        let mut changed = BansChanged { bans, ..BansChanged::default() };
-        if entries.is_empty() {
-            return changed;
-        }
-        let request = BansRequest { entries, hashes: None };
-        let (own, others) = tokio::join!(self.confirm(), self.ask_all(&request));
-        let others = others.into_iter().map(|(node, answer)| (node, answer.map(|it| it.failure)));
-        for (node, answer) in
-            [(self.inputs.config.name.clone(), Ok(own.err()))].into_iter().chain(others)
-        {
-            match answer.map(|failure| failure.map(|it| format!("member {node}: {it}"))) {
-                Ok(None) => changed.confirmed.push(node),
-                Ok(Some(reason)) | Err(reason) => {
-                    changed.unconfirmed.push(Unanswered { node, reason });
-                }
+    /// Names the networks of nodes and the exemptions that some ranges reach into. A single address is meant as it is.
+    fn warnings(&self, ranges: &[IpNetwork], spared: &Spared) -> Vec<String> {
+        let wide = ranges.iter().copied().filter(|it| *it != it.ip().into());
+        let wide: Addresses = wide.collect();
+        let banned = wide.less(&spared.exempt());
+        let snapshot = self.inputs.snapshot();
+        let mut seen = BTreeSet::new();
+        let mut all = Vec::new();
+        for (_, node) in snapshot.all_nodes() {
+            let networks = node.addresses.iter();
+            let networks = networks.filter_map(|it| IpNetwork::new(it.network(), it.prefix()).ok());
+            for network in networks.filter(|it| banned.meets(&(*it).into()) && seen.insert(*it)) {
+                all.push(format!(
+                    "this bans hosts in {network}, a network of node {}; spare a load balancer or a monitor there with `portolan ban --exempt`",
+                    node.name
+                ));
             }
         }
-        changed
+        if let Some(exempt) = wide.and(&spared.exemptions).prefixes().first() {
+            all.push(format!(
+                "exempt clients, such as {}, are not banned; `portolan bans --exempt` lists them",
+                range_text(*exempt)
+            ));
+        }
+        all
     }
 }
 
-pub(crate) fn check(
-    request: &AddBans,
-    exempt: &Addresses,
-    swarm: &Addresses,
-) -> Result<(), String> {
+pub(crate) fn check(request: &AddBans, spared: &Spared, swarm: &Addresses) -> Result<(), String> {
     if request.ranges.is_empty() || request.for_s == Some(0) {
         return Err("the ban has no address or no duration; give both".to_owned());
     }
-    if request
-        .jail
-        .iter()
-        .chain([&request.reason])
-        .any(|text| text.len() > MAX_TEXT || text.contains(char::is_control))
-    {
-        return Err(format!(
-            "the reason or the jail's name is too long or has control characters; write one line of up to {MAX_TEXT} bytes"
-        ));
-    }
+    request.jail.iter().chain([&request.reason]).try_for_each(|text| check_text(text))?;
     request.ranges.iter().try_for_each(|range| {
+        check_form(*range)?;
         let is_within = |all: &Addresses| Addresses::from(*range).less(all).is_empty();
-        let fault = if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
-            "is not a range in its usual form; write its first address, and IPv4 as IPv4"
-        } else if is_within(exempt) {
+        let fault = if is_within(&spared.own) {
             "belongs to the cluster itself and cannot be banned; if a log shows it as the client, `portolan status` tells why the port hides its clients' addresses"
+        } else if is_within(&spared.exemptions) {
+            "is exempt from bans; `portolan bans --exempt` lists the exemptions, and `portolan unban --exempt` ends one"
         } else if request.force {
             return Ok(());
         } else if is_within(swarm) {
             "is in a network of the Swarm, so a log that shows it probably hides the real client; add --force if a client outside has this address"
-        } else if range.prefix() < if range.is_ipv4() { WIDEST.0 } else { WIDEST.1 } {
+        } else if is_wider(*range, WIDEST) {
             "is a very wide range; add --force to ban it"
         } else {
             return Ok(());
         };
         Err(format!("{} {fault}", range_text(*range)))
     })
+}
+
+pub(crate) fn check_text(text: &str) -> Result<(), String> {
+    if text.len() > MAX_TEXT || text.contains(char::is_control) {
+        return Err(format!(
+            "the reason or the jail's name is too long or has control characters; write one line of up to {MAX_TEXT} bytes"
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_form(range: IpNetwork) -> Result<(), String> {
+    if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
+        return Err(format!(
+            "{} is not a range in its usual form; write its first address, and IPv4 as IPv4",
+            range_text(range)
+        ));
+    }
+    Ok(())
+}
+
+/// Returns true if a range has a shorter prefix than the limit for its IP version.
+pub(crate) fn is_wider(range: IpNetwork, (v4, v6): (u8, u8)) -> bool {
+    range.prefix() < if range.is_ipv4() { v4 } else { v6 }
 }
 
 pub(crate) fn add(
@@ -112,29 +141,26 @@ pub(crate) fn add(
             && ban.jail == request.jail
             && (ban.jail.is_none() || ban.node == node)
     };
-    let (mut entries, before) = (ledger.tombstones_for(now, is_same), ledger.bans().count());
+    let mut entries = ledger.lift_bans(now, is_same);
+    let before = ledger.bans().len();
     let after = before - entries.len() + ranges.len();
     if after > MAX_BANS.max(before) {
         return Err(format!(
-            "this would make {after} bans, and a cluster holds {MAX_BANS}; lift some with `portolan unban`, or ban ranges instead of single addresses"
+            "this would make {after} bans, and a cluster holds {MAX_BANS}; lift some with `portolan unban`, or use a block list: `portolan ban --list`"
         ));
     }
     for range in &ranges {
-        entries.push(BanEntry {
-            id: getrandom::u64()
-                .map_err(|error| format!("the kernel gave no random bytes: {error}"))?,
-            left_ms: request.for_s.map(|seconds| i64::from(seconds) * 1000),
-            ban: Some(Ban {
-                range: *range,
-                node: node.to_owned(),
-                jail: request.jail.clone(),
-                reason: request.reason.clone(),
-            }),
-            is_estimate: false,
-        });
+        let ban = Ban {
+            range: *range,
+            node: node.to_owned(),
+            jail: request.jail.clone(),
+            reason: request.reason.clone(),
+        };
+        entries.push(ledger.new_ban(ban, request.for_s.map(|seconds| i64::from(seconds) * 1000)));
     }
-    ledger.merge(entries.iter().cloned(), now);
-    Ok((entries, ledger.rows(now, is_same)))
+    let delta = Delta::from(entries);
+    ledger.merge(delta.clone(), now);
+    Ok((delta, ledger.rows(now, is_same)))
 }
 
 pub(crate) fn lift(ledger: &mut Ledger, request: &LiftBans, node: &str, now: u64) -> Change {
@@ -143,7 +169,8 @@ pub(crate) fn lift(ledger: &mut Ledger, request: &LiftBans, node: &str, now: u64
         ranges.contains(&ban.range)
             && (request.jail.is_none() || (ban.jail == request.jail && ban.node == node))
     };
-    let change = (ledger.tombstones_for(now, is_lifted), ledger.rows(now, is_lifted));
-    ledger.merge(change.0.iter().cloned(), now);
-    change
+    let rows = ledger.rows(now, is_lifted);
+    let delta = Delta::from(ledger.lift_bans(now, is_lifted));
+    ledger.merge(delta.clone(), now);
+    (delta, rows)
 }

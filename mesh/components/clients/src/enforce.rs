@@ -1,4 +1,4 @@
-//! Passes the bans to the planes and the packet filter, and ends them on time.
+//! Passes the bans and the block lists to the planes and the packet filter, and ends bans on time.
 
 use std::{
     sync::Arc,
@@ -10,50 +10,73 @@ use tokio::{task::block_in_place, time::sleep};
 
 use crate::{
     Clients,
-    filter::{Filter, Scope},
-    ledger::Ledger,
+    exempt::Spared,
+    filter::{Banned, Filter, Scope},
+    ledger::{Ledger, OwnRanges},
+    lists::Contents,
     monotonic_ms,
-    report::Progress,
+    report::{Counts, Progress},
     rest_after,
 };
 
 /// The interval at which a failure is retried, and a lost table noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The longest wait after `nft` has failed to load the block lists, perhaps for lack of memory.
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
+
+/// The bans that the planes have got.
+#[derive(Default)]
+pub(crate) struct InPlanes {
+    pub list: Arc<BanList>,
+    /// The latest revision of the ledger whose block lists and exemptions the planes have confirmed.
+    pub revision: u64,
+}
+
+/// Derives the planes' list, and keeps the parts whose inputs have not changed.
+#[derive(Default)]
+pub(crate) struct Compiler {
+    spared: Spared,
+    revision: Option<u64>,
+    /// The hash of each block list, and whether it applies to the nodes' networks too.
+    lists: Vec<(String, bool)>,
+    listed: Arc<Addresses>,
+}
+
 impl Clients {
-    pub(crate) async fn enforce(mut self) {
-        let (mut changes, mut planes) = (self.ledger.subscribe(), self.forwarding.plane.status());
-        let (mut filter, mut applied, mut next_end, mut count) = (Filter::new(), None, 0, 0);
+    pub(crate) async fn enforce(mut self, mut compiler: Compiler) {
+        let mut changes = self.ledger.subscribe();
+        let mut contents = self.contents.subscribe();
+        let mut planes = self.forwarding.plane.status();
+        let mut filter = Filter::for_bans();
         loop {
-            if next_end <= monotonic_ms() {
+            if self.ledger().next_end() <= monotonic_ms() {
                 self.change(Ledger::expire);
             }
-            let (ledger, begun) = (changes.borrow_and_update().clone(), Instant::now());
-            let inputs = (ledger.revision, self.exempt());
-            if applied.as_ref() != Some(&inputs) {
-                self.update_planes(&ledger, &inputs.1);
-                (applied, next_end, count) =
-                    (Some(inputs), ledger.next_end(), ledger.bans().count());
-            }
-            let list = self.list.borrow().clone();
-            // The table of an earlier agent stays until the node's interfaces and ports are known.
-            let scope = if count == 0 { Some(Scope::default()) } else { self.scope() };
-            let filtered =
-                scope.map(|scope| block_in_place(|| filter.apply(list, scope, monotonic_ms())));
+            let begun = Instant::now();
+            // The ledger is read last, so it is no older than the one for which the contents were fetched.
+            let held = contents.borrow_and_update().clone();
+            let ledger = changes.borrow_and_update().clone();
+            let list = block_in_place(|| self.update_planes(&mut compiler, &ledger, &held));
+            let counts = Counts::of(&ledger);
+            let filtered = self.filter(&mut filter, Banned::ByBans(list));
             let is_starting = filtered.is_none()
                 || planes.borrow_and_update().as_ref().is_none_or(|it| it.fast.loading);
-            let failure =
-                self.forwarding.plane.confirm_bans().await.and(filtered.unwrap_or(Ok(()))).err();
-            let is_active = count > 0 || failure.is_some() || is_starting;
+            let confirmed = self.forwarding.plane.confirm_bans().await;
+            let failure = confirmed.and(filtered.unwrap_or(Ok(()))).err();
+            let is_active = counts.bans_anybody() || failure.is_some() || is_starting;
             self.status.send_modify(|it| {
                 let revision = if is_starting { it.enforced.revision } else { ledger.revision };
                 it.enforced.advance(Progress { revision, failure });
-                it.bans = count;
+                it.counts = counts;
             });
+            self.in_planes
+                .send_modify(|it| it.revision = if is_starting { 0 } else { held.revision });
             rest_after(begun).await;
-            let until_end = Duration::from_millis(next_end.saturating_sub(monotonic_ms()));
+            let until_end = Duration::from_millis(ledger.next_end().saturating_sub(monotonic_ms()));
             tokio::select! {
                 _ = changes.changed() => {}
+                _ = contents.changed() => {}
                 Ok(()) = self.inputs.snapshots.changed(), if is_active => {}
                 Ok(()) = planes.changed(), if is_active => {}
                 Ok(()) = self.entrances.status.changed(), if is_active => {}
@@ -62,22 +85,66 @@ impl Clients {
         }
     }
 
-    pub(crate) fn update_planes(&self, ledger: &Ledger, exempt: &Addresses) {
-        let list = BanList::new(ledger.bans().map(|(_, ban, end)| (ban.range, end)), exempt);
-        let spared: Vec<_> = list
-            .prefixes()
-            .iter()
-            .filter(|(_, end)| **end == 0)
-            .map(|(prefix, _)| *prefix)
-            .collect();
-        self.change(|ledger, _| {
-            ledger.revision += u64::from(ledger.exempt != spared);
-            ledger.exempt = spared;
-        });
-        if **self.list.borrow() != list {
-            self.list.send_replace(Arc::new(list));
+    /// Writes the block lists to their table after each pass of [`Self::enforce`]. That may take seconds, for which no single
+    /// ban should wait.
+    pub(crate) async fn filter_lists(self) {
+        let mut passes = self.in_planes.subscribe();
+        let mut filter = Filter::for_lists();
+        let mut retry_delay = CHECK_INTERVAL;
+        loop {
+            let (listed, revision) = {
+                let in_planes = passes.borrow_and_update();
+                (Arc::clone(in_planes.list.listed()), in_planes.revision)
+            };
+            let filtered = self.filter(&mut filter, Banned::ByLists(listed));
+            let has_failed = matches!(filtered, Some(Err(_)));
+            if let Some(result) = filtered {
+                let progress = Progress { revision, failure: result.err() };
+                self.status.send_modify(|it| it.lists_filtered.advance(progress));
+            }
+            if has_failed {
+                sleep(retry_delay).await;
+                retry_delay = MAX_RETRY_DELAY.min(retry_delay * 2);
+                continue;
+            }
+            retry_delay = CHECK_INTERVAL;
+            if passes.changed().await.is_err() {
+                return;
+            }
         }
-        self.forwarding.plane.set_bans(self.list.borrow().clone());
+    }
+
+    /// Gives the planes the present bans, and returns them.
+    pub(crate) fn update_planes(
+        &self,
+        compiler: &mut Compiler,
+        ledger: &Ledger,
+        contents: &Contents,
+    ) -> Arc<BanList> {
+        let spared = self.spared(ledger);
+        let own = if Counts::of(ledger).bans_anybody() {
+            spared.to_store()
+        } else {
+            OwnRanges::default()
+        };
+        if own != *ledger.own {
+            self.change(|ledger, _| {
+                ledger.own = Arc::new(own);
+                ledger.revision += 1;
+            });
+        }
+        let before = Arc::clone(&self.in_planes.borrow().list);
+        let list = compiler.compile(ledger, contents, spared).filter(|it| *it != *before);
+        let list = list.map_or(before, Arc::new);
+        self.in_planes.send_modify(|it| it.list = Arc::clone(&list));
+        self.forwarding.plane.set_bans(Arc::clone(&list));
+        list
+    }
+
+    /// Updates a table. Returns `None` until the node's links and ports are known, and the table of an earlier agent stays.
+    fn filter(&self, filter: &mut Filter, banned: Banned) -> Option<Result<(), String>> {
+        let scope = if banned.is_empty() { Scope::default() } else { self.scope()? };
+        Some(block_in_place(|| filter.apply(banned, scope, monotonic_ms())))
     }
 
     fn scope(&self) -> Option<Scope> {
@@ -87,5 +154,37 @@ impl Clients {
         let bridges =
             overlay.node_network.as_ref()?.cards.iter().filter(|(_, it)| it.has_containers);
         Some(Scope { bridges: bridges.map(|(name, _)| name.clone()).collect(), ports })
+    }
+}
+
+impl Compiler {
+    /// Returns the list for the planes, or `None` if no input has changed since the last call.
+    fn compile(&mut self, ledger: &Ledger, contents: &Contents, spared: Spared) -> Option<BanList> {
+        let versions = ledger.lists().into_iter();
+        let held: Vec<_> = versions
+            .filter_map(|(name, it)| Some((contents.held.get(name)?, it.is_forced)))
+            .collect();
+        let lists: Vec<_> =
+            held.iter().map(|(it, is_forced)| (it.hash.clone(), *is_forced)).collect();
+        let is_listed_current = lists == self.lists && spared == self.spared;
+        if is_listed_current && self.revision == Some(ledger.revision) {
+            return None;
+        }
+        let exempt = spared.exempt();
+        if !is_listed_current {
+            let skipped = exempt.or(&spared.networks);
+            let parts = held.iter().map(|(content, is_forced)| {
+                content.addresses.less(if *is_forced { &exempt } else { &skipped })
+            });
+            let listed: Addresses = parts.collect();
+            if listed != *self.listed {
+                self.listed = Arc::new(listed);
+            }
+        }
+        self.spared = spared;
+        self.lists = lists;
+        self.revision = Some(ledger.revision);
+        let bans = BanList::new(ledger.bans().map(|(ban, end)| (ban.range, end)), &exempt);
+        Some(bans.with_listed(Arc::clone(&self.listed)))
     }
 }

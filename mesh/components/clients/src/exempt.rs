@@ -1,4 +1,6 @@
-//! The cluster's own addresses, which no ban affects. Behind the relay or Swarm's mesh, a log shows one of them as the client.
+//! The addresses that no ban affects, and the networks that block lists skip.
+//!
+//! Behind the relay or Swarm's mesh, a log shows one of the cluster's own addresses as the client.
 
 use std::{
     net::{IpAddr, Ipv6Addr},
@@ -8,18 +10,47 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_plane::Clients as Addresses;
 
-use crate::Clients;
+use crate::{
+    Clients,
+    ledger::{Ledger, OwnRanges},
+};
 
 /// The time for which a new agent also exempts the addresses that the last one did.
 const JOIN_PERIOD: Duration = Duration::from_secs(30);
 
-impl Clients {
+/// The addresses that some or all bans spare.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Spared {
+    /// The cluster's own addresses.
+    pub own: Addresses,
+    /// The operator's exemptions.
+    pub exemptions: Addresses,
+    /// The networks of the nodes' links, and the private ranges to which their routes lead.
+    pub networks: Addresses,
+}
+
+impl Spared {
+    /// Returns the addresses that are never banned.
     pub(crate) fn exempt(&self) -> Addresses {
+        self.own.or(&self.exemptions)
+    }
+
+    pub(crate) fn to_store(&self) -> OwnRanges {
+        OwnRanges { exempt: self.own.prefixes(), networks: self.networks.prefixes() }
+    }
+}
+
+impl Clients {
+    pub(crate) fn spared(&self, ledger: &Ledger) -> Spared {
         let snapshot = self.inputs.snapshot();
-        let nodes = snapshot.nodes.values().chain(snapshot.away.values());
-        let mut hosts: Vec<IpAddr> =
-            nodes.flat_map(|node| [Some(node.underlay), node.local]).flatten().collect();
-        hosts.extend(snapshot.floating().map(|(ip, ..)| ip).chain([Ipv6Addr::LOCALHOST.into()]));
+        let mut hosts: Vec<IpAddr> = vec![Ipv6Addr::LOCALHOST.into()];
+        let mut networks: Vec<IpNetwork> = Vec::new();
+        for (_, node) in snapshot.all_nodes() {
+            hosts.extend(node.own_addresses());
+            networks.extend(&node.addresses);
+            networks.extend(node.ranges.iter().copied().map(IpNetwork::V4));
+        }
+        hosts.extend(snapshot.floating().map(|(ip, ..)| ip));
         // Hosts outside may have addresses in the rest of a network's subnet.
         let mut ranges: Vec<_> =
             snapshot.claimed.values().flatten().map(|(_, slice)| slice.prefix).collect();
@@ -27,13 +58,18 @@ impl Clients {
             hosts.extend(&node.own);
             ranges.extend(&node.containers);
         }
-        let all =
-            hosts.into_iter().map(IpNetwork::from).chain(ranges.into_iter().map(IpNetwork::V4));
-        let stored =
-            (self.started.elapsed() < JOIN_PERIOD).then(|| self.ledger.borrow().exempt.clone());
-        all.chain(stored.into_iter().flatten())
-            .chain(IpNetwork::new([127, 0, 0, 0].into(), 8))
-            .collect()
+        let mut own: Vec<IpNetwork> = hosts.into_iter().map(IpNetwork::from).collect();
+        own.extend(ranges.into_iter().map(IpNetwork::V4));
+        own.extend(IpNetwork::new([127, 0, 0, 0].into(), 8));
+        if self.started.elapsed() < JOIN_PERIOD {
+            own.extend(&ledger.own.exempt);
+            networks.extend(&ledger.own.networks);
+        }
+        Spared {
+            own: own.into_iter().collect(),
+            exemptions: ledger.exemptions().map(|it| it.range).collect(),
+            networks: networks.into_iter().collect::<Addresses>().or(&self.swarm_subnets()),
+        }
     }
 
     /// Returns the subnets of the Swarm's networks. A client outside may have such an address too.

@@ -1,19 +1,30 @@
-//! Applies the bans to the ports that Docker or Podman serves. The kernel ends each ban, also without an agent.
+//! Applies the bans and the block lists to the ports that Docker or Podman serves. The kernel ends each ban, also without an
+//! agent.
 //!
-//! The table exists only while there are bans and containers. Like all tables of Portolan it is no part of the node's firewall for
-//! the planes, so it sends nobody through the gate.
+//! A table exists only while it has addresses and the node has containers. Like all tables of Portolan it is no part of the
+//! node's firewall for the planes, so it sends nobody through the gate.
 
-use std::{collections::BTreeSet, fmt::Write as _, sync::Arc};
+use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, sync::Arc};
 
 use entrances::PortMatch;
-use portolan_netfilter::{Table, list};
-use portolan_plane::BanList;
+use portolan_netfilter::{BLOCK_LISTS_TABLE, Table, list};
+use portolan_plane::{BanList, Clients as Addresses};
 
 use crate::ledger::NEVER;
 
-const TABLE: &str = "inet portolan_bans";
+const BANS_TABLE: &str = "inet portolan_bans";
+/// The sets, each with its IP version and whether it has single addresses. Those are in hash tables, which are cheap to
+/// change. Several versions of `nft` and Linux mishandle the deletion of a range, so a changed range replaces the table.
+const SETS: [(&str, &str, bool); 4] = [
+    ("banned_ip", "ip", false),
+    ("banned_ip6", "ip6", false),
+    ("hosts_ip", "ip", true),
+    ("hosts_ip6", "ip6", true),
+];
+/// The chains that depend on the scope, each before those that it leads to.
+const CHAINS: [&str; 3] = ["forward", "input", "proxied"];
 
-/// The traffic to which the table applies.
+/// The traffic to which a table applies.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scope {
     /// The bridges of containers. Each connection that the node translates to one of them has dialled a published port.
@@ -22,86 +33,176 @@ pub(crate) struct Scope {
     pub ports: Vec<PortMatch>,
 }
 
+/// The clients that a table refuses.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Banned {
+    ByBans(Arc<BanList>),
+    ByLists(Arc<Addresses>),
+}
+
+/// The first and the last address of a range, and the end of its ban.
+type Element = ([IpAddr; 2], u64);
+
 pub(crate) struct Filter {
-    pub table: Table,
-    applied: Option<(Arc<BanList>, Scope)>,
+    name: &'static str,
+    table: Table,
+    applied: Option<(Banned, Scope)>,
 }
 
 impl Filter {
-    pub(crate) const fn new() -> Self {
-        Self { table: Table::new(&[TABLE]), applied: None }
+    pub(crate) const fn for_bans() -> Self {
+        Self { name: BANS_TABLE, table: Table::new(&[BANS_TABLE]), applied: None }
     }
 
-    /// Writes the table if its contents have changed, or if another program has removed it.
-    pub(crate) fn apply(
-        &mut self,
-        bans: Arc<BanList>,
-        scope: Scope,
-        now: u64,
-    ) -> Result<(), String> {
-        let wanted = (bans, scope);
-        if self.applied.as_ref() != Some(&wanted) || self.table.is_lost() {
-            let replaced =
-                self.table.replace(&script(&wanted.0, &wanted.1, now).unwrap_or_default());
-            replaced.map_err(|error| {
-                format!("cannot apply the bans to the ports that Docker serves: {error}")
-            })?;
-            self.applied = Some(wanted);
+    pub(crate) const fn for_lists() -> Self {
+        Self { name: BLOCK_LISTS_TABLE, table: Table::new(&[BLOCK_LISTS_TABLE]), applied: None }
+    }
+
+    pub(crate) fn remove(mut self) -> Result<(), String> {
+        self.table.remove().map_err(|error| error.to_string())
+    }
+
+    /// Writes what has changed, or the whole table if another program has removed it.
+    pub(crate) fn apply(&mut self, banned: Banned, scope: Scope, now: u64) -> Result<(), String> {
+        let wanted = (banned, scope);
+        let known = self.applied.take().filter(|_| !self.table.is_lost());
+        if known.as_ref() != Some(&wanted) {
+            let change = known.and_then(|known| self.change(&known, &wanted, now));
+            if change.is_none_or(|script| !script.is_empty() && self.table.change(&script).is_err())
+            {
+                self.table.replace(&self.definition(&wanted, now)).map_err(|error| {
+                    format!("cannot apply the bans to the ports that Docker serves: {error}")
+                })?;
+            }
         }
+        self.applied = Some(wanted);
         Ok(())
+    }
+
+    fn definition(&self, (banned, scope): &(Banned, Scope), now: u64) -> String {
+        if banned.is_empty() || scope.is_empty() {
+            return String::new();
+        }
+        let all = banned.elements();
+        let mut sets = String::new();
+        // Writing to a string does not fail.
+        for set @ (name, ip, has_hosts) in SETS {
+            let flags = if has_hosts { "timeout" } else { "interval,timeout" };
+            let own = all.iter().filter(|it| belongs_to(it, set) && it.1 > now);
+            let elements = list(own.map(|it| element(it, now)));
+            let elements = elements.map(|it| format!(" elements = {it}")).unwrap_or_default();
+            let _ = writeln!(sets, "set {name} {{ typeof {ip} saddr; flags {flags};{elements} }}");
+        }
+        format!(
+            "table {} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}\n{}}}\n",
+            self.name,
+            scope.chains()
+        )
+    }
+
+    /// Returns the commands that lead from one state of the table to another, or `None` if the table has to be replaced.
+    fn change(&self, old: &(Banned, Scope), new: &(Banned, Scope), now: u64) -> Option<String> {
+        if [old, new].iter().any(|(banned, scope)| banned.is_empty() || scope.is_empty()) {
+            return None;
+        }
+        let table = self.name;
+        let mut script = String::new();
+        if old.0 != new.0 {
+            let [old, new] = [&old.0, &new.0].map(Banned::elements);
+            let removed: Vec<_> = old.iter().filter(|it| new.binary_search(it).is_err()).collect();
+            let added: Vec<_> = new.iter().filter(|it| old.binary_search(it).is_err()).collect();
+            let has_range = removed.iter().chain(&added).any(|([first, last], _)| first != last);
+            if has_range || removed.len() > new.len() / 2 {
+                return None;
+            }
+            for set @ (name, ..) in SETS {
+                let gone = removed.iter().filter(|it| belongs_to(it, set));
+                if let Some(gone) = list(gone.map(|([ip, _], _)| ip)) {
+                    // The kernel may have ended a ban already, and `delete` fails for a missing element.
+                    let _ = writeln!(script, "add element {table} {name} {gone}");
+                    let _ = writeln!(script, "delete element {table} {name} {gone}");
+                }
+                let fresh = added.iter().filter(|it| belongs_to(it, set) && it.1 > now);
+                if let Some(fresh) = list(fresh.map(|it| element(it, now))) {
+                    let _ = writeln!(script, "add element {table} {name} {fresh}");
+                }
+            }
+        }
+        if old.1 != new.1 {
+            for chain in CHAINS.into_iter().filter(|it| *it == "forward" || !old.1.ports.is_empty())
+            {
+                let _ =
+                    writeln!(script, "flush chain {table} {chain}\ndelete chain {table} {chain}");
+            }
+            let _ = writeln!(script, "table {table} {{\n{}}}", new.1.chains());
+        }
+        Some(script)
     }
 }
 
-fn script(bans: &BanList, scope: &Scope, now: u64) -> Option<String> {
-    // `nft` has no way to write these characters in a name.
-    let bridges = scope.bridges.iter().filter(|name| !name.contains(['"', '*', '\\']));
-    let bridges = list(bridges.map(|name| format!("\"{name}\"")));
-    if bridges.is_none() && scope.ports.is_empty() {
-        return None;
+impl Banned {
+    pub(crate) fn is_empty(&self) -> bool {
+        match self {
+            Self::ByBans(bans) => bans.ranges().is_empty(),
+            Self::ByLists(listed) => listed.is_empty(),
+        }
     }
-    let [mut sets, mut forward, mut input] = [const { String::new() }; 3];
-    // Writing to a string does not fail.
-    for (ip, v4) in [("ip", true), ("ip6", false)] {
-        let ranges =
-            bans.ranges().iter().filter(|([first, _], end)| first.is_ipv4() == v4 && *end > now);
-        let Some(elements) = list(ranges.map(|([first, last], end)| {
-            let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
-            let seconds = (end - now).div_ceil(1000);
-            if *end == NEVER {
-                range
-            } else {
-                format!("{range} timeout {}d{}s", seconds / 86_400, seconds % 86_400)
+
+    /// Returns disjoint ranges in their order.
+    fn elements(&self) -> Vec<Element> {
+        match self {
+            Self::ByBans(bans) => bans.ranges().to_vec(),
+            Self::ByLists(listed) => listed.ranges().map(|range| (range, NEVER)).collect(),
+        }
+    }
+}
+
+impl Scope {
+    fn is_empty(&self) -> bool {
+        self.bridges.is_empty() && self.ports.is_empty()
+    }
+
+    /// Returns the definitions of [`CHAINS`]. Without a proxy the hook `input` is left out, because it costs every packet.
+    fn chains(&self) -> String {
+        // `nft` has no way to write these characters in a name.
+        let bridges = self.bridges.iter().filter(|name| !name.contains(['"', '*', '\\']));
+        let bridges = list(bridges.map(|name| format!("\"{name}\"")));
+        let mut forward = String::new();
+        let mut input = String::new();
+        for (set, ip, _) in SETS {
+            if let Some(bridges) = &bridges {
+                let _ = writeln!(
+                    forward,
+                    "ct status dnat ct direction original oifname {bridges} {ip} saddr @{set} goto refuse\n\
+                     ct status dnat ct direction reply iifname {bridges} {ip} daddr @{set} goto refuse"
+                );
             }
-        })) else {
-            continue;
-        };
-        let _ = writeln!(
-            sets,
-            "set banned_{ip} {{ typeof {ip} saddr; flags interval,timeout; elements = {elements} }}"
-        );
-        if let Some(bridges) = &bridges {
+            let _ = writeln!(input, "{ip} saddr @{set} goto proxied");
+        }
+        let mut chains =
+            format!("chain forward {{\ntype filter hook forward priority -10\n{forward}}}\n");
+        if !self.ports.is_empty() {
+            let proxied: Vec<String> =
+                self.ports.iter().map(|it| format!("{it} goto refuse")).collect();
             let _ = writeln!(
-                forward,
-                "ct status dnat ct direction original oifname {bridges} {ip} saddr @banned_{ip} goto refuse"
-            );
-            let _ = writeln!(
-                forward,
-                "ct status dnat ct direction reply iifname {bridges} {ip} daddr @banned_{ip} goto refuse"
+                chains,
+                "chain proxied {{\n{}\n}}\nchain input {{\ntype filter hook input priority -10\n{input}}}",
+                proxied.join("\n")
             );
         }
-        if !scope.ports.is_empty() {
-            let _ = writeln!(input, "{ip} saddr @banned_{ip} goto proxied");
-        }
+        chains
     }
-    if !input.is_empty() {
-        let proxied: Vec<String> =
-            scope.ports.iter().map(|it| format!("{it} goto refuse")).collect();
-        input = format!(
-            "chain proxied {{\n{}\n}}\nchain input {{\ntype filter hook input priority -10\n{input}}}\n",
-            proxied.join("\n")
-        );
+}
+
+fn belongs_to(([first, last], _): &Element, (_, ip, has_hosts): (&str, &str, bool)) -> bool {
+    first.is_ipv4() == (ip == "ip") && (first == last) == has_hosts
+}
+
+fn element(([first, last], end): &Element, now: u64) -> String {
+    let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
+    if *end == NEVER {
+        return range;
     }
-    (!sets.is_empty()).then(|| format!(
-        "table {TABLE} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}
-chain forward {{\ntype filter hook forward priority -10\n{forward}}}\n{input}}}\n"))
+    let seconds = end.saturating_sub(now).div_ceil(1000);
+    format!("{range} timeout {}d{}s", seconds / 86_400, seconds % 86_400)
 }

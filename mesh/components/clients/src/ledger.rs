@@ -1,28 +1,46 @@
-//! The set of bans that all nodes merge. It has no clock and no I/O.
+//! The bans, exemptions and block lists that all nodes merge. This has no clock and no I/O.
 //!
-//! A ban has a random id and never changes. Lifting it leaves a tombstone, which wins every merge. Nodes exchange the time that is
-//! left, so their clocks need not agree.
+//! An entry has a unique id and never changes. When it is lifted or its time is over, it leaves a tombstone, which wins every
+//! merge. Nodes exchange the time that is left, so their clocks need not agree. A *stamp* is a logical time, as in Lamport's
+//! clocks.
 
-use std::sync::Arc;
+mod compare;
+mod previous;
+mod tombstones;
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
 use ipnetwork::IpNetwork;
 use portolan_api::{Ban, BanRow};
 use serde::{Deserialize, Serialize};
 
+use tombstones::{NUMBER_BITS, Series, Tombstones, scramble};
+
+pub use compare::Digest;
+#[cfg(test)]
+pub(crate) use tombstones::MAX_SPANS;
+
 /// The most bans that a command accepts. Commands on several nodes may exceed it together.
 pub(crate) const MAX_BANS: usize = 10_000;
-/// The most tombstones. Those whose bans end first are dropped first.
-const MAX_TOMBSTONES: usize = 30_000;
-/// The time for which a tombstone outlasts its ban, for a node that has booted with a late clock.
-const TOMBSTONE_GRACE_MS: u64 = 24 * 3_600_000;
 /// The end of a ban that lasts forever.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// The number of parts that nodes compare one by one.
 const BUCKETS: usize = 256;
 
-/// A ban or its tombstone, as nodes exchange and store it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A part of a ledger, as nodes exchange and store it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Delta {
+    /// The bans and the single tombstones. Agents of 0.4 read only these.
+    pub entries: Vec<BanEntry>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<BanSetting>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended: Vec<Series>,
+}
+
+/// A ban or its tombstone.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BanEntry {
     pub id: u64,
     /// The time until the ban's end, negative after it. `None` is forever.
@@ -30,175 +48,271 @@ pub(crate) struct BanEntry {
     /// `None` in a tombstone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ban: Option<Ban>,
-    /// True if the time rests on a wall clock, which has bridged a reboot. Such a ban leaves no tombstone at its end, so a wrong
-    /// clock cannot end it on other nodes.
+    /// True if the time rests on a wall clock, which has bridged a reboot. Its end cannot end the ban on a node that knows the
+    /// exact time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_estimate: bool,
+    /// 0 from an agent of 0.4.
+    #[serde(default)]
+    pub stamp: u64,
 }
 
-/// The bans and tombstones by id. Times are milliseconds of this machine's monotonic clock.
+/// An entry that lasts until a command ends it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BanSetting {
+    pub id: u64,
+    pub stamp: u64,
+    pub kind: SettingKind,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SettingKind {
+    Exemption(Ban),
+    List(ListVersion),
+}
+
+/// One version of a block list. Nodes fetch its entries by the hash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListVersion {
+    pub name: String,
+    pub hash: String,
+    pub entries: usize,
+    /// True if the list also applies to the networks of the nodes.
+    pub is_forced: bool,
+    /// The node on which the command ran, and its time there in Unix milliseconds.
+    pub node: String,
+    pub created_ms: u64,
+    pub reason: String,
+}
+
+/// The cluster's own addresses and networks. They are stored, because a new agent needs a moment to learn them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OwnRanges {
+    pub exempt: Vec<IpNetwork>,
+    pub networks: Vec<IpNetwork>,
+}
+
+/// The entries and tombstones. Times are milliseconds of this machine's monotonic clock. A clone is cheap.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ledger {
-    entries: OrdMap<u64, Held>,
+    bans: OrdMap<u64, Held>,
+    settings: OrdMap<u64, Arc<BanSetting>>,
+    ended: Tombstones,
+    /// The lifted bans with their ends, while the cluster has an agent of 0.4.
+    lifted: Option<OrdMap<u64, Option<i64>>>,
+    /// The greatest stamp so far.
+    clock: u64,
+    /// The series and the number of this agent's next entry.
+    next_id: u64,
     /// A number that rises with each change.
     pub revision: u64,
-    /// The cluster's own addresses inside banned ranges. They are stored, because a new agent needs a moment to learn them.
-    pub exempt: Vec<IpNetwork>,
+    pub own: Arc<OwnRanges>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Held {
+    ban: Arc<Ban>,
     /// The ban's end, which may be before the machine's boot. `None` is never.
     end: Option<i64>,
-    state: State,
-}
-
-#[derive(Debug, Clone)]
-enum State {
-    InForce {
-        ban: Arc<Ban>,
-        is_estimate: bool,
-    },
-    /// The ban was lifted, and its end has not come yet.
-    Lifted,
-    Over,
+    is_estimate: bool,
+    stamp: u64,
 }
 
 impl Ledger {
-    /// Adds the bans and tombstones that are new here.
-    pub(crate) fn merge(&mut self, entries: impl IntoIterator<Item = BanEntry>, now: u64) {
-        for BanEntry { id, left_ms, ban, is_estimate } in entries {
-            let is_news = self
-                .entries
-                .get(&id)
-                .is_none_or(|known| matches!(known.state, State::InForce { .. }) && ban.is_none());
-            if is_news {
-                let state = ban.map_or(State::Lifted, |ban| State::InForce {
-                    ban: Arc::new(ban),
-                    is_estimate,
-                });
-                self.entries.insert(
-                    id,
-                    Held { end: left_ms.map(|left| left.saturating_add_unsigned(now)), state },
-                );
-                self.revision += 1;
-            }
-        }
+    /// Creates an empty ledger. `random` names the series of its entries, and must differ at each start: an agent whose disk
+    /// was restored would otherwise use ids that have ended.
+    pub(crate) fn new(random: u64) -> Self {
+        Self { next_id: random << NUMBER_BITS, ..Self::default() }
+    }
+
+    /// Adds the entries and tombstones that are new here.
+    pub(crate) fn merge(&mut self, delta: Delta, now: u64) {
+        self.absorb(delta, now);
         self.expire(now);
     }
 
-    /// Ends the bans whose time is over, and drops old tombstones.
-    pub(crate) fn expire(&mut self, now: u64) {
-        let mut tombstones = Vec::new();
-        for (id, held) in &self.entries.clone() {
-            let overdue = held.left(now).and_then(|left| u64::try_from(left.saturating_neg()).ok());
-            match (&held.state, overdue) {
-                (State::InForce { .. }, None) => continue,
-                (State::InForce { is_estimate: true, .. }, Some(_))
-                | (_, Some(TOMBSTONE_GRACE_MS..)) => self.entries.remove(id),
-                (State::InForce { .. } | State::Lifted, Some(_)) => {
-                    self.entries.insert(*id, Held { end: held.end, state: State::Over })
-                }
-                (State::Lifted | State::Over, _) => {
-                    tombstones.push((held.end.unwrap_or(i64::MAX), *id));
-                    continue;
-                }
+    /// Does the same, but leaves it to a later [`Self::expire`] to remove what has ended.
+    pub(crate) fn absorb(&mut self, Delta { entries, settings, mut ended }: Delta, now: u64) {
+        let stamps = entries.iter().map(|it| it.stamp).chain(settings.iter().map(|it| it.stamp));
+        self.clock = stamps.chain(ended.iter().map(|it| it.stamp)).fold(self.clock, u64::max);
+        let stamp_of_previous = self.next_stamp();
+        let mut has_changed = false;
+        for BanEntry { id, left_ms, ban, is_estimate, stamp } in entries {
+            let end = left_ms.map(|left| left.saturating_add_unsigned(now));
+            let is_estimate = is_estimate && end.is_some();
+            let Some(ban) = ban else {
+                // The tombstone of a ban that was in force until now is the newest, also if an agent of 0.4 has made it.
+                let is_fresh = stamp == 0 && self.bans.contains_key(&id);
+                ended.push(Series::of(id, if is_fresh { stamp_of_previous } else { stamp }, false));
+                has_changed |= self.keep_for_previous(id, end, now);
+                continue;
             };
-            self.revision += 1;
-        }
-        if let Some(excess @ 1..) = tombstones.len().checked_sub(MAX_TOMBSTONES) {
-            for (_, id) in tombstones.select_nth_unstable(excess).0 {
-                self.entries.remove(id);
+            if self.ended.contains(id, false) {
+                has_changed |= self.keep_for_previous(id, end, now);
+            } else if !self.ended.contains(id, is_estimate)
+                && self.bans.get(&id).is_none_or(|known| known.is_estimate && !is_estimate)
+            {
+                self.bans.insert(id, Held { ban: Arc::new(ban), end, is_estimate, stamp });
+                has_changed = true;
             }
-            self.revision += 1;
         }
+        for setting in settings {
+            if !self.ended.contains(setting.id, false) && !self.settings.contains_key(&setting.id) {
+                self.settings.insert(setting.id, Arc::new(setting));
+                has_changed = true;
+            }
+        }
+        self.clock = ended.iter().map(|it| it.stamp).fold(self.clock, u64::max);
+        has_changed |= self.ended.merge(ended);
+        self.revision += u64::from(has_changed);
+    }
+
+    /// Removes the entries that have a tombstone, or whose time is over.
+    pub(crate) fn expire(&mut self, now: u64) {
+        let is_over = |end: Option<i64>| left_at(end, now).is_some_and(|left| left <= 0);
+        let before = self.len();
+        let mut over = Vec::new();
+        for (id, held) in &self.bans.clone() {
+            if self.ended.contains(*id, held.is_estimate) {
+                self.bans.remove(id);
+            } else if is_over(held.end) {
+                // The ban's own stamp is the same on all nodes, so they need no exchange about its end.
+                over.push(Series::of(*id, held.stamp, held.is_estimate));
+                self.bans.remove(id);
+            }
+        }
+        for id in self.settings.clone().keys().filter(|id| self.ended.contains(**id, false)) {
+            self.settings.remove(id);
+        }
+        if let Some(lifted) = &mut self.lifted {
+            for (id, _) in lifted.clone().iter().filter(|(_, end)| is_over(**end)) {
+                lifted.remove(id);
+            }
+        }
+        self.ended.merge(over);
+        self.ended.trim();
+        self.revision += u64::from(self.len() != before);
     }
 
     /// Returns the next time at which [`Self::expire`] changes the bans or the digest.
     pub(crate) fn next_end(&self) -> u64 {
-        let pending = self.entries.values().filter(|held| !matches!(held.state, State::Over));
-        pending.filter_map(|held| held.end).min().map_or(NEVER, |end| end.max(0).cast_unsigned())
+        let lifted = self.lifted.iter().flatten().map(|(_, end)| *end);
+        let ends = self.bans.values().map(|held| held.end).chain(lifted);
+        ends.flatten().min().map_or(NEVER, |end| end.max(0).cast_unsigned())
     }
 
-    /// Returns the bans in force, each with its id and its end.
-    pub(crate) fn bans(&self) -> impl Iterator<Item = (u64, &Ban, u64)> {
-        self.entries.iter().filter_map(|(id, held)| match &held.state {
-            State::InForce { ban, .. } => {
-                Some((*id, &**ban, held.end.map_or(NEVER, i64::cast_unsigned)))
-            }
-            State::Lifted | State::Over => None,
+    /// Returns the bans in force, each with its end.
+    pub(crate) fn bans(&self) -> impl ExactSizeIterator<Item = (&Ban, u64)> {
+        self.bans.values().map(|held| (&*held.ban, held.end.map_or(NEVER, i64::cast_unsigned)))
+    }
+
+    pub(crate) fn exemptions(&self) -> impl Iterator<Item = &Ban> {
+        self.settings().filter_map(|setting| match &setting.kind {
+            SettingKind::Exemption(exemption) => Some(exemption),
+            SettingKind::List(_) => None,
         })
+    }
+
+    /// Returns the block lists by name. Of two versions that were made at the same time, all nodes choose the same.
+    pub(crate) fn lists(&self) -> BTreeMap<&str, &ListVersion> {
+        let mut oldest_first: Vec<&BanSetting> = self.settings().collect();
+        oldest_first.sort_by_key(|it| (it.stamp, it.id));
+        let lists = oldest_first.into_iter().filter_map(|setting| match &setting.kind {
+            SettingKind::List(list) => Some((list.name.as_str(), list)),
+            SettingKind::Exemption(_) => None,
+        });
+        let mut newest = BTreeMap::new();
+        newest.extend(lists);
+        newest
     }
 
     /// Returns some of the bans in force, sorted by their ranges.
     pub(crate) fn rows(&self, now: u64, is_wanted: impl Fn(&Ban) -> bool) -> Vec<BanRow> {
-        let rows = self.bans().filter(|(_, ban, _)| is_wanted(ban)).map(|(_, ban, end)| BanRow {
+        let rows = self.bans().filter(|(ban, _)| is_wanted(ban)).map(|(ban, end)| BanRow {
             ban: ban.clone(),
             left_s: (end != NEVER).then(|| end.saturating_sub(now).div_ceil(1000)),
+            list: None,
         });
         let mut rows: Vec<_> = rows.collect();
         rows.sort();
         rows
     }
 
+    /// Returns the entry of a new ban. Like the next three methods, this leaves the merge to the caller.
+    pub(crate) fn new_ban(&mut self, ban: Ban, left_ms: Option<i64>) -> BanEntry {
+        let stamp = self.next_stamp();
+        BanEntry { id: self.new_id(), left_ms, ban: Some(ban), is_estimate: false, stamp }
+    }
+
+    pub(crate) fn new_setting(&mut self, kind: SettingKind) -> BanSetting {
+        BanSetting { id: self.new_id(), stamp: self.next_stamp(), kind }
+    }
+
     /// Returns the tombstones that lift some bans.
-    pub(crate) fn tombstones_for(
-        &self,
-        now: u64,
-        is_lifted: impl Fn(&Ban) -> bool,
-    ) -> Vec<BanEntry> {
-        let lifted = self.bans().filter(|(_, ban, _)| is_lifted(ban));
-        lifted
-            .filter_map(|(id, ..)| {
-                Some(BanEntry { ban: None, ..self.entries.get(&id)?.entry(id, now) })
-            })
-            .collect()
+    pub(crate) fn lift_bans(&self, now: u64, is_lifted: impl Fn(&Ban) -> bool) -> Vec<BanEntry> {
+        let lifted = self.bans.iter().filter(|(_, held)| is_lifted(&held.ban));
+        let tombstones = lifted.map(|(id, held)| BanEntry {
+            id: *id,
+            left_ms: left_at(held.end, now),
+            stamp: self.next_stamp(),
+            ..BanEntry::default()
+        });
+        tombstones.collect()
     }
 
-    /// Returns the entries in the buckets whose hashes differ from another node's, or all entries without hashes.
-    /// They are sorted by bucket.
-    pub(crate) fn differing(&self, theirs: &[u64], now: u64) -> Vec<BanEntry> {
-        let own = self.hashes();
-        let all =
-            self.entries.iter().filter(|(id, _)| own.get(bucket(**id)) != theirs.get(bucket(**id)));
-        let mut all: Vec<_> = all.map(|(id, held)| held.entry(*id, now)).collect();
-        all.sort_by_key(|entry| bucket(entry.id));
-        all
+    /// Returns the tombstones that end some settings.
+    pub(crate) fn lift_settings(&self, is_lifted: impl Fn(&SettingKind) -> bool) -> Vec<Series> {
+        let lifted = self.settings().filter(|it| is_lifted(&it.kind));
+        lifted.map(|it| Series::of(it.id, self.next_stamp(), false)).collect()
     }
 
-    /// Returns a hash for each bucket. Agents of different versions compare them, so they must never change.
-    pub(crate) fn hashes(&self) -> Vec<u64> {
-        let mut hashes = vec![0; BUCKETS];
-        for (id, held) in &self.entries {
-            if let Some(hash) = hashes.get_mut(bucket(*id)) {
-                *hash ^= match held.state {
-                    State::InForce { .. } => *id,
-                    State::Lifted => id.rotate_left(17),
-                    State::Over => 0,
-                };
-            }
-        }
-        hashes
+    fn settings(&self) -> impl Iterator<Item = &BanSetting> {
+        self.settings.values().map(|it| &**it)
     }
 
-    /// Returns the hash of all buckets, which is 0 without bans.
-    pub(crate) fn digest(&self) -> u64 {
-        self.hashes().into_iter().fold(0, |all, hash| all ^ hash)
+    fn len(&self) -> usize {
+        self.bans.len() + self.settings.len() + self.lifted.as_ref().map_or(0, OrdMap::len)
+    }
+
+    const fn next_stamp(&self) -> u64 {
+        self.clock.saturating_add(1)
+    }
+
+    const fn new_id(&mut self) -> u64 {
+        self.next_id = self.next_id.wrapping_add(1);
+        scramble(self.next_id)
+    }
+}
+
+impl Delta {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.settings.is_empty() && self.ended.is_empty()
+    }
+}
+
+impl From<Vec<BanEntry>> for Delta {
+    fn from(entries: Vec<BanEntry>) -> Self {
+        Self { entries, ..Self::default() }
     }
 }
 
 impl Held {
-    fn left(&self, now: u64) -> Option<i64> {
-        self.end.map(|end| end.saturating_sub_unsigned(now))
-    }
-
     fn entry(&self, id: u64, now: u64) -> BanEntry {
-        let (ban, is_estimate) = match &self.state {
-            State::InForce { ban, is_estimate } => (Some(Ban::clone(ban)), *is_estimate),
-            State::Lifted | State::Over => (None, false),
-        };
-        BanEntry { id, left_ms: self.left(now), ban, is_estimate }
+        BanEntry {
+            id,
+            left_ms: left_at(self.end, now),
+            ban: Some(Ban::clone(&self.ban)),
+            is_estimate: self.is_estimate,
+            stamp: self.stamp,
+        }
     }
+}
+
+/// Returns the time from `now` to an end.
+fn left_at(end: Option<i64>, now: u64) -> Option<i64> {
+    end.map(|end| end.saturating_sub_unsigned(now))
 }
 
 const fn bucket(id: u64) -> usize {

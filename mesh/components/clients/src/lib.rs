@@ -1,15 +1,19 @@
 //! The clients of published ports: `portolan top`, and the cluster's bans.
 //!
-//! Every node holds all bans (`ledger.rs`) and stores them (`store.rs`). A command sends its change to all members, and
-//! `sync.rs` repairs what one of them has missed. `enforce.rs` passes the bans to the planes, and to a packet filter for the ports
-//! that Docker serves. The planes count clients and apply their limits themselves.
+//! Every node holds all bans, exemptions and versions of block lists (`ledger.rs`), and stores them (`store.rs`). A command sends
+//! its change to all members (`exchange.rs`), and `sync.rs` repairs what one of them has missed. `lists.rs` fetches the entries of
+//! block lists. `enforce.rs` passes the result to the planes, and to a packet filter for the ports that Docker serves. The planes
+//! count clients and apply their limits themselves.
 
 mod commands;
 mod enforce;
+mod exchange;
 mod exempt;
 mod filter;
 mod ledger;
+mod lists;
 mod report;
+mod settings;
 mod store;
 mod sync;
 #[cfg(test)]
@@ -17,9 +21,9 @@ mod tests;
 mod top;
 
 use std::{
+    hash::{BuildHasher, RandomState},
     net::IpAddr,
     path::Path,
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -27,21 +31,24 @@ use base::{Inputs, Tasks};
 use entrances::Entrances;
 use forwarding::Forwarding;
 use peers::{Answer, Peers, Request, fan_out};
-use portolan_api::BanRow;
-use portolan_plane::BanList;
-use tokio::{sync::watch, time::timeout};
+use portolan_api::{BanRow, Unanswered};
+use portolan_gossip::Member;
+use tokio::sync::watch;
 
+use enforce::{Compiler, InPlanes};
+use filter::Filter;
 use ledger::Ledger;
+use lists::Contents;
 
+pub use exchange::{BansRequest, LedgerRequest};
+pub use ledger::Digest;
+pub use lists::BlockListRequest;
 pub use report::{METRICS, Status};
-pub use sync::{BansRequest, DIGEST_KEY};
+pub use sync::DIGEST_KEY;
 pub use top::TopRequest;
 
 /// The name of the component's tasks.
 pub const TASK: &str = "the bans";
-
-/// The time for which a request waits for the kernel and the disk. A request between nodes ends after 3 s.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The handle to this component.
 #[derive(Clone)]
@@ -51,10 +58,10 @@ pub struct Clients {
     forwarding: Forwarding,
     entrances: Entrances,
     ledger: watch::Sender<Ledger>,
-    /// The bans that the planes have got.
-    list: watch::Sender<Arc<BanList>>,
+    contents: watch::Sender<Contents>,
+    in_planes: watch::Sender<InPlanes>,
     status: watch::Sender<Status>,
-    digest: watch::Sender<u64>,
+    digest: watch::Sender<Digest>,
     started: Instant,
 }
 
@@ -68,30 +75,37 @@ impl Clients {
         boot: Option<u32>,
         tasks: &mut Tasks,
     ) -> Self {
-        let loaded = store::load(&inputs.config.state_dir, store::Clocks::read(boot));
-        let status = Status { lost: loaded.as_ref().err().cloned(), ..Status::default() };
-        let ledger = loaded.unwrap_or_default();
+        let state_dir = &inputs.config.state_dir;
+        // The keys of this hasher are random.
+        let mut ledger = Ledger::new(RandomState::new().hash_one(base::now_ms()));
+        let lost = store::load(state_dir, &mut ledger, store::Clocks::read(boot)).err();
+        let status = Status { lost, ..Status::default() };
+        let contents = Contents::load(state_dir, &ledger);
         let clients = Self {
             inputs: inputs.clone(),
             peers: peers.clone(),
             forwarding: forwarding.clone(),
             entrances: entrances.clone(),
             digest: watch::Sender::new(ledger.digest()),
-            ledger: watch::Sender::new(ledger),
-            list: watch::Sender::default(),
+            ledger: watch::Sender::new(ledger.clone()),
+            contents: watch::Sender::new(contents.clone()),
+            in_planes: watch::Sender::default(),
             status: watch::Sender::new(status),
             started: Instant::now(),
         };
         // The relay must have the bans before it opens a port.
-        clients.update_planes(&clients.ledger(), &clients.exempt());
-        tasks.add_endless(TASK, clients.clone().enforce());
+        let mut compiler = Compiler::default();
+        clients.update_planes(&mut compiler, &ledger, &contents);
+        tasks.add_endless(TASK, clients.clone().enforce(compiler));
+        tasks.add_endless(TASK, clients.clone().filter_lists());
+        tasks.add_endless(TASK, clients.clone().follow_lists());
         tasks.add_endless(TASK, clients.clone().save(boot));
         tasks.add_endless(TASK, clients.clone().follow_members());
         clients
     }
 
-    /// Returns the value that the node has to publish under [`DIGEST_KEY`], unless it is 0.
-    pub fn digest(&self) -> watch::Receiver<u64> {
+    /// Returns the value that the node has to publish under [`DIGEST_KEY`].
+    pub fn digest(&self) -> watch::Receiver<Digest> {
         self.digest.subscribe()
     }
 
@@ -105,11 +119,15 @@ impl Clients {
         self.ledger().rows(monotonic_ms(), |_| true)
     }
 
-    /// Returns the bans that keep a client out.
+    /// Returns the bans and the entries of block lists that keep a client out.
     pub fn bans_of(&self, client: IpAddr) -> Vec<BanRow> {
-        let is_banned = self.list.borrow().contains(client);
-        self.ledger()
-            .rows(monotonic_ms(), |ban| is_banned && ban.range.contains(client.to_canonical()))
+        let client = client.to_canonical();
+        if !self.in_planes.borrow().list.contains(client) {
+            return Vec::new();
+        }
+        let mut rows = self.ledger().rows(monotonic_ms(), |ban| ban.range.contains(client));
+        rows.extend(self.entries_of(client));
+        rows
     }
 
     fn ledger(&self) -> Ledger {
@@ -126,50 +144,37 @@ impl Clients {
         result
     }
 
-    /// Waits until the kernel and the disk have the present bans.
-    async fn confirm(&self) -> Result<(), String> {
-        let (revision, mut status) = (self.ledger().revision, self.status.subscribe());
-        let done = status.wait_for(|it| it.enforced.revision.min(it.saved.revision) >= revision);
-        let Ok(Ok(status)) = timeout(CONFIRM_TIMEOUT, done).await else {
-            return Err(
-                "its agent is starting, or its kernel or disk is slow; run `portolan status` there"
-                    .to_owned(),
-            );
-        };
-        status.enforced.failure.clone().or_else(|| status.saved.failure.clone()).map_or(Ok(()), Err)
+    /// Returns the other members that may answer, and the nodes that are down.
+    fn members(&self) -> (Vec<Member>, Vec<Unanswered>) {
+        let view = self.inputs.view();
+        let snapshot = self.inputs.snapshot();
+        let others = view.remaining().filter(|(id, _)| *id != view.me).map(|(_, it)| it.clone());
+        let (active, down): (Vec<Member>, _) = others.partition(|it| it.state.is_active());
+        // Gossip forgets a silent member, whose kernel may still serve clients.
+        let forgotten = snapshot.away.iter().filter(|(id, _)| !view.members.contains_key(id));
+        let down = down.iter().map(|it| &it.name).chain(forgotten.map(|(_, node)| &node.name));
+        let down = down.map(|name| Unanswered {
+            node: name.clone(),
+            reason: format!("member {name} is down"),
+        });
+        (active, down.collect())
     }
 
     /// Asks the other members. Does not wait for those that are down.
     async fn ask_all<R: Request>(&self, request: &R) -> Vec<(String, Answer<R>)> {
-        let (view, snapshot) = (self.inputs.view(), self.inputs.snapshot());
-        let others = view.remaining().filter(|(id, _)| *id != view.me);
-        let asked = others.map(async |(_, member)| {
-            let name = &member.name;
-            let answer = if member.state.is_active() {
-                self.peers.ask(member, request).await
-            } else {
-                Err(format!("member {name} is down"))
-            };
-            (name.clone(), answer)
-        });
+        let (active, down) = self.members();
+        let asked =
+            active.iter().map(async |it| (it.name.clone(), self.peers.ask(it, request).await));
         let mut answers = fan_out(asked).await;
-        // Gossip forgets a silent member, whose kernel may still serve clients.
-        let forgotten = snapshot.away.iter().filter(|(id, _)| !view.members.contains_key(id));
-        answers
-            .extend(forgotten.map(|(_, node)| {
-                (node.name.clone(), Err(format!("member {} is down", node.name)))
-            }));
+        answers.extend(down.into_iter().map(|it| (it.node, Err(it.reason))));
         answers
     }
 }
 
-/// Removes the component's table and files. Call this after [`TASK`] has ended.
+/// Removes the component's tables and files. Call this after [`TASK`] has ended.
 pub fn clean(state_dir: &Path) -> Result<(), String> {
-    filter::Filter::new()
-        .table
-        .remove()
-        .map_err(|error| error.to_string())
-        .and(store::remove(state_dir))
+    let tables = Filter::for_bans().remove().and(Filter::for_lists().remove());
+    tables.and(store::remove(state_dir)).and(lists::remove(state_dir))
 }
 
 /// Pauses after work on all bans, so that a stream of changes to a long list is handled in batches.

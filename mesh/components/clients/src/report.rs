@@ -4,21 +4,39 @@ use base::metrics::Exposition;
 use entrances::BanStatus;
 use portolan_api::{Code, Problem};
 
+use crate::ledger::{Ledger, MAX_BANS};
+
 base::define_metrics! {
     BANS = Gauge "portolan_bans" []
         "Bans in force that this node knows.";
+    LIST_ENTRIES = Gauge "portolan_block_list_entries" []
+        "Entries of all block lists that this node knows.";
 }
 
 /// The state of this node's bans.
 #[derive(Debug, Clone, Default)]
 pub struct Status {
-    pub(crate) bans: usize,
+    pub(crate) counts: Counts,
+    /// The planes, and the table of the single bans.
     pub(crate) enforced: Progress,
     pub(crate) saved: Progress,
+    pub(crate) lists_fetched: Progress,
+    pub(crate) lists_saved: Progress,
+    pub(crate) lists_filtered: Progress,
     /// The reason why the stored bans could not be read.
     pub(crate) lost: Option<String>,
-    /// The members that have other bans, and with which exchanges fail.
-    pub(crate) unreached: Vec<String>,
+    /// The members that keep having other bans, each with the reason.
+    pub(crate) differing: Vec<(String, &'static str)>,
+    /// The nodes whose agents know neither block lists nor exemptions.
+    pub(crate) previous_agents: Vec<String>,
+}
+
+/// The size of a ledger.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Counts {
+    bans: usize,
+    list_entries: usize,
+    exemptions: usize,
 }
 
 /// The last revision of the ledger that was passed to the kernel or the disk, and the result.
@@ -26,6 +44,20 @@ pub struct Status {
 pub(crate) struct Progress {
     pub revision: u64,
     pub failure: Option<String>,
+}
+
+impl Counts {
+    pub(crate) fn of(ledger: &Ledger) -> Self {
+        Self {
+            bans: ledger.bans().len(),
+            list_entries: ledger.lists().values().map(|it| it.entries).sum(),
+            exemptions: ledger.exemptions().count(),
+        }
+    }
+
+    pub(crate) const fn bans_anybody(self) -> bool {
+        self.bans > 0 || self.list_entries > 0
+    }
 }
 
 impl Progress {
@@ -42,30 +74,51 @@ impl Status {
     pub fn problems(&self) -> Vec<Problem> {
         let own = [
             (Code::BansNotEnforced, &self.enforced.failure),
+            (Code::BansNotEnforced, &self.lists_fetched.failure),
+            (Code::BansNotEnforced, &self.lists_filtered.failure),
             (Code::BansNotSaved, &self.saved.failure),
+            (Code::BansNotSaved, &self.lists_saved.failure),
             (Code::BansDiffer, &self.lost),
         ];
         let mut all: Vec<_> = own
             .into_iter()
             .filter_map(|(code, text)| Some(Problem::of_node(code, text.as_ref()?)))
             .collect();
-        for name in &self.unreached {
-            all.push(Problem::new(
-                Code::BansDiffer,
-                format!("member {name}"),
-                "it has other bans, and does not answer requests to exchange them",
-            ));
+        let of_member =
+            |name: &str, text| Problem::new(Code::BansDiffer, format!("member {name}"), text);
+        all.extend(self.differing.iter().map(|(name, fault)| of_member(name, *fault)));
+        if self.counts.list_entries + self.counts.exemptions > 0 {
+            all.extend(self.previous_agents.iter().map(|name| {
+                of_member(name, "its agent applies neither block lists nor exemptions")
+                    .remedy("upgrade that agent")
+            }));
+        }
+        if self.counts.bans >= MAX_BANS {
+            let text =
+                format!("the cluster has {} bans, so new ones are refused", self.counts.bans);
+            all.push(Problem::of_node(Code::BansFull, &text));
         }
         all
     }
 
     /// Returns the facts from which the entrances tell if bans hold.
     pub fn for_entrances(&self) -> BanStatus<'_> {
-        BanStatus { has_bans: self.bans > 0, failure: self.enforced.failure.as_deref() }
+        let parts = [&self.enforced, &self.lists_fetched, &self.lists_filtered];
+        let failure = parts.into_iter().find_map(|it| it.failure.as_deref());
+        BanStatus { has_bans: self.counts.bans_anybody(), failure }
     }
 
     /// Adds the component's samples.
     pub fn expose(&self, to: &mut Exposition) {
-        to.add(&BANS, &[], self.bans);
+        to.add(&BANS, &[], self.counts.bans);
+        to.add(&LIST_ENTRIES, &[], self.counts.list_entries);
+    }
+
+    /// Returns the parts for which a command waits.
+    pub(crate) fn parts(&self, with_lists: bool) -> impl Iterator<Item = &Progress> {
+        let lists = [&self.lists_fetched, &self.lists_saved, &self.lists_filtered];
+        [&self.enforced, &self.saved]
+            .into_iter()
+            .chain(lists.into_iter().filter(move |_| with_lists))
     }
 }

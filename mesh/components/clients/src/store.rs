@@ -1,8 +1,13 @@
-//! Keeps the bans in the state directory.
+//! Keeps the ledger in the state directory: a whole copy, and a journal with one line for each later change.
+//!
+//! Both have the same form, and merging is harmless in any order. So a crash between two writes loses nothing that was
+//! confirmed.
 
 use std::{
-    fs,
-    path::Path,
+    fs::{self, File},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -12,15 +17,17 @@ use tokio::{task::block_in_place, time::timeout};
 
 use crate::{
     Clients,
-    ledger::{BanEntry, Ledger},
+    ledger::{Delta, Ledger, OwnRanges},
     monotonic_ms,
     report::Progress,
     rest_after,
 };
 
 const FILE: &str = "bans.json";
-const DAMAGED: &str = "bans.json.damaged";
+const JOURNAL: &str = "bans.journal";
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The size in bytes up to which the journal grows, even if the whole copy is smaller.
+const MIN_JOURNAL: u64 = 64 << 10;
 
 /// The machine's clocks at one moment.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -30,12 +37,35 @@ pub(crate) struct Clocks {
     pub unix_ms: u64,
 }
 
+/// The whole copy, or a line of the journal.
 #[derive(Default, Serialize, Deserialize)]
 struct StoredBans {
     saved: Clocks,
-    entries: Vec<BanEntry>,
-    #[serde(default)]
-    exempt: Vec<ipnetwork::IpNetwork>,
+    #[serde(flatten)]
+    delta: Delta,
+    #[serde(flatten)]
+    own: OwnRanges,
+}
+
+/// Writes the states of one ledger.
+pub(crate) struct Store {
+    dir: PathBuf,
+    /// The ledger on the disk, and the bytes that the journal may still take. `None` if that is not known.
+    written: Option<(Ledger, u64)>,
+}
+
+/// Moves a store's journal into the whole copy when the agent ends, because an agent of 0.4 reads only that. It has the boot.
+struct Compacting(Store, Option<u32>);
+
+impl Drop for Compacting {
+    fn drop(&mut self) {
+        let Self(store, boot) = self;
+        let has_journal = fs::metadata(store.dir.join(JOURNAL)).is_ok_and(|it| it.len() > 0);
+        if let Some((ledger, _)) = store.written.as_ref().filter(|_| has_journal) {
+            // After a failure the journal is still there.
+            drop(store.replace(ledger, Clocks::read(*boot)));
+        }
+    }
 }
 
 impl Clocks {
@@ -45,12 +75,14 @@ impl Clocks {
 }
 
 impl Clients {
-    /// Writes each change of the bans.
+    /// Writes each change of the ledger.
     pub(crate) async fn save(self, boot: Option<u32>) {
         let mut changes = self.ledger.subscribe();
+        let mut store = Compacting(Store::new(&self.inputs.config.state_dir), boot);
         loop {
-            let (ledger, begun) = (changes.borrow_and_update().clone(), Instant::now());
-            let write = || write(&self.inputs.config.state_dir, &ledger, Clocks::read(boot));
+            let ledger = changes.borrow_and_update().clone();
+            let begun = Instant::now();
+            let write = || store.0.write(&ledger, Clocks::read(boot));
             let failure = if ledger.revision == 0 { None } else { block_in_place(write).err() };
             let wait = if failure.is_some() { RETRY_DELAY } else { Duration::MAX };
             self.status.send_modify(|it| {
@@ -62,41 +94,106 @@ impl Clients {
     }
 }
 
-/// Reads the bans. A file that cannot be read is moved aside.
-pub(crate) fn load(dir: &Path, now: Clocks) -> Result<Ledger, String> {
-    let path = dir.join(FILE);
-    let StoredBans { saved, mut entries, exempt } = cache::read(&path).map_err(|error| {
-        let kept = fs::rename(&path, dir.join(DAMAGED)).map(|()| format!(", and is now {DAMAGED}"));
-        format!("{} could not be read ({error}){}, so this node has only the bans that other nodes know", path.display(), kept.unwrap_or_default())
-    })?;
-    let exact = now
-        .monotonic_ms
-        .checked_sub(saved.monotonic_ms)
-        .filter(|_| now.boot.is_some() && now.boot == saved.boot);
-    let passed = exact.unwrap_or(now.unix_ms.saturating_sub(saved.unix_ms));
-    for entry in &mut entries {
-        entry.left_ms = entry.left_ms.map(|left| left.saturating_sub_unsigned(passed));
-        entry.is_estimate |= exact.is_none();
+impl Store {
+    pub(crate) fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), written: None }
     }
-    let mut ledger = Ledger::default();
-    ledger.merge(entries, now.monotonic_ms);
-    ledger.exempt = exempt;
-    Ok(ledger)
+
+    /// Writes a ledger, and waits for the disk.
+    pub(crate) fn write(&mut self, ledger: &Ledger, now: Clocks) -> Result<(), String> {
+        // After a failure the journal may end in a part of a line, so the whole copy replaces it.
+        let appended = self.written.take().and_then(|(earlier, room)| {
+            let delta = ledger.since(&earlier, now.monotonic_ms);
+            if delta.is_empty() && ledger.own == earlier.own {
+                return Some(room);
+            }
+            self.append(&StoredBans::of(ledger, delta, now), room)
+        });
+        let room = appended.map_or_else(|| self.replace(ledger, now), Ok).map_err(|error| {
+            format!("cannot save the bans in {}: {error}", self.dir.join(FILE).display())
+        })?;
+        self.written = Some((ledger.clone(), room));
+        Ok(())
+    }
+
+    /// Adds a line to the journal. Returns the room that is left, or `None` if the line is not on the disk.
+    fn append(&self, change: &StoredBans, room: u64) -> Option<u64> {
+        let mut line = serde_json::to_vec(change).ok()?;
+        line.push(b'\n');
+        let room = room.checked_sub(line.len() as u64)?;
+        let mut journal = File::options().append(true).open(self.dir.join(JOURNAL)).ok()?;
+        journal.write_all(&line).and_then(|()| journal.sync_data()).ok()?;
+        Some(room)
+    }
+
+    /// Writes the whole copy, and empties the journal. Returns the room for the journal.
+    fn replace(&self, ledger: &Ledger, now: Clocks) -> io::Result<u64> {
+        let path = self.dir.join(FILE);
+        let all = ledger.select(|_| true, now.monotonic_ms);
+        cache::write(&path, &StoredBans::of(ledger, all, now))?;
+        File::create(self.dir.join(JOURNAL))?.sync_all()?;
+        File::open(&self.dir)?.sync_all()?;
+        Ok(fs::metadata(path)?.len().max(MIN_JOURNAL))
+    }
 }
 
-pub(crate) fn write(dir: &Path, ledger: &Ledger, now: Clocks) -> Result<(), String> {
-    let (path, stored) = (
-        dir.join(FILE),
-        StoredBans {
-            saved: now,
-            entries: ledger.differing(&[], now.monotonic_ms),
-            exempt: ledger.exempt.clone(),
-        },
-    );
-    cache::write(&path, &stored)
-        .map_err(|error| format!("cannot save the bans in {}: {error}", path.display()))
+impl StoredBans {
+    fn of(ledger: &Ledger, delta: Delta, saved: Clocks) -> Self {
+        Self { saved, delta, own: OwnRanges::clone(&ledger.own) }
+    }
+
+    fn add_to(mut self, ledger: &mut Ledger, now: Clocks) {
+        let is_same_boot = now.boot.is_some() && now.boot == self.saved.boot;
+        let exact = now.monotonic_ms.checked_sub(self.saved.monotonic_ms).filter(|_| is_same_boot);
+        let passed = exact.unwrap_or(now.unix_ms.saturating_sub(self.saved.unix_ms));
+        for entry in &mut self.delta.entries {
+            entry.left_ms = entry.left_ms.map(|left| left.saturating_sub_unsigned(passed));
+            entry.is_estimate |= exact.is_none();
+        }
+        ledger.absorb(self.delta, now.monotonic_ms);
+        ledger.own = Arc::new(self.own);
+    }
+}
+
+/// Adds the stored entries to a ledger. A file that cannot be read is moved aside, and the error names it.
+pub(crate) fn load(dir: &Path, ledger: &mut Ledger, now: Clocks) -> Result<(), String> {
+    let whole = cache::read(&dir.join(FILE)).map(|it: StoredBans| it.add_to(ledger, now));
+    let journal = match fs::read(dir.join(JOURNAL)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+        Ok(bytes) => {
+            // A crash may cut off the last line, whose change nobody has confirmed.
+            let lines = bytes.split_inclusive(|it| *it == b'\n').filter(|it| it.ends_with(b"\n"));
+            let mut result = Ok(());
+            for line in lines {
+                match serde_json::from_slice::<StoredBans>(line) {
+                    Ok(change) => change.add_to(ledger, now),
+                    Err(error) => result = Err(error.into()),
+                }
+            }
+            result
+        }
+    };
+    ledger.expire(now.monotonic_ms);
+    let [whole, journal] = [(FILE, whole), (JOURNAL, journal)].map(|(name, read)| {
+        read.map_err(|error| {
+            let path = dir.join(name);
+            let kept = fs::rename(&path, dir.join(damaged(name)));
+            let kept = kept.map(|()| format!(", and is now {}", damaged(name))).unwrap_or_default();
+            format!(
+                "{} could not be read ({error}){kept}, so this node may lack the bans that no other node knows",
+                path.display()
+            )
+        })
+    });
+    whole.and(journal)
 }
 
 pub(crate) fn remove(dir: &Path) -> Result<(), String> {
-    cache::remove(&dir.join(FILE)).and(cache::remove(&dir.join(DAMAGED)))
+    let names = [FILE, JOURNAL].into_iter().flat_map(|name| [name.to_owned(), damaged(name)]);
+    names.map(|name| cache::remove(&dir.join(name))).fold(Ok(()), Result::and)
+}
+
+fn damaged(name: &str) -> String {
+    format!("{name}.damaged")
 }

@@ -1,16 +1,15 @@
-//! Keeps the bans of all members equal. Each node publishes a digest, and exchanges the differences with a member whose digest
+//! Keeps the ledgers of all members equal. Each node publishes a digest, and exchanges the differences with a member whose digest
 //! stays different. Both sides learn from an exchange, so it is enough if one can dial the other.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use base::publish;
-use peers::{Request, fan_out};
+use peers::fan_out;
 use portolan_gossip::{Member, View};
-use portolan_model::NodeId;
-use serde::{Deserialize, Serialize};
+use portolan_model::{Capability, NodeId};
 use tokio::time::{Instant, sleep};
 
-use crate::{Clients, ledger::BanEntry, monotonic_ms};
+use crate::{Clients, ledger::Digest};
 
 /// The key of the record with a node's digest. The catalog ignores it.
 pub const DIGEST_KEY: &[u8] = b"~bans";
@@ -21,97 +20,62 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(300);
 const RETRY: (Duration, Duration) = (Duration::from_millis(800), Duration::from_secs(30));
 /// The number of exchanges at a time.
 const MAX_EXCHANGES: usize = 2;
-/// The most entries in a message, so that it passes a slow link in time, and the most messages of an exchange in each direction.
-const MAX_BATCH: usize = 1000;
-const MAX_ROUNDS: usize = 64;
+/// The number of failed exchanges in a row from which a member is reported.
+const REPORTED_FAILURES: u32 = 3;
+/// The same for exchanges after which both digests stay as they were. They take about 25 s.
+const REPORTED_REPEATS: u32 = 5;
 
-/// Gives a node bans and tombstones.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct BansRequest {
-    pub(crate) entries: Vec<BanEntry>,
-    /// The sender's hashes, if it wants the entries that differ. Otherwise the response waits for the kernel and the disk.
-    pub(crate) hashes: Option<Vec<u64>>,
-}
-
-/// The response to a [`BansRequest`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct BansResponse {
-    entries: Vec<BanEntry>,
-    hashes: Vec<u64>,
-    /// The reason why the node's kernel or disk lacks the bans.
-    pub(crate) failure: Option<String>,
-}
-
-impl Request for BansRequest {
-    const NAME: &'static str = "bans";
-    type Response = BansResponse;
+/// This node's digest and a member's, in the form that the member knows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Comparison {
+    own: u64,
+    theirs: u64,
+    /// True if the member has an agent of 0.4.
+    is_previous: bool,
 }
 
 /// A member whose digest differs.
 struct Difference {
-    digest: u64,
+    comparison: Comparison,
     due: Instant,
     pause: Duration,
     /// The number of exchanges in a row that have failed.
     failures: u32,
+    /// The number of exchanges since one of the digests last changed.
+    repeats: u32,
 }
 
 impl Clients {
-    /// Answers another node.
-    pub async fn answer(&self, request: &BansRequest) -> BansResponse {
-        self.change(|ledger, now| ledger.merge(request.entries.iter().cloned(), now));
-        let Some(theirs) = &request.hashes else {
-            return BansResponse { failure: self.confirm().await.err(), ..BansResponse::default() };
-        };
-        let ledger = self.ledger();
-        BansResponse {
-            entries: ledger.differing(theirs, monotonic_ms()).into_iter().take(MAX_BATCH).collect(),
-            hashes: ledger.hashes(),
-            failure: None,
-        }
-    }
-
     pub(crate) async fn follow_members(mut self) {
         let mut changes = self.ledger.subscribe();
         let mut differences: BTreeMap<NodeId, Difference> = BTreeMap::new();
+        let mut hashed: Option<(u64, Digest)> = None;
         loop {
-            let own = changes.borrow_and_update().digest();
+            let view = self.inputs.members.borrow_and_update().clone();
+            let previous = self.previous_agents();
+            self.change(|ledger, _| ledger.serve_previous(!previous.is_empty()));
+            let ledger = changes.borrow_and_update().clone();
+            hashed.take_if(|(revision, _)| *revision != ledger.revision);
+            let (_, own) = *hashed.get_or_insert_with(|| (ledger.revision, ledger.digest()));
             publish(&self.digest, own);
-            let (view, now) = (self.inputs.members.borrow_and_update().clone(), Instant::now());
-            let digests = self.digests(&view);
-            let is_in_step = digests.iter().any(|(_, digest)| *digest == own);
-            let differing = digests.into_iter().filter(|(_, digest)| *digest != own);
+
+            let comparisons = self.compare(&view, own);
+            let is_in_step = comparisons.values().any(|it| it.own == it.theirs && it.own != 0);
+            let differing = comparisons.into_iter().filter(|(_, it)| it.own != it.theirs);
             differences = differing
-                .map(|(id, digest)| {
-                    let new =
-                        Difference { digest, due: now + RETRY.0, pause: RETRY.0, failures: 0 };
-                    (
-                        id,
-                        match differences.remove(&id) {
-                            Some(known) if known.digest == digest => known,
-                            Some(known) => Difference {
-                                due: known.due.min(new.due),
-                                failures: known.failures,
-                                ..new
-                            },
-                            None => new,
-                        },
-                    )
+                .map(|(id, comparison)| {
+                    (id, Difference::after(differences.remove(&id), comparison))
                 })
                 .collect();
-            let mut due: Vec<_> = differences.iter_mut().filter(|(_, it)| it.due <= now).collect();
-            due.sort_by_key(|(_, it)| it.due);
-            let mut exchanges = Vec::new();
-            for (id, it) in due.into_iter().take(MAX_EXCHANGES) {
-                exchanges.extend(view.members.get(id).map(|member| self.attempt(member, it)));
-            }
-            fan_out(exchanges).await;
-            let unreached = differences.iter().filter(|(_, it)| it.failures >= 3);
-            let unreached =
-                unreached.filter_map(|(id, _)| Some(view.members.get(id)?.name.clone())).collect();
+            self.exchange_due(&view, &mut differences).await;
+
+            let faults = differences.iter().filter_map(|(id, difference)| {
+                Some((view.members.get(id)?.name.clone(), difference.fault()?))
+            });
             self.status.send_modify(|it| {
-                it.unreached = unreached;
-                it.lost.take_if(|_| is_in_step && own != 0);
+                it.differing = faults.collect();
+                it.previous_agents = previous;
+                it.lost.take_if(|_| is_in_step);
             });
             sleep(COMPARE_INTERVAL).await;
             if differences.is_empty() {
@@ -124,48 +88,99 @@ impl Clients {
         }
     }
 
+    /// Returns the names of the nodes whose agents know neither block lists nor exemptions.
+    pub(crate) fn previous_agents(&self) -> Vec<String> {
+        let snapshot = self.inputs.snapshot();
+        let nodes = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::BlockLists));
+        nodes.map(|(_, node)| node.name.clone()).collect()
+    }
+
     /// Returns the digests of the other living members that know bans.
-    fn digests(&self, view: &View) -> Vec<(NodeId, u64)> {
+    fn compare(&self, view: &View, own: Digest) -> BTreeMap<NodeId, Comparison> {
         let snapshot = self.inputs.snapshot();
         let others =
             snapshot.nodes.iter().filter(|(id, node)| **id != view.me && node.is_supported());
-        let digests = others.filter_map(|(id, _)| {
+        let comparisons = others.filter_map(|(id, node)| {
             view.members.get(id).filter(|member| member.state.is_active())?;
             let record = view.owners.get(id)?.records.get(DIGEST_KEY);
-            Some((
-                *id,
-                record.and_then(|it| it.first_chunk()).map_or(0, |it| u64::from_be_bytes(*it)),
-            ))
+            let theirs = record.map(|it| Digest::decode(it)).unwrap_or_default();
+            let is_previous = !node.has(Capability::BlockLists);
+            let [own, theirs] =
+                [own, theirs].map(|it| if is_previous { it.previous } else { it.current });
+            Some((*id, Comparison { own, theirs, is_previous }))
         });
-        digests.collect()
+        comparisons.collect()
+    }
+
+    async fn exchange_due(&self, view: &View, differences: &mut BTreeMap<NodeId, Difference>) {
+        let now = Instant::now();
+        let mut due: Vec<_> = differences.iter_mut().filter(|(_, it)| it.due <= now).collect();
+        due.sort_by_key(|(_, it)| it.due);
+        let mut exchanges = Vec::new();
+        for (id, it) in due.into_iter().take(MAX_EXCHANGES) {
+            exchanges.extend(view.members.get(id).map(|member| self.attempt(member, it)));
+        }
+        fan_out(exchanges).await;
     }
 
     async fn attempt(&self, member: &Member, difference: &mut Difference) {
-        let exchanged = self
-            .exchange(member)
-            .await
-            .inspect_err(|error| tracing::debug!(error, "cannot exchange bans"));
-        difference.failures = if exchanged.is_ok() { 0 } else { difference.failures + 1 };
+        let exchanged = if difference.comparison.is_previous {
+            self.exchange_with_previous(member).await
+        } else {
+            self.exchange(member).await
+        };
+        match exchanged {
+            Ok(()) => {
+                difference.failures = 0;
+                difference.repeats += 1;
+            }
+            Err(error) => {
+                tracing::debug!(error, "cannot exchange bans");
+                difference.failures += 1;
+            }
+        }
         difference.pause = RETRY.1.min(difference.pause * 2);
         difference.due = Instant::now() + difference.pause;
     }
+}
 
-    async fn exchange(&self, member: &Member) -> Result<(), String> {
-        for _ in 0..MAX_ROUNDS {
-            let request = BansRequest { entries: Vec::new(), hashes: Some(self.ledger().hashes()) };
-            let theirs = self.peers.ask(member, &request).await?;
-            let received = theirs.entries.len();
-            self.change(|ledger, now| ledger.merge(theirs.entries, now));
-            let mut entries = self.ledger().differing(&theirs.hashes, monotonic_ms());
-            let is_last = received.max(entries.len()) < MAX_BATCH;
-            entries.truncate(MAX_BATCH);
-            if !entries.is_empty() {
-                self.peers.ask(member, &BansRequest { entries, hashes: None }).await?;
+impl Difference {
+    /// Returns the state after a comparison.
+    fn after(known: Option<Self>, comparison: Comparison) -> Self {
+        let due = Instant::now() + RETRY.0;
+        let new = Self { comparison, due, pause: RETRY.0, failures: 0, repeats: 0 };
+        match known {
+            Some(known) if known.comparison == comparison => known,
+            // A member that does not answer is not asked again for each of this node's changes.
+            Some(known) if known.comparison.theirs == comparison.theirs && known.failures > 0 => {
+                Self { comparison, ..known }
             }
-            if is_last {
-                break;
-            }
+            Some(known) => Self { due: known.due.min(due), failures: known.failures, ..new },
+            None => new,
         }
-        Ok(())
+    }
+
+    const fn fault(&self) -> Option<&'static str> {
+        if self.failures >= REPORTED_FAILURES {
+            Some("it has other bans, and does not answer requests to exchange them")
+        } else if self.repeats >= REPORTED_REPEATS {
+            Some("it still has other bans after several exchanges")
+        } else {
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_reported_while_exchanges_change_nothing() {
+        let stuck = Comparison { own: 1, theirs: 2, is_previous: false };
+        let known = || Difference { repeats: REPORTED_REPEATS, ..Difference::after(None, stuck) };
+        assert!(Difference::after(Some(known()), stuck).fault().is_some());
+        let moved = Comparison { theirs: 3, ..stuck };
+        assert!(Difference::after(Some(known()), moved).fault().is_none());
     }
 }

@@ -1,11 +1,16 @@
 //! Tests of bans on nodes whose clocks, disks and commands differ.
 
+mod histories;
+
+use std::{fs, path::Path};
+
 use portolan_api::{AddBans, LiftBans};
 
 use crate::{
     commands::{add, check, lift},
-    ledger::Ledger,
-    store::{self, Clocks},
+    exempt::Spared,
+    ledger::{BanEntry, Ledger},
+    store::{self, Clocks, Store},
 };
 
 const HOUR: u64 = 3_600_000;
@@ -31,10 +36,25 @@ fn banned(for_s: Option<u32>) -> Ledger {
     ledger
 }
 
+/// Gives a ledger all that differs in another one, in as many messages as that takes.
+fn pull((to, now_to): (&mut Ledger, u64), (from, now_from): (&Ledger, u64)) {
+    let mut next = Some(0);
+    while let Some(first) = next {
+        let delta;
+        (delta, next) = from.differing(&to.hashes(), first, now_from);
+        to.merge(delta, now_to);
+    }
+}
+
 fn exchange((a, now_a): (&mut Ledger, u64), (b, now_b): (&mut Ledger, u64)) {
-    a.merge(b.differing(&a.hashes(), now_b), now_a);
-    b.merge(a.differing(&b.hashes(), now_a), now_b);
+    pull((a, now_a), (b, now_b));
+    pull((b, now_b), (a, now_a));
     assert_eq!(a.digest(), b.digest());
+}
+
+fn load(dir: &Path, now: Clocks) -> Result<Ledger, String> {
+    let mut ledger = Ledger::new(now.unix_ms + 1);
+    store::load(dir, &mut ledger, now).map(|()| ledger)
 }
 
 fn left(ledger: &Ledger, now: u64) -> Vec<Option<u64>> {
@@ -44,14 +64,9 @@ fn left(ledger: &Ledger, now: u64) -> Vec<Option<u64>> {
 /// Saves a ledger at the hour 100 of the wall clock, and loads it at another time.
 fn restarted(ledger: &Ledger, boot: u32, monotonic_ms: u64, hour: u64) -> Ledger {
     let dir = tempfile::tempdir().unwrap();
-    store::write(
-        dir.path(),
-        ledger,
-        Clocks { boot: Some(1), monotonic_ms: 0, unix_ms: 100 * HOUR },
-    )
-    .unwrap();
-    store::load(dir.path(), Clocks { boot: Some(boot), monotonic_ms, unix_ms: hour * HOUR })
-        .unwrap()
+    let saved = Clocks { boot: Some(1), monotonic_ms: 0, unix_ms: 100 * HOUR };
+    Store::new(dir.path()).write(ledger, saved).unwrap();
+    load(dir.path(), Clocks { boot: Some(boot), monotonic_ms, unix_ms: hour * HOUR }).unwrap()
 }
 
 #[test]
@@ -73,8 +88,50 @@ fn a_wrong_clock_neither_shortens_nor_prolongs_a_ban() {
     exchange((&mut right, HOUR), (&mut early, 0));
     assert_eq!([left(&right, HOUR), left(&early, 0)], [[Some(3600)]; 2]);
     right.expire(right.next_end());
-    exchange((&mut right, 2 * HOUR), (&mut late, HOUR));
-    assert_eq!((left(&late, HOUR), late.digest()), (vec![], 0));
+    exchange((&mut right, 9000 * HOUR), (&mut late, HOUR));
+    assert_eq!([left(&right, 9000 * HOUR), left(&late, HOUR)], [[]; 2]);
+}
+
+#[test]
+fn a_late_clock_revives_no_ban_although_all_nodes_have_booted() {
+    let before = banned(Some(7200));
+    let [mut right, mut late] = [103, 0].map(|hour| restarted(&before, 2, 0, hour));
+    exchange((&mut right, 0), (&mut late, 0));
+    assert_eq!([left(&right, 0), left(&late, 0)], [[]; 2]);
+}
+
+#[test]
+fn an_agent_of_0_4_gets_a_tombstone_for_each_lifted_ban_that_it_has() {
+    let mut ledger = banned(None);
+    let theirs = ledger.differing_for_previous(&[], 0);
+    let id = theirs[0].id;
+    assert_eq!(ledger.digest().previous, id);
+    assert_eq!(unban(&mut ledger, "n1", None), 1);
+    let mut ledger = restarted(&ledger, 1, 0, 100);
+    ledger.serve_previous(true);
+    ledger.merge(theirs.into(), 0);
+    assert_eq!(ledger.differing_for_previous(&[], 0), [BanEntry { id, ..BanEntry::default() }]);
+    assert_eq!((left(&ledger, 0), ledger.digest().previous), (vec![], id.rotate_left(17)));
+}
+
+#[test]
+fn a_change_writes_only_itself_and_a_torn_line_loses_nothing_else() {
+    let dir = tempfile::tempdir().unwrap();
+    let now = Clocks { boot: Some(1), ..Clocks::default() };
+    let mut store = Store::new(dir.path());
+    let mut ledger = banned(None);
+    let ranges = (1..5000_u32).map(|ip| std::net::IpAddr::from(ip.to_be_bytes()).into()).collect();
+    add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, "n1", 0).unwrap();
+    store.write(&ledger, now).unwrap();
+    let read = |name| fs::read(dir.path().join(name)).unwrap();
+    let whole = read("bans.json");
+    unban(&mut ledger, "n1", None);
+    add(&mut ledger, &ban("192.0.2.2", Some(60), None), "n1", 0).unwrap();
+    store.write(&ledger, now).unwrap();
+    assert!(read("bans.json") == whole && read("bans.journal").len() < 500);
+    let torn = [read("bans.journal"), b"{\"saved\":".to_vec()].concat();
+    fs::write(dir.path().join("bans.journal"), torn).unwrap();
+    assert_eq!(load(dir.path(), now).unwrap().digest(), ledger.digest());
 }
 
 #[test]
@@ -108,6 +165,7 @@ fn a_full_list_refuses_new_bans_and_renews_old_ones() {
 fn doubtful_ranges_need_force_and_own_addresses_are_refused() {
     for (range, accepted) in [
         ("192.0.2.11", [false, false]),
+        ("192.0.2.70", [false, false]),
         ("192.0.2.0/24", [true, true]),
         ("192.0.2.1/24", [false, false]),
         ("::ffff:1.2.3.4", [false, false]),
@@ -115,7 +173,9 @@ fn doubtful_ranges_need_force_and_own_addresses_are_refused() {
         ("0.0.0.0/0", [false, true]),
         ("2000::/3", [false, true]),
     ] {
-        let [exempt, swarm] = ["192.0.2.11", "10.0.0.0/24"].map(|it| it.parse().unwrap());
+        let [own, exemptions, swarm] =
+            ["192.0.2.11", "192.0.2.64/26", "10.0.0.0/24"].map(|it| it.parse().unwrap());
+        let exempt = Spared { own, exemptions, ..Spared::default() };
         let found = [false, true].map(|force| {
             check(&AddBans { force, ..ban(range, None, None) }, &exempt, &swarm).is_ok()
         });
@@ -129,9 +189,13 @@ fn the_first_format_opens_and_a_damaged_file_is_kept() {
     let text = r#"{"saved":{"boot":1,"monotonic_ms":5,"unix_ms":0},"entries":[{"id":7,"left_ms":null},
         {"id":8,"left_ms":9000,"ban":{"range":"192.0.2.0/24","node":"n1","jail":null,"reason":"scan"}}]}"#;
     let load = |text: &str| {
-        std::fs::write(dir.path().join("bans.json"), text).unwrap();
-        store::load(dir.path(), Clocks::default())
+        fs::write(dir.path().join("bans.json"), text).unwrap();
+        load(dir.path(), Clocks::default())
     };
-    assert_eq!(load(text).map(|it| (left(&it, 0), it.digest())), Ok((vec![Some(9)], 0xe_0008)));
+    let mut ledger = load(text).unwrap();
+    // The tombstone still keeps its ban out.
+    let revived = BanEntry { id: 7, ..ledger.differing_for_previous(&[], 0).remove(0) };
+    ledger.merge(vec![revived].into(), 0);
+    assert_eq!((left(&ledger, 0), ledger.digest().previous), (vec![Some(9)], 8));
     assert!(load(&text[..90]).is_err() && dir.path().join("bans.json.damaged").exists());
 }

@@ -82,7 +82,7 @@ impl Clients {
         let names: BTreeMap<_, _> = selected.map(|it| (&it.frontend, &it.service_name)).collect();
         let mut clients = plane.clients().await?;
         clients.sort_unstable_by_key(|it| Reverse(it.attempts + it.open));
-        let bans = self.list.borrow().clone();
+        let bans = self.in_planes.borrow().list.clone();
         let clients = clients.into_iter().filter_map(|it| {
             Some(TopClient {
                 service: (*names.get(&it.frontend)?).clone(),

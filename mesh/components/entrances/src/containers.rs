@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use portolan_model::{PortBinding, Restrictions, ServiceId, Snapshot, TaskId};
+use portolan_model::{PortBinding, Restrictions, Service, ServiceId, Snapshot, TaskId};
 use sandboxes::{Inventory, NetnsError, Sandbox};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::list::Owner;
+use crate::owner::Owner;
 
 /// The time for which the ports of a container that has ended stay restricted. The engine reports its successor only after
 /// that has opened them.
@@ -49,7 +49,10 @@ impl ContainerPorts {
         let taken: BTreeSet<_> = bindings.map(|it| (it.protocol, it.port)).collect();
         self.containers.retain(|_, it| {
             it.bindings.retain(|binding| !taken.contains(&(binding.protocol, binding.port)));
-            if let Some(view) = it.owner.service.as_ref().and_then(|id| snapshot.declaration(id)) {
+            let declared = it.owner.service.as_ref().and_then(|id| snapshot.declaration(id));
+            if let Some(view) =
+                declared.filter(|it| it.service.spec_version >= Service::FIRST_OF_SWARM)
+            {
                 it.owner = Owner::of(&view.service);
             }
             let is_gone = inventory.is_complete && inventory.is_current;
@@ -87,11 +90,20 @@ pub(crate) fn on_host_network(inventory: &Inventory, snapshot: &Snapshot) -> Vec
     all.map(|it| owner(it, snapshot)).filter(|it| !it.restrictions.is_none()).collect()
 }
 
-/// Returns the declaration of a sandbox's service, or else its own labels.
+/// Returns the restrictions of a sandbox's service. Outside a Swarm, its own labels come first.
 fn owner(sandbox: &Sandbox, snapshot: &Snapshot) -> Owner {
     let service = service(sandbox, snapshot);
     if let Some(view) = service.as_ref().and_then(|id| snapshot.declaration(id)) {
-        return Owner::of(&view.service);
+        let mut owner = Owner::of(&view.service);
+        if sandbox.swarm_rules.is_none() {
+            // A container of the same name on another node may have declared the service, with other labels.
+            let own = &sandbox.restrictions;
+            owner.restrictions.requires_client_address |= own.requires_client_address;
+            if !own.allow.is_empty() {
+                owner.restrictions.allow.clone_from(&own.allow);
+            }
+        }
+        return owner;
     }
     let name = sandbox.record.as_ref().and_then(|it| it.names.first());
     let is_of_swarm = sandbox.swarm_rules.is_some();

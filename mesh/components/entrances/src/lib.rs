@@ -9,6 +9,7 @@
 mod containers;
 mod filter;
 mod list;
+mod owner;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,8 @@ use tokio::{
 
 use containers::ContainerPorts;
 use filter::{Filter, FilterState, Rules};
-use list::{Carrier, Entrance, Owner};
+use list::{Carrier, Entrance};
+use owner::Owner;
 
 pub use filter::PortMatch;
 pub use report::Report;

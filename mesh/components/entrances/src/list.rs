@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use forwarding::planes::PlanesStatus;
 use portolan_firewall::Family;
-use portolan_model::{
-    PortBinding, Protocol, PublishMode, Restrictions, Service, ServiceId, Snapshot,
-};
+use portolan_model::{PortBinding, Protocol, PublishMode, Service, Snapshot};
 use portolan_plane::{Frontend, FrontendAddress, FrontendStatus, PlaneKind, Server};
-use serde::{Deserialize, Serialize};
 
-use crate::containers::{ContainerPorts, Published};
+use crate::{
+    containers::{ContainerPorts, Published},
+    owner::Owner,
+};
 
 /// A way by which clients reach a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,17 +57,6 @@ pub(crate) enum Role {
     Failed,
 }
 
-/// The service or container behind an entrance. It is stored with [`ContainerPorts`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Owner {
-    /// The subject of its problems, such as `service web`.
-    pub name: String,
-    pub service: Option<ServiceId>,
-    pub restrictions: Restrictions,
-    /// True if this node has never seen the declaration of the container's service, which may have more restrictions.
-    pub is_unknown: bool,
-}
-
 /// Returns all entrances of this node.
 pub(crate) fn entrances(
     planes: &PlanesStatus,
@@ -78,16 +67,16 @@ pub(crate) fn entrances(
     for status in planes.frontends.values().filter(|it| it.spec.frontend.is_published()) {
         add_frontend(&mut all, status, planes, snapshot);
     }
-    let mut taken: BTreeSet<_> = all.iter().map(|it| (it.protocol, it.port)).collect();
+    let frontends: BTreeSet<_> = all.iter().map(|it| (it.protocol, it.port)).collect();
     for container in containers.iter() {
-        add_container(&mut all, container, planes, &taken);
+        add_container(&mut all, container, planes, &frontends);
     }
     let bindings = containers.iter().flat_map(|it| &it.bindings);
-    taken.extend(bindings.map(|it| (it.protocol, it.port)));
+    let bound: BTreeSet<_> = bindings.map(|it| (it.protocol, it.port)).collect();
     let views = snapshot.services.values().chain(snapshot.unserved_services.values());
     let with_ports = views.filter(|it| !it.service.docker_ports.is_empty());
     for view in with_ports.filter(|it| snapshot.declaration(&it.service.id) == Some(it)) {
-        add_docker_ports(&mut all, &view.service, planes, &taken);
+        add_docker_ports(&mut all, &view.service, planes, &frontends, &bound);
     }
     all
 }
@@ -187,24 +176,27 @@ fn add_container(
     }
 }
 
-/// Adds the ports of a Swarm's service that are left to Docker, unless something else has them on this node.
+/// Adds the ports of a Swarm's service that are left to Docker, unless they are `frontends`. A port in host mode that a
+/// container has `bound` has that container's entrances.
 fn add_docker_ports(
     all: &mut Vec<Entrance>,
     service: &Service,
     planes: &PlanesStatus,
-    taken: &BTreeSet<(Protocol, u16)>,
+    frontends: &BTreeSet<(Protocol, u16)>,
+    bound: &BTreeSet<(Protocol, u16)>,
 ) {
     let owner = Arc::new(Owner::of(service));
     for published in &service.docker_ports {
         let protocol = published.protocol;
         let ports = published.pairs().map(|(port, _)| port);
-        for port in ports.filter(|port| !taken.contains(&(protocol, *port))) {
+        for port in ports.filter(|port| !frontends.contains(&(protocol, *port))) {
             for family in Family::BOTH {
                 let has_nat = planes.translated.contains(&(family, (protocol, port)));
                 let (carrier, role) = match published.mode {
                     PublishMode::Ingress if has_nat => (Carrier::SwarmMesh, Role::Main),
                     PublishMode::Ingress if planes.has_ipvs => (Carrier::SwarmMesh, Role::Possible),
                     PublishMode::Ingress => continue,
+                    PublishMode::Host if bound.contains(&(protocol, port)) => continue,
                     // A task may start here at any moment.
                     PublishMode::Host => (Carrier::DockerNat, Role::Possible),
                 };
@@ -266,17 +258,6 @@ impl Carrier {
             Self::SwarmMesh => ("swarm_mesh", "Swarm's mesh"),
             Self::DockerNat => ("docker_nat", "Docker's NAT rule"),
             Self::DockerProxy => ("docker_proxy", "docker-proxy"),
-        }
-    }
-}
-
-impl Owner {
-    pub(crate) fn of(service: &Service) -> Self {
-        Self {
-            name: format!("service {}", service.name),
-            service: Some(service.id.clone()),
-            restrictions: service.restrictions(),
-            is_unknown: false,
         }
     }
 }

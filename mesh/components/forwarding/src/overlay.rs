@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_api::{Code, Problem};
 use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId, with_causes};
 use portolan_netfilter::Watch;
@@ -79,6 +79,8 @@ pub struct OverlayStatus {
     pub containers: BTreeSet<Ipv4Network>,
     /// The private ranges that this node uses outside the overlay.
     pub ranges: Vec<Ipv4Network>,
+    /// See [`NodeNetwork::link_addresses`].
+    pub addresses: Vec<IpNetwork>,
     /// The node's links, addresses, networks and tasks, or `None` until a snapshot has
     /// been programmed.
     pub node_network: Option<NodeNetwork>,
@@ -156,6 +158,7 @@ pub fn start(
                 status.no_ipv6 = overlay.no_ipv6();
                 status.encryption.key = overlay.tunnel_key();
                 status.ranges = overlay.ranges().unwrap_or_default();
+                status.addresses.extend(overlay.node_network().unwrap_or_default().link_addresses);
             });
             drop(ready.send(Ok(())));
             let (snapshot, failures, all_known) = (None, Vec::new(), false);
@@ -453,6 +456,7 @@ impl Worker {
             if let Some(node_network) = node_network {
                 status.vanished = vanished;
                 status.containers.clone_from(&node_network.containers);
+                status.addresses = node_network.link_addresses.iter().copied().collect();
                 status.node_network = Some(node_network).filter(|_| self.all_known);
             }
             *status != before

@@ -103,7 +103,7 @@ impl<'a> Calls<'a> {
             let mut is_surely_refused = false;
             for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
                 let End::Workload(owner) = own else { continue };
-                let filter = self.filter(owner, answers);
+                let mut filter = self.filter(owner, answers);
                 let allows = self.judge(
                     (owner, side),
                     other,
@@ -111,6 +111,10 @@ impl<'a> Calls<'a> {
                     &mut verdict.reasons,
                 );
                 verdict.allowed &= allows;
+                if !allows && owner.place.is_none() {
+                    // The tasks of a node whose agent has left go on, with the filters that they had.
+                    filter = Err("no agent reports a task of it".to_owned());
+                }
                 is_surely_refused |= !allows && filter.is_ok();
                 if let Err(why) = filter {
                     verdict.unknown = true;
@@ -197,6 +201,11 @@ impl<'a> Calls<'a> {
             .unwrap_or(rule.is_some() || is_free);
         let has = match (&rule, allows) {
             (Some(rule), true) => format!("has {rule}"),
+            (Some(rule @ Rule { peer: Peer::Internet, .. }), false) => {
+                format!(
+                    "has {rule}, which includes only the ports 80 and 443 of the cluster's nodes"
+                )
+            }
             (Some(rule), false) => {
                 format!("has {rule}, but its packet filter has no address of {}", other.name())
             }

@@ -49,6 +49,8 @@ pub(super) fn of_swarm(
         ports,
         docker_ports: left_to_docker.iter().take(LISTED_HOST_PORTS).copied().collect(),
         networks: places(swarm, networks, &mut complain),
+        // The labels get the room in the record that these leave.
+        docker_vips: networks.on_overlays(swarm.vips.iter().map(|(network, vip)| (network, *vip))),
         endpoint_mode: if swarm.dnsrr { EndpointMode::Dnsrr } else { EndpointMode::Vip },
         stack: stack.filter(|stack| stack.parse::<ServiceId>().is_ok()).cloned(),
         created_ms: swarm.created_ms,
@@ -72,9 +74,7 @@ pub(super) fn of_swarm(
         for place in &mut service.networks {
             place.vip = None;
         }
-    } else {
-        let vips = swarm.vips.iter().map(|(network, vip)| (network, *vip));
-        service.docker_vips = networks.on_overlays(vips);
+        service.docker_vips.clear();
     }
     let ours = labels.declares
         || !(service.ports.is_empty()

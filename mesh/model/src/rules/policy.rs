@@ -9,6 +9,8 @@ use super::{Directory, Peer, Ports, Side, Target, Workload, is_internet};
 use crate::{Capability, INGRESS_NETWORK, PublishedPort, Scope, Snapshot};
 
 const DNS: Ports = Ports { first: 53, last: 53, protocol: None };
+/// The ports of the nodes' public addresses that `internet` includes, unless it names one port.
+const WEB_PORTS: [u16; 2] = [80, 443];
 
 /// A subnet of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +82,8 @@ pub enum Beyond {
     Range(IpNetwork),
     /// The public ones.
     Internet,
+    /// The public ones, except [`CompiledPolicy::public_nodes`].
+    InternetWithoutNodes,
     /// All.
     All,
 }
@@ -111,6 +115,8 @@ pub struct CompiledPolicy {
     pub overlays: BTreeSet<IpNetwork>,
     /// The subnets and ports at which the clients of published ports arrive, with any address.
     pub ingress: BTreeSet<(IpNetwork, Ports)>,
+    /// The public addresses of the cluster's nodes, if a grant leaves them out.
+    pub public_nodes: BTreeSet<IpAddr>,
 }
 
 impl CompiledPolicy {
@@ -142,8 +148,10 @@ impl CompiledPolicy {
             from.push(Grant { ports: Ports::ALL, known, beyond: Beyond::Nothing });
         }
         // Docker's resolver asks the next one from within the container.
+        let mut public_nodes = BTreeSet::new();
         if let Some(to) = &mut to {
             to.push(outside(DNS));
+            public_nodes = leave_out_nodes(to, snapshot);
         }
         let range = |it: &Subnet| IpNetwork::new(it.address.network(), it.address.prefix()).ok();
         let overlays =
@@ -158,6 +166,7 @@ impl CompiledPolicy {
             ingress: ingress
                 .flat_map(|it| network.targets().into_iter().map(move |to| (it, to)))
                 .collect(),
+            public_nodes,
         })
     }
 
@@ -174,10 +183,39 @@ impl CompiledPolicy {
                     Beyond::Nothing => false,
                     Beyond::Range(range) => range.contains(peer) && is_outside(&self.overlays),
                     Beyond::Internet => is_internet(peer) && is_outside(&self.subnets),
+                    Beyond::InternetWithoutNodes => {
+                        is_internet(peer)
+                            && is_outside(&self.subnets)
+                            && !self.public_nodes.contains(&peer)
+                    }
                     Beyond::All => is_outside(&self.subnets),
                 }
         })
     }
+}
+
+/// Takes the nodes' public addresses out of the grants for `internet` with several ports, and returns them. A call from inside
+/// passes no cloud's firewall, so it would reach ports that the internet does not. The cluster's own web sites stay reachable.
+fn leave_out_nodes(grants: &mut Vec<Grant>, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
+    let is_wide = |it: &Grant| it.beyond == Beyond::Internet && it.ports.first != it.ports.last;
+    let addresses = snapshot.all_nodes().flat_map(|(_, node)| node.own_addresses());
+    let addresses = addresses.chain(snapshot.floating().map(|(ip, ..)| ip));
+    let public: BTreeSet<IpAddr> = addresses.filter(|ip| is_internet(*ip)).collect();
+    if public.is_empty() || !grants.iter().any(is_wide) {
+        return BTreeSet::new();
+    }
+    let mut web = Vec::new();
+    for grant in grants.iter_mut().filter(|it| is_wide(it)) {
+        let ports =
+            WEB_PORTS.into_iter().filter(|it| (grant.ports.first..=grant.ports.last).contains(it));
+        web.extend(ports.map(|port| Grant {
+            ports: Ports { first: port, last: port, ..grant.ports },
+            ..grant.clone()
+        }));
+        grant.beyond = Beyond::InternetWithoutNodes;
+    }
+    grants.extend(web);
+    public
 }
 
 /// Returns the addresses of nodes on Portolan's networks. Health checks come from them, and the calls through a relay, which

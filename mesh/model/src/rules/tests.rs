@@ -124,3 +124,30 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_internet_has_no_cloud_service_and_few_ports_of_nodes() {
+    let node = serde_json::json!({
+        "name": "n1", "underlay": "10.0.0.1", "state": "up", "version": "", "fast_path": false, "ipv6": false,
+        "addresses": ["203.0.113.9/24"],
+    });
+    let mut catalog = Catalog::new(NodeId::of_name("n1"));
+    catalog.set_owner(
+        NodeId::of_name("n1"),
+        true,
+        [Record::Node(serde_json::from_value(node).unwrap())],
+    );
+    let snapshot = catalog.snapshot(true);
+    let allows = |rule: &str, ip: &str, port| {
+        let rules = Rules { to: Some(vec![rule.to_owned()]), ..Rules::default() };
+        let workload = Workload { rules: Some(rules), ..Workload::default() };
+        let cluster = (&snapshot, &Directory::default());
+        let policy = CompiledPolicy::of(cluster, &workload, &NetworkContext::default()).unwrap();
+        policy.allows(Side::To, ip.parse().unwrap(), Target::Port(Protocol::Tcp, port))
+    };
+    assert!(allows("internet", "203.0.113.8", 22) && !allows("internet", "168.63.129.16", 80));
+    assert!(allows("internet", "203.0.113.9", 443) && !allows("internet", "203.0.113.9", 22));
+    assert!(
+        allows("internet:22", "203.0.113.9", 22) && !allows("internet:20-30", "203.0.113.9", 80)
+    );
+}

@@ -76,6 +76,7 @@ fn node() -> impl Strategy<Value = Record> {
             max_records: None,
             capabilities: None,
             boot: None,
+            addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -31,6 +31,7 @@ fn node(name: &str, state: NodeState) -> Record {
         max_records: None,
         capabilities: None,
         boot: None,
+        addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,
         encryption: None,
@@ -75,6 +76,17 @@ fn records_come_back_as_they_went() {
         assert_eq!(decoded, key);
         assert_eq!(Record::decode(&decoded, &record.encode().unwrap()).unwrap(), record);
     }
+}
+
+#[test]
+fn a_node_with_many_addresses_still_has_a_record() {
+    let Record::Node(mut own) = node("n1", NodeState::Up) else { unreachable!() };
+    let long = "2001:db80:1111:2222:3333:4444:5555:6666/64".parse().unwrap();
+    own.addresses = vec![long; Node::MAX_ADDRESSES];
+    let record = Record::of_node(own);
+    assert!(
+        record.encode().is_ok() && matches!(record, Record::Node(it) if it.addresses.len() > 8)
+    );
 }
 
 #[test]

@@ -119,7 +119,8 @@ impl Reading {
         let mut reading = Arc::unwrap_or_clone(self);
         if reading.rules.has_named_sets() {
             let begun = Instant::now();
-            let output = nft::run(&["-j", "list", "ruleset"], "", limit);
+            let terse = reading.outputs.get(NFT).map_or("", |it| it);
+            let output = nft::list_with_elements(terse, limit);
             let expiry = output.as_deref().ok().and_then(first_expiry);
             let expiry = expiry.map(|after| Instant::now() + after.max(begun.elapsed() * REST));
             reading.expires = reading.expires.or(expiry);

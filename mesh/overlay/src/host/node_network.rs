@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{Card, GateLinks, NetworkLink, NetworkName, SourceCheck, TaskId, TaskLink};
 
 use super::{node_address, sysctl, underlay::underlay_link};
@@ -46,6 +46,8 @@ pub struct NodeNetwork {
     /// The node's own addresses, except loopback and link-local (`fe80::/10`) ones. Of the node's addresses on the
     /// overlay, only the gateways are listed, not VIPs and the addresses from which the node connects.
     pub own: BTreeSet<IpAddr>,
+    /// The addresses of all links but those of containers and of the overlay, each with the prefix length of its network.
+    pub link_addresses: BTreeSet<IpNetwork>,
     /// The address at which the DNS server answers besides the gateways ([`crate::Config::node_address`]).
     pub resolver: Option<Ipv4Addr>,
     /// The subnets of bridges on which only containers of other software are.
@@ -100,7 +102,19 @@ impl NodeNetwork {
                     names::role(&link.name).is_none() && link.name != names::TUNNEL
                 })
         });
-        node_network.own.extend(elsewhere.map(|address| address.ip));
+        for address in elsewhere {
+            node_network.own.insert(address.ip);
+            if Some(address.ip) != config.node_address.map(IpAddr::V4)
+                && !node_address::has_only_containers(
+                    links,
+                    addresses,
+                    config.underlay,
+                    address.link,
+                )
+            {
+                node_network.link_addresses.extend(IpNetwork::new(address.ip, address.prefix));
+            }
+        }
         let vxlan = links.iter().find(|link| link.name == names::VXLAN);
         for link in links.iter().filter(|link| link.up) {
             if let Some(Role::Bridge(vni)) = names::role(&link.name) {

@@ -200,18 +200,28 @@ fn judge(policy: &CompiledPolicy, grants: &[Grant], end: &str, refuse: &str) -> 
         let peers = match grant.beyond {
             Beyond::Nothing | Beyond::Range(_) => Vec::new(),
             Beyond::All => vec![String::new()],
-            Beyond::Internet => {
-                let private = NOT_INTERNET.map(|(ip, bits)| format!("{}/{bits}", IpAddr::from(ip)));
-                vec![
-                    format!("ip {end} != {{ {} }}", private.join(", ")),
-                    format!("ip6 {end} 2000::/3"),
-                ]
-            }
+            Beyond::Internet => internet(end, &BTreeSet::new()),
+            Beyond::InternetWithoutNodes => internet(end, &policy.public_nodes),
         };
         rules.extend(peers.into_iter().map(|peers| accept(grant, peers)));
     }
     rules.push(refuse.to_owned());
     rules
+}
+
+/// Returns a condition for the public addresses of each IP version, without some.
+fn internet(end: &str, excepted: &BTreeSet<IpAddr>) -> Vec<String> {
+    let private = NOT_INTERNET.map(|(ip, bits)| format!("{}/{bits}", IpAddr::from(ip)));
+    let public = [
+        ("ip", format!("ip {end} != {{ {} }}", private.join(", "))),
+        ("ip6", format!("ip6 {end} 2000::/3")),
+    ];
+    let without = |(family, public): (&str, String)| {
+        let own = excepted.iter().filter(|ip| ip.is_ipv4() == (family == "ip"));
+        let own = list(own).map(|own| format!(" {family} {end} != {own}"));
+        public + &own.unwrap_or_default()
+    };
+    public.map(without).into()
 }
 
 fn within(end: &str, range: &IpNetwork) -> String {

@@ -147,6 +147,7 @@ impl Cluster {
                     max_records: None,
                     capabilities: None,
                     boot: None,
+                    addresses: Vec::new(),
                     unserved: Vec::new(),
                     local: None,
                     encryption: None,

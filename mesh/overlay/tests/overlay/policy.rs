@@ -33,3 +33,21 @@ fn a_new_caller_changes_only_a_set_unless_the_table_is_lost() -> Result<()> {
     assert!(set(&new, Some(&old))?.contains("10.1.0.2"));
     Ok(())
 }
+
+#[test]
+fn the_public_addresses_of_nodes_are_left_out_of_the_internet() -> Result<()> {
+    let lab = Lab::unique("ov")?;
+    let task = lab.task("t")?;
+    let inside = ContainerNetns::open(&NetnsRef::Path(task.path()))?.unwrap();
+    let grant = Grant { ports: Ports::ALL, known: [].into(), beyond: Beyond::InternetWithoutNodes };
+    let [old, new] = ["203.0.113.8", "203.0.113.9"].map(|node| CompiledPolicy {
+        to: Some(vec![grant.clone()]),
+        public_nodes: [node, "2001:db8::9"].map(|it| it.parse().unwrap()).into(),
+        ..CompiledPolicy::default()
+    });
+    inside.set_policy(&old, b"note", None)?;
+    inside.set_policy(&new, b"note", Some(&old))?;
+    let rules = task.run(["nft", "list ruleset"])?.stdout;
+    assert!(rules.contains("!= 203.0.113.9") && rules.contains("!= 2001:db8::9"), "{rules}");
+    Ok(())
+}

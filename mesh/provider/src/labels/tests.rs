@@ -222,6 +222,17 @@ fn a_wrong_restriction_shuts_clients_out_and_says_so() {
 }
 
 #[test]
+fn an_unknown_label_does_not_widen_a_restriction() {
+    let (service, _) = read(&[
+        ("portolan.allow", "192.0.2.0/24"),
+        ("portolan.allow_old", "0.0.0.0/0"),
+        ("portolan.client_address", "required"),
+        ("portolan.client_address_old", "preferred"),
+    ]);
+    assert!(service.allow.len() == 1 && service.requires_client_address);
+}
+
+#[test]
 fn an_allow_list_may_have_spaces_or_nobody() {
     for (text, count) in [("192.0.2.0/24 198.51.100.7,\n2001:db8::/32", 3), ("none", 1)] {
         let (service, labels) = read(&[("portolan.allow", text)]);

@@ -284,7 +284,7 @@ fn options_of_a_service() {
             "1:178: services.web.x-portolan.allow[1]: 'x' is not a network; write an address and a prefix length, such as 10.1.0.0/20",
             "1:189: services.web.x-portolan.tasks: found a map; write a list",
             "1:193: services.web.x-portolan.healt: unknown key; did you mean health?",
-            "1:232: services.api.x-portolan.allow: an empty list allows everyone; name the networks of the clients that may connect, or remove `allow`",
+            "1:232: services.api.x-portolan.allow: the list is empty; write `none` if you mean that, or remove `allow`",
             "1:242: services.api.x-portolan.ipv6: found a string; write true or false",
         ],
     );

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     admission::Admitted,
+    client_table::Charge,
     engine::Engine,
     handover::{Luggage, ParkedConnection, ParkedUpstream, Phase},
     proxy_protocol,
@@ -28,6 +29,10 @@ use crate::{
 
 /// The age at which a connection to a task gets these checks. Most connections end before, and save three system calls.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
+
+/// The intervals at which a connection is checked if its service limits the connections of a client, and if it does not yet.
+const LIMITED_INTERVAL: Duration = Duration::from_secs(5);
+const UNLIMITED_INTERVAL: Duration = Duration::from_secs(45);
 
 /// The point at which this relay takes up a connection, as in [`Phase`].
 pub(super) enum Start {
@@ -101,10 +106,11 @@ pub(super) fn spawn(
 ) {
     let shared = (Arc::clone(engine), Arc::clone(served));
     let serve = async move {
-        let ((engine, served), _admitted) = (shared, admitted);
+        let (engine, served) = shared;
+        let charge = admitted.as_ref().and_then(|it| it.charge.as_ref());
         // Register the socket here, because this code runs on the worker's own runtime.
         match Stream::new(client) {
-            Ok(client) => Connection { engine, served, client, peer }.serve(start).await,
+            Ok(client) => Connection { engine, served, client, peer }.serve(start, charge).await,
             Err(_) => served.refuse(Refusal::Limit),
         }
     };
@@ -113,7 +119,7 @@ pub(super) fn spawn(
 }
 
 impl Connection {
-    async fn serve(self, start: Start) {
+    async fn serve(self, start: Start, charge: Option<&Charge>) {
         let upstream = match start {
             Start::Connecting => tokio::select! {
                 upstream = self.connect() => upstream,
@@ -135,7 +141,7 @@ impl Connection {
             end = pump::both_ways(&self.engine, &flow, (&self.client, &socket), &unsent, idle) => Some(end),
             () = self.served.closing.cancelled() => None,
             () = flow.banned.notified() => Some(End::Broken),
-            never = keep_alive(&socket) => match never {},
+            never = self.watch(&socket, charge) => match never {},
         };
         let Some(end) = end else {
             let mut socket = Some(socket);
@@ -166,6 +172,19 @@ impl Connection {
             // The kernel may still be sending the answer.
             End::Finished | End::Idle { answered: true } => {}
             End::Broken | End::Idle { answered: false } => reset(&self.client),
+        }
+    }
+
+    /// Looks after a lasting connection. One that its client has abandoned stays open, because the client may come back, but it
+    /// does not count against the client's limit.
+    async fn watch(&self, upstream: &Stream, charge: Option<&Charge>) -> Infallible {
+        sleep(KEEPALIVE_AFTER).await;
+        let _ = upstream.socket().set_tcp_keepalive(&KEEPALIVE);
+        let Some(charge) = charge else { return std::future::pending().await };
+        loop {
+            let is_limited = self.served.route().spec.policy.limits.connections.is_some();
+            charge.set_counted(!(is_limited && self.client.is_abandoned()));
+            sleep(if is_limited { LIMITED_INTERVAL } else { UNLIMITED_INTERVAL }).await;
         }
     }
 
@@ -227,10 +246,4 @@ impl Connection {
             phase,
         });
     }
-}
-
-async fn keep_alive(upstream: &Stream) -> Infallible {
-    sleep(KEEPALIVE_AFTER).await;
-    let _ = upstream.socket().set_tcp_keepalive(&KEEPALIVE);
-    std::future::pending().await
 }

@@ -9,10 +9,11 @@ use std::{
     future::poll_fn,
     io::{self, ErrorKind},
     net::SocketAddr,
-    os::fd::{AsFd, BorrowedFd},
+    os::fd::{AsFd, AsRawFd, BorrowedFd},
 };
 
 use futures_util::FutureExt;
+use nix::libc;
 use nix::libc::{TIOCOUTQ, c_int};
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -134,6 +135,25 @@ impl Stream {
     /// Returns the number of bytes that were written and that the peer has not acknowledged.
     pub(super) fn unacknowledged(&self) -> c_int {
         self.ask::<SIOCOUTQ>()
+    }
+
+    /// Returns true if the peer has long stopped answering, or has ignored the end of the data. The times are the fast path's.
+    #[expect(unsafe_code, reason = "no crate of ours reads TCP_INFO")]
+    pub(super) fn is_abandoned(&self) -> bool {
+        /// The state in which the peer has acknowledged a FIN, and has sent none (`include/net/tcp_states.h`).
+        const FIN_WAIT2: u8 = 5;
+        let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: the structure has only integers, and the kernel writes no more than `length` bytes. After a failure it is zero.
+        let info = unsafe {
+            let mut info: libc::tcp_info = std::mem::zeroed();
+            let (fd, value) = (self.as_fd().as_raw_fd(), (&raw mut info).cast());
+            libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut length);
+            info
+        };
+        // A client that only reads slowly answers each probe of its window.
+        let is_unanswered = info.tcpi_retransmits > 1 || info.tcpi_probes > 1;
+        is_unanswered && info.tcpi_last_ack_recv > 30_000
+            || info.tcpi_state == FIN_WAIT2 && info.tcpi_last_data_recv > 10_000
     }
 
     /// Returns true if the next byte is urgent.

@@ -45,6 +45,28 @@ fn a_ban_closes_the_ports_of_containers_until_its_end() -> Result<()> {
             && cluster.counter(0, "gate_flow")? == 0
     );
 
+    // A change of single addresses leaves the table in place.
+    let table =
+        || cluster.node(0).run(["sh", "-c", "nft -a list table inet portolan_bans | head -n 1"]);
+    let before = table()?;
+    cluster.cli(0, &["ban", "192.0.2.1", "192.0.2.2", "192.0.2.3"])?;
+    cluster.cli(0, &["unban", &v4, &v6])?;
+    wait(&cluster, true)?;
+    ensure!(table()?.stdout == before.stdout);
+
+    let list = cluster.file(0, "list.txt");
+    std::fs::write(&list, format!("10.0.0.0/8\n{v6}\n"))?;
+    cluster.cli(0, &["ban", "--list", "private", "--force", "-f", &list.display().to_string()])?;
+    wait(&cluster, false)?;
+    cluster.docker(0, "run -d -p 9002:90 web:blue nc -ll -p 90 -e cat")?;
+    let later = cluster.node(0).at_v6(9002);
+    let other = cluster.lab.client("c3")?;
+    wait_until(PATIENCE, "the list covers a later port", || {
+        Ok((is_echoed(&other, later) && !is_echoed(&cluster.client, later)).then_some(()))
+    })?;
+    cluster.cli(0, &["unban", "--list", "private"])?;
+    wait(&cluster, true)?;
+
     cluster.cli(0, &["ban", "--for", "4s", &v4, &v6])?;
     cluster.kill_agent(0)?;
     ensure!(!is_echoed(&cluster.client, published[0]));

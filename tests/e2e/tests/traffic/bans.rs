@@ -4,6 +4,7 @@
 
 use std::{
     fs,
+    io::Write as _,
     net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
@@ -11,7 +12,7 @@ use std::{
 use anyhow::{Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane, Task, on_both_planes, rows,
-    stream::{PacedStream, connect, echo, echo_servers, is_echoed},
+    stream::{PacedStream, both_ends, connect, echo, echo_servers, is_echoed, listen},
 };
 use portolan_testbed::{udp_exchange, wait_until};
 
@@ -20,6 +21,7 @@ const STACK: &str = "services: {web: {ports: ['9000:90', '9000:90/udp'], x-porto
 on_both_planes! {
     a_ban_ends_a_client_at_all_nodes_and_spares_their_own_ports,
     top_shows_a_limited_client_of_another_node,
+    connections_that_a_client_has_lost_stop_counting,
 }
 
 fn start(nodes: usize, plane: Plane) -> Result<(Cluster, Task)> {
@@ -92,6 +94,28 @@ fn top_shows_a_limited_client_of_another_node(plane: Plane) -> Result<()> {
     Ok(())
 }
 
+fn connections_that_a_client_has_lost_stop_counting(plane: Plane) -> Result<()> {
+    let stack = "services: {web: {ports: ['9000:90'], x-portolan: {client_connections: 2}}}";
+    let mut cluster = Cluster::with_stack("lost", Options::nodes(2).plane(plane), stack)?;
+    let task = cluster.task("a1", 0, "web")?;
+    let listener = listen(&task.netns, 90)?;
+    cluster.wait_served("web", 1)?;
+    let client = &cluster.client;
+    let to = cluster.node(1).at(9000);
+    let (first, mut pinging) = both_ends(client, to, &listener)?;
+    let (second, closing) = both_ends(client, to, &listener)?;
+    let ports = format!("{}, {}", first.local_addr()?.port(), second.local_addr()?.port());
+    client.run(["nft", &format!("table inet gone {{ chain input {{ type filter hook input priority 0; tcp dport {{ {ports} }} drop; }}; }}")])?;
+    pinging.write_all(b"ping")?;
+    drop((closing, listener));
+    echo_servers(&task.netns, 90)?;
+    ensure!(!is_echoed(client, to), "the limit does not hold");
+    wait_until(Duration::from_mins(1), "the client has both connections again", || {
+        let mut again = [connect(client, to)?, connect(client, to)?];
+        again.iter_mut().try_for_each(|stream| echo(stream, b"x")).map(Some)
+    })
+}
+
 #[test]
 fn bans_outlive_their_node_and_an_unban_outlasts_an_old_disk() -> Result<()> {
     let (mut cluster, _task) = start(3, Plane::Ebpf)?;
@@ -104,6 +128,9 @@ fn bans_outlive_their_node_and_an_unban_outlasts_an_old_disk() -> Result<()> {
     let banned = cluster.try_cli(2, &line)?.success()?;
     ensure!(banned.stderr.contains("not confirmed: member n1"), "{}", banned.stderr);
     ensure!(cluster.try_cli(1, &["ban", "192.0.2.1"])?.stderr.contains("holds 10000"));
+    wait_until(PATIENCE, "the full table is reported", || {
+        Ok(cluster.findings(1)?.iter().any(|it| it.contains("new ones are refused")).then_some(()))
+    })?;
 
     (1..3).try_for_each(|node| cluster.kill_agent(node))?;
     (0..2).try_for_each(|node| cluster.start_agent(node))?;
@@ -115,6 +142,7 @@ fn bans_outlive_their_node_and_an_unban_outlasts_an_old_disk() -> Result<()> {
     (0..3).rev().try_for_each(|node| wait_bans(&cluster, node, 9999))?;
     cluster.wait_ready()?;
 
+    fs::remove_file(cluster.file(1, "state/bans.journal"))?;
     fs::create_dir(cluster.file(1, "state/bans.new"))?;
     let banned = cluster.try_cli(0, &["ban", &ip, "--for", "6s"])?;
     ensure!(banned.stderr.contains("member n2: cannot save"), "{banned:?}");

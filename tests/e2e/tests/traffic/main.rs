@@ -2,6 +2,7 @@
 
 mod balancing;
 mod bans;
+mod block_lists;
 mod connections;
 mod first_steps;
 mod idle_udp;

@@ -55,8 +55,7 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
         replace_agent(&mut cluster, node, &binary()?)?;
         if node == 0 {
             both_versions_answer_each_other(&cluster)?;
-            let banned = cluster.try_cli(0, &["ban", "192.0.2.7"])?.success()?;
-            ensure!(banned.stderr.is_empty(), "{banned:?}");
+            both_versions_share_bans(&cluster)?;
         }
     }
     cluster.wait_for(2, "the ban", &["bans"], |bans| bans[0]["range"] == "192.0.2.7/32")?;
@@ -275,4 +274,28 @@ fn a_worker_tells_the_end_of_rules_from_the_end_of_a_service_under_an_earlier_ma
     opened.wait_table(false)?;
     ensure!(removed.has_table()?);
     Ok(())
+}
+
+/// Only n1 has the new version. Leaves one ban.
+fn both_versions_share_bans(cluster: &Cluster) -> Result<()> {
+    for (node, line) in [
+        (0, "ban 192.0.2.7 192.0.2.8"),
+        (1, "ban 192.0.2.9"),
+        (1, "unban 192.0.2.8"),
+        (0, "unban 192.0.2.9"),
+    ] {
+        let changed = cluster.try_cli(node, &line.split(' ').collect::<Vec<_>>())?.success()?;
+        ensure!(changed.stderr.is_empty(), "{changed:?}");
+    }
+    for node in 0..3 {
+        cluster.wait_for(node, "one ban", &["bans"], |bans| {
+            bans[0].is_object() && bans[1].is_null()
+        })?;
+    }
+    let exempted = cluster.try_cli(0, &["ban", "--exempt", "192.0.2.1"])?.success()?;
+    ensure!(exempted.stderr.contains("member n2: its agent knows neither"), "{exempted:?}");
+    wait_until(PATIENCE, "the older agents are reported", || {
+        Ok(cluster.findings(0)?.iter().any(|it| it.contains("nor exemptions")).then_some(()))
+    })?;
+    cluster.cli(0, &["unban", "--exempt", "192.0.2.1"]).map(drop)
 }

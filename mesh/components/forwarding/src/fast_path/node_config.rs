@@ -162,6 +162,7 @@ mod tests {
                 max_records: None,
                 capabilities: None,
                 boot: None,
+                addresses: Vec::new(),
                 unserved: Vec::new(),
                 local: None,
                 encryption: None,

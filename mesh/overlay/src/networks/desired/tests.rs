@@ -39,6 +39,7 @@ fn world() -> Snapshot {
             max_records: None,
             capabilities: None,
             boot: None,
+            addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,
             encryption: None,

@@ -1,0 +1,248 @@
+//! The requests by which two nodes merge their ledgers, and by which a command tells all nodes.
+
+use std::time::Duration;
+
+use peers::{Request, fan_out};
+use portolan_api::{BansChanged, Unanswered};
+use portolan_gossip::Member;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    Clients,
+    ledger::{BanEntry, Delta},
+    monotonic_ms,
+};
+
+/// The time for which a request waits for the kernel and the disk. A request between nodes ends after 3 s.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The time for which a command repeats that request while a node loads a block list. The command ends after 30 s.
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most entries in a message to an agent of 0.4, and the most messages of an exchange in each direction.
+const MAX_BATCH: usize = 1000;
+const MAX_ROUNDS: usize = 256;
+
+/// Gives a node a part of the ledger.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LedgerRequest {
+    delta: Delta,
+    reply: Reply,
+}
+
+/// The response that a [`LedgerRequest`] asks for.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Reply {
+    /// The node's hashes, at once.
+    Hashes,
+    /// The same, with the contents of the buckets from `first` on that differ from the sender's.
+    Differences { hashes: Vec<u64>, first: usize },
+    /// The result for the node's kernel and disk.
+    Confirmation { awaits_lists: bool },
+}
+
+/// The response to a [`LedgerRequest`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct LedgerResponse {
+    delta: Delta,
+    hashes: Vec<u64>,
+    /// The bucket at which the differences go on.
+    next: Option<usize>,
+    failure: Option<Unconfirmed>,
+}
+
+/// The reason why a node's kernel or disk lacks a change.
+#[derive(Debug, Serialize, Deserialize)]
+struct Unconfirmed {
+    reason: String,
+    /// True if the node is still at work.
+    is_pending: bool,
+}
+
+/// Gives a node bans and tombstones, in the form of 0.4.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BansRequest {
+    entries: Vec<BanEntry>,
+    /// The sender's hashes, if it wants the entries that differ. Otherwise the response waits for the kernel and the disk.
+    hashes: Option<Vec<u64>>,
+}
+
+/// The response to a [`BansRequest`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct BansResponse {
+    entries: Vec<BanEntry>,
+    hashes: Vec<u64>,
+    /// The reason why the node's kernel or disk lacks the bans.
+    failure: Option<String>,
+}
+
+impl Request for LedgerRequest {
+    const NAME: &'static str = "ledger";
+    type Response = LedgerResponse;
+}
+
+impl Request for BansRequest {
+    const NAME: &'static str = "bans";
+    type Response = BansResponse;
+}
+
+impl Clients {
+    /// Answers another node.
+    pub async fn answer(&self, request: &LedgerRequest) -> LedgerResponse {
+        self.merge(request.delta.clone());
+        let mut response = LedgerResponse::default();
+        let ledger = self.ledger();
+        match &request.reply {
+            Reply::Hashes => response.hashes = ledger.hashes(),
+            Reply::Differences { hashes, first } => {
+                (response.delta, response.next) = ledger.differing(hashes, *first, monotonic_ms());
+                response.hashes = ledger.hashes();
+            }
+            Reply::Confirmation { awaits_lists } => {
+                response.failure = self.confirm(*awaits_lists).await.err();
+            }
+        }
+        response
+    }
+
+    /// Answers an agent of 0.4.
+    pub async fn answer_previous(&self, request: &BansRequest) -> BansResponse {
+        self.merge(request.entries.clone().into());
+        let Some(theirs) = &request.hashes else {
+            let failure = self.confirm(false).await.err().map(|it| it.reason);
+            return BansResponse { failure, ..BansResponse::default() };
+        };
+        let ledger = self.ledger();
+        let mut entries = ledger.differing_for_previous(theirs, monotonic_ms());
+        entries.truncate(MAX_BATCH);
+        BansResponse { entries, hashes: ledger.hashes_for_previous(), failure: None }
+    }
+
+    /// Fetches the buckets that differ from a member's, and then sends those that still differ. Each pass visits a bucket once,
+    /// so no bucket can keep the others from their turn.
+    pub(crate) async fn exchange(&self, member: &Member) -> Result<(), String> {
+        let mut theirs = Vec::new();
+        let mut next = Some(0);
+        while let Some(first) = next {
+            let reply = Reply::Differences { hashes: self.ledger().hashes(), first };
+            let request = LedgerRequest { delta: Delta::default(), reply };
+            let response = self.peers.ask(member, &request).await?;
+            self.merge(response.delta);
+            next = response.next.filter(|next| (first + 1..response.hashes.len()).contains(next));
+            theirs = response.hashes;
+        }
+        next = Some(0);
+        while let Some(first) = next {
+            let delta;
+            (delta, next) = self.ledger().differing(&theirs, first, monotonic_ms());
+            if !delta.is_empty() {
+                let request = LedgerRequest { delta, reply: Reply::Hashes };
+                theirs = self.peers.ask(member, &request).await?.hashes;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn exchange_with_previous(&self, member: &Member) -> Result<(), String> {
+        let mut before = None;
+        for _ in 0..MAX_ROUNDS {
+            let own = self.ledger().hashes_for_previous();
+            let request = BansRequest { entries: Vec::new(), hashes: Some(own) };
+            let theirs = self.peers.ask(member, &request).await?;
+            let received = theirs.entries.len();
+            self.merge(theirs.entries.into());
+            let mut entries = self.ledger().differing_for_previous(&theirs.hashes, monotonic_ms());
+            // The same hashes would bring the same entries again.
+            let hashes = Some((request.hashes, theirs.hashes));
+            let is_last = received.max(entries.len()) < MAX_BATCH || hashes == before;
+            before = hashes;
+            entries.truncate(MAX_BATCH);
+            if !entries.is_empty() {
+                self.peers.ask(member, &BansRequest { entries, hashes: None }).await?;
+            }
+            if is_last {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a change of this node to all members, and notes which of them have it in their kernels and on their disks.
+    pub(crate) async fn spread(&self, delta: Delta, mut changed: BansChanged) -> BansChanged {
+        if delta.is_empty() {
+            return changed;
+        }
+        let previous = self.previous_agents();
+        let (active, down) = self.members();
+        let others = active.iter().map(async |member| {
+            let told = if previous.contains(&member.name) {
+                self.tell_previous(member, &delta).await
+            } else {
+                self.tell(Some(member), &delta).await
+            };
+            (member.name.clone(), told)
+        });
+        let (own, others) = tokio::join!(self.tell(None, &delta), fan_out(others));
+        let own = (self.inputs.config.name.clone(), own);
+        for (node, answer) in [own].into_iter().chain(others) {
+            match answer {
+                Ok(()) => changed.confirmed.push(node),
+                Err(reason) => changed.unconfirmed.push(Unanswered { node, reason }),
+            }
+        }
+        changed.unconfirmed.extend(down);
+        changed
+    }
+
+    /// Gives a member a change, and waits for its confirmation. `None` is this node, which has the change already.
+    async fn tell(&self, member: Option<&Member>, delta: &Delta) -> Result<(), String> {
+        // Only the commands for lists and exemptions have no bans.
+        let awaits_lists = delta.entries.is_empty();
+        let begun = Instant::now();
+        loop {
+            let failure = match member {
+                Some(member) => {
+                    let reply = Reply::Confirmation { awaits_lists };
+                    let request = LedgerRequest { delta: delta.clone(), reply };
+                    self.peers.ask(member, &request).await?.failure
+                }
+                None => self.confirm(awaits_lists).await.err(),
+            };
+            let Some(Unconfirmed { reason, is_pending }) = failure else { return Ok(()) };
+            if !(awaits_lists && is_pending && begun.elapsed() < LIST_TIMEOUT) {
+                let name = member.map_or(&self.inputs.config.name, |it| &it.name);
+                return Err(format!("member {name}: {reason}"));
+            }
+        }
+    }
+
+    async fn tell_previous(&self, member: &Member, delta: &Delta) -> Result<(), String> {
+        let failure = if delta.entries.is_empty() {
+            Some("its agent knows neither block lists nor exemptions; upgrade it".to_owned())
+        } else {
+            let request = BansRequest { entries: delta.entries.clone(), hashes: None };
+            self.peers.ask(member, &request).await?.failure
+        };
+        failure.map_or(Ok(()), |reason| Err(format!("member {}: {reason}", member.name)))
+    }
+
+    /// Waits until the kernel and the disk have the present ledger.
+    async fn confirm(&self, awaits_lists: bool) -> Result<(), Unconfirmed> {
+        let revision = self.ledger().revision;
+        let mut status = self.status.subscribe();
+        let done = status.wait_for(|it| it.parts(awaits_lists).all(|it| it.revision >= revision));
+        let Ok(Ok(status)) = timeout(CONFIRM_TIMEOUT, done).await else {
+            let reason =
+                "its agent is starting, or its kernel or disk is slow; run `portolan status` there";
+            return Err(Unconfirmed { reason: reason.to_owned(), is_pending: true });
+        };
+        let failure = status.parts(awaits_lists).find_map(|it| it.failure.clone());
+        failure.map_or(Ok(()), |reason| Err(Unconfirmed { reason, is_pending: false }))
+    }
+
+    fn merge(&self, delta: Delta) {
+        if !delta.is_empty() {
+            self.change(|ledger, now| ledger.merge(delta, now));
+        }
+    }
+}
