@@ -98,6 +98,9 @@ fn entry(line: &str) -> Result<Option<IpNetwork>, &'static str> {
     let mut columns =
         data.split(|it: char| it.is_whitespace() || it == ',').filter(|it| !it.is_empty());
     let Some(first) = columns.next() else { return Ok(None) };
+    if ["0.0.0.0", "127.0.0.1"].contains(&first) && columns.clone().any(|it| it.contains('.')) {
+        return Err("this is a hosts file, which blocks names; give a list of addresses");
+    }
     // Taking only the first address of `FIRST - LAST` would let the others in.
     if columns
         .find(|it| *it != "-")
@@ -151,6 +154,7 @@ mod tests {
             ("# nothing\n", "no address"),
             ("<html>\n", "1: cannot read '<html>'"),
             ("192.0.2.1\n192.0.2\n", "2: cannot read"),
+            ("0.0.0.0 ads.example", "hosts file"),
             ("192.0.2.1/33", "cannot read"),
             ("192.0.2.1 - 192.0.2.9", "prefix length"),
             ("192.0.2.0 255.255.255.0", "prefix length"),

@@ -1,6 +1,6 @@
 //! Carries out `portolan ban` and `portolan unban` for single bans. A refused command changes nothing.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use ipnetwork::IpNetwork;
 use portolan_api::{AddBans, Ban, BanRow, BansChanged, LiftBans, range_text};
@@ -30,7 +30,13 @@ impl Clients {
         let (delta, bans) = change.transpose()?.unwrap_or_default();
         tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
         let warnings = self.warnings(&request.ranges, &spared);
-        Ok(self.spread(delta, BansChanged { bans, warnings, ..BansChanged::default() }).await)
+        Ok(self
+            .spread_within(
+                wait_for_members(request.jail.is_some()),
+                delta,
+                BansChanged { bans, warnings, ..BansChanged::default() },
+            )
+            .await)
     }
 
     /// Lifts bans on all nodes.
@@ -48,8 +54,12 @@ impl Clients {
             format!("the block list {name} still bans these clients; `portolan ban --exempt` lets them in")
         });
         let warnings = warnings.collect();
-        self.spread(delta, BansChanged { bans, remaining, warnings, ..BansChanged::default() })
-            .await
+        self.spread_within(
+            wait_for_members(request.jail.is_some()),
+            delta,
+            BansChanged { bans, remaining, warnings, ..BansChanged::default() },
+        )
+        .await
     }
 
     /// Names the networks of nodes and the exemptions that some ranges reach into. A single address is meant as it is.
@@ -78,6 +88,11 @@ impl Clients {
         }
         all
     }
+}
+
+/// Returns the longest wait for other members. All jails of fail2ban wait for one command, so a silent member must not delay that.
+const fn wait_for_members(is_of_jail: bool) -> Duration {
+    if is_of_jail { Duration::from_millis(200) } else { Duration::MAX }
 }
 
 pub(crate) fn check(request: &AddBans, spared: &Spared, swarm: &Addresses) -> Result<(), String> {

@@ -22,6 +22,8 @@ use crate::{
 /// The interval at which a failure is retried, and a lost table noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The same without bans. Loading a saved ruleset may bring an old table back.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest wait after `nft` has failed to load the block lists, perhaps for lack of memory.
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
 
@@ -80,7 +82,7 @@ impl Clients {
                 Ok(()) = self.inputs.snapshots.changed(), if is_active => {}
                 Ok(()) = planes.changed(), if is_active => {}
                 Ok(()) = self.entrances.status.changed(), if is_active => {}
-                () = sleep(until_end.min(if is_active { CHECK_INTERVAL } else { Duration::from_hours(1) })) => {}
+                () = sleep(until_end.min(if is_active { CHECK_INTERVAL } else { IDLE_INTERVAL })) => {}
             }
         }
     }

@@ -168,19 +168,32 @@ impl Clients {
     }
 
     /// Sends a change of this node to all members, and notes which of them have it in their kernels and on their disks.
-    pub(crate) async fn spread(&self, delta: Delta, mut changed: BansChanged) -> BansChanged {
+    pub(crate) async fn spread(&self, delta: Delta, changed: BansChanged) -> BansChanged {
+        self.spread_within(Duration::MAX, delta, changed).await
+    }
+
+    /// Does the same, but waits only so long for the other members. A later exchange brings them the change.
+    pub(crate) async fn spread_within(
+        &self,
+        limit: Duration,
+        delta: Delta,
+        mut changed: BansChanged,
+    ) -> BansChanged {
         if delta.is_empty() {
             return changed;
         }
         let previous = self.previous_agents();
         let (active, down) = self.members();
         let others = active.iter().map(async |member| {
-            let told = if previous.contains(&member.name) {
-                self.tell_previous(member, &delta).await
-            } else {
-                self.tell(Some(member), &delta).await
+            let told = async {
+                if previous.contains(&member.name) {
+                    self.tell_previous(member, &delta).await
+                } else {
+                    self.tell(Some(member), &delta).await
+                }
             };
-            (member.name.clone(), told)
+            let is_late = |_| Err(format!("member {} has not answered yet", member.name));
+            (member.name.clone(), timeout(limit, told).await.unwrap_or_else(is_late))
         });
         let (own, others) = tokio::join!(self.tell(None, &delta), fan_out(others));
         let own = (self.inputs.config.name.clone(), own);

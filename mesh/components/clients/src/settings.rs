@@ -17,6 +17,8 @@ use crate::{
 };
 
 const MAX_LISTS: usize = 100;
+/// The most IPv4 addresses that a list may have without `--force`. The unassigned and private ones are about half as many.
+const MAX_LISTED_IPV4: u64 = 1 << 30;
 const MAX_EXEMPTIONS: usize = 1000;
 /// The shortest prefixes of IPv4 and IPv6 that an exemption may have without `--force`. A CDN has ranges of /12 and /29.
 const WIDEST_EXEMPTION: (u8, u8) = (8, 16);
@@ -134,11 +136,19 @@ pub(crate) fn prepare(
         check_form(*range)?;
         if !request.force && has_much_of_the_internet(*range) {
             return Err(format!(
-                "the entry {range} has a large part of the internet; remove it, or add --force"
+                "an entry means {range}, which is a large part of the internet; correct it, or add --force"
             ));
         }
     }
     let content = Content::of(&ranges);
+    let sizes = content.addresses.ranges().map(|range| match range {
+        [IpAddr::V4(first), IpAddr::V4(last)] => u64::from(last.to_bits() - first.to_bits()) + 1,
+        _ => 0,
+    });
+    let size: u64 = sizes.sum();
+    if !request.force && size > MAX_LISTED_IPV4 {
+        return Err("the list has more than a quarter of all IPv4 addresses; check its download, or add --force".to_owned());
+    }
     let version = ListVersion {
         name: request.name.clone(),
         hash: content.hash.clone(),

@@ -4,7 +4,7 @@ mod histories;
 
 use std::{fs, path::Path};
 
-use portolan_api::{AddBans, LiftBans};
+use portolan_api::{AddBans, LiftBans, ReplaceBlockList};
 
 use crate::{
     commands::{add, check, lift},
@@ -180,6 +180,19 @@ fn doubtful_ranges_need_force_and_own_addresses_are_refused() {
             check(&AddBans { force, ..ban(range, None, None) }, &exempt, &swarm).is_ok()
         });
         assert_eq!(found, accepted, "{range}");
+    }
+}
+
+#[test]
+fn a_list_with_much_of_the_internet_needs_force() {
+    let is_accepted = |ranges: &[&str], force| {
+        let ranges = ranges.iter().map(|it| it.parse().unwrap()).collect();
+        let request = ReplaceBlockList { name: "a".into(), ranges, force, reason: String::new() };
+        crate::settings::prepare(&request, "n1").is_ok()
+    };
+    assert!(is_accepted(&["224.0.0.0/3", "10.0.0.0/8", "8000::/1"], false));
+    for wide in [&["0.0.0.0/3", "64.0.0.0/3", "128.0.0.0/8"][..], &["2000::/3"]] {
+        assert!(!is_accepted(wide, false) && is_accepted(wide, true), "{wide:?}");
     }
 }
 

@@ -114,7 +114,7 @@ impl Filter {
         (self.applied, self.state) = (Some(rules), state);
     }
 
-    /// Returns true if [`Self::needs_repair`] may become true.
+    /// Returns true if the table has rules, or has to be written.
     pub(crate) fn is_active(&self) -> bool {
         self.state != FilterState::Current || self.applied.as_ref().is_some_and(|it| !it.is_empty())
     }

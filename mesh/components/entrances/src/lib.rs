@@ -42,6 +42,8 @@ pub const TASK: &str = "the entrances";
 const FILE: &str = "ports.json";
 /// The interval at which a failure is retried, and a lost table noticed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same without rules. Loading a saved ruleset may bring an old table back.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handle to this component.
 #[derive(Debug, Clone)]
@@ -158,7 +160,7 @@ impl Follower {
                 changed = self.inputs.snapshots.changed() => return changed,
                 changed = self.inventory.changed() => return changed,
                 changed = self.planes.changed() => return changed,
-                () = sleep(CHECK_INTERVAL), if has_timers => {}
+                () = sleep(if has_timers { CHECK_INTERVAL } else { IDLE_INTERVAL }) => {}
             }
             if is_starting || self.filter.needs_repair() || self.containers.has_ended() {
                 return Ok(());

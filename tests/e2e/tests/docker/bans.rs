@@ -64,7 +64,11 @@ fn a_ban_closes_the_ports_of_containers_until_its_end() -> Result<()> {
     wait_until(PATIENCE, "the list covers a later port", || {
         Ok((is_echoed(&other, later) && !is_echoed(&cluster.client, later)).then_some(()))
     })?;
+    let saved = cluster.node(0).run(["nft", "list table inet portolan_lists"])?.stdout;
     cluster.cli(0, &["unban", "--list", "private"])?;
+    wait(&cluster, true)?;
+    // An operator loads a ruleset that was saved before.
+    cluster.node(0).run(["nft", &saved])?;
     wait(&cluster, true)?;
 
     cluster.cli(0, &["ban", "--for", "4s", &v4, &v6])?;
