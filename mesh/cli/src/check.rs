@@ -72,12 +72,12 @@ fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
     for warning in &stack.warnings {
         let _ = write!(line, "\n{source}: warning: {warning}");
     }
-    for service in &stack.services {
+    for service in stack.services.iter().filter(|it| it.allow.is_empty()) {
         if let Some(address) = service.ports.iter().find_map(|port| port.address) {
             let _ = write!(
                 line,
                 "\n{source}: warning: service {} publishes a port only at {address}, but `docker stack deploy` drops that \
-                 address and publishes the port at all; on a Swarm, restrict it with the label portolan.allow",
+                 address and publishes the port on all networks; on a Swarm, restrict it with the label portolan.allow",
                 service.name
             );
         }

@@ -174,7 +174,7 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
             let change = if !is_dockers(port) {
                 "closes, because only Portolan publishes it"
             } else if !service.allow.is_empty() {
-                "opens to all clients, because Docker ignores portolan.allow"
+                "opens to all clients, because Docker ignores Portolan's labels"
             } else if service.requires_client_address {
                 "opens to clients whose addresses Docker hides"
             } else if !service.limits.is_none() {

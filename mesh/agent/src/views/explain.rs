@@ -176,6 +176,7 @@ impl Facts {
         let tasks = self.cx.snapshot.tasks_of(id);
         let active =
             tasks.filter(|task| self.cx.snapshot.node_name(&task.node) == node.node).count();
+        let has_agent = self.cx.snapshot.nodes.values().any(|it| it.name == node.node);
         let ports = self.host_ports(view).iter();
         let ports = ports.filter(|port| asked.is_none_or(|asked| covers(port, asked)));
         let numbers =
@@ -183,6 +184,7 @@ impl Facts {
         let numbers = numbers.filter(|(number, _)| asked.is_none_or(|it| it.port.get() == *number));
         node.ports.extend(numbers.map(|(number, protocol)| PortRow {
             plane_reason: Some(match active {
+                _ if !has_agent => "host mode; no agent answers there, so its tasks and restrictions are unknown".to_owned(),
                 0 => "host mode, and no task runs on this node".to_owned(),
                 _ => "host mode".to_owned(),
             }),

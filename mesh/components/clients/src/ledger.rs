@@ -15,11 +15,12 @@ use ipnetwork::IpNetwork;
 use portolan_api::{Ban, BanRow};
 use serde::{Deserialize, Serialize};
 
-use tombstones::{NUMBER_BITS, Series, Tombstones, scramble};
+use tombstones::{NUMBER_BITS, Tombstones, scramble};
 
 pub use compare::Digest;
 #[cfg(test)]
 pub(crate) use tombstones::MAX_SPANS;
+pub(crate) use tombstones::Series;
 
 /// The most bans that a command accepts. Commands on several nodes may exceed it together.
 pub(crate) const MAX_BANS: usize = 10_000;
@@ -87,8 +88,7 @@ pub(crate) struct ListVersion {
 }
 
 /// The cluster's own addresses and networks. They are stored, because a new agent needs a moment to learn them.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OwnRanges {
     pub exempt: Vec<IpNetwork>,
     pub networks: Vec<IpNetwork>,

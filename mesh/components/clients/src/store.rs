@@ -17,7 +17,7 @@ use tokio::{task::block_in_place, time::timeout};
 
 use crate::{
     Clients,
-    ledger::{Delta, Ledger, OwnRanges},
+    ledger::{BanEntry, BanSetting, Delta, Ledger, OwnRanges, Series},
     monotonic_ms,
     report::Progress,
     rest_after,
@@ -41,10 +41,17 @@ pub(crate) struct Clocks {
 #[derive(Default, Serialize, Deserialize)]
 struct StoredBans {
     saved: Clocks,
-    #[serde(flatten)]
-    delta: Delta,
-    #[serde(flatten)]
-    own: OwnRanges,
+    /// These three are a [`Delta`].
+    entries: Vec<BanEntry>,
+    #[serde(default)]
+    settings: Vec<BanSetting>,
+    #[serde(default)]
+    ended: Vec<Series>,
+    /// These two are the [`OwnRanges`].
+    #[serde(default)]
+    exempt: Vec<ipnetwork::IpNetwork>,
+    #[serde(default)]
+    networks: Vec<ipnetwork::IpNetwork>,
 }
 
 /// Writes the states of one ledger.
@@ -139,19 +146,22 @@ impl Store {
 
 impl StoredBans {
     fn of(ledger: &Ledger, delta: Delta, saved: Clocks) -> Self {
-        Self { saved, delta, own: OwnRanges::clone(&ledger.own) }
+        let Delta { entries, settings, ended } = delta;
+        let OwnRanges { exempt, networks } = OwnRanges::clone(&ledger.own);
+        Self { saved, entries, settings, ended, exempt, networks }
     }
 
     fn add_to(mut self, ledger: &mut Ledger, now: Clocks) {
         let is_same_boot = now.boot.is_some() && now.boot == self.saved.boot;
         let exact = now.monotonic_ms.checked_sub(self.saved.monotonic_ms).filter(|_| is_same_boot);
         let passed = exact.unwrap_or(now.unix_ms.saturating_sub(self.saved.unix_ms));
-        for entry in &mut self.delta.entries {
+        for entry in &mut self.entries {
             entry.left_ms = entry.left_ms.map(|left| left.saturating_sub_unsigned(passed));
             entry.is_estimate |= exact.is_none();
         }
-        ledger.absorb(self.delta, now.monotonic_ms);
-        ledger.own = Arc::new(self.own);
+        let Self { entries, settings, ended, exempt, networks, .. } = self;
+        ledger.absorb(Delta { entries, settings, ended }, now.monotonic_ms);
+        ledger.own = Arc::new(OwnRanges { exempt, networks });
     }
 }
 

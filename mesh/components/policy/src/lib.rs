@@ -105,7 +105,31 @@ impl Policy {
         let answers = calls.requests().into_iter().map(|(node, request)| async move {
             (node, self.ask(node, &request, serves_vips).await)
         });
-        Ok(calls.verdicts(&fan_out(answers).await.into_iter().collect()))
+        let mut verdicts = calls.verdicts(&fan_out(answers).await.into_iter().collect());
+        let unattended = Vec::from_iter(self.unattended_nodes()).join(", ");
+        for verdict in
+            verdicts.iter_mut().filter(|it| !it.allowed && !it.unknown && !unattended.is_empty())
+        {
+            verdict.unknown = true;
+            verdict.reasons.push(format!(
+                "no agent answers on {unattended}, where further tasks may run without these rules"
+            ));
+        }
+        Ok(verdicts)
+    }
+
+    /// Returns the names of the nodes that may run tasks which no agent reports.
+    fn unattended_nodes(&self) -> BTreeSet<String> {
+        let cx = self.inputs.context();
+        let snapshot = &cx.snapshot;
+        let is_drained = |id| snapshot.placements.get(id).is_some_and(|it| it.is_drained);
+        let away = snapshot.away.iter().filter(|(id, _)| !is_drained(*id)).map(|(_, it)| &it.name);
+        let listed = cx.known().into_iter().flat_map(|it| &it.observed.nodes);
+        let without_agent = listed.filter(|it| {
+            let has_agent = snapshot.all_nodes().any(|(_, node)| it.is(&node.name, node.underlay));
+            it.ready && it.availability != "drain" && !has_agent
+        });
+        away.chain(without_agent.map(|it| &it.name)).cloned().collect()
     }
 
     async fn ask(
