@@ -147,6 +147,7 @@ if [ -e $config ]; then
 else
     settings="${settings}docker_vips = \"always\"
 ipv6_clients = \"auto\"
+hold = \"30s\"
 "
     [ -z "$join" ] || settings="${settings}join = [\"$join\"]
 "

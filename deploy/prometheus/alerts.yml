@@ -5,14 +5,20 @@ groups:
     rules:
       # Start the agent, and check that Prometheus reaches its `http` address.
       - alert: PortolanAgentDown
-        expr: up{job="portolan"} == 0
+        # Docker stops the agent of a drained node. The target's host has to be that node's name or address.
+        expr: >-
+          up{job="portolan"} == 0 unless on (instance) (
+            label_replace(up{job="portolan"}, "host", "$1", "instance", "\\[?(.+?)\\]?(:\\d+)?")
+            and on (host) (
+              label_replace(portolan_cluster_drained_node, "host", "$1", "member", "(.+)")
+              or label_replace(portolan_cluster_drained_node, "host", "$1", "address", "(.+)")))
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: Prometheus does not reach the agent"
       # `/readyz` and `portolan status` show why.
       - alert: PortolanNodeNotReady
-        expr: portolan_node_ready == 0
+        expr: portolan_node_ready == 0 unless portolan_node_cordoned == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -33,7 +39,9 @@ groups:
           summary: "{{ $value }} nodes report the warning {{ $labels.code }}; `portolan problems` shows the remedy"
       # Start the node's agent, or run `portolan problems`, which says what the other nodes see of it.
       - alert: PortolanMemberDown
-        expr: max by (job) (portolan_gossip_members{state="down"}) > 0
+        expr: >-
+          max by (job) (portolan_gossip_members{state="down"}) > 0
+          unless on (job) (portolan_cluster_drained_node unless on (job) portolan_node_findings{code="member_down"})
         for: 2m
         labels: {severity: critical}
         annotations:

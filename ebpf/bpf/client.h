@@ -4,6 +4,7 @@
 #include "client_table.h"
 #include "deliver.h"
 #include "foreign.h"
+#include "hold.h"
 #include "outcomes.h"
 #include "too_big.h"
 
@@ -118,6 +119,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 	__u64 now = p->now;
 	if (f->state & TESTING)
 		return NEW;
+	scratch->spare_refusals = f->state;
 	if (f->state & REFUSED) {
 		uncount(f);
 		count(RETRIED);
@@ -269,6 +271,9 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	int is_test = is_port_test(p);
 	if (is_test)
 		note_test(p->seq, TEST_ARRIVED);
+	int wait = is_test ? 0 : apply_hold(reason == AGAIN);
+	if (wait)
+		return wait;
 	if (!frontend->slots)
 		return leave_flow(scratch, TO_RELAY_NO_BACKEND);
 	if (p->v6 && !(frontend->flags & FRONTEND_IPV6))
@@ -318,6 +323,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	else
 		scratch->flow.ifindex = scratch->back;
 	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
+	scratch->flow.state |= is_test ? 0 : scratch->spare_refusals;
 	if (!link)
 		note_private_client(skb);
 	if (is_test)

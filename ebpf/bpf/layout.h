@@ -80,6 +80,9 @@ enum flow_kind {
 #define HELD 2097152
 /* The client came by a link with CARD_PRIVATE. Other nodes may send it replies only by such a link. */
 #define PRIVATE_CLIENT 4194304
+/* FLOW_ENTRY: two bits that count the refusals which the client does not get yet (hold.h), and their unit. */
+#define SPARE_REFUSALS 25165824
+#define SPARE_REFUSAL 8388608
 
 struct flow {
 	__u64 created;
@@ -139,6 +142,21 @@ struct frontend {
 #define FRONTEND_LIMITED 32
 /* Tasks must see their clients' addresses, so the programs keep the frontend after their lease has run out. */
 #define FRONTEND_NO_PROXY 64
+/* A task's refusal may come before the news of its end, so the client gets a few more tries. */
+#define FRONTEND_ARMED 128
+/* The last task is lost, and the frontend is in `holds`. */
+#define FRONTEND_HELD 256
+
+struct hold {
+	__u64 until; /* new connections wait until then */
+	__u64 total; /* the number of clients that have waited */
+};
+
+/* A client that waits, with the times of its first and its latest SYN. */
+struct held_client {
+	__u64 first, last;
+	__u32 frontend, pad;
+};
 
 /* A client of a published port. The port tells a frontend from an earlier one with its id. */
 struct client_key {
@@ -448,6 +466,9 @@ MAP(BPF_MAP_TYPE_ARRAY, flood_cursor, __u32, __u32, 1);
 MAP(BPF_MAP_TYPE_LRU_HASH, clients, struct client_key, struct client, 16384);
 SPARSE(BPF_MAP_TYPE_HASH, client_limits, __u32, struct limits, 8192);
 SPARSE(BPF_MAP_TYPE_HASH, refusals, struct refusal_key, __u64, 4096);
+/* The holds by the frontend's id, and their clients. */
+SPARSE(BPF_MAP_TYPE_HASH, holds, __u32, struct hold, 8192);
+MAP(BPF_MAP_TYPE_LRU_HASH, held, struct tuple, struct held_client, 8192);
 /* The end of each ban. The list's number is the IP version. The longest prefix decides, and exempt ones have the end 0. */
 SPARSE(BPF_MAP_TYPE_LPM_TRIE, bans, struct allow_key, __u64, 262144);
 /* The clients on block lists, with the same keys. Exempt clients split a range into several. */

@@ -19,8 +19,9 @@ use crate::{
     error::{Doing, verified},
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, Client, ClientKey,
-        ConnectTimesValue, Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, Host, Limits,
-        Listed, Network, Pace, Ranged, RefusalKey, SlotKey, Task, Tested, TestedKey, Tuple, Way,
+        ConnectTimesValue, Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, HeldClient,
+        Hold, Host, Limits, Listed, Network, Pace, Ranged, RefusalKey, SlotKey, Task, Tested,
+        TestedKey, Tuple, Way,
     },
     pins, syscall,
 };
@@ -71,6 +72,8 @@ maps! {
     clients: Hash<ClientKey, Client>,
     client_limits: Hash<u32, Limits>,
     refusals: Hash<RefusalKey, u64>,
+    holds: Hash<u32, Hold>,
+    held: Hash<Tuple, HeldClient>,
     bans: LpmTrie<MapData, Listed, u64>,
     block_lists: LpmTrie<MapData, Listed, u32>,
     own: Hash<Address, u32>,

@@ -8,6 +8,7 @@ mod choice;
 mod clients;
 mod floods;
 mod gate;
+mod holds;
 mod lease;
 mod life;
 mod node_config;

@@ -117,3 +117,32 @@ tests:
         exp_samples:
           - {labels: '{alertname="PortolanError"}', value: 1}
           - {labels: '{alertname="PortolanWarning"}', value: 1}
+
+  - name: a cordoned node and a drained one raise no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="portolan", instance="n1:7947"}', values: '1x60'}
+      - {series: 'portolan_node_ready{job="portolan", instance="n1:7947"}', values: '0x60'}
+      - {series: 'portolan_node_cordoned{job="portolan", instance="n1:7947"}', values: '1x60'}
+      - {series: 'up{job="portolan", instance="n2:7947"}', values: '0x60'}
+      - {series: 'up{job="portolan", instance="192.0.2.3:7947"}', values: '0x60'}
+      - {series: 'portolan_cluster_drained_node{job="portolan", instance="n1:7947", member="n2", address="192.0.2.2"}', values: '1x60'}
+      - {series: 'portolan_cluster_drained_node{job="portolan", instance="n1:7947", member="n3", address="192.0.2.3"}', values: '1x60'}
+      - {series: 'portolan_gossip_members{job="portolan", instance="n1:7947", state="down"}', values: '2x60'}
+    promql_expr_test:
+      - {expr: 'ALERTS', eval_time: 20m, exp_samples: []}
+
+  - name: a drained node hides no dead one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="portolan", instance="n2:7947"}', values: '0x60'}
+      - {series: 'up{job="portolan", instance="n3:7947"}', values: '0x60'}
+      - {series: 'portolan_cluster_drained_node{job="portolan", instance="n1:7947", member="n2", address="192.0.2.2"}', values: '1x60'}
+      - {series: 'portolan_gossip_members{job="portolan", instance="n1:7947", state="down"}', values: '2x60'}
+      - {series: 'portolan_node_findings{job="portolan", instance="n1:7947", code="member_down", severity="error"}', values: '1x60'}
+    promql_expr_test:
+      - expr: 'count by (alertname, instance) (ALERTS{severity="critical"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="PortolanAgentDown", instance="n3:7947"}', value: 1}
+          - {labels: '{alertname="PortolanMemberDown"}', value: 1}

@@ -102,6 +102,7 @@ fn node(n: u8) -> [Record; 2] {
         max_records: None,
         capabilities: None,
         boot: None,
+        is_cordoned: false,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

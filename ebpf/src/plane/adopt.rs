@@ -7,16 +7,16 @@ use std::{
 
 use portolan_model::{Balancing, ClientLimits, NodeId, PlaneChoice, Protocol, TaskId};
 use portolan_plane::{
-    Backend, BackendState, Clients, Frontend, FrontendAddress, FrontendSpec, OpError, Policy,
+    Backend, BackendState, Clients, Frontend, FrontendAddress, FrontendSpec, Hold, OpError, Policy,
 };
 
 use super::{EbpfPlane, served::Served};
 use crate::{
     error::Doing,
     layout::{
-        Address, BackendLabel, FRONTEND_LEAST, FRONTEND_LIMITED, FRONTEND_LISTED,
-        FRONTEND_NO_PROXY, FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, protocol,
-        read_address, read_text,
+        Address, BackendLabel, FRONTEND_ARMED, FRONTEND_HELD, FRONTEND_LEAST, FRONTEND_LIMITED,
+        FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_SOURCE, FrontendKey, FrontendLabel,
+        FrontendValue, protocol, read_address, read_text,
     },
     maps::read,
 };
@@ -150,6 +150,11 @@ impl EbpfPlane {
                 allow,
                 plane: PlaneChoice::Auto,
                 is_swarms: false,
+                hold: match value.flags & (FRONTEND_ARMED | FRONTEND_HELD) {
+                    0 => Hold::Off,
+                    FRONTEND_ARMED => Hold::Armed,
+                    _ => self.read_hold(value.id),
+                },
                 requires_client_address: value.flags & FRONTEND_NO_PROXY != 0,
                 limits: if value.flags & FRONTEND_LIMITED == 0 {
                     ClientLimits::default()

@@ -7,15 +7,15 @@ use std::{
 };
 
 use portolan_model::{Balancing, PlaneChoice, Protocol, TaskId};
-use portolan_plane::{Clients, Frontend, FrontendAddress, FrontendSpec, OpError, Policy};
+use portolan_plane::{Clients, Frontend, FrontendAddress, FrontendSpec, Hold, OpError, Policy};
 
 use super::{EbpfPlane, choice::Choice, key_address};
 use crate::{
     error::Doing,
     layout::{
-        BackendLabel, BackendValue, FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LIMITED,
-        FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey,
-        FrontendLabel, FrontendValue, PORT_WORDS, address, number, text,
+        BackendLabel, BackendValue, FRONTEND_ARMED, FRONTEND_HELD, FRONTEND_IPV6, FRONTEND_LEAST,
+        FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_PARTIAL, FRONTEND_SOURCE,
+        FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS, address, number, text,
     },
     maps::read,
     sockets,
@@ -220,6 +220,7 @@ impl EbpfPlane {
     fn write_label(&mut self, id: u32, spec: &FrontendSpec) -> Result<(), OpError> {
         let policy = &spec.policy;
         self.write_limits(id, policy.limits)?;
+        self.write_hold(id, policy.hold)?;
         let label = FrontendLabel {
             service: text(spec.service.as_str()),
             name: text(&spec.service_name),
@@ -303,6 +304,8 @@ impl EbpfPlane {
         let _ = self.maps.frontend_labels.remove(&id);
         self.free_frontends.release(id);
         self.forget_limits(id);
+        // The entry may not exist.
+        let _ = self.maps.holds.remove(&id);
         self.served.remove(frontend);
         if let Some(count) = bit.and_then(|bit| self.ports.get_mut(&bit)) {
             *count -= 1;
@@ -389,7 +392,13 @@ fn flags(spec: &FrontendSpec) -> u32 {
     let listed = if spec.policy.allow == Clients::all() { 0 } else { FRONTEND_LISTED };
     let limited = if spec.policy.limits.is_none() { 0 } else { FRONTEND_LIMITED };
     let no_proxy = if spec.policy.requires_client_address { FRONTEND_NO_PROXY } else { 0 };
+    let hold = match spec.policy.hold {
+        Hold::Off => 0,
+        Hold::Armed => FRONTEND_ARMED,
+        Hold::Until(_) => FRONTEND_HELD,
+    };
     listed
+        | hold
         | limited
         | no_proxy
         | ipv6

@@ -168,6 +168,7 @@ impl EbpfPlane {
         let mut swept = Swept::default();
         if self.sweep.from.is_none() {
             self.sweep.begun = now;
+            self.count_lost_clients(now);
             // Even an empty table takes a millisecond to read.
             let new_flows = Some(self.new_flows()?);
             let before = std::mem::replace(&mut self.sweep.new_flows, new_flows);
@@ -401,7 +402,7 @@ impl EbpfPlane {
         *generation == Some(flow.generation)
     }
 
-    fn frontends(&self) -> HashMap<u32, Frontend> {
+    pub(super) fn frontends(&self) -> HashMap<u32, Frontend> {
         let served = self.served.iter();
         served.map(|(frontend, served)| (served.id, frontend.clone())).collect()
     }

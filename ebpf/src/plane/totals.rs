@@ -20,6 +20,8 @@ pub(super) struct Totals {
 #[derive(Default)]
 pub(super) struct FrontendTotals {
     pub(super) idle_timeouts: u64,
+    /// The held clients that have given up, or that Swarm's mesh has refused.
+    pub(super) held_in_vain: u64,
     /// Former tasks. If a task comes back, its counters go on.
     rows: BTreeMap<TaskId, Row>,
     next_row: u64,
@@ -35,6 +37,10 @@ struct Row {
 impl Totals {
     pub(super) fn idle_timeout(&mut self, frontend: &Frontend) {
         self.frontend_totals(frontend).idle_timeouts += 1;
+    }
+
+    pub(super) fn held_in_vain(&mut self, frontend: &Frontend) {
+        self.frontend_totals(frontend).held_in_vain += 1;
     }
 
     /// Adds the kernel's counters of a task that leaves its index there.

@@ -18,6 +18,7 @@ use crate::{
 impl EbpfPlane {
     pub(super) fn read_stats(&self) -> PlaneStats {
         let (none, mut refusals) = (FrontendTotals::default(), self.refusals());
+        let held = self.held();
         let frontends = self.served.iter().map(|(frontend, served)| {
             let frontend_totals = self.totals.get(frontend).unwrap_or(&none);
             let here = served.spec.backends.iter().filter_map(|backend| {
@@ -25,14 +26,18 @@ impl EbpfPlane {
                 Some((backend.task.clone(), backend.name.clone(), stats))
             });
             let backends = frontend_totals.rows(here);
+            // The relay refuses and counts the clients that are not on the list.
+            let mut refused = refusals.remove(&served.id).unwrap_or_default();
+            let held = held.get(&served.id);
+            refused.extend(held.map(|_| ("no_backend", frontend_totals.held_in_vain)));
             FrontendStats {
                 frontend: frontend.clone(),
                 service: served.spec.service.clone(),
                 service_name: served.spec.service_name.clone(),
                 retries: backends.iter().map(|row| row.2.connect_failures).sum(),
                 backends,
-                // The relay refuses and counts the clients that are not on the list.
-                refused: refusals.remove(&served.id).unwrap_or_default(),
+                refused,
+                held: held.copied().unwrap_or_default(),
                 idle_timeouts: frontend_totals.idle_timeouts,
             }
         });

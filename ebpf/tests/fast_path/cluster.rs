@@ -162,6 +162,7 @@ impl Cluster {
                 max_records: None,
                 capabilities: None,
                 boot: None,
+                is_cordoned: false,
                 addresses: Vec::new(),
                 unserved: Vec::new(),
                 local: None,

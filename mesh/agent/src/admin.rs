@@ -70,6 +70,8 @@ fn router(shared: Shared) -> Router {
         .route("/v1/attach", post(commands::attach))
         .route("/v1/node/drain", post(commands::drain_node))
         .route("/v1/node/activate", post(commands::activate_node))
+        .route("/v1/node/cordon", post(commands::cordon_node))
+        .route("/v1/node/uncordon", post(commands::uncordon_node))
         .route_layer(middleware::from_fn_with_state(shared.clone(), warn_if_unsaved))
         .route("/v1/apply", post(commands::apply))
         .route("/v1/status", get(status))

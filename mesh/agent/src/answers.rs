@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     components::Components,
-    record_diff,
+    cordon::{self, CordonRequest, ReadyRequest},
+    readiness, record_diff,
     requests::{
         ProblemsRequest, RecordsRequest, ServiceRequest, SwarmRequest, facts_with_start_errors,
     },
@@ -47,6 +48,8 @@ enum Question {
     Ledger(LedgerRequest),
     BlockList(BlockListRequest),
     Top(TopRequest),
+    Cordon(CordonRequest),
+    Ready,
 }
 
 /// Answers the questions of other agents until it is told to end.
@@ -103,6 +106,8 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         Question::Ledger(request) => request.respond(&clients.answer(&request).await),
         Question::BlockList(request) => request.respond(&clients.list_page(&request)),
         Question::Top(request) => request.respond(&clients.top_of_node(&request).await),
+        Question::Cordon(request) => request.respond(&cordon::answer(shared, &request).await),
+        Question::Ready => ReadyRequest.respond(&readiness::obstacles(shared).is_empty()),
         Question::Map => MapRequest.respond(&service_map.of_node().await),
         Question::Filters(request) => {
             request.respond(&policy.inspect(&request, forwarding.serves_docker_vips()))

@@ -9,6 +9,7 @@ mod agent;
 mod answers;
 mod clean;
 mod components;
+mod cordon;
 mod dns_clients;
 mod helper_containers;
 mod http;

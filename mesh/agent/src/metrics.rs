@@ -68,6 +68,14 @@ impl Counted {
     fn expose_cluster(&self, to: &mut Exposition) {
         let (facts, snapshot) = (&self.facts, &self.facts.cx.snapshot);
         to.add(&d::NODE_READY, &[], facts.not_ready.is_empty());
+        to.add(
+            &d::NODE_CORDONED,
+            &[],
+            snapshot.node(&snapshot.me).is_some_and(|it| it.is_cordoned),
+        );
+        for (name, address) in facts.drained_nodes() {
+            to.add(&d::CLUSTER_DRAINED_NODE, &[&name, &address], true);
+        }
         to.add(&d::NODE_ISOLATED, &[], facts.components.probes.silence.isolated);
         to.add(&d::LOG_DROPPED, &[], crate::log::dropped_lines());
         to.add(&d::CLUSTER_SILENT_NODES, &["agent"], snapshot.away.len());

@@ -22,6 +22,7 @@ pub(crate) enum Obstacle {
     Excluded(Problem),
     Waiting(&'static str),
     ServedElsewhere(String),
+    Cordoned,
 }
 
 impl Obstacle {
@@ -32,6 +33,10 @@ impl Obstacle {
             Self::Excluded(problem) => problem.observed.clone(),
             Self::Waiting(what) => format!("waiting for {what}"),
             Self::ServedElsewhere(line) => line.clone(),
+            Self::Cordoned => {
+                "the node is cordoned, and still serves; `portolan node uncordon` ends that"
+                    .to_owned()
+            }
         }
     }
 }
@@ -59,6 +64,13 @@ pub(super) fn obstacles(shared: &Shared) -> Vec<Obstacle> {
     (excluded.into_iter().map(Obstacle::Excluded))
         .chain(waits.map(Obstacle::Waiting))
         .chain(elsewhere.into_iter().map(Obstacle::ServedElsewhere))
+        .chain(
+            snapshot
+                .nodes
+                .get(&snapshot.me)
+                .filter(|it| it.is_cordoned)
+                .map(|_| Obstacle::Cordoned),
+        )
         .collect()
 }
 
@@ -77,7 +89,7 @@ pub(crate) fn readiness(shared: &Shared) -> Readiness {
         Readiness::Excluded
     } else if is_loading || !shared.starting().is_empty() {
         Readiness::Starting
-    } else if obstacles.is_empty() {
+    } else if obstacles.iter().all(|obstacle| matches!(obstacle, Obstacle::Cordoned)) {
         Readiness::Ready
     } else {
         Readiness::Failing

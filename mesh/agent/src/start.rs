@@ -218,6 +218,7 @@ pub(super) fn node(config: &Config, state: LocalState, port_limit: PortLimit) ->
     Node::new(identity, state)
         .with_zone(config.zone.clone())
         .with_auto_ipv6(config.auto_ipv6 && config.plane != PlaneChoice::Relay)
+        .with_hold(config.hold_ms)
         .with_boot(machine::boot())
         .with_port_limit(port_limit)
         .with_max_records(Limits::default().own_records())

@@ -1,6 +1,7 @@
 //! The rows of the admin API, which show the agent and the cluster. They are pure functions of
 //! [`Facts`].
 
+mod deployments;
 mod docker;
 mod evidence;
 mod explain;

@@ -38,6 +38,9 @@ pub struct PortTraffic {
     pub failed_per_s: f64,
     /// The attempts that a ban, a limit or the list `allow` refused.
     pub refused_per_s: f64,
+    /// The clients that wait for a task.
+    #[serde(default)]
+    pub held: u64,
 }
 
 /// One client of a published port.

@@ -33,6 +33,31 @@ pub struct ExplainedService {
     /// The rules of its tasks. There are several if the labels of its containers differ.
     #[serde(default)]
     pub rules: Vec<Rules>,
+    /// The service and its canaries, if it has any or is one.
+    #[serde(default)]
+    pub sides: Vec<CanarySide>,
+}
+
+/// A service with canaries, or one of these.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CanarySide {
+    /// The service's name.
+    pub service: String,
+    /// Its share of the new connections while all sides have a task, in percent.
+    pub share: u8,
+    /// The number of its healthy tasks.
+    pub healthy: usize,
+}
+
+/// The connections to one side through one node, since that node's agent started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SideTraffic {
+    /// The service's name.
+    pub service: String,
+    /// The new connections.
+    pub connections: u64,
+    /// The attempts that a task refused or did not answer.
+    pub failed: u64,
 }
 
 /// A service on one node.
@@ -47,6 +72,9 @@ pub struct NodeService {
     /// The ways by which clients reach these ports, if the service restricts them.
     #[serde(default)]
     pub entrances: Vec<EntranceRow>,
+    /// The connections to each of [`ExplainedService::sides`].
+    #[serde(default)]
+    pub sides: Vec<SideTraffic>,
 }
 
 /// The published ports that a client reaches on the answering node.

@@ -12,6 +12,7 @@
 //! | POST `/v1/networks/{name}/move` | [`Move`] | [`NetworkRow`] |
 //! | POST `/v1/attach` | [`Attach`] | [`TaskRow`] |
 //! | POST `/v1/node/drain`, `/v1/node/activate` | | [`NodeRow`] |
+//! | POST `/v1/node/cordon`, `/v1/node/uncordon` | [`SetCordon`] | [`NodeRow`] |
 //! | POST `/v1/leave` | [`Leave`] | `{}`, when done |
 //! | GET `/v1/keys`, POST `/v1/keys/install`, `/v1/keys/use`, `/v1/keys/remove` | [`GossipKey`] | [`Keys`] |
 //! | GET `/v1/flows?limit=N&service=S` | | a list of `portolan_plane::FlowView`, each with its `service` |
@@ -72,7 +73,8 @@ pub use clients::{
     MAX_LIST_ENTRIES, PortTraffic, RemoveBlockList, ReplaceBlockList, Top, TopClient, range_text,
 };
 pub use diagnosis::{
-    Arrived, Check, ExplainedClient, ExplainedService, Explanation, NodeService, PeerRow,
+    Arrived, CanarySide, Check, ExplainedClient, ExplainedService, Explanation, NodeService,
+    PeerRow, SideTraffic,
 };
 pub use encryption::{EncryptionReport, Obstacles, SwitchEncryption, TunnelRow};
 pub use entrances::{EntranceRow, HiddenClients, RestrictionRow};
@@ -285,6 +287,19 @@ pub struct NodeRow {
     /// The node's zone, or empty if it has none.
     #[serde(default)]
     pub zone: String,
+    /// True if the node says that it is not ready, although it serves.
+    #[serde(default)]
+    pub cordoned: bool,
+}
+
+/// A request to cordon a node, or to end that.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SetCordon {
+    /// The node's name. `None` is the node that answers.
+    pub node: Option<String>,
+    /// True to cordon the last node that is ready.
+    pub force: bool,
 }
 
 /// A network.

@@ -15,6 +15,7 @@ use portolan_installer::SwarmCommand;
 use crate::{
     addresses::AddressCommand,
     bans::{BanArgs, BansArgs, UnbanArgs},
+    cordon::{CordonArgs, UncordonArgs},
     encryption::EncryptionArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
@@ -168,7 +169,7 @@ pub(crate) enum Command {
     /// Remove a stack or a service
     #[command(after_help = "Example: portolan rm shop")]
     Rm(RmArgs),
-    /// List, drain, activate, remove, promote or demote nodes
+    /// List, cordon, drain, activate, remove, promote or demote nodes
     #[command(subcommand)]
     Node(NodeCommand),
     /// Show the encryption of the overlay, or switch it on all nodes
@@ -405,6 +406,14 @@ pub(crate) enum NodeCommand {
     /// Allow new connections to the tasks of this node again
     #[command(after_help = "Example: portolan node activate")]
     Activate(Listing),
+    /// Take a node from behind an outside load balancer, while its ports and tasks keep serving
+    #[command(
+        after_help = "/readyz answers 503 there, and floating addresses move away. This outlasts a reboot.\n\nExample: portolan node cordon n2"
+    )]
+    Cordon(CordonArgs),
+    /// Let a cordoned node say again that it is ready
+    #[command(after_help = "Example: portolan node uncordon n2")]
+    Uncordon(UncordonArgs),
     #[command(flatten)]
     Signer(SignerCommand),
 }

@@ -74,6 +74,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     if !row.ports.is_empty() || explained.nodes.iter().any(|node| !node.ports.is_empty()) {
         let _ = write!(text, "\n{}", folded::ports(&explained.nodes, !row.ports.is_empty()));
     }
+    sides(text, explained);
     entrances::restrictions(text, &explained.nodes);
     let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
     let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
@@ -88,6 +89,26 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
         let _ = writeln!(text, "Its rules allow calls from {from} and to {to}{audit}");
     }
     status::problems(text, &by_problem(explained), paint);
+}
+
+/// Adds a table of a service and its canaries, with the sums of all nodes.
+fn sides(text: &mut String, explained: &ExplainedService) {
+    if explained.sides.is_empty() {
+        return;
+    }
+    let mut table = Table::new(["SERVICE", "SHARE", "HEALTHY TASKS", "CONNECTIONS", "FAILED"]);
+    for side in &explained.sides {
+        let counted = explained.nodes.iter().flat_map(|node| &node.sides);
+        let counted = counted.filter(|it| it.service == side.service);
+        table.row([
+            side.service.clone(),
+            format!("{}%", side.share),
+            side.healthy.to_string(),
+            counted.clone().map(|it| it.connections).sum::<u64>().to_string(),
+            counted.map(|it| it.failed).sum::<u64>().to_string(),
+        ]);
+    }
+    let _ = write!(text, "\n{}", table.render());
 }
 
 /// Lists each problem once, with the nodes that have it.

@@ -6,6 +6,7 @@ mod addresses;
 mod args;
 mod bans;
 mod check;
+mod cordon;
 mod diagnosis;
 mod encryption;
 mod entrances;

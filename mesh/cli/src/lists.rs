@@ -16,7 +16,7 @@ pub(crate) fn nodes(rows: &[NodeRow]) -> String {
             format!("{}{}", row.name, if row.me { " *" } else { "" }),
             row.address.clone(),
             row.membership.clone(),
-            row.state.clone(),
+            if row.cordoned { format!("{}, cordoned", row.state) } else { row.state.clone() },
             row.tasks.to_string(),
             row.version.clone(),
             row.id.chars().take(12).collect(),

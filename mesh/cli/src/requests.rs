@@ -25,7 +25,8 @@ use crate::{
     },
     bans,
     check::read_stack,
-    diagnosis, encryption, identity, join, keys, lists, map, problems, status, support, top,
+    cordon, diagnosis, encryption, identity, join, keys, lists, map, problems, status, support,
+    top,
 };
 
 /// The time for the test of all ports. Thousands of tasks that do not answer take minutes.
@@ -156,6 +157,8 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         Command::Node(NodeCommand::Activate(listing)) => {
             set_node_state(client, "activate", listing).await
         }
+        Command::Node(NodeCommand::Cordon(args)) => cordon::cordon(client, args).await,
+        Command::Node(NodeCommand::Uncordon(args)) => cordon::uncordon(client, args).await,
         Command::Node(NodeCommand::Signer(command)) => identity::sign(client, command).await,
         Command::Addresses(listing) => addresses::list(client, listing).await,
         Command::Address(command) => addresses::change(client, command).await,

@@ -13,7 +13,7 @@ use portolan_command::{
     failure::Failure,
     options::{Format, Listing},
     output::{complain, print, show},
-    table::{Table, bytes, shorten},
+    table::{Table, bytes, count, shorten},
 };
 
 /// The pause between two refreshes. Each one also measures for a second.
@@ -80,6 +80,15 @@ fn screen(top: &Top, most_ports: usize, most_clients: usize) -> String {
     let mut text = ports.render();
     if let more @ 1.. = top.ports.len().saturating_sub(most_ports) {
         let _ = writeln!(text, "and {more} more, which --no-stream lists");
+    }
+    for it in top.ports.iter().take(most_ports).filter(|it| it.held > 0) {
+        let _ = writeln!(
+            text,
+            "{} of {} has no task, and holds {}",
+            it.port,
+            it.service,
+            count(it.held as usize, "client")
+        );
     }
     if top.clients.is_empty() {
         return text + "\nNo client has connected in the last minute.\n";

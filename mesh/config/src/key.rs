@@ -119,6 +119,8 @@ keys! {
         "When to serve the virtual addresses of Docker's overlay networks: auto (without IPVS) or always [default: auto]";
     Ipv6Clients: "ipv6_clients", Text, "WHEN",
         "Which tasks see the addresses of IPv6 clients: declared (services with `ipv6: true`) or auto (also tasks that listen on [::]) [default: declared]";
+    Hold: "hold", Text, "TIME",
+        "How long new TCP clients wait while a service has lost its last task, unless the service has the option `hold` [default: 0]";
     Labels: "labels", Text, "SOURCE",
         "Sources of portolan.* labels: containers, images (includes containers) or off [default: containers]";
     IgnoredLabels: "ignored_labels", List, "LABEL,...",

@@ -93,6 +93,8 @@ pub struct Config {
     pub docker_vips: VipChoice,
     /// True if tasks that listen on `[::]` see their IPv6 clients without the option `ipv6`.
     pub auto_ipv6: bool,
+    /// The default of the option `hold` of services, in milliseconds.
+    pub hold_ms: u32,
     /// The containers' labels that Portolan obeys.
     pub labels: LabelPolicy,
     /// The plane to use. The relay always runs. With `Ebpf`, the status reports a problem if the

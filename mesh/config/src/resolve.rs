@@ -130,6 +130,7 @@ impl Reader {
             stacks: self.stacks(machine),
             docker,
             auto_ipv6: self.one(ConfigKey::Ipv6Clients, false, value::ipv6_clients),
+            hold_ms: self.one(ConfigKey::Hold, 0, value::hold),
             docker_vips: self.one(ConfigKey::DockerVips, VipChoice::Auto, value::docker_vips),
             labels: LabelPolicy {
                 source: self.one(ConfigKey::Labels, LabelSource::default(), value::labels),

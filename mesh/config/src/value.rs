@@ -283,6 +283,11 @@ pub(crate) fn docker_vips(text: &str) -> Parsed<VipChoice> {
     }
 }
 
+/// Parses the default of the option `hold`, into milliseconds.
+pub(crate) fn hold(text: &str) -> Parsed<u32> {
+    portolan_provider::parse_hold(text).map_err(|error| Fault::of(&error))
+}
+
 /// Parses which tasks see IPv6 clients. Returns true for `auto`.
 pub(crate) fn ipv6_clients(text: &str) -> Parsed<bool> {
     match text {

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 use portolan_api::{Applied, NetworkRow, NodeRow, PlaneRow, ServiceRow, Status, TaskRow};
 use portolan_testbed::{Lab, Namespace, Node, Process, Protocol, Signal, http_get, output_within};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{
     plan::{Plan, PlannedTask, STACK, STATUS_PORT, TARGET_PORT, WEB_PORT},
@@ -52,6 +52,7 @@ pub(super) struct Agent {
 #[derive(Debug)]
 pub(super) struct Task {
     process: Process,
+    id: String,
     pub planned: PlannedTask,
     /// The network and address of each endpoint.
     pub endpoints: Vec<(String, IpAddr)>,
@@ -212,7 +213,34 @@ impl Cluster {
         if let Some(gateway) = gateway(&networks, agent.name()) {
             namespace.set_resolver(gateway, &[], &[])?;
         }
-        Ok(Task { process, planned: planned.clone(), endpoints: row.endpoints, namespace })
+        Ok(Task {
+            process,
+            id: row.id,
+            planned: planned.clone(),
+            endpoints: row.endpoints,
+            namespace,
+        })
+    }
+
+    /// Removes all tasks of a service, calls `meanwhile`, and starts new ones.
+    pub(super) fn replace_tasks<T>(
+        &mut self,
+        service: &str,
+        meanwhile: impl FnOnce(&Self) -> T,
+    ) -> Result<T> {
+        let old: Vec<Task> =
+            self.tasks.extract_if(.., |it| it.planned.service == service).collect();
+        let plans: Vec<PlannedTask> = old.iter().map(|it| it.planned.clone()).collect();
+        for task in old {
+            let on = |agent: &&Agent| agent.name() == task.planned.node;
+            let agent = self.agents.iter().find(on).context("no such node")?;
+            self.call::<IgnoredAny>(agent, &["task", "rm", &task.id])?;
+        }
+        let result = meanwhile(self);
+        for (at, planned) in plans.iter().enumerate() {
+            self.tasks.insert(at, self.start_task(planned)?);
+        }
+        Ok(result)
     }
 
     /// Waits until `check` succeeds for every node, one after the other. Shows its last error

@@ -14,6 +14,7 @@ mod progress;
 mod stop;
 mod summary;
 mod traffic;
+mod update;
 
 use std::{
     io::{self, Write},
@@ -135,11 +136,16 @@ fn start(
         cluster.wait_planes(stop, notes)
     })?;
     let startup = progress.elapsed();
+    let update = progress.step("Replacing all tasks of web while clients connect", |notes| {
+        let update = update::run(cluster, stop)?;
+        traffic::wait_answered(cluster, plan, stop, notes)?;
+        cluster.wait_planes(stop, notes).map(|()| update)
+    })?;
     let requests =
         format!("Sending {} requests to each node over TCP and over UDP", traffic::REQUESTS);
     let answers = progress.step(&requests, |notes| traffic::ask_all(cluster, plan, stop, notes))?;
     progress.step("Letting tasks call each other, once against a rule", |_| {
-        Summary::new(cluster, plan, (answers, calls::make(cluster, stop)?), startup)
+        Summary::new(cluster, plan, (answers, update, calls::make(cluster, stop)?), startup)
     })
 }
 

@@ -17,6 +17,7 @@ services:
       - 8080:80/tcp
       - 8080:80/udp
     x-portolan:
+      hold: 1m
       drain: 1s
       health: { http: /, interval: 500ms, rise: 1 }
   host-web:

@@ -18,6 +18,7 @@ use super::{
     cluster::Cluster,
     plan::{HOST_PORT, Plan, WEB_PORT},
     traffic::{Answers, Host, Ingress, Outcome, REQUESTS},
+    update::HeldUpdate,
 };
 
 /// The result of the demo.
@@ -38,6 +39,7 @@ pub(super) struct Summary {
     ingress: Vec<Ingress>,
     host: Vec<Host>,
     map: Vec<MapRow>,
+    update: HeldUpdate,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -63,7 +65,7 @@ impl Summary {
     pub(super) fn new(
         cluster: &Cluster,
         plan: &Plan,
-        (answers, map): (Answers, Vec<MapRow>),
+        (answers, update, map): (Answers, HeldUpdate, Vec<MapRow>),
         startup: Duration,
     ) -> Result<Self> {
         let nodes = cluster.agents().iter().map(|agent| {
@@ -94,7 +96,11 @@ impl Summary {
             ingress: answers.ingress,
             host: answers.host,
             map,
+            update,
         };
+        let lost =
+            summary.update.failed.first().map(|it| format!("the update lost a client: {it}"));
+        summary.add_problems(lost.into_iter().collect());
         summary.add_problems(summary.ingress.iter().flat_map(|i| uneven(i, plan)).collect());
         summary.add_problems(summary.host.iter().filter_map(|h| misplaced(h, plan)).collect());
         let hidden = summary.ingress.iter().filter_map(|i| {
@@ -233,6 +239,7 @@ impl fmt::Display for Summary {
         for (seen, nodes) in seen {
             writeln!(f, "Requests to {}: {seen}.", nodes.join(", "))?;
         }
+        writeln!(f, "\n{}", self.update)?;
         writeln!(
             f,
             "\nWho has called whom. The rule `from: none` lets no task call host-web:\n\n{}\n",

@@ -39,3 +39,13 @@ pub(crate) fn services(list: &[Value]) -> BTreeSet<(String, String)> {
     });
     services.collect()
 }
+
+/// Returns the projects in the same list that have a container which is about to start.
+pub(crate) fn starting_projects(list: &[Value]) -> BTreeSet<String> {
+    let starting = list.iter().filter(|container| {
+        container.get("State").is_some_and(|it| it == "created" || it == "restarting")
+    });
+    starting
+        .filter_map(|it| Some(it.get("Labels")?.get(PROJECT_LABEL)?.as_str()?.to_owned()))
+        .collect()
+}

@@ -38,6 +38,9 @@ pub struct Observed {
     pub awaits_containers: bool,
     /// The projects and services of Compose that have a container, running or not.
     pub compose_services: BTreeSet<(String, String)>,
+    /// The projects of Compose that had a container waiting to start when one of their containers last ended or started.
+    /// Compose creates a new container before it stops the old one.
+    pub starting_projects: BTreeSet<String>,
     /// The objects that could not be parsed.
     pub unreadable: Vec<Unreadable>,
 }

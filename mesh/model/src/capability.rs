@@ -31,6 +31,8 @@ pub enum Capability {
     Entrances = 9,
     /// The agent knows block lists and exemptions, and exchanges the tombstones of bans as spans.
     BlockLists = 10,
+    /// The agent holds clients, gives canaries their share, and can be cordoned.
+    Deployments = 11,
 }
 
 impl Capability {
@@ -47,6 +49,7 @@ impl Capability {
         Self::PacedTests,
         Self::Entrances,
         Self::BlockLists,
+        Self::Deployments,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

@@ -5,6 +5,7 @@
 //! milliseconds since the Unix epoch. Nothing is random. The functions in [`claims`] choose
 //! addresses, VNIs and ports. They give the same answer on every node that sees the same snapshot.
 
+mod canary;
 mod capability;
 mod catalog;
 mod causes;
@@ -33,6 +34,7 @@ pub mod shares;
 mod snapshot;
 mod standing;
 
+pub use canary::{Canary, CanaryLinks, SideTask};
 pub use capability::Capability;
 pub use catalog::Catalog;
 pub use causes::with_causes;

@@ -26,6 +26,11 @@ impl Snapshot {
         own.or_else(|| self.placements.get(node)?.zone.as_deref())
     }
 
+    /// Returns true if a node's availability in its Swarm is `drain`, so that Docker stops its agent too.
+    pub fn is_drained(&self, node: &NodeId) -> bool {
+        self.placements.get(node).is_some_and(|it| it.is_drained)
+    }
+
     /// Returns true if this node has a zone, and the other one is not in it.
     pub fn is_in_other_zone(&self, node: &NodeId) -> bool {
         self.zone(&self.me).is_some_and(|zone| self.zone(node) != Some(zone))

@@ -7,7 +7,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClientLimits, DockerAddress, NetworkName, PublishedPort, Rules, ServiceAddresses, ServiceId,
+    Canary, ClientLimits, DockerAddress, NetworkName, PublishedPort, Rules, ServiceAddresses,
+    ServiceId,
 };
 
 /// The addresses to which the name of a service resolves.
@@ -278,6 +279,20 @@ pub struct Service {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub requires_client_address: bool,
+    /// The time for which new TCP clients wait after the loss of the last task, in milliseconds. With `None` each node's own
+    /// setting counts.
+    #[n(30)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hold_ms: Option<u32>,
+    /// True if a Swarm has scaled the service to 0, so that no task will come.
+    #[n(31)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_scaled_to_zero: bool,
+    /// The service to which this one lends its tasks.
+    #[n(32)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<Canary>,
 }
 
 impl Service {
@@ -289,6 +304,8 @@ impl Service {
     pub const DEFAULT_NODE_TIMEOUT_MS: u32 = 30_000;
     /// The longest such time. The other nodes forget a dead node after it.
     pub const MAX_NODE_TIMEOUT_MS: u32 = 600_000;
+    /// The longest time for which new clients wait for a task.
+    pub const MAX_HOLD_MS: u32 = 600_000;
     /// The lowest [`Self::spec_version`] of a Swarm's service. It is greater than any time, which is the version of others.
     pub const FIRST_OF_SWARM: u64 = 1 << 62;
 
@@ -325,6 +342,9 @@ impl Service {
             limits: ClientLimits::default(),
             refuses_ipv6: false,
             requires_client_address: false,
+            hold_ms: None,
+            is_scaled_to_zero: false,
+            canary: None,
         }
     }
 
@@ -380,7 +400,12 @@ impl Service {
 
     /// Returns true if the tasks need an endpoint on the ingress network.
     pub fn on_ingress(&self) -> bool {
-        !self.ports.is_empty()
+        !self.ports.is_empty() || self.canary.is_some()
+    }
+
+    /// Returns the time for which new clients wait for a task, in milliseconds. `default_ms` is the node's setting.
+    pub fn effective_hold_ms(&self, default_ms: u32) -> u32 {
+        if self.is_scaled_to_zero { 0 } else { self.hold_ms.unwrap_or(default_ms) }
     }
 
     /// Returns the networks of the service's tasks. If the ingress network is one of them, it comes

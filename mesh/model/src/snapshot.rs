@@ -12,8 +12,8 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use crate::{
-    AddressView, Container, Endpoint, Network, NetworkName, Node, NodeId, Placement, PublishedPort,
-    Service, ServiceId, Slice, Standing, Task, TaskId, TaskState,
+    AddressView, CanaryLinks, Container, Endpoint, Network, NetworkName, Node, NodeId, Placement,
+    PublishedPort, Service, ServiceId, Slice, Standing, Task, TaskId, TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -79,12 +79,26 @@ pub struct ServiceView {
     pub tasks: Vec<TaskId>,
     /// The problems of the service.
     pub problems: Vec<Problem>,
+    /// The service's canaries, or its primary.
+    pub links: CanaryLinks,
 }
 
 impl ServiceView {
+    /// Returns the published ports that lead to the service's tasks: its own, and those of its primary.
+    pub fn task_ports(&self) -> impl Iterator<Item = &PublishedPort> + Clone {
+        self.ports.iter().chain(self.links.borrowed_ports())
+    }
+
     /// Returns the view of a service that has no ports and no tasks in Portolan.
-    pub const fn unserved(service: Arc<Service>, declared_by: BTreeSet<NodeId>) -> Self {
-        Self { service, declared_by, ports: Vec::new(), tasks: Vec::new(), problems: Vec::new() }
+    pub fn unserved(service: Arc<Service>, declared_by: BTreeSet<NodeId>) -> Self {
+        Self {
+            service,
+            declared_by,
+            ports: Vec::new(),
+            tasks: Vec::new(),
+            problems: Vec::new(),
+            links: CanaryLinks::default(),
+        }
     }
 }
 

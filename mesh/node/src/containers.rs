@@ -155,9 +155,13 @@ impl Node {
         if view.service.health.is_some() {
             return Vec::new();
         }
+        // Some tools publish every port for both protocols. A server that has the UDP port may never open the other.
+        let sockets = task.listeners.iter().flat_map(|it| it.ipv6.iter().chain(&it.ipv4_only));
+        let udp: Vec<u16> = sockets.filter(|it| it.0 == Protocol::Udp).map(|it| it.1).collect();
         let tcp = self.ports_of(task).filter(|port| port.protocol == Protocol::Tcp);
         let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
-        targets.take(TRIED).collect()
+        let targets: Vec<u16> = targets.take(TRIED).collect();
+        if targets.iter().all(|it| udp.contains(it)) { Vec::new() } else { targets }
     }
 
     /// Returns the reason why Docker or the task itself keeps a task of this node out of rotation.

@@ -110,6 +110,7 @@ impl Node {
         if !is_nameless(swarm) {
             self.state.unserved = unserved.into_iter().map(shortened).collect();
         }
+        self.forget_successions();
         self.withdraw_services(wanted, swarm, now_ms);
         self.withdraw_networks(wanted, swarm, now_ms);
         self.rebuild(now_ms);
@@ -351,7 +352,7 @@ impl Node {
 
     /// Removes the services that this engine declared and does not declare any more. A service that
     /// its Swarm has dropped goes at once. A service declared by labels goes when it has no tasks
-    /// left. If the node has left the Swarm of a service, it leaves the declaration to other nodes.
+    /// left, and expects none. If the node has left the Swarm of a service, it leaves the declaration to other nodes.
     fn withdraw_services(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
         let snapshot = Arc::clone(&self.snapshot);
         let declared: BTreeSet<&ServiceId> =
@@ -375,7 +376,7 @@ impl Node {
                     self.leave_to_others(service_key(&id), by);
                     continue;
                 }
-                None => view.tasks.is_empty(),
+                None => self.is_abandoned(view, now_ms),
             };
             if over {
                 self.state.docker.services.remove(&id);

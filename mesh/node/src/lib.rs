@@ -15,6 +15,7 @@ mod encryption;
 mod ends;
 mod floating;
 mod follow;
+mod hold;
 mod labels;
 mod listeners;
 pub mod origin;
@@ -96,6 +97,10 @@ pub struct Node {
     /// The published ports at which tasks do not listen.
     closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     auto_ipv6: bool,
+    /// The default of the option `hold`.
+    hold_ms: u32,
+    /// The services of labels whose last containers have ended, each with the time of that.
+    taskless_since_ms: BTreeMap<ServiceId, u64>,
     lacking_ipv6: BTreeSet<TaskId>,
     own_end: encryption::OwnEnd,
     transition: docker_encryption::Transition,
@@ -149,6 +154,8 @@ impl Node {
             unserved: Vec::new(),
             closed: BTreeMap::new(),
             auto_ipv6: false,
+            hold_ms: 0,
+            taskless_since_ms: BTreeMap::new(),
             lacking_ipv6: BTreeSet::new(),
             own_end: encryption::OwnEnd::default(),
             transition: docker_encryption::Transition::default(),
@@ -243,6 +250,11 @@ impl Node {
         self.unserved = ports.take(portolan_model::Node::MAX_UNSERVED).collect();
     }
 
+    /// Cordons the node, or ends that.
+    pub const fn set_cordoned(&mut self, is_cordoned: bool) {
+        self.state.is_cordoned = is_cordoned;
+    }
+
     /// Starts or ends the node's drain.
     pub fn set_draining(&mut self, draining: bool, now_ms: u64) {
         let since = self.state.draining_since_ms;
@@ -307,6 +319,7 @@ impl Node {
         self.deadlines()
             .chain(self.encryption_deadline_ms())
             .chain([self.docker_phase_deadline_ms()])
+            .chain(self.hold_deadlines())
             .filter(|at| *at > self.refreshed_ms)
             .min()
     }
@@ -335,6 +348,7 @@ impl Node {
             capabilities: Some(Capability::own()),
             boot: self.boot,
             addresses: self.addresses.clone(),
+            is_cordoned: self.state.is_cordoned,
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })
@@ -496,8 +510,9 @@ impl Node {
     ) -> impl Iterator<Item = PublishedPort> + use<'a> {
         let view = task.service.as_ref().and_then(|id| self.snapshot.services.get(id));
         let labels = self.snapshot.tasks.get(&task.id).and_then(|it| it.task.labels.as_ref());
-        view.map(|view| &view.service).into_iter().flat_map(move |service| {
-            service.ports.iter().map(move |port| service.port_in(labels, port))
+        view.into_iter().flat_map(move |view| {
+            let ports = view.service.ports.iter().chain(view.links.borrowed_ports());
+            ports.map(move |port| view.service.port_in(labels, port))
         })
     }
 }

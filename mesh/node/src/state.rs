@@ -225,6 +225,9 @@ pub struct LocalState {
     pub cluster: Option<String>,
     /// The start of the node's drain, in Unix milliseconds.
     pub draining_since_ms: Option<u64>,
+    /// True from `portolan node cordon` until `uncordon`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cordoned: bool,
     /// The services that this node publishes: its own and the repeated ones.
     pub services: BTreeMap<ServiceId, Service>,
     /// The networks that this node publishes, likewise.
@@ -296,6 +299,7 @@ impl Default for LocalState {
             origin: Origin::default(),
             cluster: None,
             draining_since_ms: None,
+            is_cordoned: false,
             services: BTreeMap::new(),
             networks: BTreeMap::new(),
             repeated: BTreeMap::new(),

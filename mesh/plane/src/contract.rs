@@ -37,6 +37,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             })
             .collect(),
         policy: Policy {
+            hold: crate::Hold::Off,
             balancing: Balancing::RoundRobin,
             local_first: false,
             tcp_idle_ms: None,

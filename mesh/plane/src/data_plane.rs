@@ -158,6 +158,8 @@ pub struct FrontendStats {
     pub refused: Vec<(&'static str, u64)>,
     /// Flows that the idle timeout ended.
     pub idle_timeouts: u64,
+    /// The clients that have waited for a task. Those that got none are in `refused` too.
+    pub held: crate::Held,
 }
 
 /// A histogram of the times that tasks took to accept TCP connections. Failed attempts are not in it.

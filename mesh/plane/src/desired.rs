@@ -1,20 +1,16 @@
 //! The frontends that this node has to serve: a pure function of the snapshot.
 
-use std::{
-    cell::OnceCell,
-    net::{IpAddr, Ipv6Addr},
-    sync::Arc,
-};
+use std::{cell::OnceCell, net::IpAddr, sync::Arc};
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    ClientLimits, Directory, Endpoint, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol,
-    PublishMode, Service, ServiceView, Side, Snapshot, Standing, TaskState, TaskView, Workload,
-    claims, ipv6_of,
+    ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol, PublishMode,
+    Service, ServiceView, Side, Snapshot, TaskView, Workload, claims,
 };
 
 use crate::{
-    Backend, BackendState, Frontend, FrontendAddress, FrontendSpec, Frontends, Policy, Sources,
+    Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings, Policy, Sources,
+    backends::{self, Availability, Target},
 };
 
 /// Returns every frontend that this node has to serve:
@@ -27,19 +23,20 @@ pub fn frontends(snapshot: &Snapshot) -> Frontends {
     snapshot
         .services
         .values()
-        .flat_map(|view| of_service(snapshot, view, &directory))
+        .flat_map(|view| of_service(snapshot, view, &directory, HoldSettings::default()))
         .map(|spec| (spec.frontend.clone(), Arc::new(spec)))
         .collect()
 }
 
-/// Returns the frontends of one service. They depend only on the service, its tasks and the networks, unless it
-/// [`has_callers`]. The first such service fills `directory`.
+/// Returns the frontends of one service. They depend only on the service, its canaries, their tasks and the
+/// networks, unless it [`has_callers`]. The first such service fills `directory`.
 pub(crate) fn of_service<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
     directory: &'a OnceCell<Directory>,
+    holds: HoldSettings,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
-    let vips = vips(snapshot, view).map(move |mut spec| {
+    let vips = vips(snapshot, view, holds).map(move |mut spec| {
         if let (FrontendAddress::Vip(network, _), true) =
             (&spec.frontend.address, has_callers(view))
         {
@@ -49,7 +46,7 @@ pub(crate) fn of_service<'a>(
         }
         spec
     });
-    published(snapshot, view).chain(vips)
+    published(snapshot, view, holds).chain(vips)
 }
 
 /// Returns true if only some tasks may connect to a service's virtual addresses.
@@ -78,6 +75,7 @@ fn callers(
 fn published<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
+    holds: HoldSettings,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     view.ports.iter().flat_map(move |port| {
         let only_here = port.mode == PublishMode::Host;
@@ -86,15 +84,17 @@ fn published<'a>(
             .map(move |(published, _)| {
                 let frontend =
                     Frontend { address: address.clone(), port: published, protocol: port.protocol };
-                let tasks =
-                    tasks(snapshot, view).filter(|task| !only_here || task.node == snapshot.me);
                 let target = |task: &TaskView| {
                     let own = view.service.port_in(task.task.labels.as_ref(), port);
                     own.target.saturating_add(published - port.published)
                 };
-                let backends =
-                    backends(snapshot, view, tasks, INGRESS_NETWORK, target, port.protocol);
-                spec(snapshot, view, INGRESS_NETWORK, frontend, backends)
+                let target = Target {
+                    network: INGRESS_NETWORK,
+                    protocol: port.protocol,
+                    port: &target,
+                    is_local: only_here,
+                };
+                spec(snapshot, view, frontend, target, holds)
             })
             .filter(move |spec| !only_here || !spec.backends.is_empty())
     })
@@ -103,6 +103,7 @@ fn published<'a>(
 fn vips<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
+    holds: HoldSettings,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     let service = &view.service;
     let places =
@@ -120,20 +121,9 @@ fn vips<'a>(
                 port: 0,
                 protocol,
             };
-            spec(
-                snapshot,
-                view,
-                place.name.as_str(),
-                frontend,
-                backends(
-                    snapshot,
-                    view,
-                    tasks(snapshot, view),
-                    place.name.as_str(),
-                    |_| 0,
-                    protocol,
-                ),
-            )
+            let target =
+                Target { network: place.name.as_str(), protocol, port: &|_| 0, is_local: false };
+            spec(snapshot, view, frontend, target, holds)
         })
     })
 }
@@ -141,11 +131,20 @@ fn vips<'a>(
 fn spec(
     snapshot: &Snapshot,
     view: &ServiceView,
-    network: &str,
     frontend: Frontend,
-    backends: Vec<Backend>,
+    target: Target<'_>,
+    holds: HoldSettings,
 ) -> FrontendSpec {
     let service = &view.service;
+    let (backends, availability) = backends::of_frontend(snapshot, view, target);
+    let hold_ms = service.effective_hold_ms(holds.default_ms);
+    // A port in host mode closes with the node's last task.
+    let is_held = hold_ms > 0 && frontend.protocol == Protocol::Tcp && !target.is_local;
+    let hold = match availability {
+        Availability::Listening | Availability::LastResort if is_held => Hold::Armed,
+        Availability::Lost if is_held => Hold::Until((holds.now_ms)() + u64::from(hold_ms)),
+        _ => Hold::Off,
+    };
     let east_west = matches!(frontend.address, FrontendAddress::Vip(..));
     let is_swarms = service.spec_version >= Service::FIRST_OF_SWARM
         && frontend.address == FrontendAddress::Node;
@@ -172,8 +171,9 @@ fn spec(
             limits: if east_west { ClientLimits::default() } else { service.limits },
             requires_client_address: !east_west && service.requires_client_address,
             is_swarms,
+            hold,
         },
-        sources: sources(snapshot, network),
+        sources: sources(snapshot, target.network),
     }
 }
 
@@ -183,106 +183,4 @@ fn sources(snapshot: &Snapshot, network: &str) -> Option<Sources> {
     let slice = view.slices.get(&snapshot.me)?.first().filter(|_| network == INGRESS_NETWORK)?;
     let addresses: Vec<_> = claims::source_addresses(slice).collect();
     (!addresses.is_empty()).then_some(Sources { within: view.network.subnet, addresses })
-}
-
-/// Returns the tasks of a service whose connections are not to be reset.
-fn tasks<'a>(
-    snapshot: &'a Snapshot,
-    view: &'a ServiceView,
-) -> impl Iterator<Item = &'a TaskView> + Clone {
-    let tasks = view.tasks.iter().filter_map(|id| snapshot.tasks.get(id));
-    tasks.filter(|task| task.standing != Standing::Lost)
-}
-
-/// Returns the backends for some tasks of a service on a network, ordered by task id.
-fn backends<'a>(
-    snapshot: &Snapshot,
-    view: &ServiceView,
-    tasks: impl Iterator<Item = &'a TaskView> + Clone,
-    network: &str,
-    port: impl Fn(&TaskView) -> u16,
-    protocol: Protocol,
-) -> Vec<Backend> {
-    let last_resort =
-        Standing::of_last_resort(tasks.clone().filter(|task| task.endpoint(network).is_some()));
-    // A virtual address has the port 0, which stands for all ports.
-    let is_closed = |task: &TaskView| {
-        protocol == Protocol::Tcp
-            && match port(task) {
-                0 => task.task.has_stopped_listening(),
-                port => task.task.closed_at(port).is_some(),
-            }
-    };
-    let has_others = last_resort.is_some()
-        || tasks.clone().any(|task| task.state == TaskState::Healthy && task.task.weight > 0);
-    // The last tasks stay, so that the first client after their return is served.
-    let has_listener = tasks.clone().any(|task| {
-        let takes_flows = task.state == TaskState::Healthy && task.task.weight > 0;
-        takes_flows && task.endpoint(network).is_some() && !is_closed(task)
-    });
-    let mut backends: Vec<Backend> = tasks
-        .filter_map(|task| {
-            let endpoint = task.endpoint(network)?;
-            let stands_in = Some(task.standing) == last_resort && task.is_last_resort();
-            let state = match task.state {
-                _ if stands_in => TaskState::Healthy,
-                TaskState::Healthy if has_listener && is_closed(task) => TaskState::Unhealthy,
-                TaskState::Starting
-                    if task.may_serve_other_ports()
-                        && (protocol == Protocol::Udp || port(task) == 0) =>
-                {
-                    if has_others {
-                        TaskState::Unhealthy
-                    } else {
-                        TaskState::Healthy
-                    }
-                }
-                state => state,
-            };
-            let listeners =
-                task.task.listeners.as_ref().filter(|_| port(task) != 0 && !view.service.ipv6);
-            let takes_ipv6 = listeners
-                .map_or(Some(view.service.ipv6), |it| it.takes_ipv6((protocol, port(task))));
-            Some(Backend {
-                task: task.task.id.clone(),
-                name: snapshot.task_name(&task.task),
-                node: task.node,
-                local: task.node == snapshot.me,
-                far: view.service.zone_first && snapshot.is_in_other_zone(&task.node),
-                ip: endpoint.ip,
-                ipv6: ipv6(snapshot, task, endpoint).filter(|_| takes_ipv6 == Some(true)),
-                awaits_ipv6: takes_ipv6.is_none(),
-                port: port(task),
-                state: backend_state(state, protocol)?,
-                weight: task.task.weight,
-            })
-        })
-        .collect();
-    backends.sort();
-    backends
-}
-
-/// Returns the IPv6 address of a task's endpoint for clients outside. The task can have one if it
-/// has its own link, and its node supports it.
-fn ipv6(snapshot: &Snapshot, task: &TaskView, endpoint: &Endpoint) -> Option<Ipv6Addr> {
-    let IpAddr::V4(v4) = endpoint.ip else {
-        return None;
-    };
-    let network = &snapshot.networks.get(&endpoint.network)?.network;
-    let linked = endpoint.mac.is_some() && network.subnet.contains(v4);
-    let outside = endpoint.network.as_str() == INGRESS_NETWORK;
-    let given = snapshot.node(&task.node)?.ipv6;
-    (outside && linked && given).then(|| ipv6_of(network.vni, v4))
-}
-
-/// Translates a task's state for a protocol. An unhealthy task keeps its TCP connections, because they may survive a
-/// failed health check. Its UDP flows move to a healthy task.
-fn backend_state(state: TaskState, protocol: Protocol) -> Option<BackendState> {
-    match (state, protocol) {
-        (TaskState::Healthy, _) => Some(BackendState::Active),
-        (TaskState::Draining, _) | (TaskState::Unhealthy, Protocol::Tcp) => {
-            Some(BackendState::Draining)
-        }
-        (TaskState::Starting, _) | (TaskState::Unhealthy, Protocol::Udp) => None,
-    }
 }

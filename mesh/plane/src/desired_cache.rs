@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use portolan_firewall::{Firewall, Verdict};
 use portolan_model::{Directory, Protocol, ServiceId, Snapshot};
 
-use crate::{Frontend, FrontendAddress, FrontendSpec, Frontends, desired};
+use crate::{Frontend, FrontendAddress, FrontendSpec, Frontends, HoldSettings, desired};
 
 /// The frontends of the last snapshot, by service. Unchanged frontends keep their [`Arc`]s.
 #[derive(Debug, Default)]
@@ -21,6 +21,7 @@ pub(crate) struct DesiredCache {
     all: Frontends,
     /// The services for which [`desired::has_callers`] is true.
     with_callers: BTreeSet<ServiceId>,
+    holds: HoldSettings,
     firewall: Arc<Firewall>,
     /// The ports whose packets pass Docker's chain `DOCKER-USER` on their way to the relay.
     via_docker_user: BTreeSet<(Protocol, u16)>,
@@ -35,6 +36,11 @@ impl DesiredCache {
     ) {
         self.firewall = firewall;
         self.via_docker_user = via_docker_user;
+        self.last = None;
+    }
+
+    pub(crate) fn set_holds(&mut self, holds: HoldSettings) {
+        self.holds = holds;
         self.last = None;
     }
 
@@ -113,8 +119,9 @@ impl DesiredCache {
         let before: BTreeMap<&Frontend, &Arc<FrontendSpec>> =
             before.iter().map(|spec| (&spec.frontend, spec)).collect();
         let view = snapshot.services.get(service).into_iter();
-        let specs =
-            view.flat_map(|view| desired::of_service(snapshot, view, directory)).map(|mut spec| {
+        let specs = view
+            .flat_map(|view| desired::of_service(snapshot, view, directory, self.holds))
+            .map(|mut spec| {
                 if let Some(verdict) = verdict(&self.firewall, &spec.frontend) {
                     let more = self.is_via_docker_user(&spec.frontend) && verdict.relay_can_ask;
                     let clients = if more {
@@ -124,6 +131,8 @@ impl DesiredCache {
                     };
                     spec.policy.allow = spec.policy.allow.and(&clients);
                 }
+                let held = before.get(&spec.frontend).map(|it| it.policy.hold);
+                spec.policy.hold = spec.policy.hold.after(held.unwrap_or_default());
                 let same = before.get(&spec.frontend).copied().filter(|known| ***known == spec);
                 same.map_or_else(|| Arc::new(spec), Arc::clone)
             });
@@ -144,7 +153,9 @@ fn changed(before: &Snapshot, after: &Snapshot) -> BTreeSet<ServiceId> {
     let services = services.filter_map(|item| match item {
         // The service's list of tasks is irrelevant here: changes of tasks are handled below.
         DiffItem::Update { old, new }
-            if old.1.service == new.1.service && old.1.ports == new.1.ports =>
+            if old.1.service == new.1.service
+                && old.1.ports == new.1.ports
+                && old.1.links == new.1.links =>
         {
             None
         }
@@ -158,5 +169,8 @@ fn changed(before: &Snapshot, after: &Snapshot) -> BTreeSet<ServiceId> {
         DiffItem::Update { old, new } => [Some(old.1), Some(new.1)],
     });
     let of_tasks = tasks.filter_map(|task| task?.task.service.clone());
-    services.chain(of_tasks).collect()
+    let mut all: BTreeSet<ServiceId> = services.chain(of_tasks).collect();
+    let primaries = all.iter().filter_map(|id| after.services.get(id)?.links.primary.as_ref());
+    all.extend(primaries.map(|it| it.id.clone()).collect::<Vec<_>>());
+    all
 }

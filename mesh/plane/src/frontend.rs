@@ -16,6 +16,8 @@ use portolan_model::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::Hold;
+
 /// The address part of a frontend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -140,6 +142,9 @@ pub struct Policy {
     /// the port after its lease has run out.
     #[serde(default)]
     pub requires_client_address: bool,
+    /// The treatment of a new connection that no task accepts.
+    #[serde(default)]
+    pub hold: Hold,
 }
 
 /// A frontend with everything that a plane needs to know.

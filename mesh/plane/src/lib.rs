@@ -5,6 +5,7 @@
 //! This crate does no I/O. Every plane has to pass the suite in [`contract`]. [`FakePlane`] and [`FaultyPlane`] pass it
 //! too, which shows that the suite asks for no more than the contract.
 
+mod backends;
 pub mod balancing;
 mod ban_list;
 mod client_stats;
@@ -15,6 +16,7 @@ mod desired_cache;
 mod fake;
 mod frontend;
 mod frontend_status;
+mod hold;
 mod plan;
 mod planes;
 pub mod port_test;
@@ -33,6 +35,7 @@ pub use frontend::{
     Backend, BackendState, Frontend, FrontendAddress, FrontendSpec, Frontends, Policy, Sources,
 };
 pub use frontend_status::{FrontendStatus, Server, Way};
+pub use hold::{Held, Hold, HoldSettings};
 pub use plan::{Op, Plan};
 pub use planes::Planes;
 pub use portolan_firewall::{Clients, Verdict};

@@ -10,7 +10,7 @@ use portolan_firewall::Firewall;
 use portolan_model::{PlaneChoice, Protocol, Snapshot};
 
 use crate::{
-    DataPlane, Frontend, FrontendSpec, Frontends, PlaneStatus, Reconciler, Remainder,
+    DataPlane, Frontend, FrontendSpec, Frontends, HoldSettings, PlaneStatus, Reconciler, Remainder,
     desired_cache::{self, DesiredCache},
 };
 
@@ -49,6 +49,13 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             gated: BTreeSet::new(),
             limited: BTreeMap::new(),
         }
+    }
+
+    /// Sets the default and the clock of holds. Call this before the first [`Self::update`].
+    #[must_use]
+    pub fn with_holds(mut self, holds: HoldSettings) -> Self {
+        self.cache.set_holds(holds);
+        self
     }
 
     /// Adds the fast path. It keeps the requested frontends that it already serves, and gets the others in the next

@@ -5,6 +5,8 @@
     reason = "a test that cannot set up has failed"
 )]
 
+#[path = "plane/deployments.rs"]
+mod deployments;
 #[path = "plane/firewall.rs"]
 mod firewall;
 #[path = "plane/following.rs"]

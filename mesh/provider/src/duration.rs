@@ -81,6 +81,19 @@ fn scaled(number: &str, unit_us: u64) -> Option<u64> {
     Some(whole.saturating_mul(unit_us).saturating_add(part))
 }
 
+/// Parses the time for which clients wait for a task, into milliseconds.
+///
+/// # Errors
+/// The text is no duration, or a longer one than any client waits.
+pub fn parse_hold(text: &str) -> Result<u32, String> {
+    match parse_duration(text).map_err(|error| error.to_string())? {
+        ms if ms > portolan_model::Service::MAX_HOLD_MS => {
+            Err("no client waits so long; write 10m or less".to_owned())
+        }
+        ms => Ok(ms),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

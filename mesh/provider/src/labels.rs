@@ -11,7 +11,7 @@ use crate::{
     cursor::{At, Field, instead},
     diagnostic::{Diagnostic, Position, Report},
     port::parse_port,
-    stack::{floating, options, restrictions, rules, service},
+    stack::{canary, floating, options, restrictions, rules, service},
     yaml::{Key, Node, Value},
 };
 
@@ -177,6 +177,7 @@ fn read_options(at: &At<'_>, service: &mut Service) {
         }
     }
     floating::finish(at, service);
+    canary::read(at, service);
 }
 
 fn publish(at: &At<'_>, service: &mut Service) {

@@ -1,5 +1,6 @@
 //! Reads a whole stack file, and defines the result.
 
+pub(crate) mod canary;
 mod context;
 mod extends;
 pub(crate) mod floating;

@@ -15,8 +15,9 @@ use arc_swap::ArcSwap;
 use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{
     Backend, BackendState, BackendStats, CLIENT_REFUSALS, Frontend, FrontendSpec, FrontendStats,
-    Outcomes, Remainder, balancing::maglev,
+    Held, Outcomes, Remainder, balancing::maglev,
 };
+use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -45,6 +46,8 @@ pub(crate) struct Served {
     /// Ends the listeners and flows when it is cancelled.
     pub(crate) ended: CancellationToken,
     pub(crate) tasks: TaskTracker,
+    /// Notified after each change of the route.
+    pub(crate) updated: Notify,
 }
 
 struct Row {
@@ -59,6 +62,9 @@ struct Row {
 pub(crate) struct FrontendCounters {
     pub(crate) retries: AtomicU64,
     pub(crate) idle_timeouts: AtomicU64,
+    /// The same as in [`Held`].
+    pub(crate) held: AtomicU64,
+    pub(crate) waiting: AtomicU64,
     refused: [AtomicU64; Refusal::ALL.len()],
 }
 
@@ -190,6 +196,7 @@ impl Served {
             closing: ended.child_token(),
             ended,
             tasks: TaskTracker::new(),
+            updated: Notify::new(),
         };
         served.update(spec);
         served
@@ -217,6 +224,7 @@ impl Served {
             gone.cancel();
         }
         self.forget_rows(spec);
+        self.updated.notify_waiters();
     }
 
     /// Sets the flows that the fast path leaves to the relay.
@@ -326,6 +334,10 @@ impl Served {
                 .map(|((_, name), counter)| (*name, counter.load(Ordering::Relaxed)))
                 .filter(|(name, count)| *count > 0 || !CLIENT_REFUSALS.contains(name))
                 .collect(),
+            held: Held {
+                total: self.counters.held.load(Ordering::Relaxed),
+                waiting: self.counters.waiting.load(Ordering::Relaxed),
+            },
             idle_timeouts: self.counters.idle_timeouts.load(Ordering::Relaxed),
         }
     }

@@ -2,6 +2,7 @@
 
 mod connect;
 mod connection;
+mod hold;
 mod pump;
 mod stream;
 

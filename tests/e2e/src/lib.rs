@@ -22,6 +22,7 @@ pub mod internet;
 mod kernel;
 pub mod links;
 pub mod matrix;
+pub mod one_replica;
 mod plane;
 mod podman;
 mod shared;

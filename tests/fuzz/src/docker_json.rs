@@ -34,6 +34,7 @@ pub(crate) fn run(data: &[u8]) {
         containers: list(&engine, "inspect", &mut bad),
         awaits_containers: false,
         compose_services: [].into(),
+        starting_projects: [].into(),
         unreadable: bad,
     };
     let policy = LabelPolicy { source: LabelSource::Images, ..LabelPolicy::default() };

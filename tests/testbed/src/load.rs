@@ -27,6 +27,7 @@ pub struct LoadOptions {
     connect_timeout: Duration,
     total_timeout: Duration,
     check: Option<Check>,
+    is_patient: bool,
 }
 
 /// An additional check of an answer with status 200. Returns an error message if the answer is
@@ -66,6 +67,12 @@ impl LoadOptions {
         self
     }
 
+    /// Lets each client wait this long, and keeps the rate meanwhile, with up to 256 requests at once.
+    #[must_use]
+    pub fn patient(self, wait: Duration) -> Self {
+        Self { is_patient: true, ..self.connect_timeout(wait).total_timeout(wait) }
+    }
+
     /// Adds a check. Answers that do not pass it count as failures.
     #[must_use]
     pub fn check(mut self, check: Check) -> Self {
@@ -79,6 +86,7 @@ impl LoadOptions {
             connect_timeout: Duration::from_secs(5),
             total_timeout: Duration::from_secs(10),
             check: None,
+            is_patient: false,
         }
     }
 }
@@ -96,6 +104,9 @@ impl Load {
     pub fn start(from: &Namespace, target: &str, options: LoadOptions) -> Result<Self> {
         let workers = match options.pace {
             Pace::Workers(count) => count,
+            Pace::PerSecond(rate) if options.is_patient => {
+                (rate * options.total_timeout.as_secs() as u32).min(4 * MAX_IN_PROGRESS)
+            }
             Pace::PerSecond(rate) => rate.min(MAX_IN_PROGRESS),
         };
         if workers == 0 {

@@ -9,7 +9,7 @@ use axum::{
 };
 use portolan_api::{
     AddTask, Applied, Apply, Attach, GossipKey, Keys, Leave, Move, NetworkRow, NodeRow, Remove,
-    Removed, TaskLocator, TaskRow,
+    Removed, SetCordon, TaskLocator, TaskRow,
 };
 use portolan_gossip::{KeyEntry, KeyId};
 use portolan_model::{NodeState, Snapshot, TaskId, TaskState};
@@ -18,6 +18,7 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::refusal::{Answer, Body, Refusal, ask};
 use crate::{
+    cordon,
     runner::Command,
     shared::{LeaveRequest, Shared},
     views::Facts,
@@ -147,6 +148,27 @@ pub(super) async fn drain_node(State(shared): State<Shared>) -> Answer<NodeRow> 
 
 pub(super) async fn activate_node(State(shared): State<Shared>) -> Answer<NodeRow> {
     set_draining(&shared, false).await
+}
+
+pub(super) async fn cordon_node(
+    State(shared): State<Shared>,
+    Body(asked): Body<SetCordon>,
+) -> Answer<NodeRow> {
+    set_cordoned(&shared, &asked, true).await
+}
+
+pub(super) async fn uncordon_node(
+    State(shared): State<Shared>,
+    Body(asked): Body<SetCordon>,
+) -> Answer<NodeRow> {
+    set_cordoned(&shared, &asked, false).await
+}
+
+async fn set_cordoned(shared: &Shared, asked: &SetCordon, is_cordoned: bool) -> Answer<NodeRow> {
+    let done = cordon::set(shared, asked, is_cordoned).await;
+    let id = done.map_err(|error| Refusal::new(StatusCode::CONFLICT, error))?;
+    shows(shared, |it| it.node(&id).is_none_or(|node| node.is_cordoned == is_cordoned)).await;
+    Ok(Json(NodeRow { cordoned: is_cordoned, ..Facts::gather(shared).await.node(&id) }))
 }
 
 async fn set_draining(shared: &Shared, draining: bool) -> Answer<NodeRow> {

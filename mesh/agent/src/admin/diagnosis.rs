@@ -89,6 +89,7 @@ async fn service(
     let answers = shared.peers.ask_all(&ServiceRequest { id: id.clone(), port }, |_| true).await;
     explained.nodes.extend(answers.into_iter().map(|(node, answer)| {
         answer.unwrap_or_else(|reason| NodeService {
+            sides: Vec::new(),
             node,
             ports: Vec::new(),
             problems: vec![reason],

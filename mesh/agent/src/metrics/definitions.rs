@@ -8,6 +8,10 @@ base::define_metrics! {
 
     NODE_READY = Gauge "portolan_node_ready" []
         "1 if the node serves as it should, otherwise 0. /readyz shows why.";
+    NODE_CORDONED = Gauge "portolan_node_cordoned" []
+        "1 from `portolan node cordon` until `uncordon`, otherwise 0.";
+    CLUSTER_DRAINED_NODE = Gauge "portolan_cluster_drained_node" ["member", "address"]
+        "1 for each node whose availability in the Swarm is drain. Docker stops the agent there.";
     NODE_ISOLATED = Gauge "portolan_node_isolated" []
         "1 if most other nodes stopped answering at once, so that the fault is probably on this one.";
     LOG_DROPPED = Counter "portolan_log_dropped_lines_total" []

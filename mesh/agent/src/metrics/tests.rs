@@ -43,6 +43,7 @@ fn frontend(address: FrontendAddress, port: u16, flows: u64) -> FrontendStats {
         retries: 3,
         refused: vec![("no_backend", 4), ("limit", 1)],
         idle_timeouts: 5,
+        held: portolan_plane::Held { total: 6, waiting: 2 },
     }
 }
 
@@ -82,6 +83,7 @@ fn counted() -> Counted {
             }],
             dropped: Counters { non_member_packets: 3, ..Counters::default() },
             plane: PlanesStats {
+                canary_tasks: forwarding::planes::CanaryTasks::default(),
                 planes: vec![
                     (
                         PlaneKind::Relay,

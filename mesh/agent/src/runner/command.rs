@@ -29,6 +29,7 @@ pub(crate) enum Command {
     RemoveTask(String, Reply<TaskId>),
     DrainTask(String, Reply<TaskId>),
     SetDraining(bool, Reply<()>),
+    SetCordoned(bool, Reply<()>),
     /// Sets the cluster's state of encryption, unless it is further already.
     Encryption(Setting, Reply<()>),
     /// The same for Docker's networks.
@@ -86,6 +87,10 @@ impl Runner {
             }
             Command::SetDraining(draining, reply) => {
                 self.node.set_draining(draining, base::now_ms());
+                self.answer(reply, Ok(()));
+            }
+            Command::SetCordoned(is_cordoned, reply) => {
+                self.node.set_cordoned(is_cordoned);
                 self.answer(reply, Ok(()));
             }
             Command::Encryption(setting, reply) => {

@@ -95,6 +95,7 @@ impl Facts {
             service,
             tasks,
             nodes: Vec::new(),
+            sides: self.sides(id),
             encrypted: self.encryption().is_encrypted(),
         })
     }
@@ -135,7 +136,9 @@ impl Facts {
                 .into_iter()
                 .filter(|it| subjects.contains(&it.subject) || excluded.contains(it));
             problems.extend(own.map(|problem| problem.to_string()));
-            if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
+            if let Some(hold) = self.hold(view, stats) {
+                problems.push(hold);
+            } else if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
                 problems.push(format!(
                     "service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager"
                 ));
@@ -162,7 +165,13 @@ impl Facts {
             )
         }));
         let entrances = self.entrances().rows_of_service(id, asked);
-        NodeService { node: self.cx.config.name.clone(), ports, problems, entrances }
+        NodeService {
+            node: self.cx.config.name.clone(),
+            ports,
+            problems,
+            entrances,
+            sides: self.side_traffic(id, stats),
+        }
     }
 
     /// Adds the ports in host mode that Docker serves on a node. The node itself may not know them.
@@ -375,6 +384,7 @@ mod tests {
             retries: 1,
             refused: Vec::new(),
             idle_timeouts: 0,
+            held: portolan_plane::Held::default(),
         };
         let relay = PlaneStats { frontends: vec![frontend], ..PlaneStats::default() };
         let stats =

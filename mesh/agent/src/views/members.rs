@@ -24,7 +24,10 @@ impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.
     pub(super) fn member_problems(&self) -> Vec<Problem> {
         let others = self.cx.view.members.iter().filter(|(node, _)| **node != self.cx.view.me);
-        let down = others.clone().filter(|(_, member)| member.state == MemberState::Down);
+        // Docker stops the agent of a node that it drains.
+        let down = others.clone().filter(|(node, member)| {
+            member.state == MemberState::Down && !self.cx.snapshot.is_drained(node)
+        });
         let others: Vec<&Member> = others.map(|(_, member)| member).collect();
         let has_witness = others.iter().any(|member| member.state.is_active());
         let mut problems: Vec<Problem> =
@@ -36,6 +39,19 @@ impl Facts {
         problems.extend(self.namesake_problems());
         problems.extend(self.unsupported_members());
         problems
+    }
+
+    /// Returns the name and the address of each node that Docker has drained. A manager also knows those that the cluster has
+    /// forgotten.
+    pub(crate) fn drained_nodes(&self) -> BTreeSet<(String, String)> {
+        let snapshot = &self.cx.snapshot;
+        let members = snapshot.all_nodes().filter(|(id, _)| snapshot.is_drained(id));
+        let members = members.map(|(_, node)| (node.name.clone(), node.underlay.to_string()));
+        let listed = self.cx.known().into_iter().flat_map(|it| &it.observed.nodes);
+        let listed = listed.filter(|it| it.availability == "drain");
+        members
+            .chain(listed.filter_map(|it| Some((it.name.clone(), it.address?.to_string()))))
+            .collect()
     }
 
     /// Names the members whose agents are older than 0.4.

@@ -35,7 +35,7 @@ impl Facts {
         self.node(&self.cx.snapshot.me)
     }
 
-    fn node(&self, id: &NodeId) -> NodeRow {
+    pub(crate) fn node(&self, id: &NodeId) -> NodeRow {
         let (member, record) = (self.cx.view.members.get(id), self.cx.snapshot.node(id));
         let name = record.map(|r| r.name.clone()).or_else(|| member.map(|m| m.name.clone()));
         let address = record.map(|r| r.underlay).or_else(|| member.map(|m| m.addr.ip()));
@@ -53,6 +53,7 @@ impl Facts {
             me: *id == self.cx.snapshot.me,
             swarm,
             availability,
+            cordoned: record.is_some_and(|it| it.is_cordoned),
             zone: self.cx.snapshot.zone(id).unwrap_or_default().to_owned(),
         }
     }

@@ -137,6 +137,7 @@ codes! {
     TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
     PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
 
+    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/deployments.md says where a canary gets its share";
     BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
     BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten the bantime of fail2ban, or move lasting bans to a block list (docs/clients.md)";

@@ -14,5 +14,5 @@ mod tasks;
 
 pub use inputs::{Context, Inputs, member_subject, publish, service_problem};
 pub use link_changes::LinkChanges;
-pub use process::{now_ms, spawn};
+pub use process::{monotonic_ms, now_ms, spawn};
 pub use tasks::Tasks;

@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base::{Inputs, Tasks};
+use base::{Inputs, Tasks, monotonic_ms};
 use entrances::Entrances;
 use forwarding::Forwarding;
 use peers::{Answer, Peers, Request, fan_out};
@@ -180,10 +180,4 @@ pub fn clean(state_dir: &Path) -> Result<(), String> {
 /// Pauses after work on all bans, so that a stream of changes to a long list is handled in batches.
 async fn rest_after(begun: Instant) {
     tokio::time::sleep((begun.elapsed() * 4).min(Duration::from_millis(500))).await;
-}
-
-/// Returns the clock by which bans end. Nobody can set it, and the eBPF programs read it too.
-fn monotonic_ms() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    (now.tv_sec * 1000 + now.tv_nsec / 1_000_000).cast_unsigned()
 }

@@ -103,7 +103,7 @@ impl Clients {
     }
 }
 
-/// Returns a row for each port and plane.
+/// Returns a row for each port and plane, and one for each canary there.
 fn rates(
     request: &TopRequest,
     before: &PlanesStats,
@@ -115,36 +115,41 @@ fn rates(
         .iter()
         .flat_map(|(plane, all)| all.frontends.iter().map(move |it| ((plane, &it.frontend), it)));
     let before: BTreeMap<_, _> = before.collect();
-    let after = after
-        .planes
-        .iter()
-        .flat_map(|(plane, all)| all.frontends.iter().map(move |it| (plane, it)));
-    let rows =
-        after.filter(|(_, it)| request.selects(&it.service, &it.frontend)).map(|(plane, now)| {
+    let mut rows = Vec::new();
+    for (plane, all) in &after.planes {
+        for now in all.frontends.iter().filter(|it| request.selects(&it.service, &it.frontend)) {
             let then = before.get(&(plane, &now.frontend)).unwrap_or(&now);
-            let rate = |total: fn(&FrontendStats) -> u64| {
-                total(now).saturating_sub(total(then)) as f64 / period.as_secs_f64()
-            };
-            PortTraffic {
-                port: now.frontend.to_string(),
-                service: now.service_name.clone(),
-                open: sum(now, |it| it.active),
-                new_per_s: rate(|all| sum(all, |it| it.flows)),
-                bytes_in_per_s: rate(|all| sum(all, |it| it.bytes_in)),
-                bytes_out_per_s: rate(|all| sum(all, |it| it.bytes_out)),
-                failed_per_s: rate(|all| {
-                    sum(all, |it| it.connect_failures) + refused(all, &["no_backend", "limit"])
-                }),
-                refused_per_s: rate(|all| {
-                    refused(all, &CLIENT_REFUSALS) + refused(all, &["not_allowed"])
-                }),
+            let earlier = after.canary_tasks.sides(then);
+            let per_s =
+                |now: u64, then: u64| now.saturating_sub(then) as f64 / period.as_secs_f64();
+            for (service, tasks) in after.canary_tasks.sides(now) {
+                let earlier = earlier.get(service).map_or(&[][..], Vec::as_slice);
+                let rate = |of: fn(&BackendStats) -> u64| per_s(sum(&tasks, of), sum(earlier, of));
+                // A client that has reached no task counts for the port's own service.
+                let is_own = service == now.service_name;
+                let refusals = |reasons: &[&str]| {
+                    if is_own { per_s(refused(now, reasons), refused(then, reasons)) } else { 0.0 }
+                };
+                rows.push(PortTraffic {
+                    port: now.frontend.to_string(),
+                    service: service.to_owned(),
+                    open: sum(&tasks, |it| it.active),
+                    new_per_s: rate(|it| it.flows),
+                    bytes_in_per_s: rate(|it| it.bytes_in),
+                    bytes_out_per_s: rate(|it| it.bytes_out),
+                    failed_per_s: rate(|it| it.connect_failures)
+                        + refusals(&["no_backend", "limit"]),
+                    refused_per_s: refusals(&CLIENT_REFUSALS) + refusals(&["not_allowed"]),
+                    held: if is_own { now.held.waiting } else { 0 },
+                });
             }
-        });
-    rows.collect()
+        }
+    }
+    rows
 }
 
-fn sum(stats: &FrontendStats, of: fn(&BackendStats) -> u64) -> u64 {
-    stats.backends.iter().map(|(.., backend)| of(backend)).sum()
+fn sum(tasks: &[&BackendStats], of: fn(&BackendStats) -> u64) -> u64 {
+    tasks.iter().copied().map(of).sum()
 }
 
 fn refused(stats: &FrontendStats, reasons: &[&str]) -> u64 {
@@ -168,6 +173,7 @@ fn merge(parts: impl Iterator<Item = Top>) -> Top {
         for row in part.ports {
             let add = |all: &mut PortTraffic| {
                 all.open += row.open;
+                all.held += row.held;
                 all.new_per_s += row.new_per_s;
                 all.bytes_in_per_s += row.bytes_in_per_s;
                 all.bytes_out_per_s += row.bytes_out_per_s;
@@ -197,7 +203,9 @@ fn merge(parts: impl Iterator<Item = Top>) -> Top {
         missing,
     };
     top.ports.sort_by_key(|it| {
-        Reverse(it.open + (it.new_per_s + it.failed_per_s + it.refused_per_s).ceil() as u64)
+        Reverse(
+            it.open + it.held + (it.new_per_s + it.failed_per_s + it.refused_per_s).ceil() as u64,
+        )
     });
     top.clients.sort_by_key(|it| Reverse(it.attempts + it.open));
     top.clients.truncate(MAX_CLIENTS);

@@ -1,6 +1,7 @@
 //! The metrics of encryption.
 
 use base::metrics::Exposition;
+use portolan_model::NodeId;
 
 use crate::report::Report;
 
@@ -15,7 +16,8 @@ impl Report<'_> {
     /// Adds the component's samples.
     pub fn expose(&self, to: &mut Exposition) {
         to.add(&OVERLAY_ENCRYPTED, &[], self.is_encrypted());
-        let peers = self.summary().nodes;
+        let mut peers = self.summary().nodes;
+        peers.retain(|it| it.connected || !self.cx.snapshot.is_drained(&NodeId::of_name(&it.node)));
         let connected = peers.iter().filter(|peer| peer.connected).count();
         to.add(&TUNNEL_PEERS, &["connected"], connected);
         to.add(&TUNNEL_PEERS, &["unreachable"], peers.len() - connected);

@@ -341,7 +341,8 @@ impl Elector {
             return (Fitness::Unavailable, Fitness::Unavailable);
         }
         let is_drained = state == Some(NodeState::Draining)
-            || snapshot.placements.get(&snapshot.me).is_some_and(|it| it.is_drained);
+            || snapshot.node(&snapshot.me).is_some_and(|node| node.is_cordoned)
+            || snapshot.is_drained(&snapshot.me);
         let has_lasted = now - self.readiness.1 >= IMPAIRMENT_TIMEOUT;
         let is_failing = match readiness {
             Readiness::Starting => has_lasted && now - self.started >= RESTART_TIMEOUT,

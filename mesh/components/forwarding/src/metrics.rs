@@ -8,7 +8,10 @@ use portolan_plane::{
     ConnectTimes, Frontend, FrontendAddress, FrontendStats, PlaneKind, PlaneStatus,
 };
 
-use crate::{planes::PlanesStats, report::Report};
+use crate::{
+    planes::{CanaryTasks, PlanesStats},
+    report::Report,
+};
 
 base::define_metrics! {
     PLANE_SERVING = Gauge "portolan_plane_serving" ["plane"]
@@ -31,6 +34,10 @@ base::define_metrics! {
         "Flows that went to another task because the first one did not answer.";
     PLANE_REFUSED = Counter "portolan_plane_refused_total" ["plane", "service", "port", "protocol", "reason"]
         "Refused flows, by reason.";
+    PLANE_HELD = Counter "portolan_plane_held_total" ["plane", "service", "port", "protocol"]
+        "Clients that had to wait for a task. Those that got none also count as refused, with the reason no_backend.";
+    PLANE_HELD_WAITING = Gauge "portolan_plane_held_clients" ["plane", "service", "port", "protocol"]
+        "Clients that wait for a task now.";
     PLANE_IDLE_TIMEOUTS = Counter "portolan_plane_idle_timeouts_total" ["plane", "service", "port", "protocol"]
         "Flows that ended because of the idle timeout.";
     PLANE_CONNECT = Histogram "portolan_plane_connect_seconds" ["plane"]
@@ -75,7 +82,7 @@ impl Report<'_> {
         }
         for (kind, stats) in &counted.planes {
             for frontend in &stats.frontends {
-                expose_frontend(to, &kind.to_string(), frontend);
+                expose_frontend(to, &kind.to_string(), frontend, &counted.canary_tasks);
             }
             let times = &stats.connect_times;
             let within = ConnectTimes::BOUNDS.into_iter().zip(times.within);
@@ -130,7 +137,7 @@ fn expose_status(
     to.add(&PLANE_OPERATIONS, &[&plane, "failed"], failed);
 }
 
-fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats) {
+fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats, lent: &CanaryTasks) {
     let (port, protocol) = (port(&stats.frontend), stats.frontend.protocol.to_string());
     let service = [plane, stats.service_name.as_str(), port.as_str(), protocol.as_str()];
     let and = |last| [service.as_slice(), &[last]].concat();
@@ -138,8 +145,8 @@ fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats) {
     let used = stats.backends.iter().filter(|(.., it)| {
         [it.flows, it.active, it.bytes_in, it.bytes_out, it.connect_failures] != [0; 5]
     });
-    for (_, task, backend) in used {
-        let labels = and(task.as_str());
+    for (id, task, backend) in used {
+        let labels = [plane, lent.service_of(stats, id), &port, &protocol, task];
         to.add(&PLANE_FLOWS, &labels, backend.flows);
         to.add(&PLANE_FLOWS_ACTIVE, &labels, backend.active);
         to.add(&PLANE_BYTES, &[labels.as_slice(), &["in"]].concat(), backend.bytes_in);
@@ -148,6 +155,10 @@ fn expose_frontend(to: &mut Exposition, plane: &str, stats: &FrontendStats) {
     }
     to.add(&PLANE_RETRIES, &service, stats.retries);
     to.add(&PLANE_IDLE_TIMEOUTS, &service, stats.idle_timeouts);
+    if stats.held.total > 0 {
+        to.add(&PLANE_HELD, &service, stats.held.total);
+        to.add(&PLANE_HELD_WAITING, &service, stats.held.waiting);
+    }
     for (reason, count) in &stats.refused {
         to.add(&PLANE_REFUSED, &and(reason), *count);
     }

@@ -1,6 +1,7 @@
 //! The thread that drives the planes. It is a thread of its own because programming the kernel
 //! blocks and applies to the thread's namespace.
 
+mod canary_tasks;
 mod log;
 mod worker;
 
@@ -33,6 +34,8 @@ use crate::{
     overload::Overload,
 };
 use worker::Worker;
+
+pub use canary_tasks::CanaryTasks;
 
 pub(crate) use log::summary;
 
@@ -86,6 +89,8 @@ pub struct ServiceFlow {
 pub struct PlanesStats {
     /// The counters of each plane that runs.
     pub planes: Vec<(PlaneKind, PlaneStats)>,
+    /// The services of the tasks that canaries have lent.
+    pub canary_tasks: CanaryTasks,
     /// The counters of the fast path's programs, by reason.
     pub packets: Vec<(Counter, u64)>,
     /// The same as [`portolan_ebpf::EbpfPlane::flow_table`].

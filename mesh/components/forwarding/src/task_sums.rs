@@ -1,6 +1,6 @@
 //! Sums up the counters of each port's tasks, for `task_metrics = false`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use portolan_model::TaskId;
 use portolan_plane::{BackendStats, Frontend, FrontendStats, PlaneKind};
@@ -9,7 +9,7 @@ use crate::planes::PlanesStats;
 
 /// The sums of all ports. They keep the counts of tasks that have ended, because Prometheus takes a falling counter for a restart.
 #[derive(Debug, Default)]
-pub(crate) struct TaskSums(HashMap<(PlaneKind, Frontend), Sum>);
+pub(crate) struct TaskSums(HashMap<(PlaneKind, Frontend, Option<String>), Sum>);
 
 #[derive(Debug, Default)]
 struct Sum {
@@ -18,15 +18,23 @@ struct Sum {
 }
 
 impl TaskSums {
-    /// Replaces the tasks of each port by one without a name.
+    /// Replaces the tasks of each port by one without a name, and those of each canary by another.
     pub(crate) fn fold(&mut self, stats: &mut PlanesStats) {
+        let lent = &stats.canary_tasks;
         for (plane, stats) in &mut stats.planes {
-            let mut before: HashMap<_, _> = self.0.extract_if(|(of, _), _| of == plane).collect();
+            let mut before: HashMap<_, _> = self.0.extract_if(|(of, ..), _| of == plane).collect();
             for FrontendStats { frontend, backends, .. } in &mut stats.frontends {
-                let key = (*plane, frontend.clone());
-                let mut sum = before.remove(&key).unwrap_or_default();
-                sum.fold(backends);
-                self.0.insert(key, sum);
+                let mut sides: BTreeMap<Option<String>, Vec<_>> = BTreeMap::new();
+                for row in backends.drain(..) {
+                    sides.entry(lent.get(&row.0).cloned()).or_default().push(row);
+                }
+                for (side, mut rows) in sides {
+                    let key = (*plane, frontend.clone(), side);
+                    let mut sum = before.remove(&key).unwrap_or_default();
+                    sum.fold(&mut rows);
+                    backends.extend(rows);
+                    self.0.insert(key, sum);
+                }
             }
         }
     }

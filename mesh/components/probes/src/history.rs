@@ -252,6 +252,7 @@ mod tests {
             retries: 0,
             refused: vec![("no_backend", refused), ("banned", refused)],
             idle_timeouts: 0,
+            held: portolan_plane::Held::default(),
         };
         let planes =
             vec![(plane, PlaneStats { frontends: vec![frontend], ..PlaneStats::default() })];

@@ -1,4 +1,5 @@
-//! Finds the published ports at which this node's tasks listen on `[::]`, for `ipv6_clients = "auto"`.
+//! Finds the published ports at which this node's tasks listen on `[::]`, for `ipv6_clients = "auto"`, and the UDP sockets of
+//! tasks that have opened no TCP port yet.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,6 +19,10 @@ use tokio::{
 
 /// The first and the longest interval between two readings of a task. A change of its record begins with the first again.
 const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+
+/// The least interval for a task whose change would fail clients, and the time that each task of the node adds to it.
+const MIN_WATCHED_INTERVAL: Duration = Duration::from_secs(2);
+const PER_TASK_INTERVAL: Duration = Duration::from_millis(200);
 
 type Ports = BTreeSet<(Protocol, u16)>;
 
@@ -39,8 +44,14 @@ pub(crate) async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let sandboxes = Arc::clone(&inventories.borrow_and_update().all);
         let (mut before, now) = (std::mem::take(&mut readings), Instant::now());
+        let watched_interval =
+            (PER_TASK_INTERVAL * before.len() as u32).clamp(MIN_WATCHED_INTERVAL, INTERVAL.1);
         for sandbox in sandboxes.iter() {
-            let task = snapshot.tasks.get(&sandbox.id).filter(|it| it.task.listeners.is_some());
+            let task = snapshot.tasks.get(&sandbox.id).filter(|it| {
+                let has_udp =
+                    || target_ports(&snapshot, &it.task).iter().any(|port| port.0 == Protocol::Udp);
+                it.task.listeners.is_some() || it.task.awaits_port && has_udp()
+            });
             let (Some(task), Ok(netns)) = (task.map(|it| Arc::clone(&it.task)), &sandbox.netns)
             else {
                 continue;
@@ -57,8 +68,11 @@ pub(crate) async fn follow(
             // Readings that are nearly due happen together, so that an idle agent wakes up less often.
             if reading.due <= now + reading.pause / 4 {
                 reading.found = block_in_place(|| read(netns, &reading.ports, &mut has_warned));
-                (reading.due, reading.pause) =
-                    (now + reading.pause, INTERVAL.1.min(reading.pause * 2));
+                // Clients fail until such a task's next reading, if it opens its UDP port or closes its IPv6 socket.
+                let is_watched = reading.task.awaits_port || !reading.found.ipv6.is_empty();
+                let longest = if is_watched { watched_interval } else { INTERVAL.1 };
+                reading.due = now + reading.pause;
+                reading.pause = longest.min(reading.pause * 2);
             }
             readings.insert(sandbox.id.clone(), reading);
         }
@@ -77,7 +91,7 @@ fn target_ports(snapshot: &Snapshot, task: &Task) -> Ports {
         return Ports::new();
     };
     let mut ports: Vec<_> =
-        view.ports.iter().map(|port| view.service.port_in(task.labels.as_ref(), port)).collect();
+        view.task_ports().map(|port| view.service.port_in(task.labels.as_ref(), port)).collect();
     // A long range must not displace single ports.
     ports.sort_by_key(|port| port.count);
     ports

@@ -89,11 +89,9 @@ impl Probes {
         tasks.add("the flow history", task);
 
         let (sender, listeners) = watch::channel(BTreeMap::new());
-        if inputs.config.auto_ipv6 {
-            let task =
-                ip_versions::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
-            tasks.add_endless("the IP versions of tasks", task);
-        }
+        let task =
+            ip_versions::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
+        tasks.add_endless("the IP versions of tasks", task);
         let (sender, closed) = watch::channel(Closed::new());
         let probes = Self {
             reach: ReachHandle { arrivals, greetings },

@@ -111,7 +111,7 @@ impl Ports {
         for task in own.map(|view| &view.task).filter(|task| task.state == TaskState::Healthy) {
             let view = task.service.as_ref().and_then(|id| snapshot.services.get(id));
             let Some((view, endpoint)) = view.zip(task.endpoint(INGRESS_NETWORK)) else { continue };
-            for published in view.ports.iter().filter(|port| port.protocol == Protocol::Tcp) {
+            for published in view.task_ports().filter(|port| port.protocol == Protocol::Tcp) {
                 let published = view.service.port_in(task.labels.as_ref(), published);
                 for (_, target) in published.pairs() {
                     let (key, address) = ((task.id.clone(), target), (endpoint.ip, target).into());

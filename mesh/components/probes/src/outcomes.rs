@@ -284,6 +284,7 @@ mod tests {
                 retries: 0,
                 refused: vec![("no_backend", without_task), ("not_allowed", 100 * without_task)],
                 idle_timeouts: 0,
+                held: portolan_plane::Held::default(),
             };
             let plane = PlaneStats { frontends: vec![frontend], ..PlaneStats::default() };
             let planes = if begun < 0 { Vec::new() } else { vec![(PlaneKind::Ebpf, plane)] };

@@ -143,7 +143,8 @@ impl Report<'_> {
             return Vec::new();
         }
         let mut groups: BTreeMap<(Code, String), (Vec<String>, BTreeSet<u16>)> = BTreeMap::new();
-        let tcp = view.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+        let tcp = view.task_ports().filter(|port| port.protocol == Protocol::Tcp);
+        let udp = view.task_ports().filter(|port| port.protocol == Protocol::Udp);
         for (published, target) in tcp.flat_map(portolan_model::PublishedPort::pairs) {
             let closed =
                 tasks.iter().filter_map(|it| Some((*it, it.task.closed_at(target)?.were_open)));
@@ -152,6 +153,10 @@ impl Report<'_> {
                 0 => continue,
                 some if some < tasks.len() => Code::TaskNotListening,
                 _ if were_open.contains(&true) => Code::PortClosed,
+                // Some tools publish every port for both protocols.
+                _ if udp.clone().any(|it| it.pairs().any(|pair| pair == (published, target))) => {
+                    continue;
+                }
                 _ => Code::PortNeverOpened,
             };
             let (ports, targets) = groups.entry((code, self.named(&closed))).or_default();

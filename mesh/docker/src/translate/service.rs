@@ -54,6 +54,7 @@ pub(super) fn of_swarm(
         endpoint_mode: if swarm.dnsrr { EndpointMode::Dnsrr } else { EndpointMode::Vip },
         stack: stack.filter(|stack| stack.parse::<ServiceId>().is_ok()).cloned(),
         created_ms: swarm.created_ms,
+        is_scaled_to_zero: swarm.wanted == Some(0),
         spec_version: version::of_swarm(swarm.version),
         ..Service::new(id.clone())
     };

@@ -50,7 +50,7 @@ pub(super) fn tasks(
         let task_id = container.labels.get(TASK_LABEL).map(String::as_str);
         let task_id = task_id.filter(|_| container.of_swarm);
         let swarm_task = task_id.and_then(|id| of_swarm.get(id).copied());
-        let Some((state, reason)) = state(container, swarm_task) else {
+        let Some((state, reason)) = state(container) else {
             continue;
         };
         let Some(place) = place(container) else {
@@ -103,7 +103,10 @@ pub(super) fn id(container: &Container) -> Option<TaskId> {
 
 /// Returns the state of a task, and the reason if it gets no new flows. Returns `None` if the task
 /// does not run.
-fn state(container: &Container, task: Option<&SwarmTask>) -> Option<(TaskState, Option<String>)> {
+///
+/// A task drains from its stop signal on. A manager knows seconds earlier that the Swarm will stop it, but its successor may not
+/// listen yet.
+fn state(container: &Container) -> Option<(TaskState, Option<String>)> {
     match container.state {
         ContainerState::Running | ContainerState::Paused => {}
         ContainerState::Restarting | ContainerState::Ended => return None,
@@ -111,9 +114,6 @@ fn state(container: &Container, task: Option<&SwarmTask>) -> Option<(TaskState, 
     let because = |state, reason: &str| Some((state, Some(reason.to_owned())));
     if container.stopping {
         return because(TaskState::Draining, "its container is being stopped");
-    }
-    if task.is_some_and(|task| task.desired == Progress::After) {
-        return because(TaskState::Draining, "the Swarm is shutting it down");
     }
     if container.state == ContainerState::Paused {
         return because(

@@ -34,6 +34,7 @@ pub(super) struct Memory {
     images: KnownImages,
     /// See [`Observed::compose_services`].
     compose_services: Option<BTreeSet<(String, String)>>,
+    starting_projects: BTreeSet<String>,
     /// True if the list of containers is known. `unseen` has the containers that were not inspected
     /// yet.
     listed: bool,
@@ -154,14 +155,20 @@ impl Memory {
                 return Vec::new();
             }
             Change::Died { container } => {
+                let is_of_compose =
+                    self.containers.get(container).is_some_and(|it| it.compose_service().is_some());
                 self.end(container);
-                Vec::new()
+                Vec::from_iter(
+                    (is_of_compose || !self.starting_projects.is_empty())
+                        .then_some(Question::Projects),
+                )
             }
             Change::Started { container } => {
                 self.stopping.remove(container);
                 self.early.retain(|(id, ..)| id != container);
                 self.touched = true;
-                vec![Question::Container(container.clone())]
+                let projects = (!self.starting_projects.is_empty()).then_some(Question::Projects);
+                [Question::Container(container.clone())].into_iter().chain(projects).collect()
             }
             Change::Container { container, labelled } => {
                 if !labelled && !self.containers.contains_key(container) {
@@ -276,6 +283,7 @@ impl Memory {
             Question::Projects => {
                 if let Some(list) = json.as_array() {
                     self.compose_services = Some(crate::compose::services(list));
+                    self.starting_projects = crate::compose::starting_projects(list);
                 }
             }
             Question::Containers => return self.take_list(json),
@@ -492,6 +500,7 @@ impl Memory {
             containers: containers.collect(),
             awaits_containers: !self.awaited.is_empty() || self.compose_services.is_none(),
             compose_services: self.compose_services.clone().unwrap_or_default(),
+            starting_projects: self.starting_projects.clone(),
             unreadable: self.unreadable.values().cloned().collect(),
         })
     }

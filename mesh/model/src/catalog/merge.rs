@@ -9,8 +9,9 @@ use imbl::OrdMap;
 
 use super::{Held, Owner, floating};
 use crate::{
-    Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach, RecordKey,
-    Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState, TaskView, claims,
+    CanaryLinks, Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach,
+    RecordKey, Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState,
+    TaskView, canary, claims,
 };
 
 /// A task with its node.
@@ -300,9 +301,11 @@ fn merge_services(
                 ports,
                 tasks: own.into_iter().map(|task| task.id.clone()).collect(),
                 problems,
+                links: CanaryLinks::default(),
             },
         );
     }
+    canary::link(&mut services);
     (services, removed)
 }
 

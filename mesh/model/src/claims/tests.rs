@@ -192,6 +192,7 @@ fn used(ranges: &[&str]) -> Snapshot {
             max_records: None,
             capabilities: None,
             boot: None,
+            is_cordoned: false,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

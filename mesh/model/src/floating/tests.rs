@@ -14,6 +14,7 @@ fn node(name: &str) -> Record {
         max_records: None,
         capabilities: None,
         boot: None,
+        is_cordoned: false,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

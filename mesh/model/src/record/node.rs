@@ -85,6 +85,11 @@ pub struct Node {
     #[cbor(encode_with = "cbor::networks::encode", decode_with = "cbor::networks::decode")]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpNetwork>,
+    /// True if the node says that it is not ready, although it serves.
+    #[n(16)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cordoned: bool,
 }
 
 impl Node {

@@ -62,6 +62,10 @@ impl Workload {
             (workload.started_ms, workload.has_own_kernel) =
                 (container.started_ms, container.has_own_kernel);
         }
+        // A call to the primary may reach a canary's task, which then calls what the primary calls.
+        workload
+            .names
+            .extend(service.and_then(|view| Some(view.links.primary.as_ref()?.name.clone())));
         if workload.names.is_empty() {
             workload.names.push(place.0.to_string());
         }

@@ -40,6 +40,7 @@ impl NetworkContext {
     pub fn completed(&self, snapshot: &Snapshot, workload: &Workload) -> Self {
         let mut all = self.clone();
         let service = workload.service.as_ref().and_then(|id| snapshot.declaration(id));
+        all.published.extend(service.iter().flat_map(|view| view.links.borrowed_ports()));
         let service = service.map(|view| &view.service);
         let task = workload.place.as_ref().and_then(|(id, _)| snapshot.tasks.get(id));
         let labels = task.and_then(|view| view.task.labels.as_ref());

@@ -76,6 +76,7 @@ fn node() -> impl Strategy<Value = Record> {
             max_records: None,
             capabilities: None,
             boot: None,
+            is_cordoned: false,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

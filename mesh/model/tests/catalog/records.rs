@@ -31,6 +31,7 @@ fn node(name: &str, state: NodeState) -> Record {
         max_records: None,
         capabilities: None,
         boot: None,
+        is_cordoned: false,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

@@ -132,7 +132,7 @@ fn path(version: u8, link: &str, key: &str) -> PathBuf {
 }
 
 /// Writes a setting unless it has this value already. So a read-only `/proc/sys` is no error if the value is right.
-fn set(path: PathBuf, value: &str) -> Result<(), OverlayError> {
+pub(crate) fn set(path: PathBuf, value: &str) -> Result<(), OverlayError> {
     if read(&path).is_ok_and(|now| now == value) {
         return Ok(());
     }

@@ -147,6 +147,7 @@ impl Cluster {
                     max_records: None,
                     capabilities: None,
                     boot: None,
+                    is_cordoned: false,
                     addresses: Vec::new(),
                     unserved: Vec::new(),
                     local: None,
@@ -307,6 +308,7 @@ impl Cluster {
         self.world.services.insert(
             declared.id.clone(),
             portolan_model::ServiceView {
+                links: portolan_model::CanaryLinks::default(),
                 service: Arc::new(declared),
                 declared_by: BTreeSet::new(),
                 ports: Vec::new(),

@@ -41,6 +41,7 @@ impl World {
             max_records: None,
             capabilities: None,
             boot: None,
+            is_cordoned: false,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

@@ -4,7 +4,7 @@ use portolan_model::{
     Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
 };
 
-use super::{floating, restrictions, rules};
+use super::{canary, floating, restrictions, rules};
 use crate::{
     cursor::{At, Field},
     duration::parse_duration,
@@ -19,12 +19,14 @@ pub(crate) const KEYS: &[&str] = &[
     "address_nodes",
     "allow",
     "balancing",
+    "canary_of",
     "client_address",
     "client_connections",
     "client_rate",
     "drain",
     "from",
     "health",
+    "hold",
     "idle_timeout",
     "ipv6",
     "local_first",
@@ -32,6 +34,7 @@ pub(crate) const KEYS: &[&str] = &[
     "plane",
     "policy",
     "proxy_protocol",
+    "share",
     "tasks",
     "to",
     "udp_idle_timeout",
@@ -45,6 +48,7 @@ pub(super) fn read(at: &At<'_>, service: &mut Service, read_tasks: &mut dyn FnMu
         read_option(&option, service, read_tasks);
     }
     floating::finish(at, service);
+    canary::read(at, service);
 }
 
 /// Reads one option of a service. It passes the option `tasks` to `read_tasks`.
@@ -80,6 +84,9 @@ pub(crate) fn read_option(
         "idle_timeout" => service.tcp_idle_ms = at.parse(parse_duration).filter(|ms| *ms > 0),
         "udp_idle_timeout" => set(&mut service.udp_idle_ms, positive(at)),
         "node_timeout" => service.node_timeout_ms = node_timeout(at),
+        "hold" => service.hold_ms = at.parse(crate::duration::parse_hold),
+        // They belong together, so `canary::read` reads them.
+        "canary_of" | "share" => {}
         "health" => service.health = read_health(at),
         "proxy_protocol" => {
             let chosen = at.choice(&[

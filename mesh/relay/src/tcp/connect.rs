@@ -43,11 +43,13 @@ struct Attempt {
 
 /// Connects to the first backend that answers. Tries each at most once. If a backend is slow, the next attempt starts
 /// while the first continues. So a dead node costs clients only a short delay, and a slow answer still counts.
+/// If the caller `may_retry`, a failure is not yet that of the flow.
 pub(super) async fn to_backend(
     engine: &Engine,
     served: &Served,
     client: IpAddr,
     destination_port: u16,
+    may_retry: bool,
 ) -> Result<Connected, Refusal> {
     let mut candidates = Candidates::new(served, &engine.quarantine, client);
     let first = candidates.next().ok_or(Refusal::NoBackend)?;
@@ -90,8 +92,10 @@ pub(super) async fn to_backend(
                     waiting.retain(|(live, _)| !Arc::ptr_eq(live, attempt.reserved.backend()));
                     next = candidates.next();
                     if next.is_none() && pending.is_empty() {
-                        let last = attempt.reserved.backend();
-                        last.count_failed(Protocol::Tcp, Fault::of(&error), destination_port);
+                        if !may_retry {
+                            let last = attempt.reserved.backend();
+                            last.count_failed(Protocol::Tcp, Fault::of(&error), destination_port);
+                        }
                         return Err(Refusal::AllBackendsFailed);
                     }
                 }
@@ -185,7 +189,7 @@ mod tests {
         }
         let served = Served::new(&Arc::new(spec), &CancellationToken::new());
         for (turn, listener) in listeners.iter().cycle().take(30).enumerate() {
-            let mut connecting = pin!(to_backend(&engine, &served, ips[0].into(), 8080));
+            let mut connecting = pin!(to_backend(&engine, &served, ips[0].into(), 8080, false));
             assert!(connecting.as_mut().now_or_never().is_none());
             let _accepted = listener.accept().unwrap();
             std::thread::sleep(2 * DELAY);

@@ -12,7 +12,7 @@ use socket2::Socket;
 use tokio::time::sleep;
 
 use super::{
-    KEEPALIVE, connect,
+    KEEPALIVE, hold,
     pump::{self, Backlog, End, Unsent},
     refuse, reset,
     stream::Stream,
@@ -192,7 +192,7 @@ impl Connection {
     async fn connect(&self) -> Option<Upstream<Stream>> {
         let Self { engine, served, client, peer } = self;
         let port = self.destination_port().inspect_err(|_| reset(client)).ok()?;
-        let connected = connect::to_backend(engine, served, peer.ip(), port).await;
+        let connected = hold::until_connected(engine, served, (client, peer.ip()), port).await;
         let connected = connected.map_err(|why| refuse(served, client, why)).ok()?;
         let _ = connected.stream.socket().set_tcp_nodelay(true);
         let mut unsent = Unsent::default();

@@ -59,6 +59,12 @@ fn a_swarm_changes_under_load() -> Result<()> {
         .end()
 }
 
+#[test]
+fn a_single_replica_is_replaced_and_loses_no_client() -> Result<()> {
+    let cluster = start("single", 2, Machines::Swarm, Plane::Ebpf)?;
+    portolan_e2e::one_replica::loses_no_client(&cluster, std::time::Duration::from_secs(20))
+}
+
 /// Runs the checks of DNS names on Docker's own overlay networks.
 #[test]
 fn names_lead_to_services() -> Result<()> {
@@ -66,6 +72,7 @@ fn names_lead_to_services() -> Result<()> {
         .check(names::the_hit_counter_counts)
         .check(names::a_new_container_reaches_services)
         .check(names::a_name_follows_its_tasks)
+        .check(updates::a_canary_gets_its_share_at_the_port_and_by_name)
         .check(tutorials::haproxy_finds_a_service_by_name)
         .check(tutorials::wordpress_finds_its_database)
         .check(tutorials::a_registry_serves_all_nodes)

@@ -53,3 +53,33 @@ fn is_all(cluster: &Cluster, becomes: &str) -> Result<()> {
     })?;
     cluster.wait_served("web", 2)
 }
+
+pub(crate) fn a_canary_gets_its_share_at_the_port_and_by_name(cluster: &mut Cluster) -> Result<()> {
+    cluster.docker(0, "network create -d overlay --attachable sides")?;
+    let create = "service create -d --network sides --name";
+    cluster.docker(0, &format!("{create} old --replicas 2 -p 8085:80 web:blue"))?;
+    let labels = "--label portolan.canary_of=old --label portolan.share=25%";
+    cluster.docker(0, &format!("{create} new {labels} web:green"))?;
+    let caller = "run -d --name caller --network sides web:blue";
+    wait_until(DOCKER, "the caller runs", || cluster.docker(1, caller).map(Some))?;
+    let calls = "exec caller sh -c 'for i in $(seq 40); do wget -qO- http://old/page; done'";
+    let to = cluster.node(2).at(8085).to_string();
+    let has_green = |expected: usize| {
+        wait_until(DOCKER, format!("the canary gets {expected} of 40"), || {
+            let pages = (0..40).map(|_| page(&cluster.client, &to)).collect::<Result<Vec<_>>>()?;
+            let counts =
+                [pages.concat(), cluster.docker(1, calls)?].map(|it| it.matches("green").count());
+            ensure!(counts == [expected; 2], "{counts:?}");
+            Ok(Some(()))
+        })
+    };
+    has_green(10)?;
+    let tasks = cluster.docker(0, "service ps -q new")?;
+    cluster.docker(0, "service update -d --label-add portolan.share=100% new")?;
+    has_green(40)?;
+    ensure!(cluster.docker(0, "service ps -q new")? == tasks, "the label has replaced the task");
+    cluster.docker(0, "service rm new")?;
+    has_green(0)?;
+    cluster.docker(1, "rm -f caller")?;
+    cluster.docker(0, "service rm old").map(drop)
+}

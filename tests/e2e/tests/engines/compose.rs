@@ -9,7 +9,7 @@ use portolan_testbed::require;
 use crate::{Clients, example, is_empty, serves, sh, state, two_engines};
 
 /// Runs Compose on a node, with this file.
-fn compose(cluster: &Cluster, node: usize, file: &str, words: &str) -> Result<String> {
+pub(crate) fn compose(cluster: &Cluster, node: usize, file: &str, words: &str) -> Result<String> {
     fs::write(cluster.file(node, "compose.yml"), file)?;
     sh(cluster.engine(node)?, &format!("docker-compose -p shop {words}"))
 }

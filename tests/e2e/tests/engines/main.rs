@@ -3,6 +3,7 @@
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test")]
 
 mod compose;
+mod deployments;
 mod fail2ban;
 mod front_door;
 mod https;

@@ -69,6 +69,17 @@ fn each_restriction_holds_beside_ipvs_or_is_reported() -> Result<()> {
     portolan_e2e::entrances::try_all(&mut cluster)
 }
 
+#[test]
+#[ignore = "needs a kernel with IPVS: `make test-kernels` runs it on one"]
+fn held_clients_do_not_fall_through_to_swarms_mesh() -> Result<()> {
+    load_ipvs()?;
+    let cluster =
+        Cluster::start("single", Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf))?;
+    cluster.load_images()?;
+    // Docker takes several times as long in an emulated machine.
+    portolan_e2e::one_replica::loses_no_client(&cluster, Duration::from_secs(80))
+}
+
 /// Docker 29.8 needs the socket of a port, and has its rule in the chain `DOCKER`.
 fn is_taken_over_from_docker_29_8(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(0);

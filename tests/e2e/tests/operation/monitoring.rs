@@ -15,7 +15,7 @@ use portolan_testbed::{Process, http_get, output_within, wait_until};
 use serde_json::Value;
 
 /// The panels that are empty in a healthy cluster.
-const ONLY_IN_TROUBLE: &[&str] = &["Services without a healthy task"];
+const ONLY_IN_TROUBLE: &[&str] = &["Services without a healthy task", "Held clients by service"];
 
 const PORT: u16 = 9090;
 
@@ -131,7 +131,7 @@ fn every_panel_has_data_and_no_alert_fires_without_a_reason() -> Result<()> {
     let mut cluster = Cluster::with_stack(
         "prom",
         Options::nodes(2).plane(Plane::Ebpf),
-        "services: {web: {ports: ['8080:80'], x-portolan: {health: {tcp: 80, interval: 200ms}}}}\n",
+        "services: {web: {ports: ['8080:80'], x-portolan: {hold: 1m, health: {tcp: 80, interval: 200ms}}}}\n",
     )?;
     let task = cluster.whoami("web1", 1, "web")?;
     cluster.wait_served("web", 1)?;
@@ -156,6 +156,8 @@ fn every_panel_has_data_and_no_alert_fires_without_a_reason() -> Result<()> {
 
     // The health check fails from now on.
     drop(task.program);
+    let _clients =
+        cluster.load(cluster.node(0).at(8080), portolan_testbed::LoadOptions::per_second(2))?;
     wait_until(PATIENCE, "the panels for trouble have data", || {
         for (title, expression) in &trouble {
             ensure!(prometheus.has_data(expression)?, "{title}: no data");

@@ -109,6 +109,7 @@ function tasksByNode(members, everyTask, filter) {
     const head = el("div", { className: "head" },
       el("h3", {}, el("b", {}, row.name), row.swarm ? el("span", { className: "badge" }, row.swarm) : "",
         row.availability !== "active" ? badge(row.availability) : "",
+        row.cordoned ? badge("cordoned") : "",
         row.membership !== "alive" ? badge(row.membership) : "",
         row.state !== "up" ? badge(row.state) : ""),
       mono(row.address));

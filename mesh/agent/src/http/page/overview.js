@@ -68,7 +68,7 @@ const failures = value => value ? bad(rate(Math.max(value, 1))) : "0";
 
 const PORTS = { id: "ports", title: "Published ports", empty: "Portolan serves no published port.", columns: [
   ["Port", r => mono(r.port)],
-  ["Service", r => serviceLink(r.service)],
+  ["Service", r => el("span", {}, serviceLink(r.service), " ", r.held ? el("span", { className: "badge warn" }, `${short(r.held)} held`) : "")],
   ["Open", r => short(r.open), "num"],
   ["New/s", r => rate(r.new_per_s), "num"],
   ["In/s", r => bytes(r.bytes_in_per_s), "num"],

@@ -7,7 +7,7 @@ use std::{
 };
 
 use portolan_ebpf::{DockerOverlay, VipTasks};
-use portolan_model::{Service, Snapshot, Standing, TaskView};
+use portolan_model::{Service, ServiceId, ServiceView, SideTask, Snapshot, Standing, TaskView};
 use portolan_overlay::IpvsTable;
 
 type ByOverlay = BTreeMap<DockerOverlay, BTreeSet<IpAddr>>;
@@ -58,32 +58,38 @@ fn vips(
     ipvs: Option<&Balancers>,
 ) -> (VipTasks, bool) {
     let (mut vips, mut is_incomplete) = (VipTasks::new(), false);
-    for service in snapshot.services.values().map(|view| &view.service) {
+    for view in snapshot.services.values() {
+        let service = &view.service;
         for vip in &service.docker_vips {
             let overlay = DockerOverlay::of_id(&vip.network);
             let Some(overlay) = overlay.filter(|overlay| overlays.contains(overlay)) else {
                 continue;
             };
-            let tasks = snapshot.tasks_of(&service.id).filter_map(|view| {
-                Some((view, view.task.docker.iter().find(|at| at.network == vip.network)?.ip))
-            });
-            let mut tasks: Vec<Backend> = tasks.collect();
-            if let Some(balancers) = ipvs {
+            let tasks_of = |id: &ServiceId| {
+                let tasks = snapshot.tasks_of(id).filter_map(|view| {
+                    Some((view, view.task.docker.iter().find(|at| at.network == vip.network)?.ip))
+                });
+                let tasks: Vec<Backend> = tasks.collect();
+                let Some(balancers) = ipvs else { return tasks };
                 let is_needed = service.lists_callers();
                 let used =
                     balancers.get(&overlay).map(|it| confirmed(tasks.clone(), it, is_needed));
-                if !is_needed
-                    || used.as_ref().is_some_and(|it| !best(snapshot, service, it).is_empty())
-                {
-                    tasks = used.unwrap_or_default();
-                }
+                let is_used =
+                    used.as_ref().is_some_and(|it| !best(snapshot, service, it).is_empty());
+                if !is_needed || is_used { used.unwrap_or_default() } else { tasks }
+            };
+            let mut tasks = tasks_of(&service.id);
+            // While IPVS has tasks of the service that no agent reports, it has to go on serving the address.
+            if ipvs.is_none() || !tasks.is_empty() {
+                tasks.extend(view.links.canaries.iter().flat_map(|(id, _)| tasks_of(id)));
             }
-            let all = best(snapshot, service, &tasks);
+            let best = |tasks: &[Backend]| shared_out(snapshot, view, tasks);
+            let all = best(&tasks);
             tasks.retain(|(view, ip)| {
                 view.node == snapshot.me
                     || peers.get(&overlay).is_none_or(|it| it.contains(&(*ip).into()))
             });
-            let reached = best(snapshot, service, &tasks);
+            let reached = best(&tasks);
             is_incomplete |= reached != all;
             if ipvs.is_none() || !all.is_empty() {
                 vips.insert((overlay, vip.ip), if reached.is_empty() { all } else { reached });
@@ -113,13 +119,42 @@ fn confirmed<'a>(
     tasks
 }
 
+/// Does the same as [`best`] for a service with canaries, and gives each side its share.
+fn shared_out(
+    snapshot: &Snapshot,
+    primary: &ServiceView,
+    tasks: &[Backend],
+) -> BTreeMap<Ipv4Addr, u16> {
+    let links = &primary.links;
+    if links.canaries.is_empty() {
+        return best(snapshot, &primary.service, tasks);
+    }
+    // The shares come before the distance, because a task without a share must not displace a farther one.
+    let fittest = best(snapshot, &Service::new(primary.service.id.clone()), tasks);
+    let fittest: Vec<&Backend> = tasks.iter().filter(|(_, ip)| fittest.contains_key(ip)).collect();
+    let candidates = fittest.iter().map(|(view, _)| SideTask {
+        side: links.canaries.iter().position(|(id, _)| view.task.service.as_ref() == Some(id)),
+        distance: distance(snapshot, &primary.service, view),
+        weight: view.task.weight,
+    });
+    let candidates: Vec<_> = candidates.collect();
+    let weighted = fittest.iter().zip(&candidates).zip(links.weights(&candidates));
+    let weighted: Vec<_> = weighted.filter(|(_, weight)| *weight > 0).collect();
+    let nearest = weighted.iter().map(|((_, it), _)| it.distance).min();
+    let chosen = weighted.into_iter().filter(|((_, it), _)| Some(it.distance) == nearest);
+    chosen.map(|(((_, ip), _), weight)| (*ip, weight)).collect()
+}
+
+fn distance(snapshot: &Snapshot, service: &Service, task: &TaskView) -> (bool, bool) {
+    let is_remote = service.local_first && task.node != snapshot.me;
+    (is_remote, service.zone_first && snapshot.is_in_other_zone(&task.node))
+}
+
 /// Chooses by [`TaskView::PREFERENCE`], and then by nearness. Returns the addresses with their weights.
 fn best(snapshot: &Snapshot, service: &Service, tasks: &[Backend]) -> BTreeMap<Ipv4Addr, u16> {
     let rank = |view: &TaskView| {
         let fitness = TaskView::PREFERENCE.iter().position(|fits| fits(view))?;
-        let is_remote = service.local_first && view.node != snapshot.me;
-        let is_far = service.zone_first && snapshot.is_in_other_zone(&view.node);
-        (view.task.weight > 0).then_some((fitness, is_remote, is_far))
+        (view.task.weight > 0).then(|| (fitness, distance(snapshot, service, view)))
     };
     let first = tasks.iter().filter_map(|(view, _)| rank(view)).min();
     let chosen = tasks.iter().filter(|(view, _)| first.is_some() && rank(view) == first);

@@ -162,6 +162,7 @@ mod tests {
                 max_records: None,
                 capabilities: None,
                 boot: None,
+                is_cordoned: false,
                 addresses: Vec::new(),
                 unserved: Vec::new(),
                 local: None,

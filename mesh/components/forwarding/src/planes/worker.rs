@@ -12,11 +12,15 @@ use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{Looks, NodeNetwork};
-use portolan_plane::{BanList, ClientStats, DataPlane, FrontendSpec, PlaneKind, Planes};
+use portolan_plane::{
+    BanList, ClientStats, DataPlane, FrontendSpec, HoldSettings, PlaneKind, Planes,
+};
 use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
-use super::{Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log};
+use super::{
+    CanaryTasks, Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log,
+};
 use crate::{
     fast_path::FastPath, firewall, gate::Gate, ipvs::has_ipvs, mailbox::Inbox,
     overlay::OverlayStatus, overload::Overload,
@@ -61,6 +65,7 @@ struct Deadlines {
 
 pub(super) struct Worker {
     planes: Planes<Relay, EbpfPlane>,
+    canary_tasks: CanaryTasks,
     fast: FastPath,
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
@@ -88,7 +93,11 @@ impl Worker {
         ),
     ) -> Self {
         Self {
-            planes: Planes::new(relay, &snapshot),
+            planes: Planes::new(relay, &snapshot).with_holds(HoldSettings {
+                default_ms: config.hold_ms,
+                now_ms: base::monotonic_ms,
+            }),
+            canary_tasks: CanaryTasks::default(),
             fast: FastPath::new(config),
             snapshot,
             overlay,
@@ -122,6 +131,10 @@ impl Worker {
                     self.planes.update(&Arc::new(losses));
                 }
                 (self.snapshot, pass.configures, pass.work) = (snapshot, true, Work::Update);
+                self.canary_tasks.follow(&self.snapshot);
+                if self.canary_tasks.is_crowded(&self.snapshot) {
+                    self.stats();
+                }
             }
             let slack = self.add_due_work(&mut pass);
             // The fast path has to know new nodes and tasks before frontends lead to them.
@@ -323,16 +336,16 @@ impl Worker {
         found.unwrap_or(Ok(Vec::new())).unwrap_or_else(|error| vec![with_causes(&error)])
     }
 
-    fn stats(&self) -> PlanesStats {
-        let relay = (PlaneKind::Relay, self.planes.relay().stats());
+    /// Reads the counters, and forgets the lent tasks that have none.
+    fn stats(&mut self) -> PlanesStats {
         let fast = self.planes.fast_path();
-        let counters = fast.and_then(|fast| fast.counters().ok());
+        let mut planes = vec![(PlaneKind::Relay, self.planes.relay().stats())];
+        planes.extend(fast.map(|fast| (PlaneKind::Ebpf, fast.stats())));
+        self.canary_tasks.trim(&self.snapshot, &planes);
         PlanesStats {
-            planes: [relay]
-                .into_iter()
-                .chain(fast.map(|fast| (PlaneKind::Ebpf, fast.stats())))
-                .collect(),
-            packets: counters.unwrap_or_default(),
+            planes,
+            canary_tasks: self.canary_tasks.clone(),
+            packets: fast.and_then(|fast| fast.counters().ok()).unwrap_or_default(),
             flow_table: fast.map(EbpfPlane::flow_table).unwrap_or_default(),
         }
     }

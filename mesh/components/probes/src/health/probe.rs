@@ -16,6 +16,12 @@ use tokio::{
 const MAX_HEAD_BYTES: u64 = 16 << 10;
 const MAX_REST_BYTES: u64 = 1 << 20;
 
+/// The wait for the text of an error.
+const BODY_TIMEOUT: Duration = Duration::from_millis(50);
+/// The type of a TLS record with an alert, and the major version (RFC 8446, section 5.1).
+const TLS_ALERT: [u8; 2] = [21, 3];
+const EXPECTS_TLS: &str = "the port expects TLS, and the check sends plain HTTP; check a port without TLS, or use a TCP check";
+
 /// The connection of a probe that has its result.
 #[derive(Default)]
 pub(super) struct UnreadResponse(Option<TcpStream>);
@@ -50,9 +56,16 @@ pub(super) async fn probe(
                 &[proxy_protocol.map_or(&[][..], own_connection), request.as_bytes()].concat(),
             )
             .await?;
-        let found = final_status(BufReader::new(stream.take(MAX_HEAD_BYTES)), *status).await?;
+        let mut response = BufReader::new(stream.take(MAX_HEAD_BYTES));
+        if response.fill_buf().await?.starts_with(&TLS_ALERT) {
+            return Err(io::Error::other(EXPECTS_TLS));
+        }
+        let found = final_status(&mut response, *status).await?;
         if found == *status || *status == 0 && (200..400).contains(&found) {
             return Ok(());
+        }
+        if found == 400 && asks_for_tls(response).await {
+            return Err(io::Error::other(EXPECTS_TLS));
         }
         Err(io::Error::other(format!("GET {path} with Host {host} got status {found}")))
     };
@@ -62,14 +75,23 @@ pub(super) async fn probe(
     (result.map_err(|error| format!("port {}: {error}", address.port())), rest)
 }
 
+/// Returns true if the rest of a response with the status 400 is that of nginx, Apache or Go at a port for HTTPS.
+async fn asks_for_tls(response: impl AsyncBufRead + Unpin) -> bool {
+    let mut rest = Vec::new();
+    drop(timeout(BODY_TIMEOUT, response.take(2048).read_to_end(&mut rest)).await);
+    let rest = String::from_utf8_lossy(&rest);
+    ["HTTPS port", "HTTPS server", "SSL-enabled", "requires TLS"].iter().any(|it| rest.contains(it))
+}
+
 /// Skips interim responses, such as 103 (RFC 9110, section 15.2), unless the check expects one.
 async fn final_status(response: impl AsyncBufRead + Unpin, expected: u16) -> io::Result<u16> {
     let mut lines = response.split(b'\n');
     loop {
-        let line = lines
-            .next_segment()
-            .await?
-            .ok_or_else(|| io::Error::other("the connection ended without an answer"))?;
+        let line = lines.next_segment().await?.ok_or_else(|| {
+            io::Error::other(
+                "the connection ended without an answer, as at a port that expects TLS",
+            )
+        })?;
         let status =
             status_of(&line).ok_or_else(|| io::Error::other("the answer is not HTTP/1"))?;
         if status >= 200 || status == 101 || status == expected {
@@ -113,6 +135,25 @@ mod tests {
                 status,
                 "{response}"
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_port_that_expects_tls_is_named() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let check = HealthProbe::Http { port: 0, path: "/".into(), status: 0, host: None };
+        let of_go =
+            b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+        for answer in [&of_go[..], &[21, 3, 1, 0, 2, 2, 70]] {
+            let server = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.read_buf(&mut Vec::with_capacity(256)).await.unwrap();
+                stream.write_all(answer).await.unwrap();
+            };
+            let asked =
+                probe(listener.local_addr().unwrap(), &check, None, Duration::from_secs(30));
+            let ((result, _), ()) = tokio::join!(asked, server);
+            assert!(result.unwrap_err().ends_with(EXPECTS_TLS));
         }
     }
 

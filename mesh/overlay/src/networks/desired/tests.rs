@@ -39,6 +39,7 @@ fn world() -> Snapshot {
             max_records: None,
             capabilities: None,
             boot: None,
+            is_cordoned: false,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,
@@ -196,6 +197,7 @@ fn the_node_has_vips_and_the_addresses_it_connects_from() {
             vip,
         });
         let view = ServiceView {
+            links: portolan_model::CanaryLinks::default(),
             service: Arc::new(service),
             declared_by: BTreeSet::new(),
             ports: Vec::new(),

@@ -24,8 +24,8 @@ pub(super) fn allow(
     let shared = &super::addresses(inside)? & of_node;
     if !shared.is_empty() {
         let path = sysctl::accept_local_switch(&link.name);
-        let written = netns.run(|| std::fs::write(&path, "1"));
-        written.map_err(|source| OverlayError::Setting { path, source })?;
+        let written = netns.run(|| Ok(sysctl::set(path.clone(), "1")));
+        written.map_err(|source| OverlayError::Setting { path, source })??;
         inside.postpone_local_rule().doing("move", || "the task's rule for local routes".into())?;
     }
     let rule = |node| Rule { priority: 0, selector: Selector::Between(address, node), table };

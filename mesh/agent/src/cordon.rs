@@ -1,0 +1,89 @@
+//! Carries out `portolan node cordon` and `uncordon`. The named node stores its own state, so the command goes there.
+
+use peers::Request;
+use portolan_api::SetCordon;
+use portolan_model::{Capability, NodeId, NodeState, Snapshot};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use crate::{readiness, runner::Command, shared::Shared};
+
+/// Asks a node to cordon itself, or to end that.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CordonRequest {
+    is_cordoned: bool,
+}
+
+impl Request for CordonRequest {
+    const NAME: &'static str = "cordon";
+    /// The reason why the node has not stored the change.
+    type Response = Option<String>;
+}
+
+/// Asks a node whether `/readyz` answers 200 there.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReadyRequest;
+
+impl Request for ReadyRequest {
+    const NAME: &'static str = "ready";
+    type Response = bool;
+}
+
+/// Cordons a node, or ends that. Returns the node.
+pub(crate) async fn set(
+    shared: &Shared,
+    asked: &SetCordon,
+    is_cordoned: bool,
+) -> Result<NodeId, String> {
+    let snapshot = shared.snapshot();
+    let id = asked.node.as_deref().map_or(snapshot.me, NodeId::of_name);
+    let Some(node) = snapshot.node(&id) else {
+        let name = asked.node.as_deref().unwrap_or_default().escape_debug();
+        return Err(format!("there is no node '{name}'; `portolan nodes` lists their names"));
+    };
+    if !node.has(Capability::Deployments) {
+        return Err(format!("the agent of {} is too old for this; upgrade it", node.name));
+    }
+    if is_cordoned
+        && !node.is_cordoned
+        && !asked.force
+        && !has_other_ready(shared, &snapshot, id).await
+    {
+        return Err(format!(
+            "no node but {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another one, or add --force",
+            node.name
+        ));
+    }
+    let request = CordonRequest { is_cordoned };
+    let failure = match shared.view().members.get(&id) {
+        _ if id == snapshot.me => answer(shared, &request).await,
+        Some(member) => shared.peers.ask(member, &request).await?,
+        None => Some(format!("member {} is down; start its agent", node.name)),
+    };
+    failure.map_or(Ok(id), Err)
+}
+
+/// Changes this node, and waits for the disk.
+pub(crate) async fn answer(shared: &Shared, request: &CordonRequest) -> Option<String> {
+    let (reply, done) = oneshot::channel();
+    let sent = shared.commands.send(Command::SetCordoned(request.is_cordoned, reply)).await;
+    if sent.is_err() || done.await.is_err() {
+        return Some(format!("the agent of {} is ending", shared.inputs.config.name));
+    }
+    shared.disk.settled().await;
+    None
+}
+
+/// Returns true if a node other than `except` says that it is ready. An older agent cannot say so, and counts while it is up.
+async fn has_other_ready(shared: &Shared, snapshot: &Snapshot, except: NodeId) -> bool {
+    let view = shared.view();
+    let others = snapshot.nodes.iter().filter(|(id, _)| **id != except && !snapshot.is_drained(id));
+    let asked = others.map(async |(id, node)| match view.members.get(id) {
+        _ if *id == snapshot.me => readiness::obstacles(shared).is_empty(),
+        Some(member) if node.has(Capability::Deployments) => {
+            shared.peers.ask(member, &ReadyRequest).await == Ok(true)
+        }
+        member => node.state != NodeState::Leaving && member.is_some_and(|it| it.state.is_active()),
+    });
+    peers::fan_out(asked).await.contains(&true)
+}

@@ -1,0 +1,37 @@
+//! The commands `node cordon` and `node uncordon`.
+
+use clap::Args;
+use portolan_api::{NodeRow, SetCordon};
+use portolan_command::{client::Client, failure::Failure, options::Listing, output::show};
+
+#[derive(Debug, Args)]
+pub(crate) struct CordonArgs {
+    #[command(flatten)]
+    target: UncordonArgs,
+    /// Cordon the node even if no other one is ready
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UncordonArgs {
+    /// A name from `portolan nodes` [default: this node]
+    node: Option<String>,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+pub(crate) async fn cordon(
+    client: &Client,
+    CordonArgs { target, force }: CordonArgs,
+) -> Result<(), Failure> {
+    let row: NodeRow =
+        client.post("/v1/node/cordon", &SetCordon { node: target.node, force }).await?;
+    show(target.listing.format, &row, |row| format!("{} is cordoned\n", row.name))
+}
+
+pub(crate) async fn uncordon(client: &Client, args: UncordonArgs) -> Result<(), Failure> {
+    let row: NodeRow =
+        client.post("/v1/node/uncordon", &SetCordon { node: args.node, force: false }).await?;
+    show(args.listing.format, &row, |row| format!("{} is not cordoned\n", row.name))
+}

@@ -1,0 +1,81 @@
+//! The places at which a canary does not get its share.
+
+use portolan_api::{Code, Problem};
+use portolan_model::{Capability, Service};
+
+use super::Report;
+use crate::VipsStatus;
+
+impl Report<'_> {
+    pub(super) fn canary_problems(&self) -> Vec<Problem> {
+        let snapshot = &self.cx.snapshot;
+        let older = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Deployments));
+        let older: Vec<&str> = older.map(|(_, node)| node.name.as_str()).collect();
+        let mut all = Vec::new();
+        for view in snapshot.services.values() {
+            let Some(primary) = &view.links.primary else { continue };
+            let mut gaps = self.gaps(&view.service, primary);
+            if !older.is_empty() {
+                let gap = format!(
+                    "the clients that enter at {}, whose agents know no canaries",
+                    older.join(", ")
+                );
+                gaps.push((gap, "upgrade these agents"));
+            }
+            all.extend(gaps.into_iter().map(|(gap, remedy)| {
+                let observed =
+                    format!("as a canary of {}, it gets no share of {gap}", primary.name);
+                Problem::new(
+                    Code::CanaryIncomplete,
+                    format!("service {}", view.service.name),
+                    observed,
+                )
+                .remedy(remedy)
+            }));
+        }
+        all
+    }
+
+    /// Returns the connections of a primary that do not reach a canary from this node, each with a remedy.
+    fn gaps(&self, canary: &Service, primary: &Service) -> Vec<(String, &'static str)> {
+        let mut gaps = Vec::new();
+        let is_shared =
+            primary.networks.iter().all(|it| canary.networks.iter().any(|own| own.name == it.name))
+                && primary
+                    .docker_vips
+                    .iter()
+                    .all(|it| canary.docker_vips.iter().any(|own| own.network == it.network));
+        if !is_shared {
+            gaps.push((
+                "the calls by name on a network where it has no virtual address".to_owned(),
+                "put both services on the same networks, with the same `endpoint_mode`",
+            ));
+        }
+        if !primary.docker_ports.is_empty() {
+            gaps.push((
+                "the ports in host mode, which Docker serves".to_owned(),
+                "publish them in ingress mode",
+            ));
+        }
+        let planes = self.status.planes.iter().flat_map(|it| it.frontends.values());
+        let mut by_mesh = planes.filter(|it| {
+            it.spec.service == primary.id && it.server == portolan_plane::Server::Docker
+        });
+        if let Some(status) = by_mesh.next() {
+            gaps.push((
+                format!("{}, which Swarm's mesh serves on this node", status.spec.frontend),
+                "`portolan status` tells why the fast path does not serve it",
+            ));
+        }
+        if !primary.docker_vips.is_empty()
+            && matches!(self.status.docker_vips, VipsStatus::Docker | VipsStatus::Failed(_))
+        {
+            gaps.push((
+                "the calls by name on Docker's networks, which IPVS balances on this node"
+                    .to_owned(),
+                "set `docker_vips = \"always\"` (docs/between-services.md)",
+            ));
+        }
+        gaps
+    }
+}

@@ -1,0 +1,80 @@
+//! Keeps an accepted client waiting while no task accepts its connection.
+
+use std::{net::IpAddr, pin::pin, sync::atomic::Ordering, time::Duration};
+
+use portolan_plane::Hold;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::{Instant, timeout};
+
+use super::{
+    connect::{Connected, to_backend},
+    stream::Stream,
+};
+use crate::{
+    engine::Engine,
+    served::{FrontendCounters, Refusal, Served},
+};
+
+/// The time for which a refusal may only be ahead of the news of its task's end. At a virtual address the client chooses the
+/// port, so most refusals there are meant.
+const PUBLISHED_NEWS_TIMEOUT: Duration = Duration::from_secs(3);
+const VIP_NEWS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between two attempts within that time.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A client that counts as waiting until this is dropped.
+struct Waiting<'a>(&'a FrontendCounters);
+
+/// Connects to a backend, and waits for one as long as the frontend's [`Hold`] says.
+pub(super) async fn until_connected(
+    engine: &Engine,
+    served: &Served,
+    (client, peer): (&Stream, IpAddr),
+    port: u16,
+) -> Result<Connected, Refusal> {
+    let begun = Instant::now();
+    let news_timeout =
+        if served.frontend.is_published() { PUBLISHED_NEWS_TIMEOUT } else { VIP_NEWS_TIMEOUT };
+    let mut waiting = None;
+    loop {
+        // This comes before the route is read, so that no update is missed.
+        let mut updated = pin!(served.updated.notified());
+        let hold = served.route().spec.policy.hold;
+        let mut pause = left(hold);
+        if pause.is_zero() {
+            let may_retry = hold == Hold::Armed && begun.elapsed() < news_timeout;
+            match to_backend(engine, served, peer, port, may_retry).await {
+                Err(_) if may_retry || !left(served.route().spec.policy.hold).is_zero() => {}
+                result => return result,
+            }
+            pause = RETRY_INTERVAL;
+        } else {
+            waiting.get_or_insert_with(|| Waiting::new(&served.counters));
+        }
+        tokio::select! {
+            _ = timeout(pause, &mut updated) => {}
+            () = client.broken() => return Err(Refusal::NoBackend),
+        }
+    }
+}
+
+fn left(hold: Hold) -> Duration {
+    let Hold::Until(_) = hold else { return Duration::ZERO };
+    let now = clock_gettime(ClockId::Monotonic);
+    let now_ms = (now.tv_sec * 1000 + now.tv_nsec / 1_000_000).cast_unsigned();
+    Duration::from_millis(hold.left_ms(now_ms))
+}
+
+impl<'a> Waiting<'a> {
+    fn new(counters: &'a FrontendCounters) -> Self {
+        counters.held.fetch_add(1, Ordering::Relaxed);
+        counters.waiting.fetch_add(1, Ordering::Relaxed);
+        Self(counters)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,73 @@
+//! A Swarm's service with one replica, which Docker stops before it starts the next.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use portolan_testbed::{Load, LoadOptions, Report, wait_until};
+
+use crate::{Cluster, PATIENCE};
+
+/// The published port of the service `single`.
+pub const PORT: u16 = 8031;
+
+/// Creates the service `single` on the last node. Its server listens after this time.
+pub fn create(cluster: &Cluster, start: Duration, options: &str) -> Result<()> {
+    let (node, start_ms) = (cluster.len(), start.as_millis());
+    let line = format!(
+        "service create -d --name single -p {PORT}:80 --constraint node.hostname==n{node} \
+         --env START_AFTER_MS={start_ms} --update-monitor 100ms --rollback-monitor 100ms {options} web:blue"
+    );
+    cluster.docker(0, &line).map(drop)
+}
+
+/// Updates the service, and waits until each load has answers from the new task.
+pub fn update(cluster: &Cluster, loads: &[Load]) -> Result<()> {
+    replace(cluster, loads, |_| cluster.docker(0, "service update -d --force single"))
+}
+
+/// Runs ten updates, a rollback and a crash, with clients of both IP versions at each node that wait for this time.
+///
+/// # Errors
+/// Fails if a client is lost that had no connection to a task yet, or if a task does not see an IPv4 client's address.
+pub fn loses_no_client(cluster: &Cluster, wait: Duration) -> Result<()> {
+    create(cluster, Duration::from_secs(1), &format!("--label portolan.hold={}s", wait.as_secs()))?;
+    cluster.wait_served("single", 1)?;
+    let ends = [0, cluster.len() - 1].map(|node| cluster.node(node));
+    let addresses = ends.iter().flat_map(|node| [node.at(PORT), node.at_v6(PORT)]);
+    let loads = addresses.map(|to| cluster.load(to, LoadOptions::per_second(3).patient(wait)));
+    let loads = loads.collect::<Result<Vec<_>>>()?;
+    (0..10).try_for_each(|_| update(cluster, &loads))?;
+    replace(cluster, &loads, |_| cluster.docker(0, "service rollback -d single"))?;
+    replace(cluster, &loads, |id| cluster.docker(cluster.len() - 1, &format!("kill {id}")))?;
+    for load in loads {
+        let report = load.stop()?;
+        ensure!(report.by_body.len() == 13, "{report}");
+        only_open_connections_failed(&report)?;
+    }
+    ensure!(cluster.metric(0, "portolan_plane_held_total", &["single"])? > 12.0);
+
+    cluster.docker(0, "service scale -d single=0")?;
+    cluster.wait_healthy_everywhere("single", 0)?;
+    crate::answers::refused(&cluster.client, cluster.node(0).at(PORT))?;
+    cluster.docker(0, "service rm single").map(drop)
+}
+
+/// Checks that at most two requests failed, each on a connection that a task had accepted when it stopped.
+pub fn only_open_connections_failed(report: &Report) -> Result<()> {
+    let was_open = |error: &str| !error.contains(": connect") && error.contains("reset");
+    let was_open = |error: &str| was_open(error) || error.contains("closed");
+    let all_were_open = report.failures.iter().all(|it| was_open(&it.error));
+    ensure!(report.requests > 0 && report.failures.len() <= 2 && all_were_open, "{report}");
+    Ok(())
+}
+
+/// Calls `act` with the id of the container, and waits for its successor.
+fn replace(cluster: &Cluster, loads: &[Load], act: impl Fn(&str) -> Result<String>) -> Result<()> {
+    let running = || cluster.docker(cluster.len() - 1, "ps -q -f name=single");
+    let old = running()?;
+    act(&old)?;
+    wait_until(2 * PATIENCE, "another container runs", || {
+        Ok(Some(running()?).filter(|now| !now.is_empty() && !now.contains(&old)))
+    })?;
+    loads.iter().try_for_each(|load| load.wait_answers(2, 2 * PATIENCE))
+}

@@ -1,0 +1,76 @@
+//! docs/deployments.md with Compose, and with a single Traefik.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{
+    PATIENCE,
+    answers::refused,
+    installation::{installed_swarm, sh},
+    one_replica::only_open_connections_failed,
+};
+use portolan_testbed::{Load, LoadOptions, http_get, wait_until};
+
+use crate::{compose::compose, is_empty, serves, two_engines};
+
+fn patient_clients() -> LoadOptions {
+    LoadOptions::per_second(5).patient(Duration::from_secs(20))
+}
+
+#[test]
+#[ignore = "needs Compose: `make test-engines` runs it"]
+fn compose_replaces_its_only_container_and_loses_no_client() -> Result<()> {
+    let cluster = two_engines("recreate")?;
+    let file = |page: &str| {
+        format!(
+            "services: {{app: {{image: 'web:{page}', environment: {{START_AFTER_MS: 3000}}, \
+             labels: {{portolan.publish: '80:80', portolan.hold: 30s}}}}}}"
+        )
+    };
+    compose(&cluster, 0, &file("blue"), "up -d")?;
+    cluster.wait_served("shop_app", 1)?;
+    let loads = (0..2).map(|node| cluster.load(cluster.node(node).at(80), patient_clients()));
+    let loads = loads.collect::<Result<Vec<_>>>()?;
+    for (page, command) in [("green", "up -d"), ("blue", "up -d"), ("blue", "restart")] {
+        compose(&cluster, 0, &file(page), command)?;
+        serves(&cluster, 80, &[page])?;
+    }
+    loads.into_iter().try_for_each(|load| only_open_connections_failed(&load.stop()?))?;
+    compose(&cluster, 0, &file("blue"), "down -t 0")?;
+    refused(&cluster.client, cluster.node(1).at(80))?;
+    is_empty(&cluster)
+}
+
+#[test]
+#[ignore = "needs Traefik: `make test-engines` runs it"]
+fn a_new_installation_holds_the_clients_of_a_single_traefik() -> Result<()> {
+    let cluster = installed_swarm("dt-held")?;
+    // Any program brings along the dynamic loader, which Traefik needs.
+    cluster.load_programs(&["websocketd"], &[("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#)])?;
+    let manager = cluster.engine(0)?;
+    sh(
+        manager,
+        "docker service create -q --no-resolve-image --name proxy -p 80:80 --constraint node.hostname==n2 --update-monitor 1s \
+        --health-cmd 'wget -qO- http://127.0.0.1/ping' --health-interval 1s \
+        --mount type=bind,src=$(realpath $(command -v traefik)),dst=/traefik traefik:v3 --entrypoints.web.address=:80 \
+        --ping.entrypoint=web --ping.terminatingstatuscode=200 --global.checknewversion=false",
+    )?;
+    let urls = [cluster.node(0).at(80), cluster.node(1).at(80), cluster.node(2).at_v6(80)]
+        .map(|to| format!("{to}/ping"));
+    for url in &urls {
+        wait_until(PATIENCE, "Traefik answers", || http_get(&cluster.client, url).map(Some))?;
+    }
+    let loads = urls.iter().map(|url| Load::start(&cluster.client, url, patient_clients()));
+    let loads = loads.collect::<Result<Vec<_>>>()?;
+    let update = "docker service update -q --no-resolve-image --force proxy";
+    for command in [update, update, "docker service rollback -q proxy"] {
+        sh(manager, command)?;
+        loads.iter().try_for_each(|load| load.wait_answers(5, PATIENCE))?;
+    }
+    for load in loads {
+        let report = load.stop()?;
+        ensure!(report.slowest > Duration::from_secs(1), "no client has waited: {report}");
+        only_open_connections_failed(&report)?;
+    }
+    Ok(())
+}
