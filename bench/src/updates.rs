@@ -25,7 +25,7 @@ pub(crate) fn measure() -> Result<()> {
     let mut cluster = Cluster::prepare("updates", options)?;
     cluster.load_images()?;
     one_replica::create(&cluster, START, "--label portolan.hold=1m")?;
-    let (balancer, port) = (cluster.lab.client("lb")?, cluster.node(0).at(PORT));
+    let (balancer, port) = (cluster.lab.client("lb2")?, cluster.node(0).at(PORT));
     let config = balancer.dir().join("haproxy.cfg");
     let timeouts = " timeout connect 1s\n timeout client 1m\n timeout server 1m";
     fs::write(

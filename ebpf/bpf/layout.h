@@ -468,7 +468,7 @@ SPARSE(BPF_MAP_TYPE_HASH, client_limits, __u32, struct limits, 8192);
 SPARSE(BPF_MAP_TYPE_HASH, refusals, struct refusal_key, __u64, 4096);
 /* The holds by the frontend's id, and their clients. */
 SPARSE(BPF_MAP_TYPE_HASH, holds, __u32, struct hold, 8192);
-MAP(BPF_MAP_TYPE_LRU_HASH, held, struct tuple, struct held_client, 8192);
+MAP(BPF_MAP_TYPE_LRU_HASH, held, struct tuple, struct held_client, 4096);
 /* The end of each ban. The list's number is the IP version. The longest prefix decides, and exempt ones have the end 0. */
 SPARSE(BPF_MAP_TYPE_LPM_TRIE, bans, struct allow_key, __u64, 262144);
 /* The clients on block lists, with the same keys. Exempt clients split a range into several. */

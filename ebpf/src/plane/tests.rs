@@ -18,6 +18,7 @@ mod floods;
 mod foreign;
 mod fragments;
 mod gate;
+mod holds;
 mod ingress;
 mod ipv6;
 mod moved;

@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn a_removal_names_the_ports_that_open_and_close() {
         let (observed, wanted) = swarm();
-        let opens = "opens to all clients, because Docker ignores portolan.allow";
+        let opens = "opens to all clients, because Docker ignores Portolan's labels";
         assert_eq!(
             changes_of_swarm(&observed, &wanted),
             [

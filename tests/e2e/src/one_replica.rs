@@ -1,9 +1,12 @@
 //! A Swarm's service with one replica, which Docker stops before it starts the next.
 
-use std::time::Duration;
+use std::{
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
-use portolan_testbed::{Load, LoadOptions, Report, wait_until};
+use portolan_testbed::{Load, LoadOptions, Report, http_get, wait_until};
 
 use crate::{Cluster, PATIENCE};
 
@@ -48,7 +51,7 @@ pub fn loses_no_client(cluster: &Cluster, wait: Duration) -> Result<()> {
 
     cluster.docker(0, "service scale -d single=0")?;
     cluster.wait_healthy_everywhere("single", 0)?;
-    crate::answers::refused(&cluster.client, cluster.node(0).at(PORT))?;
+    turned_away(cluster, cluster.node(0).at(PORT))?;
     cluster.docker(0, "service rm single").map(drop)
 }
 
@@ -59,6 +62,15 @@ pub fn only_open_connections_failed(report: &Report) -> Result<()> {
     let all_were_open = report.failures.iter().all(|it| was_open(&it.error));
     ensure!(report.requests > 0 && report.failures.len() <= 2 && all_were_open, "{report}");
     Ok(())
+}
+
+/// Waits until a client is refused or reset without a wait.
+pub fn turned_away(cluster: &Cluster, to: SocketAddr) -> Result<()> {
+    wait_until(Duration::from_secs(10), format!("{to} turns clients away"), || {
+        let begun = Instant::now();
+        let is_failed = http_get(&cluster.client, &to.to_string()).is_err();
+        Ok((is_failed && begun.elapsed() < Duration::from_millis(900)).then_some(()))
+    })
 }
 
 /// Calls `act` with the id of the container, and waits for its successor.

@@ -69,6 +69,10 @@ fn counted() -> Counted {
     std::sync::Arc::make_mut(&mut facts.cx.snapshot)
         .addresses
         .insert([10, 77, 0, 200].into(), address);
+    let drained = portolan_model::Placement { node: "n2".into(), zone: None, is_drained: true };
+    std::sync::Arc::make_mut(&mut facts.cx.snapshot)
+        .placements
+        .insert(NodeId::of_name("n2"), drained.into());
     let planes = facts.components.forwarding.planes.get_or_insert_default();
     planes.overload.flooded.insert(frontend(at(1), 8080, 0).frontend, "web".into());
     Counted {

@@ -129,13 +129,13 @@ fn a_manager_knows_an_orphan_by_its_task_too() {
 }
 
 #[test]
-fn a_task_that_the_swarm_is_about_to_end_drains_before_its_container_hears_of_it() {
+fn a_task_that_the_swarm_is_about_to_end_serves_until_its_stop_signal() {
     let mut engine = manager();
     for task in engine["tasks"].as_array_mut().unwrap() {
         task["DesiredState"] = json!("shutdown");
     }
     let wanted = wanted(&engine);
-    assert!(wanted.tasks.iter().all(|t| t.state == TaskState::Draining));
+    assert!(wanted.tasks.iter().all(|t| t.state != TaskState::Draining));
     assert_eq!(wanted.tasks.len(), 4);
 }
 

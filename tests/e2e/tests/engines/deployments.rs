@@ -44,13 +44,14 @@ fn compose_replaces_its_only_container_and_loses_no_client() -> Result<()> {
 #[test]
 #[ignore = "needs Traefik: `make test-engines` runs it"]
 fn a_new_installation_holds_the_clients_of_a_single_traefik() -> Result<()> {
+    portolan_testbed::require(&["traefik"])?;
     let cluster = installed_swarm("dt-held")?;
     // Any program brings along the dynamic loader, which Traefik needs.
     cluster.load_programs(&["websocketd"], &[("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#)])?;
     let manager = cluster.engine(0)?;
     sh(
         manager,
-        "docker service create -q --no-resolve-image --name proxy -p 80:80 --constraint node.hostname==n2 --update-monitor 1s \
+        "timeout 120 docker service create -q --no-resolve-image --name proxy -p 80:80 --constraint node.hostname==n2 --update-monitor 1s \
         --health-cmd 'wget -qO- http://127.0.0.1/ping' --health-interval 1s \
         --mount type=bind,src=$(realpath $(command -v traefik)),dst=/traefik traefik:v3 --entrypoints.web.address=:80 \
         --ping.entrypoint=web --ping.terminatingstatuscode=200 --global.checknewversion=false",

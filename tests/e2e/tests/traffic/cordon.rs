@@ -51,7 +51,7 @@ fn a_cordoned_node_is_not_ready_and_serves_also_after_a_crash() -> Result<()> {
 fn haproxy_loses_no_request_while_each_agent_is_restarted() -> Result<()> {
     require(&["haproxy"])?;
     let (mut cluster, _tasks) = Cluster::with_web("balanced", Options::nodes(3), STACK, [0, 1, 2])?;
-    let balancer = cluster.lab.client("lb")?;
+    let balancer = cluster.lab.client("lb2")?;
     let servers: String = (0..3)
         .map(|node| {
             let to = cluster.node(node).at(8080);

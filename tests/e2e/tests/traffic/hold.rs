@@ -8,9 +8,9 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane, Task,
-    answers::{refused, whoami_server},
+    answers::whoami_server,
     on_both_planes,
-    one_replica::only_open_connections_failed,
+    one_replica::{only_open_connections_failed, turned_away},
     rows,
 };
 use portolan_testbed::{Load, LoadOptions, http_get, wait_until};
@@ -93,12 +93,17 @@ fn a_server_that_ends_before_the_news_refuses_nobody(plane: Plane) -> Result<()>
     let loads = loads.collect::<Result<Vec<_>>>()?;
     loads.iter().try_for_each(|load| load.wait_answers(2, PATIENCE))?;
     task.program = None;
-    wait_held(&cluster, 0, "8080")?;
+    wait_until(PATIENCE, "the task has refused a client", || {
+        Ok((cluster.metric(0, "portolan_plane_connect_failures_total", &[])? > 0.0).then_some(()))
+    })?;
     task.program = Some(whoami_server(&task.netns, "again", 80)?);
     loads.into_iter().try_for_each(|load| {
         load.wait_answers(3, PATIENCE)?;
         only_open_connections_failed(&load.stop()?)
-    })
+    })?;
+    task.program = None;
+    let _clients = cluster.load(cluster.node(0).at(8080), LoadOptions::per_second(4))?;
+    wait_held(&cluster, 0, "8080")
 }
 
 fn a_hold_ends_and_its_clients_count_as_failures(plane: Plane) -> Result<()> {
@@ -112,17 +117,15 @@ fn a_hold_ends_and_its_clients_count_as_failures(plane: Plane) -> Result<()> {
     ensure!(report.slowest < Duration::from_secs(20), "{report}");
     let failed = cluster.metric(0, "portolan_plane_refused_total", &["web", "no_backend"])?;
     ensure!(failed as usize == report.requests, "{failed} of {report}");
-    refused(&cluster.client, cluster.node(0).at(8080))
+    turned_away(&cluster, cluster.node(0).at(8080))
 }
 
 fn a_service_that_expects_no_task_refuses_at_once(plane: Plane) -> Result<()> {
     let (cluster, task) = start("no-hold", plane, "0")?;
     remove(&cluster, task)?;
-    for port in [8080, 8081] {
-        let to = cluster.node(0).at(port).to_string();
-        let answer = http_get(&cluster.client, &to).err().context("it answers")?;
-        ensure!(!format!("{answer:#}").contains("timed out"), "{answer:#}");
-    }
+    [8080, 8081]
+        .into_iter()
+        .try_for_each(|port| turned_away(&cluster, cluster.node(0).at(port)))?;
     ensure!(cluster.metric(0, "portolan_plane_held_total", &[])? < 1.0);
     Ok(())
 }
