@@ -271,7 +271,9 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	int is_test = is_port_test(p);
 	if (is_test)
 		note_test(p->seq, TEST_ARRIVED);
-	int wait = is_test ? 0 : apply_hold(reason == AGAIN);
+	/* A client that is shut out does not count as held. */
+	int is_shut_out = frontend->flags & FRONTEND_HELD && ((!link && is_banned()) || (!p->gated && !allows(frontend, p)));
+	int wait = is_test || is_shut_out ? 0 : apply_hold(reason == AGAIN);
 	if (wait)
 		return wait;
 	if (!frontend->slots)

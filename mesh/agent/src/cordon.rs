@@ -71,7 +71,11 @@ pub(crate) async fn answer(shared: &Shared, request: &CordonRequest) -> Option<S
         return Some(format!("the agent of {} is ending", shared.inputs.config.name));
     }
     shared.disk.settled().await;
-    None
+    let name = &shared.inputs.config.name;
+    shared
+        .disk
+        .problem()
+        .map(|problem| format!("{name} has the change only until its agent ends: {problem}"))
 }
 
 /// Returns true if a node other than `except` says that it is ready. An older agent cannot say so, and counts while it is up.

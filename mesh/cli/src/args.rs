@@ -406,7 +406,7 @@ pub(crate) enum NodeCommand {
     /// Allow new connections to the tasks of this node again
     #[command(after_help = "Example: portolan node activate")]
     Activate(Listing),
-    /// Take a node from behind an outside load balancer, while its ports and tasks keep serving
+    /// Take a node out of an external load balancer's rotation, while its ports and tasks keep serving
     #[command(
         after_help = "/readyz answers 503 there, and floating addresses move away. This outlasts a reboot.\n\nExample: portolan node cordon n2"
     )]

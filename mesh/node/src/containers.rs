@@ -94,6 +94,11 @@ impl Node {
             let again = present.place != place || before != Some(task.started_ms);
             if again {
                 present.healthy = None;
+                // A UDP socket of the earlier run must not make this one ready.
+                if let Some(sockets) = &mut present.listeners {
+                    sockets.ipv6.retain(|it| it.0 == Protocol::Tcp);
+                    sockets.ipv4_only.retain(|it| it.0 == Protocol::Tcp);
+                }
                 let reason = "its container was restarted".to_owned();
                 let pending = AttachState::Pending(reason);
                 self.attach.insert(task.id.clone(), pending);

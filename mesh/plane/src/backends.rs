@@ -25,6 +25,8 @@ pub(crate) struct Target<'a> {
 pub(crate) enum Availability {
     /// A healthy task listens.
     Listening,
+    /// The tasks behind a virtual address have stopped listening at their published ports, and may still serve others.
+    OtherPorts,
     /// Only tasks whose nodes are leaving or silent take flows.
     LastResort,
     /// The tasks are healthy, and have never listened at the port.
@@ -104,16 +106,17 @@ fn of_service(
     let mut healthy = tasks.clone().filter(|task| {
         task.state == TaskState::Healthy && task.task.weight > 0 && task.endpoint(network).is_some()
     });
-    // A virtual address also leads to the ports that are still open.
     let availability = match healthy.clone().next() {
         None if last_resort.is_some() => Availability::LastResort,
         None => Availability::Lost,
-        Some(task) if has_listener || port(task) == 0 => Availability::Listening,
+        Some(_) if has_listener => Availability::Listening,
+        Some(task) if port(task) == 0 => Availability::OtherPorts,
         Some(_) if healthy.any(|it| it.task.closed_at(port(it)).is_some_and(|it| it.were_open)) => {
             Availability::Lost
         }
         Some(_) => Availability::NeverOpened,
     };
+    let has_ipv6 = view.service.ipv6 || view.links.primary.as_ref().is_some_and(|it| it.ipv6);
     let mut backends: Vec<Backend> = tasks
         .filter_map(|task| {
             let endpoint = task.endpoint(network)?;
@@ -133,10 +136,9 @@ fn of_service(
                 }
                 state => state,
             };
-            let listeners =
-                task.task.listeners.as_ref().filter(|_| port(task) != 0 && !view.service.ipv6);
-            let takes_ipv6 = listeners
-                .map_or(Some(view.service.ipv6), |it| it.takes_ipv6((protocol, port(task))));
+            let listeners = task.task.listeners.as_ref().filter(|_| port(task) != 0 && !has_ipv6);
+            let takes_ipv6 =
+                listeners.map_or(Some(has_ipv6), |it| it.takes_ipv6((protocol, port(task))));
             Some(Backend {
                 task: task.task.id.clone(),
                 name: snapshot.task_name(&task.task),

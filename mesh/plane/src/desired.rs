@@ -4,8 +4,8 @@ use std::{cell::OnceCell, net::IpAddr, sync::Arc};
 
 use portolan_firewall::Clients;
 use portolan_model::{
-    ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol, PublishMode,
-    Service, ServiceView, Side, Snapshot, TaskView, Workload, claims,
+    Balancing, ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports, Protocol,
+    PublishMode, Service, ServiceView, Side, Snapshot, TaskView, Workload, claims,
 };
 
 use crate::{
@@ -137,11 +137,22 @@ fn spec(
 ) -> FrontendSpec {
     let service = &view.service;
     let (backends, availability) = backends::of_frontend(snapshot, view, target);
-    let hold_ms = service.effective_hold_ms(holds.default_ms);
+    let has_canaries = !view.links.canaries.is_empty();
+    // After a blue-green switch, the service itself may be scaled to 0.
+    let mut canaries = view.links.canaries.iter().filter_map(|(id, _)| snapshot.services.get(id));
+    let hold_ms = if canaries.any(|it| !it.service.is_scaled_to_zero) {
+        service.hold_ms.unwrap_or(holds.default_ms)
+    } else {
+        service.effective_hold_ms(holds.default_ms)
+    };
     // A port in host mode closes with the node's last task.
     let is_held = hold_ms > 0 && frontend.protocol == Protocol::Tcp && !target.is_local;
     let hold = match availability {
-        Availability::Listening | Availability::LastResort if is_held => Hold::Armed,
+        Availability::Listening | Availability::OtherPorts | Availability::LastResort
+            if is_held =>
+        {
+            Hold::Armed
+        }
         Availability::Lost if is_held => Hold::Until((holds.now_ms)() + u64::from(hold_ms)),
         _ => Hold::Off,
     };
@@ -154,7 +165,11 @@ fn spec(
         service_name: service.name.clone(),
         backends,
         policy: Policy {
-            balancing: service.balancing,
+            // With few open connections, the least loaded task would never be a small canary's.
+            balancing: match service.balancing {
+                Balancing::LeastConnections if has_canaries => Balancing::RoundRobin,
+                other => other,
+            },
             local_first: service.local_first,
             tcp_idle_ms: service.tcp_idle_ms,
             udp_idle_ms: service.udp_idle_ms,

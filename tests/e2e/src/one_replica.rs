@@ -81,5 +81,5 @@ fn replace(cluster: &Cluster, loads: &[Load], act: impl Fn(&str) -> Result<Strin
     wait_until(2 * PATIENCE, "another container runs", || {
         Ok(Some(running()?).filter(|now| !now.is_empty() && !now.contains(&old)))
     })?;
-    loads.iter().try_for_each(|load| load.wait_answers(2, 2 * PATIENCE))
+    loads.iter().try_for_each(|load| load.wait_caught_up(2 * PATIENCE))
 }

@@ -158,6 +158,19 @@ impl Load {
         crate::wait_until(within, what, || Ok((self.answers() >= enough).then_some(())))
     }
 
+    /// Waits until the load has had a further answer, and no request is in progress.
+    pub fn wait_caught_up(&self, within: Duration) -> Result<()> {
+        self.wait_answers(1, within)?;
+        crate::wait_until(within, "no request is in progress", || {
+            let state = self.shared.lock();
+            let due = match self.shared.options.pace {
+                Pace::PerSecond(rate) => (self.elapsed().as_secs_f64() * f64::from(rate)) as usize + 1,
+                Pace::Workers(_) => state.begun as usize,
+            };
+            Ok((state.records.len() >= due).then_some(()))
+        })
+    }
+
     /// Stops, waits for the requests in progress, and returns the results.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use base::member_subject;
 use peers::diagnose;
 use portolan_api::{Arrived, Code, Problem};
 use portolan_gossip::{Member, MemberState};
-use portolan_model::{NodeId, Protocol, Reach, Remedy};
+use portolan_model::{Deployment, NodeId, Protocol, Reach, Remedy};
 use probes::reach::{Lost, gateway};
 
 use super::Facts;
@@ -24,9 +24,10 @@ impl Facts {
     /// Names members that are down, whose packets do not arrive, or that share a name.
     pub(super) fn member_problems(&self) -> Vec<Problem> {
         let others = self.cx.view.members.iter().filter(|(node, _)| **node != self.cx.view.me);
-        // Docker stops the agent of a node that it drains.
+        // Docker stops the agent of a node that it drains, unless that is a systemd unit.
         let down = others.clone().filter(|(node, member)| {
-            member.state == MemberState::Down && !self.cx.snapshot.is_drained(node)
+            member.state == MemberState::Down
+                && !(self.deployment == Deployment::Service && self.cx.snapshot.is_drained(node))
         });
         let others: Vec<&Member> = others.map(|(_, member)| member).collect();
         let has_witness = others.iter().any(|member| member.state.is_active());
@@ -42,7 +43,7 @@ impl Facts {
     }
 
     /// Returns the name and the address of each node that Docker has drained. A manager also knows those that the cluster has
-    /// forgotten.
+    /// forgotten. Leaves out a node whose systemd unit has failed, so that it raises its alerts.
     pub(crate) fn drained_nodes(&self) -> BTreeSet<(String, String)> {
         let snapshot = &self.cx.snapshot;
         let members = snapshot.all_nodes().filter(|(id, _)| snapshot.is_drained(id));
@@ -51,6 +52,11 @@ impl Facts {
         let listed = listed.filter(|it| it.availability == "drain");
         members
             .chain(listed.filter_map(|it| Some((it.name.clone(), it.address?.to_string()))))
+            .filter(|(name, _)| {
+                let member = self.cx.view.members.get(&NodeId::of_name(name));
+                self.deployment == Deployment::Service
+                    || member.is_none_or(|it| it.state != MemberState::Down)
+            })
             .collect()
     }
 

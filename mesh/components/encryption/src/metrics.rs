@@ -1,7 +1,7 @@
 //! The metrics of encryption.
 
 use base::metrics::Exposition;
-use portolan_model::NodeId;
+use portolan_model::{Deployment, NodeId};
 
 use crate::report::Report;
 
@@ -17,7 +17,12 @@ impl Report<'_> {
     pub fn expose(&self, to: &mut Exposition) {
         to.add(&OVERLAY_ENCRYPTED, &[], self.is_encrypted());
         let mut peers = self.summary().nodes;
-        peers.retain(|it| it.connected || !self.cx.snapshot.is_drained(&NodeId::of_name(&it.node)));
+        // Docker stops the agent of a node that it drains.
+        if Deployment::current() == Deployment::Service {
+            peers.retain(|it| {
+                it.connected || !self.cx.snapshot.is_drained(&NodeId::of_name(&it.node))
+            });
+        }
         let connected = peers.iter().filter(|peer| peer.connected).count();
         to.add(&TUNNEL_PEERS, &["connected"], connected);
         to.add(&TUNNEL_PEERS, &["unreachable"], peers.len() - connected);

@@ -68,6 +68,11 @@ pub(crate) async fn follow(
             // Readings that are nearly due happen together, so that an idle agent wakes up less often.
             if reading.due <= now + reading.pause / 4 {
                 reading.found = block_in_place(|| read(netns, &reading.ports, &mut has_warned));
+                // A UDP socket makes a task ready, so a server first gets some seconds to open its TCP port too.
+                if reading.task.awaits_port && reading.pause < MIN_WATCHED_INTERVAL {
+                    reading.found.ipv6.retain(|it| it.0 == Protocol::Tcp);
+                    reading.found.ipv4_only.retain(|it| it.0 == Protocol::Tcp);
+                }
                 // Clients fail until such a task's next reading, if it opens its UDP port or closes its IPv6 socket.
                 let is_watched = reading.task.awaits_port || !reading.found.ipv6.is_empty();
                 let longest = if is_watched { watched_interval } else { INTERVAL.1 };

@@ -129,7 +129,13 @@ impl LabelPolicy {
     fn ignores(&self, name: &str) -> bool {
         let name = name.strip_prefix(LABEL_PREFIX).and_then(|name| name.split('.').next());
         let name = name.map(|name| name.replace('-', "_"));
-        name.is_some_and(|name| self.ignored.contains(&name))
+        // A canary takes another service's connections, as these labels could.
+        let implies_canary = |it: &String| ["publish", "service", "weight"].contains(&it.as_str());
+        name.is_some_and(|name| {
+            self.ignored.contains(&name)
+                || ["canary_of", "share"].contains(&name.as_str())
+                    && self.ignored.iter().any(implies_canary)
+        })
     }
 }
 

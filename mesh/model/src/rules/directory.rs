@@ -63,9 +63,11 @@ impl Workload {
                 (container.started_ms, container.has_own_kernel);
         }
         // A call to the primary may reach a canary's task, which then calls what the primary calls.
-        workload
-            .names
-            .extend(service.and_then(|view| Some(view.links.primary.as_ref()?.name.clone())));
+        if let Some(primary) = service.and_then(|view| view.links.primary.as_ref()) {
+            let primary = Self::named(primary);
+            workload.names.extend(primary.names);
+            workload.project = primary.project.or(workload.project);
+        }
         if workload.names.is_empty() {
             workload.names.push(place.0.to_string());
         }

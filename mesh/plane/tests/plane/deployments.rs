@@ -73,3 +73,13 @@ fn a_standby_takes_over_before_any_client_is_held() {
     assert_eq!(node.follow(&both, &[("web", down), ("next", up)]), (Hold::Armed, vec![0, 1]));
     assert!(matches!(node.follow(&both, &[("web", down), ("next", down)]).0, Hold::Until(_)));
 }
+
+#[test]
+fn a_canary_keeps_the_hold_of_a_service_that_is_scaled_to_zero() {
+    let canary = Some(Canary { of: "web".into(), share: 100 });
+    let both =
+        [Service { is_scaled_to_zero: true, ..web() }, Service { canary, ..service("next", &[]) }];
+    let mut node = Node::new();
+    assert_eq!(node.follow(&both, &[("next", TaskState::Healthy)]).0, Hold::Armed);
+    assert!(matches!(node.follow(&both, &[]).0, Hold::Until(_)));
+}

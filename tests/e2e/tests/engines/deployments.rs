@@ -34,6 +34,7 @@ fn compose_replaces_its_only_container_and_loses_no_client() -> Result<()> {
     for (page, command) in [("green", "up -d"), ("blue", "up -d"), ("blue", "restart")] {
         compose(&cluster, 0, &file(page), command)?;
         serves(&cluster, 80, &[page])?;
+        loads.iter().try_for_each(|load| load.wait_caught_up(PATIENCE))?;
     }
     loads.into_iter().try_for_each(|load| only_open_connections_failed(&load.stop()?))?;
     compose(&cluster, 0, &file("blue"), "down -t 0")?;
@@ -66,7 +67,7 @@ fn a_new_installation_holds_the_clients_of_a_single_traefik() -> Result<()> {
     let update = "docker service update -q --no-resolve-image --force proxy";
     for command in [update, update, "docker service rollback -q proxy"] {
         sh(manager, command)?;
-        loads.iter().try_for_each(|load| load.wait_answers(5, PATIENCE))?;
+        loads.iter().try_for_each(|load| load.wait_caught_up(PATIENCE))?;
     }
     for load in loads {
         let report = load.stop()?;

@@ -51,6 +51,13 @@ impl Report<'_> {
                 "put both services on the same networks, with the same `endpoint_mode`",
             ));
         }
+        let is_without_task = self.cx.snapshot.tasks_of(&primary.id).next().is_none();
+        if !primary.docker_vips.is_empty() && is_without_task {
+            gaps.push((
+                "the calls by name on Docker's networks, because Docker forgets the name of a service without tasks".to_owned(),
+                "keep one task of that service running",
+            ));
+        }
         if !primary.docker_ports.is_empty() {
             gaps.push((
                 "the ports in host mode, which Docker serves".to_owned(),
