@@ -8,6 +8,9 @@ use tokio::sync::oneshot;
 
 use crate::{readiness, runner::Command, shared::Shared};
 
+/// The wait for the snapshot from which `/readyz` answers.
+const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+
 /// Asks a node to cordon itself, or to end that.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CordonRequest {
@@ -44,23 +47,29 @@ pub(crate) async fn set(
     if !node.has(Capability::Deployments) {
         return Err(format!("the agent of {} is too old for this; upgrade it", node.name));
     }
-    if is_cordoned
-        && !node.is_cordoned
-        && !asked.force
-        && !has_other_ready(shared, &snapshot, id).await
-    {
-        return Err(format!(
-            "no node but {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another one, or add --force",
-            node.name
-        ));
-    }
-    let request = CordonRequest { is_cordoned };
-    let failure = match shared.view().members.get(&id) {
-        _ if id == snapshot.me => answer(shared, &request).await,
-        Some(member) => shared.peers.ask(member, &request).await?,
-        None => Some(format!("member {} is down; start its agent", node.name)),
+    let is_guarded = is_cordoned && !node.is_cordoned && !asked.force;
+    let refusal = format!(
+        "no node but {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another one, or add --force",
+        node.name
+    );
+    let change = async |is_cordoned| {
+        let request = CordonRequest { is_cordoned };
+        let failure = match shared.view().members.get(&id) {
+            _ if id == snapshot.me => answer(shared, &request).await,
+            Some(member) => shared.peers.ask(member, &request).await?,
+            None => Some(format!("member {} is down; start its agent", node.name)),
+        };
+        failure.map_or(Ok(id), Err)
     };
-    failure.map_or(Ok(id), Err)
+    if is_guarded && !has_other_ready(shared, &snapshot, id).await {
+        return Err(refusal);
+    }
+    change(is_cordoned).await?;
+    // Other nodes may have been cordoned at the same time.
+    if is_guarded && !has_other_ready(shared, &snapshot, id).await {
+        return change(false).await.and(Err(refusal));
+    }
+    Ok(id)
 }
 
 /// Changes this node, and waits for the disk.
@@ -71,6 +80,10 @@ pub(crate) async fn answer(shared: &Shared, request: &CordonRequest) -> Option<S
         return Some(format!("the agent of {} is ending", shared.inputs.config.name));
     }
     shared.disk.settled().await;
+    let mut snapshots = shared.inputs.snapshots.clone();
+    let shown = snapshots
+        .wait_for(|it| it.node(&it.me).is_none_or(|me| me.is_cordoned == request.is_cordoned));
+    drop(tokio::time::timeout(SNAPSHOT_TIMEOUT, async { shown.await.is_ok() }).await);
     let name = &shared.inputs.config.name;
     shared
         .disk

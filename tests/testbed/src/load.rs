@@ -164,7 +164,9 @@ impl Load {
         crate::wait_until(within, "no request is in progress", || {
             let state = self.shared.lock();
             let due = match self.shared.options.pace {
-                Pace::PerSecond(rate) => (self.elapsed().as_secs_f64() * f64::from(rate)) as usize + 1,
+                Pace::PerSecond(rate) => {
+                    (self.elapsed().as_secs_f64() * f64::from(rate)) as usize + 1
+                }
                 Pace::Workers(_) => state.begun as usize,
             };
             Ok((state.records.len() >= due).then_some(()))

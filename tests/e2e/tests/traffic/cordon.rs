@@ -51,6 +51,17 @@ fn a_cordoned_node_is_not_ready_and_serves_also_after_a_crash() -> Result<()> {
 fn haproxy_loses_no_request_while_each_agent_is_restarted() -> Result<()> {
     require(&["haproxy"])?;
     let (mut cluster, _tasks) = Cluster::with_web("balanced", Options::nodes(3), STACK, [0, 1, 2])?;
+    std::thread::scope(|scope| {
+        let cluster = &cluster;
+        let commands =
+            [0, 1, 2].map(|node| scope.spawn(move || cluster.try_cli(node, &["node", "cordon"])));
+        commands.into_iter().try_for_each(|it| {
+            it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map(drop)
+        })
+    })?;
+    let states = [readyz(&cluster, 0)?, readyz(&cluster, 1)?, readyz(&cluster, 2)?];
+    ensure!(states.contains(&200), "commands at the same time have cordoned all nodes");
+    (0..3).try_for_each(|node| cluster.cli(node, &["node", "uncordon"]).map(drop))?;
     let balancer = cluster.lab.client("lb2")?;
     let servers: String = (0..3)
         .map(|node| {
