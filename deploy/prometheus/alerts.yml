@@ -47,9 +47,9 @@ groups:
         annotations:
           summary: "{{ $value }} members of the cluster are down"
 
-      # `portolan tasks` shows why no task takes new flows.
+      # `portolan explain SERVICE` shows why no task takes new flows, and `portolan events SERVICE` since when.
       - alert: PortolanServiceWithoutHealthyTask
-        expr: count by (service) (portolan_service_healthy_tasks == 0 and portolan_service_tasks > 0) > 0
+        expr: count by (service) (portolan_service_down == 1 or (portolan_service_healthy_tasks == 0 and portolan_service_tasks > 0)) > 0
         for: 1m
         labels: {severity: critical}
         annotations:

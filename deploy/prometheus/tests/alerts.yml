@@ -132,6 +132,14 @@ tests:
     promql_expr_test:
       - {expr: 'ALERTS', eval_time: 20m, exp_samples: []}
 
+  - name: a service without any task is an alert until it is removed
+    interval: 1m
+    input_series:
+      - {series: 'portolan_service_down{instance="n1", service="web"}', values: '1x5 stale'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{severity="critical", alertstate="firing", service="web"})', eval_time: 3m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: 'ALERTS', eval_time: 7m, exp_samples: []}
+
   - name: a drained node hides no dead one
     interval: 1m
     input_series:

@@ -105,6 +105,7 @@ fn router(shared: Shared) -> Router {
             "/v1/entrances",
             get(async |State(it): State<Shared>| Json(Facts::gather(&it).await.entrances().rows())),
         )
+        .route("/v1/events", get(diagnosis::events))
         .route("/v1/verify", get(diagnosis::verify))
         .route("/v1/verify/ports", get(diagnosis::verify_ports))
         .route("/v1/netcheck", get(diagnosis::netcheck))

@@ -28,6 +28,7 @@ use crate::{
     components::{Components, Early},
     dns_clients, http,
     readiness::readiness,
+    recorder,
     reload::{self, Inheritance},
     runner::{self, Runner, Wires, state_dir::StateDir},
     shared::Shared,
@@ -178,6 +179,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     tasks.add("the admin API", admin::serve(shared.clone(), admin, tasks.ends()));
     tasks.add("the HTTP server", http::serve(shared.clone(), pages, tasks.ends()));
     tasks.add_endless("the list of DNS clients", dns_clients::follow(shared.clone(), containers));
+    tasks.add_endless("the history", recorder::follow(shared.clone()));
     tasks.add("systemd", systemd::notify(shared.clone(), beat, tasks.ends()));
 
     // This drops the last handles to the two threads, which then end.

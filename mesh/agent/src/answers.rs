@@ -3,6 +3,7 @@
 use clients::{BansRequest, BlockListRequest, LedgerRequest, TopRequest};
 use encryption::TrialRequest;
 use floating::AddressRequest;
+use history::EventsRequest;
 use peers::Request;
 use policy::FiltersRequest;
 use portolan_model::NodeId;
@@ -50,6 +51,7 @@ enum Question {
     Top(TopRequest),
     Cordon(CordonRequest),
     Ready,
+    Events(EventsRequest),
 }
 
 /// Answers the questions of other agents until it is told to end.
@@ -108,6 +110,9 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
         Question::Top(request) => request.respond(&clients.top_of_node(&request).await),
         Question::Cordon(request) => request.respond(&cordon::answer(shared, &request).await),
         Question::Ready => ReadyRequest.respond(&readiness::obstacles(shared).is_empty()),
+        Question::Events(request) => {
+            request.respond(&shared.components.history.of_node(&request.0).await)
+        }
         Question::Map => MapRequest.respond(&service_map.of_node().await),
         Question::Filters(request) => {
             request.respond(&policy.inspect(&request, forwarding.serves_docker_vips()))

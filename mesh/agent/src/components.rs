@@ -14,6 +14,7 @@ use forwarding::{
     overlay::OverlayHandle,
     planes::{PlaneHandle, PlanesStats},
 };
+use history::History;
 use peers::Peers;
 use policy::Policy;
 use portolan_api::{MapRow, Problem};
@@ -52,6 +53,7 @@ pub(crate) struct Components {
     pub floating: Floating,
     pub policy: Policy,
     pub service_map: ServiceMap,
+    pub history: History,
 }
 
 /// The parts of components that exist before the others, because the start needs them to restore the node's state.
@@ -76,6 +78,7 @@ pub(crate) struct Statuses {
     docker_overlays: DockerOverlays,
     policy: Arc<policy::Status>,
     refusing_unknown: BTreeSet<String>,
+    history: Option<Problem>,
 }
 
 /// The counters of components, which only a scrape reads.
@@ -103,6 +106,7 @@ impl Components {
         let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
         let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
         Self {
+            history: History::open(inputs, &peers, boot, portolan_command::VERSION),
             identities,
             sandboxes,
             forwarding,
@@ -126,6 +130,7 @@ impl Components {
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
             policy: self.policy.status.borrow().clone(),
             refusing_unknown: self.service_map.refusing_unknown(),
+            history: self.history.problem(),
         }
     }
 
@@ -160,6 +165,7 @@ pub(crate) fn clean(config: &Config, filtered: BTreeSet<PathBuf>) -> Vec<String>
     failed.extend(policy::clean(config, filtered).err());
     failed.extend(entrances::clean(&config.state_dir).err());
     failed.extend(clients::clean(&config.state_dir).err());
+    failed.extend(history::clean(&config.state_dir).err());
     failed.extend(sandboxes::clean(&config.state_dir).err());
     failed
 }
@@ -202,7 +208,12 @@ impl Statuses {
 
     /// Returns the problems of this node's data path.
     pub(crate) fn node_problems(&self, cx: &Context) -> Vec<Problem> {
-        [self.forwarding(cx).problems(), self.probes(cx).problems()].concat()
+        [
+            self.forwarding(cx).problems(),
+            self.probes(cx).problems(),
+            Vec::from_iter(self.history.clone()),
+        ]
+        .concat()
     }
 
     /// Returns the problems of the features that span the cluster. `without_agent` names the Swarm's nodes that have no agent.

@@ -18,6 +18,7 @@ mod log;
 mod metrics;
 mod readiness;
 mod record_diff;
+mod recorder;
 mod reload;
 mod requests;
 mod runner;

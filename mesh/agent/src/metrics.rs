@@ -97,6 +97,7 @@ impl Counted {
             to.add(&d::SERVICE_TASKS, &[name], view.tasks.len());
             let healthy = facts.count(view, TaskState::Healthy);
             to.add(&d::SERVICE_HEALTHY_TASKS, &[name], healthy);
+            to.add(&d::SERVICE_DOWN, &[name], facts.is_down(view));
         }
     }
 

@@ -88,6 +88,7 @@ pub(super) async fn run_until_stopped(
         () = shared.gossip.leave() => {}
         () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
     }
+    shared.components.history.close("its agent has stopped, and has left the cluster").await;
     let mut failed = shared.components.take_down(&shared.inputs.config, &mut tasks).await;
     // The runner would create again what is removed here.
     tasks.stop(runner::TASK).await;
@@ -131,6 +132,7 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
         }
     }
     shared.components.floating.keep_for_next_agent().await;
+    shared.components.history.close("its agent has stopped for a restart or a reload").await;
     // Without this, the members would report the node as down after two or three seconds.
     shared.gossip.pause(RESTART_WINDOW).await;
     drop(shared);

@@ -6,9 +6,11 @@ mod docker;
 mod evidence;
 mod explain;
 mod members;
+mod ranges;
 mod rows;
 mod subnets;
 mod swarm;
+mod untested;
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 

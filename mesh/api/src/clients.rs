@@ -43,7 +43,21 @@ pub struct PortTraffic {
     pub held: u64,
 }
 
-/// One client of a published port.
+/// A column by which clients are ranked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopOrder {
+    /// [`TopClient::open`].
+    Open,
+    /// [`TopClient::attempts`].
+    Attempts,
+    /// [`TopClient::refused`].
+    Refused,
+    /// [`TopClient::bytes_per_s`].
+    Bytes,
+}
+
+/// One client of a published port, or a range of clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopClient {
     /// An IPv4 address or an IPv6 /64, as `portolan ban` takes it.
@@ -58,6 +72,9 @@ pub struct TopClient {
     pub attempts: u64,
     /// The attempts that a ban or a limit refused.
     pub refused: u64,
+    /// The bytes from and to the client in the last second, on connections that are still open.
+    #[serde(default)]
+    pub bytes_per_s: u64,
     /// True if the client is banned now.
     pub banned: bool,
     /// The nodes at which it enters.

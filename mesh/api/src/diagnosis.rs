@@ -16,6 +16,20 @@ pub struct Explanation {
     pub client: Option<ExplainedClient>,
     /// Names and ports that are similar, if nothing matches.
     pub near: Vec<String>,
+    /// The parts of a range of clients that are treated differently, if a range was given.
+    #[serde(default)]
+    pub parts: Vec<ExplainedPart>,
+}
+
+/// Neighbouring clients that are treated alike.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExplainedPart {
+    /// The first address.
+    pub first: std::net::IpAddr,
+    /// The last address.
+    pub last: std::net::IpAddr,
+    /// Their treatment, or `None` for the rest of a range that has too many parts.
+    pub client: Option<ExplainedClient>,
 }
 
 /// A service, and its state on each node.

@@ -13,6 +13,7 @@
 //! | POST `/v1/attach` | [`Attach`] | [`TaskRow`] |
 //! | POST `/v1/node/drain`, `/v1/node/activate` | | [`NodeRow`] |
 //! | POST `/v1/node/cordon`, `/v1/node/uncordon` | [`SetCordon`] | [`NodeRow`] |
+//! | GET `/v1/events` with the fields of [`EventFilter`] | | [`Events`] |
 //! | POST `/v1/leave` | [`Leave`] | `{}`, when done |
 //! | GET `/v1/keys`, POST `/v1/keys/install`, `/v1/keys/use`, `/v1/keys/remove` | [`GossipKey`] | [`Keys`] |
 //! | GET `/v1/flows?limit=N&service=S` | | a list of `portolan_plane::FlowView`, each with its `service` |
@@ -52,6 +53,7 @@ mod clients;
 mod diagnosis;
 mod encryption;
 mod entrances;
+mod events;
 mod identity;
 mod map;
 mod ports;
@@ -70,20 +72,22 @@ pub use portolan_provider::TaskLocator;
 pub use addresses::{AddAddress, AddressMove, AddressRow};
 pub use clients::{
     AddBans, AddExemptions, Ban, BanRow, BansChanged, BlockListRow, EndExemptions, LiftBans,
-    MAX_LIST_ENTRIES, PortTraffic, RemoveBlockList, ReplaceBlockList, Top, TopClient, range_text,
+    MAX_LIST_ENTRIES, PortTraffic, RemoveBlockList, ReplaceBlockList, Top, TopClient, TopOrder,
+    range_text,
 };
 pub use diagnosis::{
-    Arrived, CanarySide, Check, ExplainedClient, ExplainedService, Explanation, NodeService,
-    PeerRow, SideTraffic,
+    Arrived, CanarySide, Check, ExplainedClient, ExplainedPart, ExplainedService, Explanation,
+    NodeService, PeerRow, SideTraffic,
 };
 pub use encryption::{EncryptionReport, Obstacles, SwitchEncryption, TunnelRow};
 pub use entrances::{EntranceRow, HiddenClients, RestrictionRow};
+pub use events::{AffectedClients, Event, EventFilter, Events, Repeats, SAME_EVENT_MS};
 pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
     RemoveNode, Revoked, Signed, SwitchToIdentities,
 };
 pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
-pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort};
+pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort, UntestedPort};
 pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,

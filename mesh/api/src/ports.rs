@@ -13,6 +13,22 @@ pub struct NodePorts {
     pub ports: Vec<TestedPort>,
     /// The reason why the node has not tested all its ports.
     pub untested: Option<String>,
+    /// The cluster's published ports that no node can test. Only the asked node lists them.
+    #[serde(default)]
+    pub untested_ports: Vec<UntestedPort>,
+}
+
+/// A published port that cannot be tested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UntestedPort {
+    /// The port, such as `8080:80/tcp`.
+    pub port: String,
+    /// The service's name.
+    pub service: String,
+    /// The reason.
+    pub reason: String,
+    /// True if the reason is a fault, so that its clients fail.
+    pub fails: bool,
 }
 
 /// The test of a port at one address.

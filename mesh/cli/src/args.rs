@@ -17,6 +17,7 @@ use crate::{
     bans::{BanArgs, BansArgs, UnbanArgs},
     cordon::{CordonArgs, UncordonArgs},
     encryption::EncryptionArgs,
+    events::EventsArgs,
     identity::{IdentityArgs, SignerCommand},
     join::JoinTokenArgs,
     top::TopArgs,
@@ -97,9 +98,14 @@ pub(crate) enum Command {
     /// List the tasks
     #[command(after_help = "Example: portolan tasks --format json | jq -r '.[].name'")]
     Tasks(Listing),
+    /// Show what has happened in the cluster in the last week
+    #[command(
+        after_help = "Times without a zone are local. docs/history.md explains the events.\n\nExamples:\n  portolan events\n  portolan events shop_web --since 03:00 --until 03:30\n  portolan events n2 --follow"
+    )]
+    Events(EventsArgs),
     /// Show the traffic and the busiest clients of published ports
     #[command(
-        after_help = "Refreshes in a terminal until Ctrl-C, and otherwise prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top 443/tcp --format json"
+        after_help = "Refreshes in a terminal until you press q, and otherwise prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top --by range --sort bytes\n  portolan top 443/tcp --format json"
     )]
     Top(TopArgs),
     /// Ban clients from all published ports, and end their connections
@@ -249,7 +255,7 @@ pub(crate) struct MapArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// A published port, the name of a service, or the address of a client
+    /// A published port, the name of a service, or the address or range of clients
     pub(crate) what: String,
     /// Judge a call of WHAT to this destination by the rules; exit 1 if they refuse it
     #[arg(value_name = "DESTINATION:PORT")]

@@ -19,6 +19,21 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
     for explained in &explanation.services {
         service(&mut text, explained, paint);
     }
+    for part in &explanation.parts {
+        let name = if part.first == part.last {
+            part.first.to_string()
+        } else {
+            format!("{}-{}", part.first, part.last)
+        };
+        let told = match &part.client {
+            Some(client) => self::explanation(
+                &name,
+                &Explanation { client: Some(client.clone()), ..Explanation::default() },
+            ),
+            None => format!("{name} has further parts; name a smaller range\n"),
+        };
+        text += &told;
+    }
     if let Some(client) = &explanation.client {
         let not_enforced = client.not_enforced.iter().take(SHOWN);
         if !client.bans.is_empty() {
@@ -54,7 +69,10 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
 
 /// Fails if the explanation is empty: no service, port or client matches.
 pub(crate) fn found(what: &str, explanation: &Explanation) -> Result<(), Failure> {
-    if !explanation.services.is_empty() || explanation.client.is_some() {
+    if !explanation.services.is_empty()
+        || explanation.client.is_some()
+        || !explanation.parts.is_empty()
+    {
         return Ok(());
     }
     let near = match explanation.near.as_slice() {

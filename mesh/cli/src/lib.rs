@@ -10,6 +10,7 @@ mod cordon;
 mod diagnosis;
 mod encryption;
 mod entrances;
+mod events;
 mod folded;
 mod help;
 mod hidden_clients;
@@ -23,6 +24,7 @@ mod problems;
 #[cfg(test)]
 mod reference;
 mod requests;
+mod screen;
 mod status;
 mod support;
 mod top;

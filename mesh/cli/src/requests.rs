@@ -25,8 +25,8 @@ use crate::{
     },
     bans,
     check::read_stack,
-    cordon, diagnosis, encryption, identity, join, keys, lists, map, problems, status, support,
-    top,
+    cordon, diagnosis, encryption, events, identity, join, keys, lists, map, problems, status,
+    support, top,
 };
 
 /// The time for the test of all ports. Thousands of tasks that do not answer take minutes.
@@ -126,9 +126,9 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             show(format, &peers, |peers| diagnosis::peers(peers))?;
             diagnosis::reached(&peers)
         }
-        Command::Top(args) => {
-            let query = args.what.as_ref().map(|what| format!("?what={}", escaped(what)));
-            top::run(client, &format!("/v1/top{}", query.unwrap_or_default()), &args).await
+        Command::Top(args) => top::run(client, args.what.as_deref().map(escaped), &args).await,
+        Command::Events(args) => {
+            events::run(client, args.what.as_deref().map(escaped), &args).await
         }
         Command::Ban(args) => bans::ban(client, args).await,
         Command::Unban(args) => bans::unban(client, args).await,

@@ -46,6 +46,16 @@ pub fn table(nodes: &[NodePorts]) -> String {
     } else if nodes.iter().all(|node| node.untested.is_none()) {
         text.push_str("No published TCP port has a task\n");
     }
+    for it in nodes.iter().flat_map(|node| &node.untested_ports) {
+        let _ = writeln!(
+            text,
+            "{}: {} of {}: {}",
+            if it.fails { "Fails" } else { "Not tested" },
+            it.port,
+            it.service,
+            it.reason
+        );
+    }
     for reason in nodes.iter().filter_map(|node| node.untested.as_ref()) {
         let _ = writeln!(text, "Not tested: {reason}");
     }
@@ -56,7 +66,14 @@ pub fn table(nodes: &[NodePorts]) -> String {
 pub fn all_work(nodes: &[NodePorts]) -> Result<(), Failure> {
     let failed = ports(nodes).filter(|(_, port)| !port.failures.is_empty()).count();
     let untested = nodes.iter().filter(|node| node.untested.is_some()).count();
+    let dead = nodes.iter().flat_map(|node| &node.untested_ports).filter(|it| it.fails).count();
     let lines = [
+        (dead > 0).then(|| {
+            format!(
+                "no healthy task for {}; `portolan explain SERVICE` tells more",
+                count(dead, "port")
+            )
+        }),
         (failed > 0).then(|| {
             let all = count(ports(nodes).count(), "test");
             format!("{failed} of {all} failed; docs/troubleshooting.md explains the steps")

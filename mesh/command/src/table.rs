@@ -27,6 +27,23 @@ impl Table {
         self
     }
 
+    /// Leaves out columns, in the order of their headers in `spare`, until no line is wider than `width`.
+    #[must_use]
+    pub fn fitted(mut self, width: usize, spare: &[&str]) -> Self {
+        for header in spare {
+            let is_wide = self.render().lines().any(|line| line.chars().count() > width);
+            if let Some(at) = self
+                .rows
+                .first()
+                .and_then(|all| all.iter().position(|it| it == header))
+                .filter(|_| is_wide)
+            {
+                self.rows.iter_mut().for_each(|row| drop(row.remove(at)));
+            }
+        }
+        self
+    }
+
     /// Returns the table as aligned lines.
     pub fn render(&self) -> String {
         let mut widths: Vec<usize> = Vec::new();

@@ -41,8 +41,33 @@ pub struct Observed {
     /// The projects of Compose that had a container waiting to start when one of their containers last ended or started.
     /// Compose creates a new container before it stops the old one.
     pub starting_projects: BTreeSet<String>,
+    /// The latest ends of containers.
+    pub exits: Vec<Exit>,
     /// The objects that could not be parsed.
     pub unreadable: Vec<Unreadable>,
+}
+
+/// The end of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exit {
+    /// The container's id.
+    pub container: String,
+    /// The exit code of its program.
+    pub code: i32,
+    /// True if it has run out of memory.
+    pub is_out_of_memory: bool,
+}
+
+impl std::fmt::Display for Exit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let cause = match self.code {
+            137 if self.is_out_of_memory => ", out of memory",
+            137 => ", by SIGKILL",
+            143 => ", by SIGTERM",
+            _ => "",
+        };
+        write!(f, "exit code {}{cause}", self.code)
+    }
 }
 
 /// The engine itself.
@@ -94,6 +119,8 @@ pub struct SwarmService {
     pub running: Option<u32>,
     /// The reason why no task keeps running, in the Swarm's words. The watcher takes it from the service's tasks.
     pub failure: Option<String>,
+    /// True if its last two tasks have both failed after they had started.
+    pub is_crash_looping: bool,
     /// The labels of the service.
     pub labels: BTreeMap<String, String>,
     /// The labels that each of its containers gets.

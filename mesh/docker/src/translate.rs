@@ -4,6 +4,7 @@ mod containers;
 mod labels;
 mod network;
 mod plain;
+mod selection;
 mod service;
 mod task;
 mod version;
@@ -26,6 +27,7 @@ pub use containers::NamedContainer;
 pub use labels::{LabelPolicy, LabelSource};
 use network::Networks;
 pub(crate) use network::is_ours as is_our_driver;
+pub use selection::{ONLY_ALL, ONLY_LABEL};
 pub use version::{is_of_swarm, is_same_state, next_state};
 
 /// The desired state that follows from the state of one engine. All lists are sorted by id.
@@ -209,9 +211,15 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     complain_of_the_engine(observed, &mut wanted.diagnostics);
     let networks = Networks::new(observed, &mut wanted);
     let mut services: BTreeMap<ServiceId, DesiredService> = BTreeMap::new();
+    let selection = selection::Selection::of(observed);
     for service in &observed.services {
-        let read =
-            service::of_swarm(service, &networks, &mut wanted.unserved, &mut wanted.diagnostics);
+        let read = service::of_swarm(
+            service,
+            &networks,
+            &selection,
+            &mut wanted.unserved,
+            &mut wanted.diagnostics,
+        );
         services.extend(read.map(|read| (read.service.id.clone(), read)));
     }
     wanted.unserved.sort_by(|one, other| one.id.cmp(&other.id));

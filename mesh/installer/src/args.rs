@@ -28,12 +28,19 @@ pub enum SwarmCommand {
 }
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub struct InstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
     /// Copy the image over ssh to the nodes that lack this build, as this user [default: as ssh is configured]
     #[arg(long, value_name = "USER", num_args = 0..=1, default_missing_value = "", value_parser = user)]
     pub(super) ssh: Option<String>,
+    /// Take over only these services, and later ones with the label portolan.enable=true [default: as installed, or all]
+    #[arg(long, value_name = "SERVICE", num_args = 1.., value_delimiter = ',')]
+    pub(super) only: Vec<String>,
+    /// Take over all services, after an installation with --only
+    #[arg(long, conflicts_with = "only")]
+    pub(super) all: bool,
     /// Install even if a node's firewall seems to close Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
@@ -60,6 +67,9 @@ pub struct UninstallArgs {
 /// The options that both commands have.
 #[derive(Debug, Args)]
 pub(super) struct Target {
+    /// Only check the nodes, and print what would happen
+    #[arg(long)]
+    pub(super) dry_run: bool,
     /// Portolan's image [default: that of this container, of the installation, or of this version]
     #[arg(long, value_name = "NAME", value_parser = image)]
     pub(super) image: Option<String>,

@@ -18,7 +18,8 @@ use crate::{
     manager::{Manager, Node, Service, names},
     port_test, ports,
     preflight::{self, Plan},
-    repair, restrictions, rollout,
+    preview::Preview,
+    repair, restrictions, rollout, selection,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
     version,
@@ -36,11 +37,25 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let spec = Spec::new(old.as_ref().map(|old| &old.0), &image)?;
     say(&format!("Checking {} with {}", count(nodes.len(), "node"), image.name));
     let running = manager.running(installed.as_ref()).await?;
-    let plan = preflight::run(&manager, args, (&spec, &image), &nodes, &running).await?;
+    let chosen = selection::label(args, old.as_ref());
+    let swarm =
+        restrictions::services(&manager, |it| selection::assume(it, chosen.as_deref())).await?;
+    selection::check(args, &swarm.0)?;
+    let outcomes = preflight::check(&manager, args, (&spec, &image), &nodes).await?;
+    let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
+    if args.target.dry_run {
+        let spec =
+            &wanted_spec(old.as_ref(), args, &image, plan.as_ref().unwrap_or(&Plan::default()))?;
+        let (installed, nodes, running, outcomes, swarm) =
+            (old.as_ref(), &nodes, &running, &outcomes, &swarm);
+        return Preview { args, installed, spec, nodes, running, outcomes, swarm }
+            .show(plan.map(drop));
+    }
+    let plan = plan?;
     // Agents from 0.5 on enforce the same restrictions.
     let enforces_less = |old: &Spec| version::numbers(old.version()) < vec![0, 5];
     if old.as_ref().is_none_or(|old| old.image() != spec.image() && enforces_less(old)) {
-        restrictions::confirm_closures(&manager).await?;
+        restrictions::confirm_closures(&swarm.1).await?;
     }
 
     let service = deploy(&manager, args, &image, &plan).await?;
@@ -96,6 +111,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         attempt != Some(Attempt::Unfinished),
         "{runs}, but the switch to encryption has not finished; run the command again, or with --no-encryption to stay in clear text"
     );
+    if let Some(line) = selection::describe(deployed.selection()) {
+        say(&line);
+    }
     let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };
     say(&format!("{runs}{caveat}. On a manager, `portolan status` shows more."));
     Ok(())
@@ -134,17 +152,16 @@ fn identities_are_due(spec: &Spec, reports: &BTreeMap<String, Report>) -> bool {
     spec.wants_identities() && !reports.values().any(|report| report.has_identity)
 }
 
-/// Creates or updates the service, and returns it as the Swarm has stored it.
-async fn deploy(
-    manager: &Manager,
+/// Returns the service as an installation wants it, apart from the key of a new one.
+fn wanted_spec(
+    installed: Option<&Spec>,
     args: &InstallArgs,
     image: &Image,
     plan: &Plan<'_>,
-) -> Result<Service> {
-    // The service may have changed during the check.
-    let installed = manager.service().await?;
-    let mut spec = Spec::new(installed.as_ref().map(|service| &service.spec), image)?;
+) -> Result<Spec> {
+    let mut spec = Spec::new(installed.map(|old| &old.0), image)?;
     spec.exclude(&plan.excluded.iter().map(|node| node.id.as_str()).collect::<Vec<_>>());
+    spec.set_selection(selection::label(args, installed));
     if let Some(path) = &args.address_command {
         spec.set_address_command(path);
     }
@@ -154,10 +171,30 @@ async fn deploy(
     if installed.is_none() || (args.no_encryption && spec.wants_encryption() == Some(true)) {
         spec.set_wants_encryption(!args.no_encryption);
     }
+    if installed.is_none() {
+        spec.set_wants_identities(!args.shared_key);
+        spec.set_new_defaults();
+    }
+    Ok(spec)
+}
+
+/// Creates or updates the service, and returns it as the Swarm has stored it.
+async fn deploy(
+    manager: &Manager,
+    args: &InstallArgs,
+    image: &Image,
+    plan: &Plan<'_>,
+) -> Result<Service> {
+    // The service may have changed during the check.
+    let installed = manager.service().await?;
+    let mut spec = wanted_spec(
+        installed.as_ref().map(|it| Spec(it.spec.clone())).as_ref(),
+        args,
+        image,
+        plan,
+    )?;
     match installed {
         None => {
-            spec.set_wants_identities(!args.shared_key);
-            spec.set_new_defaults();
             spec.set_secret(&key(manager).await?);
             say(&format!("Starting the service {SERVICE}"));
             manager.engine.post::<Value>("/services/create", &spec.0).await?;

@@ -34,5 +34,10 @@ pub(super) async fn show(manager: &Manager, spec: &Spec, node: &Node, timeout: D
 
 /// Does the job on its node. Returns the table, because all rows would not fit into a line of the job's log.
 pub(super) async fn step(client: Client) -> Result<String> {
-    Ok(ports::table(&client.get::<Vec<NodePorts>>("/v1/verify/ports").await?))
+    let mut nodes: Vec<NodePorts> = client.get("/v1/verify/ports").await?;
+    for node in &mut nodes {
+        node.untested_ports.retain(|it| it.fails);
+        node.untested_ports.truncate(15);
+    }
+    Ok(ports::table(&nodes))
 }

@@ -30,26 +30,22 @@ pub(super) struct Plan<'a> {
     pub(super) faulty: Vec<&'a Node>,
 }
 
-/// Runs the image on every node, and prints a line for each node that will get no agent.
-///
-/// # Errors
-/// Fails if an installation would leave the Swarm worse than it is.
-pub(super) async fn run<'a>(
+/// The answers of the nodes to their check.
+pub(super) type Outcomes<'a> = Vec<(&'a Node, Outcome<Checked>)>;
+
+/// Runs the image on every node. Copies it to those that lack it, if the options say so.
+pub(super) async fn check<'a>(
     manager: &Manager,
     args: &InstallArgs,
     (spec, image): (&Spec, &Image),
     nodes: &'a [Node],
-    running: &BTreeMap<String, Task>,
-) -> Result<Plan<'a>> {
+) -> Result<Outcomes<'a>> {
     for node in nodes {
         if let Some(obstacle) = node.obstacle {
             node.say(&format!("skipped: {}", describe(obstacle, node, image)));
         }
     }
     let active: Vec<&Node> = nodes.iter().filter(|node| node.obstacle.is_none()).collect();
-    if spec.uses_host_names() {
-        refuse_twins(&active)?;
-    }
     let identify = image.build.iter().flat_map(|_| ["--image".to_owned(), image.name.clone()]);
     let options: Vec<String> =
         identify.chain(["--peers".to_owned()]).chain(addresses(active.iter().copied())).collect();
@@ -57,18 +53,34 @@ pub(super) async fn run<'a>(
     let check = || job::run::<Checked>(manager, spec, ("check", &options), &active, timeout);
 
     let mut outcomes = check().await?;
-    refuse_other_agents(&outcomes)?;
     let lacking = lacking_image(&outcomes, image);
     if let Some(user) = args.ssh.as_deref().filter(|_| image.build.is_some() && !image.is_own)
         && !lacking.is_empty()
+        && refuse_other_agents(&outcomes).is_ok()
     {
         ensure!(
             ssh::copy(manager, &image.name, &lacking, user, timeout).await?,
             "cannot copy the image to all nodes; `ssh ADDRESS docker version` has to work without a question, or name another user with --ssh USER; {UNCHANGED}"
         );
         outcomes = check().await?;
-        refuse_other_agents(&outcomes)?;
     }
+    Ok(outcomes)
+}
+
+/// Prints a line for each node that will get no agent.
+///
+/// # Errors
+/// Fails if an installation would leave the Swarm worse than it is.
+pub(super) fn judge<'a>(
+    args: &InstallArgs,
+    (spec, image): (&Spec, &Image),
+    (nodes, outcomes): (&'a [Node], Outcomes<'a>),
+    running: &BTreeMap<String, Task>,
+) -> Result<Plan<'a>> {
+    if spec.uses_host_names() {
+        refuse_twins(&nodes.iter().filter(|node| node.obstacle.is_none()).collect::<Vec<_>>())?;
+    }
+    refuse_other_agents(&outcomes)?;
     refuse_missing_image(&lacking_image(&outcomes, image), image, args)?;
     refuse_unsupported_image(&outcomes, image)?;
     let plan = sort(outcomes, image, running)?;

@@ -25,8 +25,8 @@ const MAX_LINES: usize = 60;
 
 /// Prints the services that this version closes to some clients, although 0.4 and Swarm's mesh let them in. In a terminal, it
 /// asks before it goes on.
-pub(super) async fn confirm_closures(manager: &Manager) -> Result<()> {
-    let lines = closures(&services(manager).await?.1);
+pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
+    let lines = closures(wanted);
     if lines.is_empty() {
         return Ok(());
     }
@@ -53,7 +53,7 @@ pub(super) async fn name_changes(
     manager: &Manager,
     changes: impl Iterator<Item = (&Node, &String)>,
 ) -> Result<()> {
-    let (observed, wanted) = services(manager).await?;
+    let (observed, wanted) = services(manager, |_| {}).await?;
     let mut lines = changes_of_swarm(&observed, &wanted);
     let mut of_nodes = BTreeMap::<&str, Vec<&Node>>::new();
     for (node, line) in changes {
@@ -107,8 +107,11 @@ pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
         .collect()
 }
 
-/// Reads the Swarm's services as the agents will.
-async fn services(manager: &Manager) -> Result<(Observed, DesiredState)> {
+/// Reads the Swarm's services as the agents will, after a change that is still to come.
+pub(super) async fn services(
+    manager: &Manager,
+    change: impl FnOnce(&mut Observed),
+) -> Result<(Observed, DesiredState)> {
     let listed: Value = manager.engine.get("/services").await?;
     let (services, unreadable) = read_list(listed)
         .map_err(|error| anyhow!(error.reason))
@@ -119,12 +122,15 @@ async fn services(manager: &Manager) -> Result<(Observed, DesiredState)> {
             service.name, service.reason
         ));
     }
-    let observed = Observed { services, ..Observed::default() };
+    let networks =
+        read_list(manager.engine.get("/networks").await?).map(|it| it.0).unwrap_or_default();
+    let mut observed = Observed { services, networks, ..Observed::default() };
+    change(&mut observed);
     let wanted = translate(&observed, &LabelPolicy::default());
     Ok((observed, wanted))
 }
 
-fn closures(wanted: &DesiredState) -> Vec<String> {
+pub(super) fn closures(wanted: &DesiredState) -> Vec<String> {
     let misread = wanted.diagnostics.iter().filter(|it| it.diagnostic.shuts_out);
     let mut lines: Vec<String> = misread.map(|it| it.diagnostic.to_string()).collect();
     for service in declared(wanted) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use portolan_config::swarm_service::{NODE_ROOT, NODE_USR, VERSION_LABEL};
+use portolan_docker::ONLY_LABEL;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -115,9 +116,29 @@ impl Spec {
         self.push(ENV, json!("PORTOLAN_HOLD=30s"));
     }
 
+    /// Returns the names of the only services that the agents take over, as their label has them.
+    pub(super) fn selection(&self) -> Option<&str> {
+        Some(self.label(ONLY_LABEL)).filter(|it| !it.is_empty())
+    }
+
+    pub(super) fn set_selection(&mut self, label: Option<String>) {
+        self.set(&format!("/Labels/{ONLY_LABEL}"), label.map(Value::from));
+    }
+
+    /// Returns the value of the variable `PORTOLAN_NAME`.
+    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+        let prefix = format!("PORTOLAN_{name}=");
+        items(&self.0, ENV).iter().find_map(|it| text(it, "").strip_prefix(&prefix))
+    }
+
+    /// Returns true if the Swarm would not replace the agents for another specification.
+    pub(super) fn has_same_tasks(&self, other: &Self) -> bool {
+        self.0.get("TaskTemplate") == other.0.get("TaskTemplate")
+    }
+
     /// Returns true if the agents are named after their hosts.
     pub(super) fn uses_host_names(&self) -> bool {
-        !items(&self.0, ENV).iter().any(|it| text(it, "").starts_with("PORTOLAN_NAME="))
+        self.variable("NAME").is_none()
     }
 
     /// Lets the agents run a program of their nodes for floating addresses. An empty path takes that away.

@@ -59,6 +59,8 @@ pub(super) struct Checked {
     pub(super) encrypts_docker: bool,
     /// True if IPVS is not loaded, which Swarm's own mesh needs.
     pub(super) lacks_ipvs: bool,
+    /// The reason why the node's kernel will run no fast path.
+    pub(super) no_fast_path: Option<String>,
     /// The ports of containers and stack files that will open or close without the agent. A removal asks for them.
     pub(super) port_changes: Vec<String>,
 }
@@ -86,6 +88,17 @@ pub(super) struct Report {
     pub(super) problems: Vec<String>,
     /// The problems that end when the overlay is encrypted.
     pub(super) clear_text_problems: Vec<String>,
+}
+
+/// Returns what the kernel lacks for a fast path. Only an agent finds out for certain, by loading its programs.
+fn kernel_lack() -> Option<String> {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
+    let numbers: Vec<u32> =
+        release.split(['.', '-']).take(2).map_while(|it| it.trim().parse().ok()).collect();
+    if numbers < vec![5, 15] {
+        return Some(format!("Linux {} is older than 5.15", release.trim()));
+    }
+    (!Path::new("/sys/kernel/btf/vmlinux").exists()).then(|| "its kernel has no BTF".to_owned())
 }
 
 /// Does a step on this node.
@@ -119,6 +132,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                 nft_error,
                 encrypts_docker,
                 lacks_ipvs,
+                no_fast_path: kernel_lack(),
                 port_changes,
                 ..checked
             })?

@@ -64,6 +64,27 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         );
     }
 
+    if args.target.dry_run {
+        for node in &nodes {
+            node.say(&match unable.iter().find(|(it, _)| it.id == node.id) {
+                Some((_, reason)) => format!("not checked, and would not be cleaned: {reason}"),
+                None if node.obstacle.is_some() => {
+                    "not checked, and would not be cleaned: it runs no job now".to_owned()
+                }
+                None if has_agent(node) => "would lose its agent, and be cleaned".to_owned(),
+                None => "has no agent, and would be cleaned".to_owned(),
+            });
+        }
+        say(
+            "Swarm's mesh and IPVS would get all ports and virtual addresses of the Swarm back, and tasks would see their addresses instead of the clients'.",
+        );
+        let networks = if encrypting.is_some() { ", also on Docker's networks" } else { "" };
+        say(&format!(
+            "Portolan's encryption would end{networks}. So would its rules, holds and floating addresses, and its history would be deleted."
+        ));
+        say("This was a dry run.");
+        return Ok(());
+    }
     if let Some(node) = encrypting {
         encryption::open_docker(&manager, &spec, node, timeout).await?;
     }

@@ -242,6 +242,16 @@ impl Snapshot {
             .filter_map(|id| self.tasks.get(id))
     }
 
+    /// Returns true if a service or one of its canaries has a healthy task that has not stopped listening.
+    pub fn has_listening_task(&self, view: &ServiceView) -> bool {
+        let sides =
+            [&view.service.id].into_iter().chain(view.links.canaries.iter().map(|it| &it.0));
+        let mut tasks = sides.flat_map(|id| self.tasks_of(id));
+        tasks.any(|it| {
+            it.state == TaskState::Healthy && it.task.weight > 0 && !it.task.has_stopped_listening()
+        })
+    }
+
     /// Returns the networks that this node is on, each with the node's gateway address.
     pub fn own_networks(&self) -> impl Iterator<Item = (&NetworkView, Ipv4Addr)> {
         self.networks.values().filter_map(|view| Some((view, view.gateway(&self.me)?)))

@@ -8,10 +8,12 @@ use axum::{
     routing::{get, post},
 };
 use clients::TopRequest;
+use history::Kind;
 use portolan_api::{
     AddBans, AddExemptions, BanRow, BansChanged, BlockListRow, EndExemptions, LiftBans,
-    RemoveBlockList, ReplaceBlockList, Top,
+    RemoveBlockList, ReplaceBlockList, Top, TopOrder, range_text,
 };
+use portolan_command::table::shorten;
 use serde::Deserialize;
 
 use super::refusal::{Answer, Body, Refusal};
@@ -42,22 +44,48 @@ pub(super) fn routes() -> Router<Shared> {
 #[serde(deny_unknown_fields)]
 struct TopQuery {
     what: Option<String>,
+    sort: Option<TopOrder>,
+    #[serde(default)]
+    by_range: bool,
 }
 
 async fn top(
     State(shared): State<Shared>,
     query: Result<Query<TopQuery>, QueryRejection>,
 ) -> Answer<Top> {
-    let mut request = TopRequest::default();
-    if let Some(what) = query.map_err(|error| Refusal::bad_input(error.body_text()))?.0.what {
-        let Subject::Services(services, port) = Facts::gather(&shared).await.subject(&what) else {
-            return Err(Refusal::bad_input(format!(
-                "no service publishes {what} or has that name; `portolan services` lists them"
-            )));
-        };
-        request = TopRequest { services, port };
+    let TopQuery { what, sort, by_range } =
+        query.map_err(|error| Refusal::bad_input(error.body_text()))?.0;
+    let mut request = TopRequest { sort, by_range, counts_bytes: true, ..TopRequest::default() };
+    if let Some(what) = what {
+        match Facts::gather(&shared).await.subject(&what) {
+            Subject::Services(services, port) => {
+                (request.services, request.port) = (services, port);
+            }
+            Subject::Client(ip) => request.clients = Some(ip.to_canonical().into()),
+            Subject::Range(range) => request.clients = Some(range),
+            Subject::Unknown(_) => {
+                return Err(Refusal::bad_input(format!(
+                    "no service publishes {what} or has that name; `portolan services` lists them"
+                )));
+            }
+        }
     }
     Ok(Json(shared.components.clients.top(&request).await))
+}
+
+/// Adds a change to the history, unless it has changed nothing.
+fn record(shared: &Shared, verb: &str, changed: BansChanged) -> Json<BansChanged> {
+    let ranges: Vec<String> = changed.bans.iter().map(|it| range_text(it.ban.range)).collect();
+    let object = changed.list.as_ref().map_or_else(|| shorten(&ranges, 5), |it| it.name.clone());
+    let reason = changed.bans.first().map(|it| &it.ban.reason).filter(|it| !it.is_empty());
+    if !object.is_empty() {
+        let reason = reason.map(|it| format!(" ({it})")).unwrap_or_default();
+        shared
+            .components
+            .history
+            .record(Kind::BansChanged, format!("an operator has {verb} {object}{reason}"));
+    }
+    Json(changed)
 }
 
 async fn list(State(shared): State<Shared>) -> Json<Vec<BanRow>> {
@@ -65,11 +93,17 @@ async fn list(State(shared): State<Shared>) -> Json<Vec<BanRow>> {
 }
 
 async fn ban(State(shared): State<Shared>, Body(request): Body<AddBans>) -> Answer<BansChanged> {
-    shared.components.clients.ban(&request).await.map(Json).map_err(Refusal::bad_input)
+    let changed = shared.components.clients.ban(&request).await.map_err(Refusal::bad_input)?;
+    Ok(if request.jail.is_some() { Json(changed) } else { record(&shared, "banned", changed) })
 }
 
 async fn unban(State(shared): State<Shared>, Body(request): Body<LiftBans>) -> Json<BansChanged> {
-    Json(shared.components.clients.unban(&request).await)
+    let changed = shared.components.clients.unban(&request).await;
+    if request.jail.is_some() {
+        Json(changed)
+    } else {
+        record(&shared, "lifted the ban of", changed)
+    }
 }
 
 #[derive(Deserialize)]
@@ -94,14 +128,24 @@ async fn exempt(
     State(shared): State<Shared>,
     Body(request): Body<AddExemptions>,
 ) -> Answer<BansChanged> {
-    shared.components.clients.exempt(&request).await.map(Json).map_err(Refusal::bad_input)
+    shared
+        .components
+        .clients
+        .exempt(&request)
+        .await
+        .map(|it| record(&shared, "exempted", it))
+        .map_err(Refusal::bad_input)
 }
 
 async fn end_exemptions(
     State(shared): State<Shared>,
     Body(request): Body<EndExemptions>,
 ) -> Json<BansChanged> {
-    Json(shared.components.clients.end_exemptions(&request).await)
+    record(
+        &shared,
+        "ended the exemption of",
+        shared.components.clients.end_exemptions(&request).await,
+    )
 }
 
 async fn lists(State(shared): State<Shared>) -> Json<Vec<BlockListRow>> {
@@ -112,12 +156,22 @@ async fn replace_list(
     State(shared): State<Shared>,
     Body(request): Body<ReplaceBlockList>,
 ) -> Answer<BansChanged> {
-    shared.components.clients.replace_list(&request).await.map(Json).map_err(Refusal::bad_input)
+    shared
+        .components
+        .clients
+        .replace_list(&request)
+        .await
+        .map(|it| record(&shared, "loaded the block list", it))
+        .map_err(Refusal::bad_input)
 }
 
 async fn remove_list(
     State(shared): State<Shared>,
     Body(request): Body<RemoveBlockList>,
 ) -> Json<BansChanged> {
-    Json(shared.components.clients.remove_list(&request.name).await)
+    record(
+        &shared,
+        "removed the block list",
+        shared.components.clients.remove_list(&request.name).await,
+    )
 }

@@ -8,8 +8,8 @@ use axum::{
 };
 use peers::fan_out;
 use portolan_api::{
-    Arrived, CallVerdict, Check, ExplainedService, Explanation, NodePorts, NodeService, PeerRow,
-    TraceFrontend,
+    Arrived, CallVerdict, Check, EventFilter, Events, ExplainedPart, ExplainedService, Explanation,
+    NodePorts, NodeService, PeerRow, TraceFrontend,
 };
 use portolan_gossip::Member;
 use portolan_model::{NodeId, Remedy, ServiceId};
@@ -29,6 +29,17 @@ use crate::{
     views::{Facts, Subject},
 };
 
+/// The most parts of a range that `explain` judges.
+const MAX_PARTS: usize = 32;
+
+pub(super) async fn events(
+    State(shared): State<Shared>,
+    query: Result<Query<EventFilter>, QueryRejection>,
+) -> Result<Json<Events>, Refusal> {
+    let Query(filter) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
+    Ok(Json(shared.components.history.of_cluster(filter).await))
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ExplainQuery {
@@ -44,6 +55,20 @@ pub(super) async fn explain(
     let mut explanation = Explanation::default();
     match facts.subject(&query.what) {
         Subject::Unknown(near) => explanation.near = near,
+        Subject::Range(range) => {
+            let (clients, mut parts) = (&shared.components.clients, Vec::<ExplainedPart>::new());
+            for (at, [first, last]) in
+                facts.parts(range, &clients.banned(range)).into_iter().enumerate()
+            {
+                let client = (at < MAX_PARTS)
+                    .then(|| facts.entrances().client(first, clients.bans_of(first)));
+                match parts.last_mut() {
+                    Some(part) if part.client == client => part.last = last,
+                    _ => parts.push(ExplainedPart { first, last, client }),
+                }
+            }
+            explanation.parts = parts;
+        }
         Subject::Client(ip) => {
             explanation.client =
                 Some(facts.entrances().client(ip, shared.components.clients.bans_of(ip)));
@@ -121,7 +146,11 @@ pub(super) async fn verify(State(shared): State<Shared>) -> Json<Vec<Check>> {
 }
 
 pub(super) async fn verify_ports(State(shared): State<Shared>) -> Json<Vec<NodePorts>> {
-    Json(port_test::of_all_nodes(&shared.components.probes).await)
+    let mut nodes = port_test::of_all_nodes(&shared.components.probes).await;
+    if let Some(own) = nodes.iter_mut().find(|it| it.node == shared.inputs.config.name) {
+        own.untested_ports = Facts::gather(&shared).await.untested_ports();
+    }
+    Json(nodes)
 }
 
 async fn checks(shared: &Shared) -> Vec<Check> {

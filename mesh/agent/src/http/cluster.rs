@@ -13,7 +13,7 @@ use axum::{
     routing::get,
 };
 use clients::TopRequest;
-use portolan_api::{ClusterMap, ClusterProblems, Top};
+use portolan_api::{ClusterMap, ClusterProblems, EventFilter, Events, Top};
 use serde::Serialize;
 use service_map::{LayoutCache, MapView, Selection};
 use tokio::{
@@ -26,6 +26,8 @@ use crate::{requests, shared::Shared};
 
 /// The time for which an answer is served again.
 const MAX_AGE: Duration = Duration::from_secs(4);
+/// The time that the timeline shows.
+const TIMELINE_MS: u64 = 86_400_000;
 /// The headers by which a reverse proxy shows itself.
 const PROXY_HEADERS: [&str; 5] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
@@ -39,11 +41,13 @@ pub(super) fn routes<S>(shared: Shared) -> Router<S> {
         .route("/page/map.json", get(map_view))
         .route("/page/problems.json", get(problems))
         .route("/page/top.json", get(top))
+        .route("/page/events.json", get(events))
         .with_state(Arc::new(Cluster {
             shared,
             map: Cached::default(),
             problems: Cached::default(),
             top: Cached::default(),
+            events: Cached::default(),
             layouts: Mutex::new((LayoutCache::default(), Instant::now())),
         }))
 }
@@ -53,6 +57,7 @@ struct Cluster {
     map: Cached<ClusterMap>,
     problems: Cached<ClusterProblems>,
     top: Cached<Top>,
+    events: Cached<Events>,
     /// The drawings, and the earliest time for the next one. Readers thus get at most a quarter of a CPU for layouts.
     layouts: Mutex<(LayoutCache, Instant)>,
 }
@@ -79,6 +84,23 @@ async fn map_view(
 
 async fn problems(State(cluster): State<Arc<Cluster>>) -> Json<ClusterProblems> {
     Json(cluster.problems.get(Box::pin(requests::cluster_problems(&cluster.shared))).await)
+}
+
+/// Answers with finished lines. Bans stay out, because they name clients.
+async fn events(State(cluster): State<Arc<Cluster>>) -> Json<Events> {
+    let filter = EventFilter {
+        since_ms: base::now_ms().saturating_sub(TIMELINE_MS),
+        ..EventFilter::default()
+    };
+    let (mut all, of_bans) = (
+        cluster.events.get(cluster.shared.components.history.of_cluster(filter)).await,
+        history::Kind::BansChanged.code(),
+    );
+    all.events.retain(|it| it.code != of_bans);
+    for event in &mut all.events {
+        event.text = event.line();
+    }
+    Json(all)
 }
 
 #[derive(Serialize)]

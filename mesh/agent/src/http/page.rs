@@ -3,12 +3,13 @@
 use axum::{Router, http::header::CONTENT_TYPE, response::Html, routing::get};
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 7] = [
     ("/page/style.css", "text/css", include_str!("page/style.css")),
     ("/page/main.js", SCRIPT, include_str!("page/main.js")),
     ("/page/widgets.js", SCRIPT, include_str!("page/widgets.js")),
     ("/page/overview.js", SCRIPT, include_str!("page/overview.js")),
     ("/page/lists.js", SCRIPT, include_str!("page/lists.js")),
+    ("/page/events.js", SCRIPT, include_str!("page/events.js")),
     ("/page/map.js", SCRIPT, include_str!("page/map.js")),
 ];
 

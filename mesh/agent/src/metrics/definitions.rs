@@ -36,6 +36,8 @@ base::define_metrics! {
         "Tasks of the service on all nodes.";
     SERVICE_HEALTHY_TASKS = Gauge "portolan_service_healthy_tasks" ["service"]
         "Tasks of the service on all nodes that take new flows.";
+    SERVICE_DOWN = Gauge "portolan_service_down" ["service"]
+        "1 if the service should have a task that takes new flows, and has none or only tasks that keep exiting, otherwise 0.";
 
 
 

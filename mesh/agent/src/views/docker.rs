@@ -193,9 +193,18 @@ impl Facts {
             VipsStatus::Lost(reason) => {
                 Some(format!("containers on this node cannot reach it by name: {reason}"))
             }
-            VipsStatus::Unused | VipsStatus::Served if self.may_lack_tasks(view) => None,
+            VipsStatus::Unused | VipsStatus::Served
+                if self.may_lack_tasks(view) || self.has_failing_tasks(view) =>
+            {
+                None
+            }
             VipsStatus::Unused | VipsStatus::Served => view.tasks.is_empty().then(|| {
-                "containers cannot reach it by name, because none of its tasks runs on a node with an agent".to_owned()
+                let place = if self.swarm.without_agent.is_empty() {
+                    ""
+                } else {
+                    " on a node with an agent"
+                };
+                format!("containers cannot reach it by name, because none of its tasks runs{place}")
             }),
         }
     }

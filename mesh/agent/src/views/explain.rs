@@ -26,6 +26,8 @@ pub(crate) enum Subject {
     Services(Vec<ServiceId>, Option<TraceFrontend>),
     /// A client's address.
     Client(IpAddr),
+    /// A range of clients.
+    Range(ipnetwork::IpNetwork),
     /// Nothing that exists. The strings name what is similar.
     Unknown(Vec<String>),
 }
@@ -42,6 +44,10 @@ impl Facts {
             } else {
                 Subject::Services(found, None)
             };
+        }
+        // The parser of ranges also takes `80/8`.
+        if let Some(range) = what.parse().ok().filter(|_| what.contains(['.', ':'])) {
+            return Subject::Range(range);
         }
         let Ok(asked) = what.parse::<TraceFrontend>() else {
             let found =
@@ -138,7 +144,10 @@ impl Facts {
             problems.extend(own.map(|problem| problem.to_string()));
             if let Some(hold) = self.hold(view, stats) {
                 problems.push(hold);
-            } else if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
+            } else if view.tasks.is_empty()
+                && is_of_swarm(view.service.spec_version)
+                && !self.has_failing_tasks(view)
+            {
                 problems.push(format!(
                     "service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager"
                 ));

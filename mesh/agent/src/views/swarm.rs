@@ -42,6 +42,7 @@ struct ServiceReport {
     /// True if the service was just created or changed.
     is_changing: bool,
     failure: Option<String>,
+    is_crash_looping: bool,
     /// The ports in host mode, which Docker serves.
     host_ports: Vec<PublishedPort>,
 }
@@ -59,6 +60,7 @@ impl Facts {
                 running: service.running.map(|tasks| tasks as usize),
                 is_changing: self.is_recent(service.updated_ms),
                 failure: service.failure.clone(),
+                is_crash_looping: service.is_crash_looping,
                 host_ports: Vec::new(),
             };
             services.extend(service.id.parse::<ServiceId>().ok().map(|id| (id, report)));
@@ -181,12 +183,36 @@ impl Facts {
         })
     }
 
+    /// Returns true if the Swarm says why no task of a service keeps running. In a crash loop each task runs for a moment.
+    pub(super) fn has_failing_tasks(&self, view: &ServiceView) -> bool {
+        self.report_of(view).is_some_and(|it| {
+            it.failure.is_some() && (it.is_crash_looping || view.tasks.is_empty())
+        })
+    }
+
+    /// Returns true if a service should have a task that takes connections, and has none that lasts. A service of the Swarm
+    /// without ports may be a job that has finished.
+    pub(crate) fn is_down(&self, view: &ServiceView) -> bool {
+        let service = &view.service;
+        let is_expected = !view.tasks.is_empty() || service.is_of_swarm() && !view.ports.is_empty();
+        let is_failing = self.has_failing_tasks(view)
+            && (!view.ports.is_empty()
+                || self.report_of(view).is_some_and(|it| it.is_crash_looping));
+        !service.is_scaled_to_zero
+            && (is_failing || is_expected && !self.cx.snapshot.has_listening_task(view))
+    }
+
     /// Returns why the cluster has fewer tasks of a service than the Swarm wants, if that is a problem.
     pub(super) fn missing_tasks(&self, view: &ServiceView) -> Option<Problem> {
         let report = self.report_of(view)?;
-        if let Some(failure) = report.failure.as_ref().filter(|_| view.tasks.is_empty()) {
+        if let Some(failure) = report.failure.as_ref().filter(|_| self.has_failing_tasks(view)) {
             let name = &view.service.name;
-            let observed = format!("none of its tasks runs: {failure}");
+            let state = if report.is_crash_looping {
+                "its tasks keep exiting"
+            } else {
+                "none of its tasks runs"
+            };
+            let observed = format!("{state}: {failure}");
             let remedy = format!("see `docker service ps --no-trunc {name}` on a manager");
             return Some(service_problem(Code::ServiceTasksFail, view, observed).remedy(remedy));
         }

@@ -137,6 +137,8 @@ codes! {
     TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
     PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
 
+    TargetPortWrong = "target_port_wrong", Warning, Subject, "publish a port at which the task listens, and let it listen on all addresses";
+    HistoryNotSaved = "history_not_saved", Warning, Subject, "give the state directory room, and make it writable";
     CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/deployments.md says where a canary gets its share";
     BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";

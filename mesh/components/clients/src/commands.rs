@@ -28,7 +28,9 @@ impl Clients {
         check(request, &spared, &self.swarm_subnets())?;
         let change = self.change(|ledger, now| add(ledger, request, &self.inputs.config.name, now));
         let (delta, bans) = change.transpose()?.unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
+        if let Some(jail) = &request.jail {
+            tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
+        }
         let warnings = self.warnings(&request.ranges, &spared);
         Ok(self
             .spread_within(
@@ -44,7 +46,9 @@ impl Clients {
         let (delta, bans) = self
             .change(|ledger, now| lift(ledger, request, &self.inputs.config.name, now))
             .unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
+        if let Some(jail) = &request.jail {
+            tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
+        }
         let asked: Addresses = request.ranges.iter().copied().collect();
         let remaining = self.ledger().rows(monotonic_ms(), |ban| asked.meets(&ban.range.into()));
         let listed = self.in_planes.borrow().list.listed().and(&asked);

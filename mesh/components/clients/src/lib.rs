@@ -130,6 +130,20 @@ impl Clients {
         rows
     }
 
+    /// Returns the clients in a range that a ban or a block list keeps out.
+    pub fn banned(&self, range: ipnetwork::IpNetwork) -> portolan_plane::Clients {
+        let (list, range) =
+            (self.in_planes.borrow().list.clone(), portolan_plane::Clients::from(range));
+        let bans = self.ledger().rows(monotonic_ms(), |ban| range.meets(&ban.range.into()));
+        let bans = bans.iter().map(|it| it.ban.range).collect::<portolan_plane::Clients>();
+        let all = bans
+            .less(&self.spared(&self.ledger()).exempt())
+            .prefixes()
+            .into_iter()
+            .chain(list.listed().and(&range).prefixes());
+        all.collect()
+    }
+
     fn ledger(&self) -> Ledger {
         self.ledger.borrow().clone()
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 use ipnetwork::IpNetwork;
 use portolan_api::{
     AddExemptions, Ban, BanRow, BansChanged, BlockListRow, EndExemptions, MAX_LIST_ENTRIES,
-    ReplaceBlockList, range_text,
+    ReplaceBlockList,
 };
 use tokio::task::block_in_place;
 
@@ -36,7 +36,6 @@ impl Clients {
             Ok::<_, String>(delta)
         });
         let delta = delta.transpose()?.unwrap_or_default();
-        tracing::info!(name = version.name, entries = version.entries, "replaced a block list");
         let list = Some(self.list_row(&version, Some(&content)));
         Ok(self.spread(delta, BansChanged { list, ..BansChanged::default() }).await)
     }
@@ -45,9 +44,6 @@ impl Clients {
     pub async fn remove_list(&self, name: &str) -> BansChanged {
         let list = self.lists().into_iter().find(|it| it.name == name);
         let delta = self.change(|ledger, now| remove_list(ledger, name, now)).unwrap_or_default();
-        if list.is_some() {
-            tracing::info!(name, "removed a block list");
-        }
         self.spread(delta, BansChanged { list, ..BansChanged::default() }).await
     }
 
@@ -63,7 +59,6 @@ impl Clients {
         let node = &self.inputs.config.name;
         let change = self.change(|ledger, now| exempt(ledger, request, node, now));
         let (delta, bans) = change.transpose()?.unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "exempted clients");
         Ok(self.spread(delta, BansChanged { bans, ..BansChanged::default() }).await)
     }
 
@@ -71,7 +66,6 @@ impl Clients {
     pub async fn end_exemptions(&self, request: &EndExemptions) -> BansChanged {
         let change = self.change(|ledger, now| end_exemptions(ledger, &request.ranges, now));
         let (delta, bans) = change.unwrap_or_default();
-        tracing::info!(first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "ended exemptions");
         self.spread(delta, BansChanged { bans, ..BansChanged::default() }).await
     }
 

@@ -1,12 +1,16 @@
 //! Answers `portolan top`. Each node reads its counters twice, and the asked node sums the results up.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, time::Duration};
 
-use forwarding::{planes::PlanesStats, trace::is_asked};
+use forwarding::{
+    planes::{FlowFilter, PlanesStats, ServiceFlow},
+    trace::is_asked,
+};
+use ipnetwork::IpNetwork;
 use peers::Request;
-use portolan_api::{PortTraffic, Top, TopClient, TraceFrontend, Unanswered};
+use portolan_api::{PortTraffic, Top, TopClient, TopOrder, TraceFrontend, Unanswered, range_text};
 use portolan_model::ServiceId;
-use portolan_plane::{BackendStats, CLIENT_REFUSALS, Frontend, FrontendStats, Server};
+use portolan_plane::{BackendStats, CLIENT_REFUSALS, FlowView, Frontend, FrontendStats, Server};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -19,6 +23,9 @@ const READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The number of clients in an answer.
 const MAX_CLIENTS: usize = 100;
 
+/// The most flows of a plane that are read for the bytes of clients: usually, and if these rank the clients.
+const MAX_FLOWS: (usize, usize) = (20_000, 100_000);
+
 /// Asks a node for the traffic of its published ports.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct TopRequest {
@@ -26,6 +33,18 @@ pub struct TopRequest {
     pub services: Vec<ServiceId>,
     /// The only port of interest.
     pub port: Option<TraceFrontend>,
+    /// The only clients of interest.
+    #[serde(default)]
+    pub clients: Option<IpNetwork>,
+    /// True to sum up the clients by /24 and /48.
+    #[serde(default)]
+    pub by_range: bool,
+    /// The column that ranks the clients.
+    #[serde(default)]
+    pub sort: Option<TopOrder>,
+    /// True to read the table of flows twice, for the bytes of each client.
+    #[serde(default)]
+    pub counts_bytes: bool,
 }
 
 impl Request for TopRequest {
@@ -40,6 +59,25 @@ impl TopRequest {
             && (self.services.is_empty() || self.services.contains(service))
             && self.port.is_none_or(|port| is_asked(port, frontend))
     }
+
+    /// Returns the row to which a client belongs, or `None` if it is of no interest. Agents of 0.4 answer with all single clients.
+    fn row_of(&self, client: &str) -> Option<String> {
+        let client: IpNetwork = client.parse().ok()?;
+        if self.clients.is_some_and(|it| !it.contains(client.ip()) && !client.contains(it.ip())) {
+            return None;
+        }
+        Some(range_text(if self.by_range { prefix(client.ip(), (24, 48)) } else { client }))
+    }
+
+    fn rank(&self, client: &TopClient) -> u64 {
+        match self.sort {
+            None => client.attempts + client.open,
+            Some(TopOrder::Open) => client.open,
+            Some(TopOrder::Attempts) => client.attempts,
+            Some(TopOrder::Refused) => client.refused,
+            Some(TopOrder::Bytes) => client.bytes_per_s,
+        }
+    }
 }
 
 impl Clients {
@@ -49,7 +87,7 @@ impl Clients {
         let others = others
             .into_iter()
             .map(|(node, answer)| answer.unwrap_or_else(|reason| missing(node, reason)));
-        merge([own].into_iter().chain(others))
+        merge(request, [own].into_iter().chain(others))
     }
 
     /// Measures the traffic that enters at this node.
@@ -66,22 +104,31 @@ impl Clients {
         let dockers = dockers.next().map(|(port, _)| {
             lacks(format!("Docker serves ports such as {port}, and does not count their clients"))
         });
-        merge([measured].into_iter().chain(dockers))
+        merge(request, [measured].into_iter().chain(dockers))
     }
 
     async fn measure(&self, request: &TopRequest) -> Result<Top, String> {
         let plane = &self.forwarding.plane;
+        let limit = if request.sort == Some(TopOrder::Bytes) { MAX_FLOWS.1 } else { MAX_FLOWS.0 };
+        let flows = async || {
+            if request.counts_bytes {
+                plane.flows(FlowFilter::any(limit)).await
+            } else {
+                Vec::new()
+            }
+        };
+        let earlier = flows().await;
         let (before, begun) = (plane.stats().await, Instant::now());
         sleep(SAMPLE_PERIOD).await;
         let (after, period) = (plane.stats().await, begun.elapsed());
+        let mut bytes = bytes_by_client(&earlier, &flows().await, period);
         let selected = after
             .planes
             .iter()
             .flat_map(|(_, plane)| &plane.frontends)
             .filter(|it| request.selects(&it.service, &it.frontend));
         let names: BTreeMap<_, _> = selected.map(|it| (&it.frontend, &it.service_name)).collect();
-        let mut clients = plane.clients().await?;
-        clients.sort_unstable_by_key(|it| Reverse(it.attempts + it.open));
+        let clients = plane.clients().await?;
         let bans = self.in_planes.borrow().list.clone();
         let clients = clients.into_iter().filter_map(|it| {
             Some(TopClient {
@@ -91,16 +138,49 @@ impl Clients {
                 open: it.open,
                 attempts: it.attempts,
                 refused: it.refused,
+                bytes_per_s: bytes.remove(&(it.client, it.frontend.clone())).unwrap_or(0),
                 banned: bans.contains(it.client),
                 nodes: vec![self.inputs.config.name.clone()],
             })
         });
         Ok(Top {
             ports: rates(request, &before, &after, period),
-            clients: clients.take(MAX_CLIENTS).collect(),
+            clients: clients.collect(),
             missing: Vec::new(),
         })
     }
+}
+
+/// Returns the bytes per second of each client and port, from two readings of the open flows.
+fn bytes_by_client(
+    before: &[ServiceFlow],
+    after: &[ServiceFlow],
+    period: Duration,
+) -> BTreeMap<(IpAddr, Frontend), u64> {
+    let total = |it: &FlowView| it.bytes_in + it.bytes_out;
+    let before: BTreeMap<_, _> =
+        before.iter().map(|it| ((it.flow.client, &it.flow.frontend), total(&it.flow))).collect();
+    let mut all = BTreeMap::new();
+    for ServiceFlow { flow, .. } in after {
+        // A full reading may have missed an older flow.
+        let earlier = before
+            .get(&(flow.client, &flow.frontend))
+            .copied()
+            .or((flow.age <= 2 * period).then_some(0));
+        let new = earlier.map_or(0, |it| total(flow).saturating_sub(it));
+        let client = prefix(flow.client.ip().to_canonical(), (32, 64)).ip();
+        *all.entry((client, flow.frontend.clone())).or_default() +=
+            (new as f64 / period.as_secs_f64()) as u64;
+    }
+    all
+}
+
+/// Returns the range around an address, with one length for IPv4 and one for IPv6.
+fn prefix(ip: IpAddr, (v4, v6): (u8, u8)) -> IpNetwork {
+    let length = if ip.is_ipv4() { v4 } else { v6 };
+    IpNetwork::new(ip, length)
+        .and_then(|it| IpNetwork::new(it.network(), length))
+        .unwrap_or_else(|_| ip.into())
 }
 
 /// Returns a row for each port and plane, and one for each canary there.
@@ -166,7 +246,7 @@ fn missing(node: String, reason: String) -> Top {
 }
 
 /// Sums up the rows of each port and of each client, and puts the busiest first.
-fn merge(parts: impl Iterator<Item = Top>) -> Top {
+fn merge(request: &TopRequest, parts: impl Iterator<Item = Top>) -> Top {
     let (mut ports, mut clients, mut missing) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     for part in parts {
         missing.extend(part.missing);
@@ -183,10 +263,14 @@ fn merge(parts: impl Iterator<Item = Top>) -> Top {
             ports.entry((row.service.clone(), row.port.clone())).and_modify(add).or_insert(row);
         }
         for row in part.clients {
+            let Some(client) = request.row_of(&row.client) else { continue };
+            let row = TopClient { client, ..row };
             let add = |all: &mut TopClient| {
                 all.open += row.open;
                 all.attempts += row.attempts;
                 all.refused += row.refused;
+                all.bytes_per_s += row.bytes_per_s;
+                all.banned &= row.banned;
                 all.nodes.extend(row.nodes.iter().cloned());
                 all.nodes.sort();
                 all.nodes.dedup();
@@ -207,7 +291,7 @@ fn merge(parts: impl Iterator<Item = Top>) -> Top {
             it.open + it.held + (it.new_per_s + it.failed_per_s + it.refused_per_s).ceil() as u64,
         )
     });
-    top.clients.sort_by_key(|it| Reverse(it.attempts + it.open));
+    top.clients.sort_by_key(|it| Reverse(request.rank(it)));
     top.clients.truncate(MAX_CLIENTS);
     top
 }

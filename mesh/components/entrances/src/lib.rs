@@ -61,6 +61,13 @@ pub struct Status {
     filter: FilterState,
 }
 
+impl Status {
+    /// Returns the allow list of each entrance.
+    pub fn allow_lists(&self) -> impl Iterator<Item = &[ipnetwork::IpNetwork]> {
+        self.list.iter().map(|it| it.owner.restrictions.allow.as_slice())
+    }
+}
+
 impl Entrances {
     /// Adds the component's tasks.
     pub fn new(

@@ -9,6 +9,7 @@ pub mod history;
 mod ip_versions;
 pub mod listening;
 mod liveness;
+mod other_ports;
 mod outcomes;
 pub mod path_test;
 pub mod port_test;
@@ -51,6 +52,7 @@ pub struct Probes {
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
     clients: watch::Receiver<Clients>,
+    other_ports: watch::Receiver<other_ports::OtherPorts>,
     port_tests: PortTests,
     inputs: Inputs,
     gossip: Gossip,
@@ -92,6 +94,10 @@ impl Probes {
         let task =
             ip_versions::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
         tasks.add_endless("the IP versions of tasks", task);
+        let (sender, other_ports) = watch::channel(BTreeMap::new());
+        let task =
+            other_ports::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
+        tasks.add_endless("the other ports of tasks", task);
         let (sender, closed) = watch::channel(Closed::new());
         let probes = Self {
             reach: ReachHandle { arrivals, greetings },
@@ -100,6 +106,7 @@ impl Probes {
             listeners,
             history,
             clients,
+            other_ports,
             port_tests: PortTests::default(),
             inputs: inputs.clone(),
             gossip: gossip.clone(),
@@ -122,6 +129,12 @@ impl Probes {
         let silence = self.silence.borrow().clone();
         let clients = self.clients.borrow().clone();
         let broken_ports = self.port_tests.broken.borrow().clone();
-        Status { lost_peers: self.reach.lost_peers(), silence, clients, broken_ports }
+        Status {
+            lost_peers: self.reach.lost_peers(),
+            silence,
+            clients,
+            broken_ports,
+            other_ports: self.other_ports.borrow().clone(),
+        }
     }
 }

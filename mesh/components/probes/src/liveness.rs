@@ -11,7 +11,7 @@ use std::{
 use base::Inputs;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use portolan_gossip::{MemberState, View};
-use portolan_model::{NodeId, Reach, Snapshot};
+use portolan_model::{NodeId, Snapshot};
 use portolan_overlay::{PROBE_PORT, probe_socket};
 use tokio::{
     net::TcpSocket,
@@ -69,11 +69,7 @@ pub(crate) async fn follow(
         // This also sends the new probes. Their time counts only from here, however long that has taken.
         ready_answers(&mut waiting).for_each(|node| watches.answered(node));
         last = Instant::now();
-        let now = watches.silence();
-        silence.send_if_modified(|before| {
-            log_changes(before, &now, &snapshot);
-            std::mem::replace(before, now) != *before
-        });
+        base::publish(&silence, watches.silence());
     }
 }
 
@@ -105,33 +101,6 @@ fn peers(snapshot: &Snapshot, view: &View) -> BTreeMap<NodeId, Peer> {
         (*id, peer)
     });
     peers.collect()
-}
-
-fn log_changes(before: &Silence, now: &Silence, snapshot: &Snapshot) {
-    // A node that joins is silent until it has set up its overlay.
-    let fails = |silence: &Silence, node: &NodeId| {
-        silence.cut_off.contains(node)
-            || matches!(silence.reach.get(node), Some(Reach::Silent { counted_ms: Some(_) }))
-    };
-    for node in now.silent().filter(|node| fails(now, node) && !fails(before, node)) {
-        let node = snapshot.node_name(node);
-        tracing::warn!(
-            node,
-            "the node does not answer through the overlay; new flows avoid its tasks"
-        );
-    }
-    let known = |node: &&NodeId| snapshot.node(node).is_some();
-    for node in before.silent().filter(|node| !now.is_silent(node)).filter(known) {
-        tracing::info!(
-            node = snapshot.node_name(node),
-            "the node answers through the overlay again"
-        );
-    }
-    if now.isolated && !before.isolated {
-        tracing::warn!(
-            "most nodes stopped answering together, so the fault is probably here; resetting no connections"
-        );
-    }
 }
 
 #[cfg(test)]

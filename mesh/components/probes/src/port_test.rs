@@ -114,7 +114,12 @@ pub async fn of_all_nodes(probes: &Probes) -> Vec<NodePorts> {
 
 async fn of_node(probes: &Probes, id: NodeId, member: &Member) -> NodePorts {
     let (snapshot, name) = (probes.inputs.snapshot(), member.name.as_str());
-    let mut result = NodePorts { node: name.to_owned(), ports: Vec::new(), untested: None };
+    let mut result = NodePorts {
+        node: name.to_owned(),
+        ports: Vec::new(),
+        untested: None,
+        untested_ports: Vec::new(),
+    };
     loop {
         let after = result.ports.last().map(|port| port.address);
         let request = PortsRequest { after };

@@ -26,6 +26,7 @@ pub struct Status {
     pub silence: Silence,
     pub(crate) clients: Clients,
     pub(crate) broken_ports: BrokenPorts,
+    pub(crate) other_ports: crate::other_ports::OtherPorts,
 }
 
 /// The problems that clients notice at one moment.
@@ -49,7 +50,42 @@ impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let failing = self.status.clients.failing.iter();
         let failing = failing.filter_map(|(frontend, failing)| self.failing(frontend, failing));
-        failing.chain(self.failed_tests()).collect()
+        failing.chain(self.failed_tests()).chain(self.wrong_targets()).collect()
+    }
+
+    /// Names the ports at which a task listens instead of its target ports.
+    fn wrong_targets(&self) -> impl Iterator<Item = Problem> {
+        let snapshot = &self.cx.snapshot;
+        self.status.other_ports.iter().filter_map(move |(id, sockets)| {
+            let task = &snapshot.tasks.get(id)?.task;
+            let view = snapshot.services.get(task.service.as_ref()?)?;
+            let tcp = view.task_ports().filter(|it| it.protocol == Protocol::Tcp);
+            let targets: Vec<_> =
+                tcp.map(|it| view.service.port_in(task.labels.as_ref(), it)).collect();
+            let is_served = |at: &&std::net::SocketAddr| {
+                !at.ip().is_loopback()
+                    && targets.iter().any(|it| it.pairs().any(|(_, target)| target == at.port()))
+            };
+            let name = |at: &std::net::SocketAddr| {
+                if at.ip().is_unspecified() { at.port().to_string() } else { at.to_string() }
+            };
+            let others: BTreeSet<String> =
+                sockets.iter().filter(|it| !is_served(it)).map(name).collect();
+            let missing = targets
+                .iter()
+                .map(|it| it.target)
+                .filter(|port| task.awaits_port || task.closed_at(*port).is_some());
+            let missing: Vec<String> = missing.map(|it| it.to_string()).collect();
+            (!others.is_empty() && !missing.is_empty()).then(|| {
+                let observed = format!(
+                    "{} listens at {}, but not at the target port {}",
+                    snapshot.task_name(task),
+                    some(&Vec::from_iter(others)),
+                    some(&missing)
+                );
+                service_problem(Code::TargetPortWrong, view, observed)
+            })
+        })
     }
 
     fn failing(&self, frontend: &Frontend, failing: &Failing) -> Option<Problem> {

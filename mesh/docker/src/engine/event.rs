@@ -55,7 +55,9 @@ pub(crate) enum Change {
     /// A container received a signal.
     Signal { container: String, signal: i32 },
     /// A container ended.
-    Died { container: String },
+    Died { container: String, code: Option<i32> },
+    /// The kernel killed a process of a container for lack of memory.
+    OutOfMemory { container: String },
     /// A container started.
     Started { container: String },
     /// Something else about a container changed. `labelled` is true if its labels make it relevant.
@@ -105,7 +107,11 @@ impl Event {
             ("container", "kill") => {
                 Change::Signal { container, signal: attribute("signal")?.parse().ok()? }
             }
-            ("container", "die" | "destroy") => Change::Died { container },
+            ("container", "die" | "destroy") => Change::Died {
+                container,
+                code: attribute("exitCode").and_then(|it| it.parse().ok()),
+            },
+            ("container", "oom") => Change::OutOfMemory { container },
             ("container", "start") => Change::Started { container },
             ("container", action) if is_of_interest(action) => Change::Container {
                 container,
@@ -226,7 +232,7 @@ mod tests {
         let changes = changes(include_str!("../../tests/data/worker-events.jsonl"));
         let of = |change: &Change| match change {
             Change::Signal { container, signal } => format!("{} {signal}", &container[..4]),
-            Change::Died { container } => format!("{} died", &container[..4]),
+            Change::Died { container, .. } => format!("{} died", &container[..4]),
             Change::Started { container } => format!("{} started", &container[..4]),
             Change::Container { container, labelled } => {
                 format!("{} changed{}", &container[..4], if *labelled { "!" } else { "" })

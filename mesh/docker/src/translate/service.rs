@@ -7,7 +7,7 @@ use portolan_model::{
 };
 use portolan_provider::{Labels, check_alias, parse_port};
 
-use super::{DesiredService, Finding, Origin, network::Networks, version};
+use super::{DesiredService, Finding, Origin, network::Networks, selection::Selection, version};
 use crate::observed::{SwarmPort, SwarmService};
 
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
@@ -18,6 +18,7 @@ const LISTED_HOST_PORTS: usize = 4;
 pub(super) fn of_swarm(
     swarm: &SwarmService,
     networks: &Networks,
+    selection: &Selection<'_>,
     unserved: &mut Vec<Service>,
     findings: &mut Vec<Finding>,
 ) -> Option<DesiredService> {
@@ -55,7 +56,7 @@ pub(super) fn of_swarm(
         stack: stack.filter(|stack| stack.parse::<ServiceId>().is_ok()).cloned(),
         created_ms: swarm.created_ms,
         is_scaled_to_zero: swarm.wanted == Some(0),
-        spec_version: version::of_swarm(swarm.version),
+        spec_version: version::of_swarm(selection.version(swarm)),
         ..Service::new(id.clone())
     };
     // Labels of the service override those of its containers.
@@ -63,7 +64,9 @@ pub(super) fn of_swarm(
     for (name, text) in swarm.container_labels.iter().chain(&swarm.labels) {
         labels.insert(name, text);
     }
-    let labels = Labels::apply(labels, &source, &mut service);
+    let is_chosen = selection.has(swarm, &labels);
+    let mut labels = Labels::apply(labels, &source, &mut service);
+    labels.enabled &= is_chosen;
     let has_rules = service.has_rules();
     if !labels.enabled && labels.wrong.is_empty() && !has_rules {
         found.clear();

@@ -1,5 +1,6 @@
 //! The known state of an engine, from answers and events. This module does not wait or connect.
 
+mod exits;
 mod failures;
 mod networks;
 
@@ -35,6 +36,7 @@ pub(super) struct Memory {
     /// See [`Observed::compose_services`].
     compose_services: Option<BTreeSet<(String, String)>>,
     starting_projects: BTreeSet<String>,
+    exits: exits::Exits,
     /// True if the list of containers is known. `unseen` has the containers that were not inspected
     /// yet.
     listed: bool,
@@ -154,7 +156,12 @@ impl Memory {
                 self.signal(container, *signal, now);
                 return Vec::new();
             }
-            Change::Died { container } => {
+            Change::OutOfMemory { container } => {
+                self.exits.run_out_of_memory(container);
+                return Vec::new();
+            }
+            Change::Died { container, code } => {
+                self.exits.add(container, *code);
                 let is_of_compose =
                     self.containers.get(container).is_some_and(|it| it.compose_service().is_some());
                 self.end(container);
@@ -486,6 +493,7 @@ impl Memory {
         }
         for service in &mut services {
             service.failure = self.failures.of(&service.id);
+            service.is_crash_looping = self.failures.is_looping(&service.id);
         }
         let containers = self.containers.values().cloned().map(|container| Container {
             stopping: self.stopping.contains_key(&container.id),
@@ -501,6 +509,7 @@ impl Memory {
             awaits_containers: !self.awaited.is_empty() || self.compose_services.is_none(),
             compose_services: self.compose_services.clone().unwrap_or_default(),
             starting_projects: self.starting_projects.clone(),
+            exits: self.exits.latest(),
             unreadable: self.unreadable.values().cloned().collect(),
         })
     }

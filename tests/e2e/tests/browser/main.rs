@@ -92,7 +92,10 @@ fn lists(browser: &Browser<'_>) -> Result<()> {
         browser.expect("all('tbody')[0].rows.length", rows)?;
         browser.screenshot(view)?;
     }
-    Ok(())
+    browser.click("nav [href='#events']")?;
+    browser
+        .expect("column('events', 'Event').some(it => it.includes('gets connections'))", true)?;
+    browser.screenshot("events")
 }
 
 /// Only n2 has `http_show_clients`.
@@ -104,5 +107,9 @@ fn from_another_machine(cluster: &Cluster, busiest: &str) -> Result<()> {
         browser.expect("column('clients', 'Client')[0]", shown)?;
     }
     browser.screenshot("phone")?;
+    browser.expect("document.documentElement.scrollWidth", 400)?;
+    browser.click("nav [href='#events']")?;
+    browser.expect("column('events', 'Event').length > 0", true)?;
+    browser.screenshot("phone-events")?;
     browser.expect("document.documentElement.scrollWidth", 400)
 }

@@ -2,9 +2,11 @@
 
 mod commands;
 mod diagnosis;
+mod events;
 mod http;
 mod monitoring;
 mod outcomes;
 mod port_tests;
 mod problems;
 mod stored_state;
+mod top;

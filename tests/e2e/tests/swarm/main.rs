@@ -3,6 +3,8 @@
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
 mod cloud;
+mod history;
 mod install;
 mod nested_engines;
+mod preview;
 mod repair;

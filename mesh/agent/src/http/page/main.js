@@ -1,5 +1,6 @@
 // Chooses the view by the address, and keeps its data current.
 
+import { timeline } from "./events.js";
 import { nodes, services, tasks } from "./lists.js";
 import { map } from "./map.js";
 import { errorsOf, overview } from "./overview.js";
@@ -11,6 +12,7 @@ const VIEWS = new Map([
   ["services", [services, ["all", "history"]]],
   ["nodes", [nodes, ["all", "history"]]],
   ["tasks", [tasks, ["all"]]],
+  ["events", [timeline, ["all", "events"]]],
   ["map", [map, ["all", "calls"]]],
 ]);
 
@@ -20,6 +22,7 @@ const sources = {
   all: source("api/all.json", 2000, 5000),
   history: source("api/history.json", 10000, 5000),
   problems: source("page/problems.json", 5000, 60000),
+  events: source("page/events.json", 10000, 60000),
   top: source("page/top.json", 4000, 60000),
 };
 

@@ -135,6 +135,7 @@ impl From<Service> for SwarmService {
             wanted: spec.mode.replicated.replicas.or(on_nodes),
             running: status.running_tasks,
             failure: None,
+            is_crash_looping: false,
             labels: spec.labels,
             container_labels: template.container_spec.labels,
             dnsrr: spec.endpoint_spec.mode == "dnsrr",

@@ -15,6 +15,8 @@ const OFTEN: u32 = 3;
 const RARELY: u32 = 30;
 /// The number of questions after which a service no longer counts as just changed.
 const EARLY_QUESTIONS: u32 = 10;
+/// The pulses for which a task has to run, so that a service whose tasks have kept failing counts as well.
+const STEADY: u32 = 20;
 /// The maximum number of services in one question. Further ones take turns.
 const AT_ONCE: usize = 50;
 
@@ -33,13 +35,21 @@ struct Watched {
     questions: u32,
     /// The tasks that ran at the last answer.
     running: BTreeSet<String>,
+    /// The pulse of the answer that first had them.
+    running_since: u32,
     reason: Option<String>,
+    is_looping: bool,
 }
 
 impl Failures {
     /// Returns the reason why no task of a service keeps running.
     pub(super) fn of(&self, service: &str) -> Option<String> {
         self.watched.get(service)?.reason.clone()
+    }
+
+    /// Returns true if the last two tasks of a service have failed, and no other has kept running since.
+    pub(super) fn is_looping(&self, service: &str) -> bool {
+        self.watched.get(service).is_some_and(|it| it.is_looping)
     }
 
     /// Notes an event after which the Swarm starts or stops tasks.
@@ -65,7 +75,11 @@ impl Failures {
             return Some(Question::Services);
         }
         let fewest = self.watched.values().map(|watched| watched.questions).min()?;
-        let interval = if fewest < EARLY_QUESTIONS { OFTEN } else { RARELY };
+        let interval = match self.watched.values().any(|it| it.is_looping) {
+            _ if fewest < EARLY_QUESTIONS => OFTEN,
+            true => 2 * OFTEN,
+            false => RARELY,
+        };
         self.pulses.is_multiple_of(interval).then_some(Question::Failures)
     }
 
@@ -87,13 +101,30 @@ impl Failures {
             let running: BTreeSet<String> = running.map(|task| task.id.clone()).collect();
             // A task that fails soon after its start also runs for a moment.
             if running.is_disjoint(&watched.running) {
+                watched.is_looping = has_crashed_twice(tasks.clone());
+                watched.running_since = self.pulses;
                 (watched.running, watched.reason) = (running, SwarmTask::last_error(tasks));
-            } else {
+            } else if watched.reason.is_none()
+                || self.pulses.wrapping_sub(watched.running_since) >= STEADY
+            {
                 self.watched.remove(id);
                 self.expect_change();
             }
         }
     }
+}
+
+/// Returns true if the last two tasks of one slot that have ended did so with an error, within two minutes.
+fn has_crashed_twice<'a>(tasks: impl Iterator<Item = &'a SwarmTask>) -> bool {
+    let mut ended: Vec<&SwarmTask> = tasks.filter(|task| task.state == Progress::After).collect();
+    ended.sort_by_key(|task| std::cmp::Reverse(task.created_ms));
+    let Some((last, earlier)) = ended.split_first() else { return false };
+    let before = earlier
+        .iter()
+        .find(|it| it.slot == last.slot && (it.slot.is_some() || it.node == last.node));
+    before.is_some_and(|it| {
+        it.error.is_some() && last.error.is_some() && last.created_ms - it.created_ms < 120_000
+    })
 }
 
 #[cfg(test)]
@@ -133,6 +164,14 @@ mod tests {
         assert_eq!(answer(&mut failures, &again).unwrap(), "exit (1)");
         failures.take(&failures.next(), None);
         assert_eq!(failures.of("web").unwrap(), "exit (1)");
+        assert!(!failures.is_looping("web"));
+        let again =
+            [task(1, "failed", "exit (1)"), task(2, "failed", "exit (1)"), task(3, "running", "")];
+        for _ in 0..STEADY {
+            assert_eq!(answer(&mut failures, &again).unwrap(), "exit (1)");
+            assert!(failures.is_looping("web"));
+            failures.pulse();
+        }
         assert_eq!(answer(&mut failures, &again), None);
         assert!(failures.next().is_empty());
     }

@@ -1,0 +1,26 @@
+// The view Events: the timeline of the last day, the newest first.
+
+import { badge, el, missingNotes, mono, note, soft, some, table } from "./widgets.js";
+
+const KINDS = new Map([
+  ["outage_began", "down"], ["problem_began", "problem"], ["task_unhealthy", "unhealthy"], ["agent_lost", "down"],
+  ["outage_ended", "up"], ["problem_ended", "resolved"],
+]);
+
+function time(ms) {
+  const date = new Date(ms), isToday = date.toDateString() === new Date().toDateString();
+  return el("time", { dateTime: date.toISOString(), className: "mono" }, isToday ? date.toLocaleTimeString() : date.toLocaleString());
+}
+
+const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Nothing has happened.", columns: [
+  ["Time", r => time(r.time_ms)],
+  ["Subject", r => el("span", {}, el("b", {}, r.subject), " ", badge(KINDS.get(r.code)))],
+  ["Event", r => r.text],
+  ["Seen by", r => soft(some(r.seen_by, 3))],
+] };
+
+export function timeline({ events, filter }) {
+  if (!events) return [note("Waiting for the events of all nodes.")];
+  const more = note(mono("portolan events"), " shows the last week, and the bans that were made by hand.");
+  return [table(EVENTS, [...events.events].reverse(), filter, ...missingNotes(events.unanswered), more)];
+}

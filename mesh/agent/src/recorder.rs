@@ -1,0 +1,119 @@
+//! Shows the history each snapshot, the node's problems, and the planes' counters during an outage.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use history::TaskFacts;
+use portolan_api::Code;
+use portolan_model::TaskId;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::{requests, runner::Reasons, shared::Shared, views::Facts};
+
+/// The time between two looks at the problems. An idle agent takes the second, unless the look is slow.
+const PROBLEMS_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+/// The factors by which a pause is longer than its look, while the cluster changes and while it rests.
+const REST: (u32, u32) = (20, 2000);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The least time between two snapshots. The reasons for a change arrive within it.
+const SNAPSHOT_DELAY: Duration = Duration::from_millis(50);
+/// The time between two readings of the counters. It grows to the second during a long outage.
+const COUNT_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// The facts about this node's tasks.
+struct Own {
+    reasons: Reasons,
+    /// The container and the image of each task, also of those that have just ended.
+    containers: BTreeMap<TaskId, (String, String)>,
+    exits: BTreeMap<String, String>,
+}
+
+/// Runs until it is dropped.
+pub(crate) async fn follow(shared: Shared) {
+    tokio::join!(snapshots(&shared), problems(&shared));
+}
+
+async fn snapshots(shared: &Shared) {
+    let (history, mut snapshots) = (&shared.components.history, shared.inputs.snapshots.clone());
+    let mut own =
+        Own { reasons: Reasons::default(), containers: BTreeMap::new(), exits: BTreeMap::new() };
+    let mut interval = COUNT_INTERVAL.0;
+    loop {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let begun = Instant::now();
+        own.read(shared);
+        history.follow_snapshot(&snapshot, &own);
+        own.containers.retain(|id, _| snapshot.tasks.contains_key(id));
+        if history.counts_clients()
+            && let Ok(stats) =
+                timeout(COUNT_INTERVAL.1, shared.components.forwarding.plane.stats()).await
+        {
+            history.count_clients(&stats);
+        }
+        let rest = (begun.elapsed() * REST.0).min(COUNT_INTERVAL.0);
+        tokio::select! {
+            Ok(()) = snapshots.changed() => interval = COUNT_INTERVAL.0,
+            () = sleep(interval), if history.counts_clients() => interval = COUNT_INTERVAL.1.min(2 * interval),
+            else => return,
+        }
+        sleep_until((begun + rest).max(Instant::now() + SNAPSHOT_DELAY)).await;
+    }
+}
+
+async fn problems(shared: &Shared) {
+    let (mut snapshots, mut members) =
+        (shared.inputs.snapshots.clone(), shared.inputs.members.clone());
+    let mut busy_until = Instant::now();
+    sleep(PROBLEMS_INTERVAL.0).await;
+    loop {
+        let begun = Instant::now();
+        let mut problems = Facts::gather(shared).await.problems();
+        let cost = begun.elapsed();
+        // Only a manager knows whether such a service is just being updated.
+        if problems.iter().any(|it| it.is(Code::ServiceOutOfRotation)) {
+            problems = requests::facts_with_swarm(shared).await.problems();
+        }
+        shared.components.history.follow_problems(problems);
+        sleep((cost * REST.0).clamp(PROBLEMS_INTERVAL.0, MAX_PAUSE)).await;
+        // Problems follow a change within some seconds.
+        let idle_until = begun + (cost * REST.1).clamp(PROBLEMS_INTERVAL.1, MAX_PAUSE);
+        tokio::select! {
+            biased;
+            Ok(()) = snapshots.changed() => busy_until = Instant::now() + 2 * PROBLEMS_INTERVAL.1,
+            Ok(()) = members.changed() => busy_until = Instant::now() + 2 * PROBLEMS_INTERVAL.1,
+            () = sleep_until(if begun < busy_until { begun } else { idle_until }) => {}
+        }
+    }
+}
+
+impl Own {
+    fn read(&mut self, shared: &Shared) {
+        self.reasons = shared.reasons();
+        let Some(known) = shared.inputs.docker.as_ref().and_then(|it| it.borrow().known.clone())
+        else {
+            return;
+        };
+        let images: BTreeMap<&String, &String> =
+            known.observed.containers.iter().map(|it| (&it.id, &it.image)).collect();
+        for task in &known.wanted.tasks {
+            let image =
+                images.get(&task.container).and_then(|it| it.split('@').next()).unwrap_or_default();
+            self.containers.insert(task.id.clone(), (task.container.clone(), image.to_owned()));
+        }
+        self.exits =
+            known.observed.exits.iter().map(|it| (it.container.clone(), it.to_string())).collect();
+    }
+}
+
+impl TaskFacts for Own {
+    fn image(&self, task: &TaskId) -> Option<String> {
+        Some(self.containers.get(task)?.1.clone())
+    }
+
+    fn reason(&self, task: &TaskId) -> Option<String> {
+        self.reasons.tasks.get(task).or_else(|| self.reasons.containers.get(task)).cloned()
+    }
+
+    fn exit(&self, task: &TaskId) -> Option<String> {
+        self.exits.get(&self.containers.get(task)?.0).cloned()
+    }
+}

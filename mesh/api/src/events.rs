@@ -1,0 +1,212 @@
+//! Events, and the history of a whole cluster.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Unanswered;
+
+/// The greatest difference between the times at which two nodes report one event. Their clocks may differ.
+pub const SAME_EVENT_MS: u64 = 30_000;
+
+/// Something that has happened.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Event {
+    /// The time in Unix milliseconds, by the clock of the first node in `seen_by`.
+    pub time_ms: u64,
+    /// The kind of event, such as `task_ended`. docs/history.md lists them.
+    pub code: String,
+    /// The object, such as `service web`.
+    pub subject: String,
+    /// What has happened to it.
+    pub text: String,
+    /// The services, nodes and ports that it concerns: `web`, `n2`, `8080/tcp`.
+    pub names: Vec<String>,
+    /// The nodes that have seen it.
+    pub seen_by: Vec<String>,
+    /// The code of the problem that has begun or ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The duration of the problem or outage that has ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lasted_ms: Option<u64>,
+    /// The clients of an outage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clients: Option<AffectedClients>,
+    /// The earlier events of the same kind for which this one stands too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeats: Option<Repeats>,
+}
+
+/// The clients that came while a service had no task.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AffectedClients {
+    /// Those that had to wait.
+    pub held: u64,
+    /// Those that were not served, whether or not they had waited.
+    pub failed: u64,
+}
+
+/// A series of events, of which only the last is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repeats {
+    /// The number of events, with the last one.
+    pub count: u64,
+    /// The time of the first one, in Unix milliseconds.
+    pub first_ms: u64,
+}
+
+/// A selection of events.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EventFilter {
+    /// The name of a service or a node, or a port.
+    pub what: Option<String>,
+    /// The earliest time, in Unix milliseconds.
+    pub since_ms: u64,
+    /// The latest time.
+    pub until_ms: Option<u64>,
+}
+
+/// The answer to `portolan events`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Events {
+    /// The events, each once, the oldest first.
+    pub events: Vec<Event>,
+    /// The nodes that have answered.
+    pub answered: Vec<String>,
+    /// The nodes whose events are missing, wholly or in part.
+    pub unanswered: Vec<Unanswered>,
+}
+
+impl AffectedClients {
+    /// Returns the sum of two counts.
+    pub fn sum(one: Option<Self>, other: Option<Self>) -> Option<Self> {
+        one.into_iter()
+            .chain(other)
+            .reduce(|a, b| Self { held: a.held + b.held, failed: a.failed + b.failed })
+    }
+}
+
+impl Event {
+    /// Returns a value that is equal for the reports of one event by different nodes. Each describes a problem in its own words.
+    pub fn identity(&self) -> [String; 3] {
+        [&self.code, &self.subject, self.problem.as_ref().unwrap_or(&self.text)].map(String::clone)
+    }
+
+    /// Returns the text with its figures.
+    pub fn line(&self) -> String {
+        let lasted = self.lasted_ms.map(|ms| format!(" after {}", span(ms)));
+        let clients = self.clients.map(|it| format!(": {} held, {} failed", it.held, it.failed));
+        let repeats = self.repeats.map(|it| {
+            format!(
+                " (the last of {} such events in {})",
+                it.count,
+                span(self.time_ms.saturating_sub(it.first_ms))
+            )
+        });
+        [Some(self.text.clone()), lasted, clients, repeats].into_iter().flatten().collect()
+    }
+}
+
+impl EventFilter {
+    /// Returns true if an event is selected.
+    pub fn selects(&self, event: &Event) -> bool {
+        let first_ms = event.repeats.map_or(event.time_ms, |it| it.first_ms);
+        let is_named = |what: &String| {
+            event.names.iter().any(|name| name == what || has_port(name, what).unwrap_or(false))
+        };
+        event.time_ms >= self.since_ms
+            && self.until_ms.is_none_or(|until| first_ms <= until)
+            && self.what.as_ref().is_none_or(is_named)
+    }
+}
+
+impl Events {
+    /// Joins the answers of nodes. An event that several have seen appears once, with the sum of their clients.
+    pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
+        let (mut all, mut reports) = (Self::default(), Vec::new());
+        for part in parts {
+            reports.extend(part.events);
+            all.answered.extend(part.answered);
+            all.unanswered.extend(part.unanswered);
+        }
+        reports.sort_by_key(|it| it.time_ms);
+        let mut latest = BTreeMap::<_, usize>::new();
+        for report in reports {
+            let place = latest.entry(report.identity()).or_insert(usize::MAX);
+            let same = all.events.get_mut(*place).filter(|known| {
+                report.time_ms - known.time_ms <= SAME_EVENT_MS
+                    && !report.seen_by.iter().any(|it| known.seen_by.contains(it))
+            });
+            if let Some(known) = same {
+                known.clients = AffectedClients::sum(known.clients, report.clients);
+                known.seen_by.extend(report.seen_by);
+            } else {
+                *place = all.events.len();
+                all.events.push(report);
+            }
+        }
+        all
+    }
+}
+
+/// Returns true if a name such as `8000-8099/tcp` has a port such as `8080` or `8080/tcp`, and `None` if one is no port.
+fn has_port(name: &str, what: &str) -> Option<bool> {
+    let (range, protocol) = name.split_once('/')?;
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (port, asked) = what.split_once('/').unwrap_or((what, protocol));
+    let port: u16 = port.trim_start_matches(['*', ':']).parse().ok()?;
+    Some(asked == protocol && (first.parse().ok()?..=last.parse().ok()?).contains(&port))
+}
+
+fn span(ms: u64) -> String {
+    match ms.div_ceil(1000) {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min {} s", seconds / 60, seconds % 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds % 3600 / 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(node: &str, second: u64, failed: u64) -> Event {
+        Event {
+            time_ms: second * 1000,
+            names: vec!["web".into(), "8000-8099/tcp".into()],
+            seen_by: vec![node.into()],
+            clients: Some(AffectedClients { held: 0, failed }),
+            ..Event::default()
+        }
+    }
+
+    #[test]
+    fn reports_of_different_nodes_are_one_event_and_those_of_one_node_are_not() {
+        let events =
+            vec![report("n1", 1, 2), report("n2", 3, 5), report("n1", 9, 1), report("n2", 99, 1)];
+        let merged = Events::merge([Events { events, ..Events::default() }]).events;
+        let rows: Vec<_> = merged
+            .iter()
+            .map(|it| (it.time_ms / 1000, it.seen_by.len(), it.clients.unwrap().failed))
+            .collect();
+        assert_eq!(rows, [(1, 2, 7), (9, 1, 1), (99, 1, 1)]);
+    }
+
+    #[test]
+    fn a_filter_takes_names_and_ports() {
+        for (what, expected) in [
+            ("web", true),
+            ("we", false),
+            ("8080", true),
+            (":8080/tcp", true),
+            ("8080/udp", false),
+            ("80", false),
+        ] {
+            let filter = EventFilter { what: Some(what.into()), ..EventFilter::default() };
+            assert_eq!(filter.selects(&report("n1", 1, 0)), expected, "{what}");
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! The command that shows what has happened in the cluster.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use clap::Args;
+use jiff::{Timestamp, ZonedDateTime, civil, tz::TimeZone};
+use portolan_api::{Event, Events, SAME_EVENT_MS};
+use portolan_command::{
+    client::Client,
+    failure::Failure,
+    options::{Format, Listing},
+    output::{complain, print, show},
+    table::shorten,
+};
+
+/// The time that is shown without `--since`.
+const DEFAULT_SPAN_MS: u64 = 86_400_000;
+/// The pause between two questions of `--follow`, and the time by which an event may be recorded after it has happened.
+const FOLLOW_PAUSE: Duration = Duration::from_secs(2);
+const LATE_MS: u64 = 150_000;
+
+#[derive(Debug, Args)]
+pub(crate) struct EventsArgs {
+    /// The name of a service or a node, or a published port such as 443/tcp [default: all]
+    #[arg(value_name = "SERVICE|PORT|NODE")]
+    pub(crate) what: Option<String>,
+    /// Begin at this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before the end]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    since: Option<u64>,
+    /// End at this time [default: now]
+    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "follow")]
+    until: Option<u64>,
+    /// Keep printing new events. JSON then has one event on each line
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    listing: Listing,
+}
+
+/// `what` is the escaped argument.
+pub(crate) async fn run(
+    client: &Client,
+    what: Option<String>,
+    args: &EventsArgs,
+) -> Result<(), Failure> {
+    let mut since =
+        args.since.unwrap_or(args.until.unwrap_or_else(now_ms).saturating_sub(DEFAULT_SPAN_MS));
+    if args.until.is_some_and(|until| until < since) {
+        return Err(Failure::input(
+            "--until is earlier than --since; a time such as 2h means 2 hours ago",
+        ));
+    }
+    let rest =
+        [what.map(|it| format!("&what={it}")), args.until.map(|it| format!("&until_ms={it}"))];
+    let rest: String = rest.into_iter().flatten().collect();
+    let (mut printed, mut missing) = (Vec::<Event>::new(), BTreeSet::new());
+    loop {
+        let asked = now_ms();
+        let answer: Events = client.get(&format!("/v1/events?since_ms={since}{rest}")).await?;
+        let new = answer.unanswered.iter().filter(|it| !missing.contains(&it.node));
+        let warnings: Vec<_> =
+            new.map(|it| format!("warning: events are missing: {}", it.reason)).collect();
+        if !args.follow {
+            show(args.listing.format, &answer, |all| match all.events.as_slice() {
+                [] => format!(
+                    "No events{} since {}\n",
+                    args.what.as_ref().map(|it| format!(" of {it}")).unwrap_or_default(),
+                    local(since)
+                ),
+                events => events.iter().map(|it| line(it, &all.answered)).collect(),
+            })?;
+            complain(&warnings);
+            return Ok(());
+        }
+        complain(&warnings);
+        missing = answer.unanswered.iter().map(|it| it.node.clone()).collect();
+        let new: Vec<&Event> =
+            answer.events.iter().filter(|it| !printed.iter().any(|old| is_same(old, it))).collect();
+        for event in &new {
+            print(&match args.listing.format {
+                Format::Table => line(event, &answer.answered),
+                Format::Json => serde_json::to_string(event).unwrap_or_default() + "\n",
+            })?;
+        }
+        printed.extend(new.into_iter().cloned());
+        since = since.max(asked.saturating_sub(LATE_MS));
+        printed.retain(|it| it.time_ms + SAME_EVENT_MS >= since);
+        tokio::time::sleep(FOLLOW_PAUSE).await;
+    }
+}
+
+/// Returns true if an event is a printed one. Its time changes when another set of nodes reports it.
+fn is_same(old: &Event, new: &Event) -> bool {
+    let has_other_witness = new.seen_by.first() != old.seen_by.first();
+    let is_near = old.time_ms == new.time_ms
+        || has_other_witness && old.time_ms.abs_diff(new.time_ms) <= SAME_EVENT_MS;
+    is_near && old.identity() == new.identity()
+}
+
+/// Formats an event. Names the nodes that have seen it, unless all have, or it says so itself.
+fn line(event: &Event, answered: &[String]) -> String {
+    let is_plain = event.seen_by.len() >= answered.len()
+        || event.seen_by.iter().all(|it| event.names.contains(it));
+    let seen = if is_plain || event.clients.is_some() {
+        String::new()
+    } else {
+        format!(" (seen by {})", shorten(&event.seen_by, 3))
+    };
+    format!("{}  {}: {}{seen}\n", local(event.time_ms), event.subject, event.line())
+}
+
+fn now_ms() -> u64 {
+    Timestamp::now().as_millisecond().cast_unsigned()
+}
+
+fn local(ms: u64) -> String {
+    let time = Timestamp::from_millisecond(ms.cast_signed()).unwrap_or_default();
+    time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+}
+
+fn time(text: &str) -> Result<u64, String> {
+    parse_time(text, &ZonedDateTime::now()).and_then(|ms| u64::try_from(ms).ok()).ok_or_else(|| {
+        "not a time; write a duration such as 90m, a time of day such as 03:00, a date such as 2026-01-31T03:00, or Unix seconds".to_owned()
+    })
+}
+
+/// Reads the forms of `docker events --since`, and the last occurrence of a time of day. Returns Unix milliseconds.
+fn parse_time(text: &str, now: &ZonedDateTime) -> Option<i64> {
+    let now_ms = now.timestamp().as_millisecond();
+    if text.bytes().all(|it| it.is_ascii_digit() || it == b'.') {
+        return Some((text.parse::<f64>().ok().filter(|it| *it < 1e11)? * 1000.0) as i64);
+    }
+    if let Ok(ago) = text.parse::<jiff::Span>() {
+        return Some(now.checked_sub(ago).ok()?.timestamp().as_millisecond().max(0));
+    }
+    let (date, rest) = text.split_at_checked(10).unwrap_or((text, ""));
+    if let Ok(time) = text.parse::<Timestamp>().or_else(|_| format!("{date}T00:00{rest}").parse()) {
+        return Some(time.as_millisecond());
+    }
+    let in_zone = |time: civil::DateTime| {
+        Some(time.to_zoned_datetime(now.time_zone().clone()).ok()?.timestamp().as_millisecond())
+    };
+    if let Ok(time) = text.parse() {
+        return in_zone(time);
+    }
+    let clock: civil::Time = format!("{text:0>5}").parse().ok()?;
+    let today = in_zone(now.date().to_datetime(clock))?;
+    if today <= now_ms {
+        Some(today)
+    } else {
+        in_zone(now.date().yesterday().ok()?.to_datetime(clock))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_have_the_forms_of_docker_events() {
+        let now: Timestamp = "2026-01-31T08:00:00Z".parse().unwrap();
+        let now = now.to_zoned_datetime(TimeZone::fixed(jiff::tz::offset(1)));
+        let minutes_ago =
+            |text| Some((now.timestamp().as_millisecond() - parse_time(text, &now)?) / 60_000);
+        for (text, minutes) in [
+            ("1h30m", 90),
+            ("1.5h", 90),
+            ("2d", 2880),
+            ("2026-01-31T07:00:00.000000001Z", 60),
+            ("2026-01-31T07:00+02:00", 180),
+            ("2026-01-31T08", 60),
+            ("2026-01-31", 540),
+            ("2026-01-31Z", 480),
+            ("1769846340.5", 0),
+            ("8:50", 10),
+            ("23:00", 600),
+        ] {
+            assert_eq!(minutes_ago(text), Some(minutes), "{text}");
+        }
+        for text in ["", "yesterday", "25:00", "2026-02-30", "1769846340000"] {
+            assert_eq!(minutes_ago(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! The events between two snapshots. Only a task's own node reports it, because only that one knows the causes.
+
+use imbl::ordmap::DiffItem;
+use portolan_api::Event;
+use portolan_model::{NodeId, NodeState, Service, Snapshot, TaskId, TaskState, TaskView};
+use serde_json::Value;
+
+use crate::event::{self, Kind};
+
+/// The fields of a service that users do not set.
+const INTERNAL: [&str; 7] = [
+    "spec_version",
+    "created_ms",
+    "turn",
+    "docker_vips",
+    "is_scaled_to_zero",
+    "refuses_ipv6",
+    "proxy_every_datagram",
+];
+
+/// What this node knows of its own tasks beyond their records.
+pub trait TaskFacts {
+    /// Returns the task's image.
+    fn image(&self, task: &TaskId) -> Option<String>;
+    /// Returns why the task gets no connections.
+    fn reason(&self, task: &TaskId) -> Option<String>;
+    /// Returns how the task's container has ended.
+    fn exit(&self, task: &TaskId) -> Option<String>;
+}
+
+pub(crate) fn between(
+    before: &Snapshot,
+    after: &Snapshot,
+    facts: &dyn TaskFacts,
+    now: u64,
+) -> Vec<Event> {
+    let mut all = nodes(before, after, now);
+    all.extend(before.services.diff(&after.services).filter_map(|item| {
+        Some(match item {
+            DiffItem::Add(_, view) => {
+                let ports = event::ports(view.service.ports.iter()).join(", ");
+                let with = if ports.is_empty() { ports } else { format!(" with {ports}") };
+                Kind::ServiceCreated.of_service(view, format!("is new{with}"), now)
+            }
+            DiffItem::Remove(id, view) if after.unserved_services.contains_key(id) => {
+                Kind::ServiceRemoved.of_service(view, "is left to Docker".to_owned(), now)
+            }
+            DiffItem::Remove(_, view) => {
+                Kind::ServiceRemoved.of_service(view, "was removed".to_owned(), now)
+            }
+            DiffItem::Update { old, new } => {
+                Kind::ServiceChanged.of_service(new.1, change(&old.1.service, &new.1.service)?, now)
+            }
+        })
+    }));
+    all.extend(before.tasks.diff(&after.tasks).filter_map(|item| match item {
+        DiffItem::Add(_, new) => task(after, None, Some(new), facts, now),
+        DiffItem::Update { old, new } => task(after, Some(old.1), Some(new.1), facts, now),
+        DiffItem::Remove(_, old) => task(before, Some(old), None, facts, now),
+    }));
+    all.extend(after.addresses.iter().filter_map(|(ip, view)| {
+        let (node, claim) = *after.holders(view).first()?;
+        let old = before.addresses.get(ip).and_then(|it| Some(before.holders(it).first()?.0));
+        let holder = after.node_name(&node);
+        let from = claim.from.as_ref().map(|it| format!(" from {it}")).unwrap_or_default();
+        let text = format!("has moved{from} to {holder}; the reason is `{}`", claim.reason);
+        let names = [ip.to_string(), holder]
+            .into_iter()
+            .chain(claim.from.clone())
+            .chain(view.services.iter().cloned());
+        (old != Some(node))
+            .then(|| Kind::AddressMoved.event(format!("address {ip}"), names.collect(), text, now))
+    }));
+    all
+}
+
+/// Describes a change of a declaration, or returns `None` if users would see none.
+fn change(old: &Service, new: &Service) -> Option<String> {
+    if old == new {
+        return None;
+    }
+    if old.is_scaled_to_zero != new.is_scaled_to_zero {
+        return Some(format!(
+            "was scaled {}",
+            if new.is_scaled_to_zero { "to 0" } else { "up from 0" }
+        ));
+    }
+    let [Ok(Value::Object(was)), Ok(Value::Object(is))] = [old, new].map(serde_json::to_value)
+    else {
+        return None;
+    };
+    let keys: std::collections::BTreeSet<&String> = was.keys().chain(is.keys()).collect();
+    let changed = keys
+        .into_iter()
+        .filter(|key| !INTERNAL.contains(&key.as_str()) && was.get(*key) != is.get(*key));
+    let changed: Vec<String> = changed.map(|key| setting(key, new)).collect();
+    match changed.as_slice() {
+        // Docker's versions lie far apart, and agents use those between them.
+        [] => (new.is_of_swarm() && old.spec_version.abs_diff(new.spec_version) >= 1 << 19)
+            .then(|| "was updated in the Swarm".to_owned()),
+        _ => Some(format!("has changed its {}", changed.join("; "))),
+    }
+}
+
+/// Names a field as users know it. Lists of clients' addresses stay out, because the status page shows events.
+fn setting(key: &str, new: &Service) -> String {
+    match (key, &new.canary) {
+        ("ports", _) if !new.ports.is_empty() => {
+            format!(
+                "ports to {}",
+                new.ports.iter().take(8).map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            )
+        }
+        ("canary", Some(canary)) => format!("share of {} to {}%", canary.of, canary.share),
+        ("allow", _) => "allow list".to_owned(),
+        ("docker_ports", _) => "ports in host mode".to_owned(),
+        ("requires_client_address", _) => "client_address".to_owned(),
+        ("tcp_idle_ms", _) => "idle_timeout".to_owned(),
+        ("udp_idle_ms", _) => "udp_idle_timeout".to_owned(),
+        ("floating", _) => "floating addresses".to_owned(),
+        _ => key.trim_end_matches("_ms").to_owned(),
+    }
+}
+
+fn task(
+    snapshot: &Snapshot,
+    old: Option<&TaskView>,
+    new: Option<&TaskView>,
+    facts: &dyn TaskFacts,
+    now: u64,
+) -> Option<Event> {
+    let task = &new.or(old).filter(|it| it.node == snapshot.me)?.task;
+    let view = snapshot.services.get(task.service.as_ref()?)?;
+    let detail =
+        |word: &str, text: Option<String>| text.map(|it| format!("{word}{it}")).unwrap_or_default();
+    let (kind, text) = match [old, new].map(|it| it.map(|view| view.task.state)) {
+        [old, new] if old == new => return None,
+        [None, _] => (
+            Kind::TaskStarted,
+            format!("has started{}", detail(", with the image ", facts.image(&task.id))),
+        ),
+        [old, None] => {
+            let verb = if old == Some(TaskState::Draining) { "was stopped" } else { "has ended" };
+            (Kind::TaskEnded, format!("{verb}{}", detail(": ", facts.exit(&task.id))))
+        }
+        [_, Some(TaskState::Healthy)] => (Kind::TaskHealthy, "gets connections".to_owned()),
+        [Some(TaskState::Healthy), Some(TaskState::Starting)] | [_, Some(TaskState::Unhealthy)] => {
+            (
+                Kind::TaskUnhealthy,
+                format!("gets no connections{}", detail(": ", facts.reason(&task.id))),
+            )
+        }
+        _ => return None,
+    };
+    let node = snapshot.node_name(&snapshot.me);
+    let mut event =
+        kind.of_service(view, format!("task {} on {node} {text}", snapshot.task_name(task)), now);
+    event.names.push(node);
+    Some(event)
+}
+
+/// A node that is only silent stays in the snapshot, and has a problem instead.
+fn nodes(before: &Snapshot, after: &Snapshot, now: u64) -> Vec<Event> {
+    let is_new =
+        |snapshot: &Snapshot, id: &NodeId| *id != snapshot.me && snapshot.node(id).is_none();
+    let gone = before.all_nodes().filter(|(id, _)| is_new(after, id));
+    let mut all: Vec<Event> = gone
+        .map(|(_, it)| Kind::NodeLeft.of_node(&it.name, "has left the cluster".to_owned(), now))
+        .collect();
+    for (id, new) in after.all_nodes() {
+        let Some(old) = before.node(id) else {
+            all.extend(is_new(before, id).then(|| {
+                Kind::NodeJoined.of_node(&new.name, "has joined the cluster".to_owned(), now)
+            }));
+            continue;
+        };
+        let switches = [
+            ([old.is_cordoned, new.is_cordoned], "is cordoned", "is no longer cordoned"),
+            (
+                [old.state, new.state].map(|it| it == NodeState::Draining),
+                "is drained by `portolan node drain`",
+                "is no longer draining",
+            ),
+            (
+                [before.is_drained(id), after.is_drained(id)],
+                "is drained in the Swarm",
+                "is no longer drained in the Swarm",
+            ),
+        ];
+        for ([_, is], on, off) in switches.into_iter().filter(|([was, is], ..)| was != is) {
+            all.push(Kind::NodeChanged.of_node(
+                &new.name,
+                if is { on } else { off }.to_owned(),
+                now,
+            ));
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    struct Crashed;
+
+    impl TaskFacts for Crashed {
+        fn image(&self, _: &TaskId) -> Option<String> {
+            None
+        }
+
+        fn reason(&self, _: &TaskId) -> Option<String> {
+            None
+        }
+
+        fn exit(&self, _: &TaskId) -> Option<String> {
+            Some("exit code 3".into())
+        }
+    }
+
+    #[test]
+    fn changes_are_told_by_name_and_with_their_causes() {
+        let before = portolan_fixtures::context().snapshot;
+        assert_eq!(between(&before, &before, &Crashed, 1), []);
+        let mut after = Snapshot::clone(&before);
+        after.tasks.clear();
+        let id = after.services.keys().next().unwrap().clone();
+        let service = Arc::make_mut(&mut after.services.get_mut(&id).unwrap().service);
+        (service.hold_ms, service.allow) = (Some(5), vec!["192.0.2.0/24".parse().unwrap()]);
+        Arc::make_mut(after.nodes.get_mut(&before.me).unwrap()).is_cordoned = true;
+        let texts: Vec<String> =
+            between(&before, &after, &Crashed, 1).into_iter().map(|it| it.text).collect();
+        assert_eq!(
+            texts,
+            [
+                "is cordoned",
+                "has changed its allow list; hold",
+                "task web.1 on n1 has ended: exit code 3"
+            ]
+        );
+    }
+}

@@ -1,0 +1,259 @@
+//! The node's history: events that follow from the differences between snapshots and between lists of problems.
+//!
+//! Each node keeps what it has seen itself, and logs it. `portolan events` asks all nodes. Nothing waits for the disk.
+
+mod changes;
+mod event;
+mod outages;
+mod problems;
+mod repeats;
+mod store;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use base::{Inputs, now_ms};
+use forwarding::planes::PlanesStats;
+use peers::{Peers, Request};
+use portolan_api::{Code, Event, EventFilter, Events, Problem, Unanswered};
+use portolan_model::Snapshot;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use outages::Outages;
+use problems::OpenProblems;
+use repeats::Limiter;
+use store::Store;
+
+pub use changes::TaskFacts;
+pub use event::Kind;
+
+/// The number of events that are also kept in memory, for a disk that fails or lags.
+const IN_MEMORY: usize = 500;
+/// The most events in a node's answer. They have to fit into one message.
+const MAX_ANSWER: usize = 5000;
+/// The longest wait for the disk, in a query and at the agent's end.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// The interval at which the agent notes that it is alive.
+const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
+
+/// Asks a node for its events.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EventsRequest(pub EventFilter);
+
+impl Request for EventsRequest {
+    const NAME: &'static str = "events";
+    type Response = Events;
+}
+
+/// The handle to this component.
+#[derive(Clone)]
+pub struct History {
+    inputs: Inputs,
+    peers: Peers,
+    store: Store,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    checkpoint: Checkpoint,
+    recent: VecDeque<Event>,
+    /// The last snapshot that was complete.
+    last: Option<Arc<Snapshot>>,
+}
+
+/// What the next agent needs to go on. An agent that is killed writes no last event, so its successor does that.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Checkpoint {
+    alive_ms: u64,
+    has_stopped: bool,
+    boot: Option<u32>,
+    problems: OpenProblems,
+    outages: Outages,
+    limiter: Limiter,
+}
+
+impl History {
+    /// Continues the history in the state directory. `boot` changes when the machine boots.
+    pub fn open(inputs: &Inputs, peers: &Peers, boot: Option<u32>, version: &str) -> Self {
+        let store = Store::open(&inputs.config.state_dir);
+        let mut checkpoint: Checkpoint = store.checkpoint();
+        let (alive_ms, was_killed) =
+            (checkpoint.alive_ms, checkpoint.alive_ms > 0 && !checkpoint.has_stopped);
+        let has_booted = checkpoint.boot.zip(boot).is_some_and(|(before, now)| before != now);
+        (checkpoint.has_stopped, checkpoint.boot) = (false, boot);
+        checkpoint.problems.restart(now_ms());
+        let state = Arc::new(Mutex::new(State { checkpoint, ..State::default() }));
+        let history = Self { inputs: inputs.clone(), peers: peers.clone(), store, state };
+        let node = &inputs.config.name;
+        if was_killed {
+            let cause =
+                if has_booted { "its machine went down" } else { "it crashed or was killed" };
+            let text = format!(
+                "its agent ended within {} s of this time: {cause}",
+                CHECKPOINT_INTERVAL_MS / 1000
+            );
+            history.add(&mut history.state(), vec![Kind::AgentLost.of_node(node, text, alive_ms)]);
+        }
+        let boot = if has_booted { " after a boot of the machine" } else { "" };
+        history.record(
+            Kind::AgentStarted,
+            format!("its agent has started{boot}, with version {version}"),
+        );
+        history
+    }
+
+    /// Records an event of this node that no snapshot shows.
+    pub fn record(&self, kind: Kind, text: String) {
+        self.add(&mut self.state(), vec![kind.of_node(&self.inputs.config.name, text, now_ms())]);
+    }
+
+    /// Records what has changed since the last snapshot.
+    pub fn follow_snapshot(&self, snapshot: &Arc<Snapshot>, tasks: &dyn TaskFacts) {
+        if !snapshot.synced {
+            return;
+        }
+        let (mut state, now) = (self.state(), now_ms());
+        let before = state.last.replace(Arc::clone(snapshot));
+        let mut events = before
+            .as_ref()
+            .map(|it| changes::between(it, snapshot, tasks, now))
+            .unwrap_or_default();
+        events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, now));
+        self.add(&mut state, events);
+    }
+
+    /// Records the problems that have begun or ended, and the repeated events that are due.
+    pub fn follow_problems(&self, problems: Vec<Problem>) {
+        let (mut state, now) = (self.state(), now_ms());
+        let events = state.checkpoint.problems.follow(
+            problems,
+            &self.inputs.snapshot(),
+            &self.inputs.config.name,
+            now,
+        );
+        self.add(&mut state, events);
+    }
+
+    /// Returns true while an outage needs [`Self::count_clients`].
+    pub fn counts_clients(&self) -> bool {
+        !self.state().checkpoint.outages.is_empty()
+    }
+
+    /// Counts the clients of the services that have no task.
+    pub fn count_clients(&self, stats: &PlanesStats) {
+        let mut state = self.state();
+        let events = state.checkpoint.outages.count(stats, now_ms());
+        self.add(&mut state, events);
+    }
+
+    /// Records the agent's end, and writes nothing afterwards.
+    pub async fn close(&self, text: &str) {
+        self.record(Kind::AgentStopped, text.to_owned());
+        {
+            let mut state = self.state();
+            state.checkpoint.has_stopped = true;
+            self.store.save(Vec::new(), &state.checkpoint);
+        }
+        drop(timeout(CLOSE_TIMEOUT, self.store.close()).await);
+    }
+
+    /// Returns the problem of the disk.
+    pub fn problem(&self) -> Option<Problem> {
+        let observed = format!("its events are not saved: {}", self.store.error()?);
+        Some(Problem::of_node(Code::HistoryNotSaved, observed))
+    }
+
+    /// Collects the events of all members.
+    pub async fn of_cluster(&self, filter: EventFilter) -> Events {
+        let request = EventsRequest(filter);
+        let (own, others) =
+            tokio::join!(self.of_node(&request.0), self.peers.ask_all(&request, |_| true));
+        let mut answers: BTreeMap<String, Result<Events, String>> = others.into_iter().collect();
+        // Gossip forgets a member sooner than the catalog.
+        for node in self.inputs.snapshot().away.values() {
+            answers
+                .entry(node.name.clone())
+                .or_insert_with(|| Err(format!("member {} is down; start its agent", node.name)));
+        }
+        let others = answers.into_iter().map(|(node, answer)| {
+            answer.unwrap_or_else(|reason| Events {
+                unanswered: vec![Unanswered { node, reason }],
+                ..Events::default()
+            })
+        });
+        Events::merge([own].into_iter().chain(others))
+    }
+
+    /// Returns the newest events of this node that a filter selects.
+    pub async fn of_node(&self, filter: &EventFilter) -> Events {
+        let node = &self.inputs.config.name;
+        let read = timeout(READ_TIMEOUT, self.store.read(filter.clone(), MAX_ANSWER + 1)).await;
+        let (mut events, mut gap) =
+            read.unwrap_or_else(|_| (Vec::new(), Some("its disk does not answer".to_owned())));
+        {
+            let state = self.state();
+            let unsaved: Vec<Event> = state
+                .recent
+                .iter()
+                .filter(|it| filter.selects(it) && !events.contains(it))
+                .cloned()
+                .collect();
+            events.extend(unsaved);
+            events.extend(
+                state
+                    .checkpoint
+                    .limiter
+                    .pending()
+                    .chain(state.checkpoint.outages.pending())
+                    .filter(|it| filter.selects(it)),
+            );
+        }
+        events.sort_by_key(|it| it.time_ms);
+        if events.len() > MAX_ANSWER {
+            events.drain(..events.len() - MAX_ANSWER);
+            gap = Some(format!(
+                "only its last {MAX_ANSWER} events are shown; name a service, or an earlier end with --until"
+            ));
+        }
+        for event in &mut events {
+            event.seen_by = vec![node.clone()];
+        }
+        let gap = gap
+            .map(|gap| Unanswered { node: node.clone(), reason: format!("member {node}: {gap}") });
+        Events { events, answered: vec![node.clone()], unanswered: gap.into_iter().collect() }
+    }
+
+    fn add(&self, state: &mut State, events: Vec<Event>) {
+        let (now, has_news) = (now_ms(), !events.is_empty());
+        let events = state.checkpoint.limiter.pass(events, now);
+        for event in &events {
+            tracing::info!(event = event.code, "{}: {}", event.subject, event.line());
+        }
+        state.recent.extend(events.iter().cloned());
+        state.recent.drain(..state.recent.len().saturating_sub(IN_MEMORY));
+        if has_news
+            || !events.is_empty()
+            || now.abs_diff(state.checkpoint.alive_ms) >= CHECKPOINT_INTERVAL_MS
+        {
+            state.checkpoint.alive_ms = now;
+            self.store.save(events, &state.checkpoint);
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Removes the history. Call this after [`History::close`].
+pub fn clean(state_dir: &Path) -> Result<(), String> {
+    store::remove(state_dir)
+}

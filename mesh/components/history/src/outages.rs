@@ -1,0 +1,209 @@
+//! The times in which the published ports of a service have no healthy task, and the clients that come meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forwarding::planes::PlanesStats;
+use imbl::ordmap::DiffItem;
+use portolan_api::{AffectedClients, Event};
+use portolan_model::{Protocol, ServiceId, ServiceView, Snapshot, Standing};
+use serde::{Deserialize, Serialize};
+
+use crate::event::{self, Kind};
+
+/// The longest time after an outage in which held clients may still turn out to have given up.
+const AFTERMATH_MS: u64 = 60_000;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Outages(BTreeMap<ServiceId, Outage>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Outage {
+    /// The event of its beginning.
+    began: Event,
+    ended_ms: Option<u64>,
+    clients: AffectedClients,
+    /// The last reading of the counters of held and of failed clients, by plane, port and task.
+    #[serde(skip)]
+    counters: Option<BTreeMap<String, [i64; 2]>>,
+}
+
+impl Outages {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the outages that begin or end with a snapshot.
+    pub(crate) fn follow(
+        &mut self,
+        before: Option<&Snapshot>,
+        after: &Snapshot,
+        now: u64,
+    ) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (id, outage) in self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none()) {
+            let text = match after.services.get(id).filter(|view| !view.ports.is_empty()) {
+                Some(view) if after.has_listening_task(view) => "has a healthy task again",
+                Some(view) if !view.service.is_scaled_to_zero => continue,
+                _ => "is scaled to 0 or no longer published, which ends its outage",
+            };
+            outage.ended_ms = Some(now);
+            let lasted_ms = Some(now.saturating_sub(outage.began.time_ms));
+            events.push(Event { lasted_ms, ..outage.event(Kind::OutageEnded, text, now) });
+        }
+        let Some(before) = before else { return events };
+        for view in touched(before, after).iter().filter_map(|id| after.services.get(id)) {
+            let id = &view.service.id;
+            let had_task = before.services.get(id).is_some_and(|it| before.has_listening_task(it));
+            if had_task
+                && !view.ports.is_empty()
+                && !view.service.is_scaled_to_zero
+                && !after.has_listening_task(view)
+            {
+                let ports = event::ports(view.ports.iter()).join(", ");
+                let began = Kind::OutageBegan.of_service(
+                    view,
+                    format!("has lost its last healthy task for {ports}{}", cause(after, view)),
+                    now,
+                );
+                let earlier = self.0.remove(id);
+                events.extend(earlier.as_ref().and_then(Outage::toll));
+                events.push(began.clone());
+                let counters = earlier.and_then(|it| it.counters);
+                self.0.insert(
+                    id.clone(),
+                    Outage { began, ended_ms: None, clients: AffectedClients::default(), counters },
+                );
+            }
+        }
+        events
+    }
+
+    /// Adds the clients since the last reading. Returns the counts of the outages that are over.
+    pub(crate) fn count(&mut self, stats: &PlanesStats, now: u64) -> Vec<Event> {
+        let mut readings: BTreeMap<&ServiceId, (BTreeMap<String, [i64; 2]>, u64)> = BTreeMap::new();
+        for (plane, all) in &stats.planes {
+            for it in all
+                .frontends
+                .iter()
+                .filter(|it| it.frontend.is_published() && self.0.contains_key(&it.service))
+            {
+                let (counters, waiting) = readings.entry(&it.service).or_default();
+                let refused: u64 = it
+                    .refused
+                    .iter()
+                    .filter(|(why, _)| *why == "no_backend")
+                    .map(|(_, count)| count)
+                    .sum();
+                counters.insert(
+                    format!("{plane} {}", it.frontend),
+                    [it.held.total.cast_signed(), refused.cast_signed()],
+                );
+                for (task, _, backend) in &it.backends {
+                    let unanswered = if it.frontend.protocol == Protocol::Tcp {
+                        backend.outcomes.unanswered
+                    } else {
+                        0
+                    };
+                    counters.insert(
+                        format!("{plane} {} {task}", it.frontend),
+                        [0, backend.outcomes.refused + unanswered],
+                    );
+                }
+                *waiting += it.held.waiting;
+            }
+        }
+        let mut events = Vec::new();
+        self.0.retain(|id, outage| {
+            let (counters, waiting) = readings.remove(id).unwrap_or_default();
+            for (key, [held, failed]) in outage.counters.iter().flat_map(|_| &counters) {
+                let [old_held, old_failed] = outage
+                    .counters
+                    .as_ref()
+                    .and_then(|it| it.get(key))
+                    .copied()
+                    .unwrap_or_default();
+                outage.clients.held += (held - old_held).max(0).cast_unsigned();
+                outage.clients.failed =
+                    outage.clients.failed.saturating_add_signed(failed - old_failed);
+            }
+            outage.counters = Some(counters);
+            let is_over =
+                outage.ended_ms.is_some_and(|end| waiting == 0 || now.abs_diff(end) > AFTERMATH_MS);
+            events.extend(outage.toll().filter(|_| is_over));
+            !is_over
+        });
+        events
+    }
+
+    /// Returns the counts of the outages that are not over.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = Event> {
+        self.0.values().filter_map(Outage::toll)
+    }
+}
+
+impl Outage {
+    fn event(&self, kind: Kind, text: &str, time_ms: u64) -> Event {
+        kind.event(self.began.subject.clone(), self.began.names.clone(), text.to_owned(), time_ms)
+    }
+
+    fn toll(&self) -> Option<Event> {
+        let text = if self.ended_ms.is_some() {
+            "clients during that outage"
+        } else {
+            "clients during this outage so far"
+        };
+        let event =
+            self.event(Kind::OutageClients, text, self.ended_ms.unwrap_or(self.began.time_ms));
+        (self.clients != AffectedClients::default())
+            .then_some(Event { clients: Some(self.clients), ..event })
+    }
+}
+
+/// Returns the services whose tasks have changed, and their primaries.
+fn touched(before: &Snapshot, after: &Snapshot) -> BTreeSet<ServiceId> {
+    let tasks = before.tasks.diff(&after.tasks).filter_map(|item| match item {
+        DiffItem::Add(..) => None,
+        DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } => {
+            before.services.get(old.task.service.as_ref()?)
+        }
+    });
+    tasks
+        .flat_map(|view| [&view.service].into_iter().chain(&view.links.primary))
+        .map(|it| it.id.clone())
+        .collect()
+}
+
+/// Names the nodes that keep a service's tasks from clients.
+fn cause(snapshot: &Snapshot, view: &ServiceView) -> String {
+    let tasks = snapshot
+        .tasks_of(&view.service.id)
+        .filter(|it| !matches!(it.standing, Standing::Normal | Standing::Leaving));
+    let nodes: BTreeSet<String> = tasks.map(|it| snapshot.node_name(&it.node)).collect();
+    match Vec::from_iter(nodes).as_slice() {
+        [] => String::new(),
+        nodes => format!(": no answer from {}", nodes.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_ends_also_after_a_restart() {
+        let up = portolan_fixtures::context().snapshot;
+        let down = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&up) };
+        let mut outages = Outages::default();
+        assert_eq!(outages.follow(None, &down, 1000), []);
+        assert_eq!(outages.follow(Some(&down), &up, 2000), []);
+        assert_eq!(
+            outages.follow(Some(&up), &down, 3000)[0].text,
+            "has lost its last healthy task for 8080/tcp"
+        );
+        let mut outages: Outages =
+            serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
+        assert_eq!(outages.follow(None, &up, 9000)[0].line(), "has a healthy task again after 6 s");
+        assert_eq!(outages.count(&PlanesStats::default(), 9000), []);
+        assert!(outages.is_empty());
+    }
+}

@@ -1,0 +1,150 @@
+//! The beginnings and ends of problems. One that passes within seconds is a false alarm, and no event.
+
+use std::collections::BTreeMap;
+
+use portolan_api::{Event, Problem};
+use portolan_model::Snapshot;
+use serde::{Deserialize, Serialize};
+
+use crate::event::{self, Kind};
+
+/// The time for which a problem has to be there, or to be gone.
+const STEADY_MS: u64 = 5000;
+/// The time that a new agent needs to find the problems of the last one again.
+const WARM_UP_MS: u64 = 45_000;
+/// The most problems that are followed. Errors come first.
+const MAX_PROBLEMS: usize = 500;
+
+/// The problems by code and subject.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct OpenProblems(BTreeMap<String, Open>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Open {
+    began: Event,
+    is_recorded: bool,
+    gone_since_ms: Option<u64>,
+    /// The time before which its absence means nothing.
+    #[serde(skip)]
+    unknown_until_ms: u64,
+}
+
+impl OpenProblems {
+    pub(crate) fn restart(&mut self, now: u64) {
+        self.0.values_mut().for_each(|it| it.unknown_until_ms = now + WARM_UP_MS);
+    }
+
+    pub(crate) fn follow(
+        &mut self,
+        mut problems: Vec<Problem>,
+        snapshot: &Snapshot,
+        node: &str,
+        now: u64,
+    ) -> Vec<Event> {
+        problems.sort_by_key(|it| it.severity);
+        let present: BTreeMap<String, &Problem> = problems
+            .iter()
+            .take(MAX_PROBLEMS)
+            .map(|it| (format!("{} {}", it.code, it.subject), it))
+            .collect();
+        let mut events = Vec::new();
+        self.0.retain(|key, open| {
+            if present.contains_key(key) {
+                (open.gone_since_ms, open.unknown_until_ms) = (None, 0);
+                return true;
+            }
+            let since = *open.gone_since_ms.get_or_insert(now);
+            let has_ended = open.is_recorded
+                && now.abs_diff(since) >= STEADY_MS
+                && now >= open.unknown_until_ms;
+            events.extend(has_ended.then(|| Event {
+                time_ms: since,
+                code: Kind::ProblemEnded.code(),
+                text: format!("{} has ended", open.began.problem.as_deref().unwrap_or_default()),
+                lasted_ms: Some(since.saturating_sub(open.began.time_ms)),
+                ..open.began.clone()
+            }));
+            open.is_recorded && !has_ended
+        });
+        for (key, problem) in present {
+            let new = || Open {
+                began: began(problem, snapshot, node, now),
+                is_recorded: false,
+                gone_since_ms: None,
+                unknown_until_ms: 0,
+            };
+            let open = self.0.entry(key).or_insert_with(new);
+            if !open.is_recorded && now.abs_diff(open.began.time_ms) >= STEADY_MS {
+                open.is_recorded = true;
+                events.push(open.began.clone());
+            }
+        }
+        events
+    }
+}
+
+fn began(problem: &Problem, snapshot: &Snapshot, node: &str, now: u64) -> Event {
+    let subject = if problem.subject == Problem::THIS_NODE {
+        format!("node {node}")
+    } else {
+        problem.subject.clone()
+    };
+    let mut names = Vec::new();
+    // A subject is a kind and a name, such as `task web.1` or `port *:80/tcp of web`.
+    for word in subject.split(' ').skip(1).filter(|it| !["of", "node"].contains(it)) {
+        let word = word.trim_matches(['(', ')']);
+        let of_task = word.rsplit_once('.').map_or(word, |(service, _)| service);
+        match snapshot
+            .services
+            .values()
+            .find(|it| [word, of_task].contains(&it.service.name.as_str()))
+        {
+            Some(view) => names.extend(event::names(view)),
+            None => names.push(
+                word.rsplit_once(':')
+                    .filter(|(_, port)| port.contains('/'))
+                    .map_or(word, |it| it.1)
+                    .to_owned(),
+            ),
+        }
+    }
+    let text = format!("{} {}: {}", problem.severity.word(), problem.code, problem.observed);
+    Event {
+        problem: Some(problem.code.clone()),
+        ..Kind::ProblemBegan.event(subject, names, text, now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_api::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_false_alarm_is_no_event_and_a_flapping_problem_is_one() {
+        let (mut open, snapshot) = (OpenProblems::default(), portolan_fixtures::context().snapshot);
+        let mut events = Vec::new();
+        for (second, is_there) in
+            (0..).step_by(2).zip("xx....xxxx.xx.x.....".chars().map(|it| it == 'x'))
+        {
+            let problem = is_there
+                .then(|| Problem::new(Code::ServiceOutOfRotation, "service web", "it is ill"));
+            events.extend(open.follow(
+                problem.into_iter().collect(),
+                &snapshot,
+                "n1",
+                second * 1000,
+            ));
+        }
+        let lines: Vec<_> = events.iter().map(|it| (it.time_ms / 1000, it.line())).collect();
+        assert_eq!(
+            lines,
+            [
+                (12, "error service_out_of_rotation: it is ill".to_owned()),
+                (30, "service_out_of_rotation has ended after 18 s".to_owned())
+            ]
+        );
+        assert_eq!(events[1].names, ["web", "8080/tcp"]);
+    }
+}

@@ -1,0 +1,106 @@
+//! Folds events that keep coming, so that a crash loop or a mass change does not push the others out.
+
+use std::collections::BTreeMap;
+
+use portolan_api::{AffectedClients, Event, Repeats};
+use serde::{Deserialize, Serialize};
+
+/// The time in which a series may have its first events, and after which the others become one. It doubles while they go on.
+const WINDOW_MS: (u64, u64) = (600_000, 3_600_000);
+/// The events of one kind and subject that are kept singly.
+const SINGLE: u32 = 10;
+/// The most series of one kind. Further subjects share one.
+const MAX_SERIES: usize = 100;
+
+/// The series by kind and subject.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Limiter(BTreeMap<String, BTreeMap<String, Series>>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Series {
+    since_ms: u64,
+    window_ms: u64,
+    /// The number of events that may still pass.
+    left: u32,
+    folded: Option<Event>,
+}
+
+impl Limiter {
+    /// Returns the events that are to be recorded now: new ones, and those that stand for a window.
+    pub(crate) fn pass(&mut self, events: Vec<Event>, now: u64) -> Vec<Event> {
+        let mut passed = Vec::new();
+        for of_kind in self.0.values_mut() {
+            of_kind.retain(|_, series| {
+                if now.abs_diff(series.since_ms) < series.window_ms {
+                    return true;
+                }
+                (series.since_ms, series.window_ms) = (now, WINDOW_MS.1.min(2 * series.window_ms));
+                series.folded.take().map(|it| passed.push(it)).is_some()
+            });
+        }
+        for mut event in events {
+            let of_kind = self.0.entry(event.code.clone()).or_default();
+            let mut key =
+                format!("{} {}", event.subject, event.problem.as_deref().unwrap_or_default());
+            let is_crowded = of_kind.len() >= MAX_SERIES && !of_kind.contains_key(&key);
+            if is_crowded {
+                key.clear();
+            }
+            let series = of_kind.entry(key).or_insert(Series {
+                since_ms: now,
+                window_ms: WINDOW_MS.0,
+                left: SINGLE,
+                folded: None,
+            });
+            if let Some(left) = series.left.checked_sub(1) {
+                series.left = left;
+                passed.push(event);
+                continue;
+            }
+            if let Some(earlier) = series.folded.take() {
+                let so_far =
+                    earlier.repeats.unwrap_or(Repeats { count: 1, first_ms: earlier.time_ms });
+                event.repeats = Some(Repeats { count: so_far.count + 1, ..so_far });
+                event.clients = AffectedClients::sum(earlier.clients, event.clients);
+            }
+            series.folded = Some(event);
+        }
+        passed
+    }
+
+    /// Returns the events that stand for the present windows.
+    pub(crate) fn pending(&self) -> impl Iterator<Item = Event> {
+        self.0.values().flat_map(BTreeMap::values).filter_map(|it| it.folded.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Kind;
+
+    #[test]
+    fn a_week_of_crashes_is_few_events_and_none_is_uncounted() {
+        let (mut limiter, mut kept) = (Limiter::default(), Vec::new());
+        let times = (0..7 * 86_400_000).step_by(10_000);
+        for now in times.clone() {
+            kept.extend(limiter.pass(vec![Kind::TaskEnded.of_node("n1", String::new(), now)], now));
+        }
+        kept.extend(limiter.pending());
+        assert!(kept.len() < 200, "{}", kept.len());
+        let counted: u64 = kept.iter().map(|it| it.repeats.map_or(1, |it| it.count)).sum();
+        assert_eq!(counted, times.count() as u64);
+        let other = vec![Kind::TaskEnded.of_node("n2", String::new(), 7 * 86_400_000)];
+        assert_eq!(limiter.pass(other.clone(), 7 * 86_400_000).last(), other.last());
+    }
+
+    #[test]
+    fn a_mass_change_is_bounded() {
+        let events =
+            (0..10_000).map(|at| Kind::ServiceCreated.of_node(&at.to_string(), String::new(), 0));
+        assert_eq!(
+            Limiter::default().pass(events.collect(), 0).len(),
+            MAX_SERIES + SINGLE as usize
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! `portolan swarm install --dry-run`: prints what an installation would do to each node, port and virtual address.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use portolan_command::table::{Table, shorten};
+use portolan_docker::{DesiredState, Observed};
+use portolan_model::{PlaneChoice, Service};
+
+use crate::{
+    args::InstallArgs,
+    job::Outcome,
+    lines::{printable, say},
+    manager::{Node, Obstacle, Task, names},
+    restrictions, selection,
+    spec::Spec,
+    step::Checked,
+};
+
+/// What is known before an installation.
+pub(super) struct Preview<'a> {
+    pub(super) args: &'a InstallArgs,
+    pub(super) installed: Option<&'a Spec>,
+    /// The service as it would be deployed.
+    pub(super) spec: &'a Spec,
+    pub(super) nodes: &'a [Node],
+    pub(super) running: &'a BTreeMap<String, Task>,
+    /// The answers of the nodes that have run this build of the image.
+    pub(super) outcomes: &'a [(&'a Node, Outcome<Checked>)],
+    pub(super) swarm: &'a (Observed, DesiredState),
+}
+
+impl Preview<'_> {
+    pub(super) fn show(&self, verdict: Result<()>) -> Result<()> {
+        say("");
+        self.nodes.iter().for_each(|node| node.say(&self.of_node(node)));
+        for part in [self.ports(), self.notes().join("\n")] {
+            say("");
+            part.lines().for_each(|line| say(&printable(line)));
+        }
+        say("");
+        verdict.map_err(|error| error.context("the installation would stop"))?;
+        say("This was a dry run. Nothing is in the way of the installation.");
+        Ok(())
+    }
+
+    fn checked(&self, node: &Node) -> Option<&Checked> {
+        let (_, outcome) = self.outcomes.iter().find(|(it, _)| it.id == node.id)?;
+        outcome.as_ref().ok().filter(|it| it.nft_error.is_none())
+    }
+
+    fn of_node(&self, node: &Node) -> String {
+        let Some(checked) = self.checked(node) else {
+            let outcome = self.outcomes.iter().find(|(it, _)| it.id == node.id).map(|(_, it)| it);
+            return match outcome {
+                Some(Err(reason)) => format!("not checked: {reason}"),
+                Some(Ok(_)) => "would get no agent".to_owned(),
+                None => "not checked: it runs no job now".to_owned(),
+            };
+        };
+        let action = match self.installed {
+            Some(old) if self.running.contains_key(&node.id) && old.has_same_tasks(self.spec) => {
+                "would keep its agent of"
+            }
+            _ if self.running.contains_key(&node.id) => "would have its agent replaced by",
+            _ => "would get an agent of",
+        };
+        let plane = checked
+            .no_fast_path
+            .as_ref()
+            .map_or("with the fast path".to_owned(), |why| format!("without a fast path: {why}"));
+        format!("{action} version {}, {plane}", checked.version)
+    }
+
+    fn ports(&self) -> String {
+        let (observed, wanted) = self.swarm;
+        let mut table = Table::new(["PORT", "SERVICE", "WOULD BE SERVED BY", "TASKS WOULD SEE"]);
+        let mut rows = 0;
+        let mut row = |cells: [String; 4]| {
+            rows += 1;
+            table.row(cells);
+        };
+        for swarm in &observed.services {
+            let served =
+                wanted.services.iter().map(|it| &it.service).find(|it| it.id.as_str() == swarm.id);
+            let ours = served
+                .iter()
+                .flat_map(|it| &it.ports)
+                .flat_map(|port| port.pairs().map(|it| (it.0, port.protocol.to_string())));
+            let mut ports: BTreeMap<(u16, String), bool> = ours.map(|it| (it, true)).collect();
+            for port in &swarm.assigned {
+                ports.entry((port.published, port.protocol.clone())).or_insert(false);
+            }
+            for ((number, protocol), is_ours) in ports {
+                let dockers = swarm
+                    .assigned
+                    .iter()
+                    .find(|it| it.published == number && it.protocol == protocol);
+                let [server, seen] = match served.filter(|_| is_ours) {
+                    Some(service) => self.servers(service, dockers.is_some()),
+                    None if dockers.is_some_and(|it| it.host) => {
+                        ["Docker (host mode)", "the same as now"].map(str::to_owned)
+                    }
+                    None => ["Swarm's mesh", "an address of the mesh"].map(str::to_owned),
+                };
+                row([format!("{number}/{protocol}"), swarm.name.clone(), server, seen]);
+            }
+            let on_ingress =
+                |network: &str| observed.networks.iter().any(|it| it.id == network && it.ingress);
+            for (_, vip) in swarm.vips.iter().filter(|(network, _)| !on_ingress(network)) {
+                let [server, seen] = self.vip_servers(
+                    served.is_some_and(|it| it.docker_vips.iter().any(|it| it.ip == *vip)),
+                );
+                row([format!("{vip} (virtual)"), swarm.name.clone(), server, seen]);
+            }
+        }
+        if rows == 0 {
+            "No service has a published port or a virtual address yet".to_owned()
+        } else {
+            table.sorted().render()
+        }
+    }
+
+    /// Returns what would serve a port of a service that the agents take over, and which address its tasks would see.
+    fn servers(&self, service: &Service, has_mesh: bool) -> [String; 2] {
+        let needs_relay = service.plane == PlaneChoice::Relay || service.proxy_protocol.is_some();
+        self.by_node(|checked| match checked {
+            None => ["Swarm's mesh", "an address of the mesh"],
+            Some(it)
+                if it.no_fast_path.is_none()
+                    && !needs_relay
+                    && self.spec.variable("PLANE") != Some("relay") =>
+            {
+                ["the fast path", "the client's address"]
+            }
+            Some(it) if has_mesh && !it.lacks_ipvs => ["Swarm's mesh", "an address of the mesh"],
+            Some(_) => ["the relay", "an address of the relay"],
+        })
+    }
+
+    fn vip_servers(&self, is_ours: bool) -> [String; 2] {
+        let choice = self.spec.variable("DOCKER_VIPS").unwrap_or("auto");
+        self.by_node(|checked| match checked {
+            Some(it) if it.lacks_ipvs && is_ours && it.no_fast_path.is_none() => {
+                ["Portolan", "the caller's address"]
+            }
+            Some(it) if it.lacks_ipvs => ["nothing, for lack of IPVS,", "-"],
+            Some(it) if is_ours && choice == "always" && it.no_fast_path.is_none() => {
+                ["Portolan (TCP) and IPVS (UDP)", "the caller's address over TCP"]
+            }
+            _ => ["IPVS", "an address of IPVS"],
+        })
+    }
+
+    /// Joins the answers for all living nodes. `of` gets `None` for a node without an agent.
+    fn by_node(&self, of: impl Fn(Option<&Checked>) -> [&'static str; 2]) -> [String; 2] {
+        let mut groups = BTreeMap::<_, Vec<&Node>>::new();
+        for node in self.nodes.iter().filter(|it| it.obstacle != Some(Obstacle::Down)) {
+            let is_unknown = node.obstacle.is_none() && self.checked(node).is_none();
+            groups
+                .entry(if is_unknown { ["unknown"; 2] } else { of(self.checked(node)) })
+                .or_default()
+                .push(node);
+        }
+        let place = |nodes: &[&Node]| {
+            if groups.len() == 1 { "all nodes".to_owned() } else { names(nodes.iter().copied()) }
+        };
+        let servers: Vec<String> = groups
+            .iter()
+            .map(|([server, _], nodes)| format!("{server} on {}", place(nodes)))
+            .collect();
+        [servers.join("; "), groups.keys().map(|[_, seen]| *seen).collect::<Vec<_>>().join("; ")]
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let (_, wanted) = self.swarm;
+        let mut notes = Vec::from_iter(selection::describe(self.spec.selection()));
+        let published = wanted.services.iter().filter(|it| !it.service.ports.is_empty());
+        let published: Vec<&str> = published.map(|it| it.service.name.as_str()).collect();
+        if !published.is_empty()
+            && self.installed.is_none_or(|old| old.selection() != self.spec.selection())
+        {
+            notes.push(format!(
+                "Check the rules for clients' addresses in {}. They have seen the mesh's private address so far, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
+                shorten(&published, 8)
+            ));
+            notes.push(
+                "Tasks see the addresses of IPv6 clients only if they listen on IPv6.".to_owned(),
+            );
+        }
+        notes.extend(
+            restrictions::closures(wanted)
+                .into_iter()
+                .map(|it| format!("This restriction would hold: {it}")),
+        );
+        notes.push(match self.installed {
+            Some(old) if old.wants_encryption() != Some(true) || self.args.no_encryption => "The encryption would stay as it is.",
+            Some(_) => "The encryption would stay as it is, or be turned on if no earlier run has managed that.",
+            None if self.args.no_encryption => "Traffic between the nodes would stay in clear text.",
+            None => "Traffic between the nodes would be encrypted if all kernels have WireGuard. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --no-encryption avoids that.",
+        }.to_owned());
+        let port = |name: &str, default: &'static str| self.spec.variable(name).unwrap_or(default);
+        notes.push(format!(
+            "These ports must be open between the nodes: {} for TCP and UDP, and {} and {} for UDP. Only the nodes' own firewalls were checked.",
+            port("GOSSIP_PORT", "7948"),
+            port("DATA_PATH_PORT", "4799"),
+            port("WIREGUARD_PORT", "7949")
+        ));
+        notes
+    }
+}

@@ -1,0 +1,49 @@
+//! The services that the agents take over: all, or those that `--only` has named.
+
+use anyhow::{Result, ensure};
+use portolan_docker::{
+    ONLY_ALL, ONLY_LABEL,
+    observed::{Observed, SwarmService},
+};
+
+use crate::{args::InstallArgs, spec::Spec};
+
+/// Returns the value of [`ONLY_LABEL`] after an installation. Without an option the last choice stays.
+pub(super) fn label(args: &InstallArgs, installed: Option<&Spec>) -> Option<String> {
+    let before = installed.and_then(Spec::selection);
+    match args.only.as_slice() {
+        [] if args.all => before.map(|_| ONLY_ALL.to_owned()),
+        [] => before.map(str::to_owned),
+        names => Some(names.join(",")),
+    }
+}
+
+/// Fails if `--only` names a service that does not exist.
+pub(super) fn check(args: &InstallArgs, observed: &Observed) -> Result<()> {
+    let unknown =
+        args.only.iter().filter(|name| !observed.services.iter().any(|it| it.name == **name));
+    let unknown: Vec<&str> = unknown.map(String::as_str).collect();
+    ensure!(
+        unknown.is_empty(),
+        "there is no service {}; `docker service ls` lists the names, and a later service gets the label portolan.enable=true; the Swarm is unchanged",
+        unknown.join(", ")
+    );
+    Ok(())
+}
+
+/// Changes the observed services as if the agents' service had a label.
+pub(super) fn assume(observed: &mut Observed, label: Option<&str>) {
+    observed.services.retain(|it| it.name != crate::spec::SERVICE);
+    let spec = serde_json::json!({"ID": "agents", "Spec": {"Name": crate::spec::SERVICE, "Labels": {ONLY_LABEL: label}}});
+    observed
+        .services
+        .extend(label.and_then(|_| portolan_docker::observed::read::<SwarmService>(spec).ok()));
+}
+
+/// Returns a sentence on a choice that leaves services to Docker.
+pub(super) fn describe(label: Option<&str>) -> Option<String> {
+    let names = label.filter(|it| *it != ONLY_ALL)?.replace(',', ", ");
+    Some(format!(
+        "Portolan serves only {names}, and services with the label portolan.enable=true. `portolan swarm install --all` takes the rest."
+    ))
+}

@@ -1,0 +1,56 @@
+//! A crash loop and a wrong target port on an installed Swarm: what is said while they last, and afterwards.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{
+    HTTP_PORT, PATIENCE,
+    installation::{installed_swarm, refused, sh, try_sh},
+};
+use portolan_testbed::{http_get, wait_until};
+
+#[test]
+fn a_crash_loop_is_an_alarm_and_stays_in_the_history() -> Result<()> {
+    let cluster = installed_swarm("dt-loop")?;
+    let (manager, worker) = (cluster.engine(0)?, cluster.engine(1)?);
+    let create = "service create -d --constraint node.hostname==n3 --restart-delay 2s --name";
+    cluster.docker(0, &format!("{create} shop -p 8080:80 web:blue"))?;
+    cluster.docker(0, &format!("{create} deaf -p 8081:81 web:blue"))?;
+    let wait_said = |command: &str, text: &str| {
+        wait_until(2 * PATIENCE, format!("{command} says {text}"), || {
+            let printed = try_sh(worker, &format!("$PORTOLAN {command}"))?.stdout;
+            ensure!(printed.contains(text), "{printed}");
+            Ok(Some(()))
+        })
+    };
+    let is_down = || {
+        let metrics = http_get(cluster.node(0), &format!("127.0.0.1:{HTTP_PORT}/metrics"))?.body;
+        anyhow::Ok(metrics.contains("portolan_service_down{service=\"shop\"} 1"))
+    };
+    wait_said("events shop", "gets connections")?;
+    ensure!(!is_down()?);
+    // Each task serves for a moment.
+    sh(
+        manager,
+        "docker service update -d --no-resolve-image --update-failure-action continue --args 'sh -c \"web & sleep 4; exit 3\"' shop",
+    )?;
+    wait_said("problems", "its tasks keep exiting: task: non-zero exit (3)")?;
+    let begun = Instant::now();
+    wait_until(PATIENCE, "the alarm stays for two rounds", || {
+        Ok(if is_down()? {
+            (begun.elapsed() > Duration::from_secs(15)).then_some(Ok(()))
+        } else {
+            Some(Err(anyhow::anyhow!("the alarm has paused")))
+        })
+    })??;
+
+    wait_said("problems", "deaf.1 listens at 80, but not at the target port 81")?;
+    let tested = refused(worker, "$PORTOLAN verify --ports")?;
+    ensure!(tested.contains("Fails: 8081:81/tcp of deaf: no task is healthy"), "{tested}");
+
+    sh(manager, "docker service rollback -d shop && docker service rm deaf")?;
+    wait_said("events shop", "service_tasks_fail has ended")?;
+    ensure!(!is_down()?);
+    wait_said("events 8080", "on n3 has ended: exit code 3")?;
+    wait_said("events deaf", "was removed")
+}
