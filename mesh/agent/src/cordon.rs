@@ -47,6 +47,14 @@ pub(crate) async fn set(
     if !node.has(Capability::Deployments) {
         return Err(format!("the agent of {} is too old for this; upgrade it", node.name));
     }
+    if snapshot.is_drained(&id)
+        && !shared.view().members.get(&id).is_some_and(|it| it.state.is_active())
+    {
+        return Err(format!(
+            "{0} is drained, and has no agent; run `docker node update --availability active {0}` first",
+            node.name
+        ));
+    }
     let is_guarded = is_cordoned && !node.is_cordoned && !asked.force;
     let refusal = format!(
         "no node but {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another one, or add --force",

@@ -33,5 +33,5 @@ pub(crate) async fn cordon(
 pub(crate) async fn uncordon(client: &Client, args: UncordonArgs) -> Result<(), Failure> {
     let row: NodeRow =
         client.post("/v1/node/uncordon", &SetCordon { node: args.node, force: false }).await?;
-    show(args.listing.format, &row, |row| format!("{} is not cordoned\n", row.name))
+    show(args.listing.format, &row, |row| format!("{} is uncordoned\n", row.name))
 }

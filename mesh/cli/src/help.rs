@@ -8,7 +8,10 @@ use crate::args::Cli;
 
 /// The headings, each with the names of its commands.
 const GROUPS: [(&str, &str); 5] = [
-    ("Common Commands", "status top problems explain services tasks nodes map ban unban bans"),
+    (
+        "Common Commands",
+        "status top problems events explain services tasks nodes map ban unban bans",
+    ),
     ("Setup Commands", "demo swarm agent join-token encryption leave check completion"),
     (
         "Management Commands",

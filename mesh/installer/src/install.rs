@@ -34,7 +34,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let (nodes, installed) = (manager.nodes().await?, manager.service().await?);
     let old = installed.as_ref().map(|service| Spec(service.spec.clone()));
     let image = Image::choose(&mut manager, &args.target, old.as_ref()).await?;
-    let spec = Spec::new(old.as_ref().map(|old| &old.0), &image)?;
+    let mut spec = Spec::new(old.as_ref().map(|old| &old.0), &image)?;
+    if args.target.dry_run {
+        spec.let_jobs_linger();
+    }
     say(&format!("Checking {} with {}", count(nodes.len(), "node"), image.name));
     let running = manager.running(installed.as_ref()).await?;
     let chosen = selection::label(args, old.as_ref());

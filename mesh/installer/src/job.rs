@@ -73,6 +73,8 @@ pub(super) struct Job<'a> {
     /// The further time of a step that runs.
     allowance: Duration,
     is_running: bool,
+    /// True if the steps keep running after their answers.
+    lingers: bool,
     progress_at: Instant,
     scheduled_at: Option<Instant>,
 }
@@ -93,6 +95,7 @@ impl<'a> Job<'a> {
             timeout,
             allowance: Duration::ZERO,
             is_running: false,
+            lingers: spec.pointer("/Mode/Global").is_some(),
             progress_at: Instant::now(),
             scheduled_at: None,
         })
@@ -140,7 +143,9 @@ impl<'a> Job<'a> {
             self.awaited.insert(task.node.clone(), state.trim_end().to_owned());
         }
         let read = tasks.iter().map(async |task| {
-            outcome(self.manager, task).await.map(|outcome| (task.node.clone(), outcome))
+            outcome(self.manager, task, self.lingers)
+                .await
+                .map(|outcome| (task.node.clone(), outcome))
         });
         let mut news: BTreeMap<_, _> = join_all(read).await.into_iter().flatten().collect();
         let is_scheduled = self.scheduled_at.is_some_and(|at| at.elapsed() > SCHEDULING_WINDOW);
@@ -210,9 +215,13 @@ pub(super) async fn failure(manager: &Manager, task: &Task) -> NoAnswer {
 }
 
 /// Returns the outcome of a task, or `None` if it is not known yet.
-async fn outcome<T: DeserializeOwned>(manager: &Manager, task: &Task) -> Option<Outcome<T>> {
+async fn outcome<T: DeserializeOwned>(
+    manager: &Manager,
+    task: &Task,
+    lingers: bool,
+) -> Option<Outcome<T>> {
     match task.status.state.as_str() {
-        "complete" => {
+        state if state == "complete" || lingers && state == "running" => {
             let log = manager.engine.task_log(&task.id).await.ok()?;
             let answer = log.lines().find_map(|line| line.strip_prefix(ANSWER))?;
             serde_json::from_str(answer).ok().map(Ok)

@@ -35,6 +35,9 @@ const ENCRYPTION_LABEL: &str = "org.portolan.encryption";
 /// The label that makes Swarm replace the agents if an image changes and keeps its name.
 const BUILD_LABEL: &str = "org.portolan.build";
 
+/// The variable by which a step keeps running after its answer.
+pub(super) const LINGER: &str = "LINGER_AFTER_ANSWER";
+
 /// The specification of the agents' service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Spec(pub(super) Value);
@@ -177,6 +180,12 @@ impl Spec {
         Ok(())
     }
 
+    /// Makes jobs leave no container behind. Docker 20.10 keeps those of real jobs (moby/moby#42789), so they become global services
+    /// whose steps keep running until they are removed.
+    pub(super) fn let_jobs_linger(&mut self) {
+        self.push(ENV, json!(format!("{LINGER}=1")));
+    }
+
     /// Makes jobs run on one node only.
     pub(super) fn place_on(&mut self, node: &str) {
         self.set(CONSTRAINTS, Some(json!([format!("node.id == {node}")])));
@@ -200,6 +209,9 @@ impl Spec {
             ["CapabilityDrop", "Configs", "Privileges"].map(|it| format!("{CONTAINER}/{it}"));
         for path in inherited.iter().chain(&more) {
             job.set(path, self.0.pointer(path).cloned());
+        }
+        if items(&self.0, ENV).iter().any(|it| text(it, "").starts_with(LINGER)) {
+            job.set("/Mode", Some(json!({"Global": {}})));
         }
         // A job needs no key, and must not create the volume or keep it in use.
         job.retain(ENV, |variable| !text(variable, "").starts_with("PORTOLAN_KEY_FILE="));

@@ -29,7 +29,7 @@ use crate::{
     json::text,
     manager::is_manager,
     port_test, program, repair, restrictions,
-    spec::SERVICE,
+    spec::{LINGER, SERVICE},
     version,
 };
 
@@ -184,7 +184,11 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             "true".to_owned()
         }
     };
-    print(&format!("{ANSWER}{answer}\n")).map_err(|failure| anyhow!(failure.lines().join("; ")))
+    print(&format!("{ANSWER}{answer}\n")).map_err(|failure| anyhow!(failure.lines().join("; ")))?;
+    if std::env::var_os(LINGER).is_some() {
+        std::thread::sleep(JOB_TIMEOUT);
+    }
+    Ok(())
 }
 
 /// Reads the agent's configuration from the environment. A step needs neither a key nor an address.

@@ -32,6 +32,9 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let image = image(&mut manager, args, old.as_ref()).await?;
     let mut spec = Spec::new(old.as_ref().map(|old| &old.0), &image)?;
     spec.place_everywhere()?;
+    if args.target.dry_run {
+        spec.let_jobs_linger();
+    }
     let running = manager.running(installed.as_ref()).await?;
     let has_agent = |node: &Node| running.contains_key(&node.id);
     let timeout = args.target.timeout;

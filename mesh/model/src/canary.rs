@@ -121,7 +121,8 @@ pub(crate) fn link(services: &mut BTreeMap<ServiceId, ServiceView>) {
     }
 }
 
-/// Finds a canary's primary. As in rules, a service of the same stack comes first.
+/// Finds a canary's primary. In a stack, a name leads only to services of stacks. Otherwise the removal of `shop_web` would hand the
+/// canary to an unrelated `web`.
 fn primary_of(
     own: &Service,
     canary: &Canary,
@@ -133,8 +134,13 @@ fn primary_of(
     };
     let in_stack = own.stack.as_ref().map(|stack| format!("{stack}_{}", canary.of));
     let name = &canary.of;
-    let Some(primary) = in_stack.iter().chain([name]).find_map(named) else {
-        return Err(format!("there is no service {name}; `portolan services` lists the names"));
+    let by_full_name = || named(name).filter(|it| own.stack.is_none() || it.stack.is_some());
+    let Some(primary) = in_stack.as_ref().and_then(named).or_else(by_full_name) else {
+        let place =
+            own.stack.as_ref().map(|stack| format!(" in the stack {stack}")).unwrap_or_default();
+        return Err(format!(
+            "there is no service {name}{place}; `portolan services` lists the names"
+        ));
     };
     let callers =
         |it: &Service| it.rules.clone().and_then(|rules| Some((rules.from?, rules.audit)));
@@ -149,6 +155,10 @@ fn primary_of(
     } else if callers(primary).is_some_and(|listed| Some(listed) != callers(own)) {
         Err(format!(
             "its tasks would let in callers that {name} refuses; give it the same `from` and `policy`"
+        ))
+    } else if !own.restrictions().is_none() && own.restrictions() != primary.restrictions() {
+        Err(format!(
+            "its own `allow`, limits and `client_address` would not hold at the ports of {name}; remove them, or give both services the same"
         ))
     } else {
         Ok(primary.id.clone())
@@ -225,5 +235,23 @@ mod tests {
             let (links, problems) = linked(canaries);
             assert!(links == count && problems.contains(fault), "{problems}");
         }
+    }
+
+    #[test]
+    fn a_canary_joins_no_namesake_and_opens_nothing() {
+        let fault = |own: Service| {
+            let web = Arc::new(Service::new("web".parse().unwrap()));
+            let services = [(web.id.clone(), ServiceView::unserved(web, [].into()))].into();
+            primary_of(&own, &Canary { of: "web".into(), share: 1 }, &services).err()
+        };
+        let next = || Service::new("next".parse().unwrap());
+        assert_eq!(fault(next()), None);
+        assert!(
+            fault(Service { stack: Some("shop".into()), ..next() })
+                .unwrap()
+                .contains("in the stack shop")
+        );
+        let allow = vec!["192.0.2.1/32".parse().unwrap()];
+        assert!(fault(Service { allow, ..next() }).unwrap().contains("`allow`"));
     }
 }

@@ -146,6 +146,7 @@ impl Facts {
                 problems.push(hold);
             } else if view.tasks.is_empty()
                 && is_of_swarm(view.service.spec_version)
+                && !view.service.is_scaled_to_zero
                 && !self.has_failing_tasks(view)
             {
                 problems.push(format!(

@@ -398,7 +398,7 @@ fn a_name_that_leads_nowhere_has_its_reason() {
     let row = facts.services().remove(0);
     let vip = ("n7q7irht4zle".to_owned(), Ipv4Addr::new(10, 0, 1, 2));
     assert_eq!(row.vips, [vip]);
-    let nowhere = "containers cannot reach it by name, because none of its tasks runs on a node with an agent";
+    let nowhere = "containers cannot reach it by name, because none of its tasks runs";
     assert_eq!(row.problems, [nowhere]);
 
     facts.components.forwarding.docker_vips =

@@ -135,10 +135,10 @@ fn task(
         |word: &str, text: Option<String>| text.map(|it| format!("{word}{it}")).unwrap_or_default();
     let (kind, text) = match [old, new].map(|it| it.map(|view| view.task.state)) {
         [old, new] if old == new => return None,
-        [None, _] => (
-            Kind::TaskStarted,
-            format!("has started{}", detail(", with the image ", facts.image(&task.id))),
-        ),
+        [None, new] => (Kind::TaskStarted, {
+            let ready = if new == Some(TaskState::Healthy) { ", and gets connections" } else { "" };
+            format!("has started{}{ready}", detail(" with the image ", facts.image(&task.id)))
+        }),
         [old, None] => {
             let verb = if old == Some(TaskState::Draining) { "was stopped" } else { "has ended" };
             (Kind::TaskEnded, format!("{verb}{}", detail(": ", facts.exit(&task.id))))

@@ -198,7 +198,7 @@ mod tests {
         assert_eq!(outages.follow(Some(&down), &up, 2000), []);
         assert_eq!(
             outages.follow(Some(&up), &down, 3000)[0].text,
-            "has lost its last healthy task for 8080/tcp"
+            "has lost its last healthy task for 8080/tcp, 9090/udp"
         );
         let mut outages: Outages =
             serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();

@@ -145,6 +145,6 @@ mod tests {
                 (30, "service_out_of_rotation has ended after 18 s".to_owned())
             ]
         );
-        assert_eq!(events[1].names, ["web", "8080/tcp"]);
+        assert_eq!(events[1].names, ["web", "8080/tcp", "9090/udp"]);
     }
 }
