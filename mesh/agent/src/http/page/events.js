@@ -16,7 +16,7 @@ const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Not
   ["Time", r => time(r.time_ms)],
   ["Subject", r => el("span", {}, el("b", {}, r.subject), " ", badge(KINDS.get(r.code)))],
   ["Event", r => r.text],
-  ["Seen by", r => soft(some(r.seen_by, 3))],
+  ["Seen by", r => soft(some([...r.seen_by].sort(), 3))],
 ] };
 
 export function timeline({ events, filter }) {
