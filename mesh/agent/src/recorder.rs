@@ -52,8 +52,7 @@ async fn snapshots(shared: &Shared) {
         let rest = (begun.elapsed() * REST.0).min(COUNT_INTERVAL.0);
         tokio::select! {
             Ok(()) = snapshots.changed() => interval = COUNT_INTERVAL.0,
-            () = sleep(interval), if history.counts_clients() => interval = COUNT_INTERVAL.1.min(2 * interval),
-            else => return,
+            () = sleep(if history.counts_clients() { interval } else { MAX_PAUSE }) => interval = COUNT_INTERVAL.1.min(2 * interval),
         }
         sleep_until((begun + rest).max(Instant::now() + SNAPSHOT_DELAY)).await;
     }
@@ -67,12 +66,12 @@ async fn problems(shared: &Shared) {
     loop {
         let begun = Instant::now();
         let mut problems = Facts::gather(shared).await.problems();
-        let cost = begun.elapsed();
         // Only a manager knows whether such a service is just being updated.
         if problems.iter().any(|it| it.is(Code::ServiceOutOfRotation)) {
             problems = requests::facts_with_swarm(shared).await.problems();
         }
-        shared.components.history.follow_problems(problems);
+        shared.components.history.follow_problems(&problems);
+        let cost = begun.elapsed();
         sleep((cost * REST.0).clamp(PROBLEMS_INTERVAL.0, MAX_PAUSE)).await;
         // Problems follow a change within some seconds.
         let idle_until = begun + (cost * REST.1).clamp(PROBLEMS_INTERVAL.1, MAX_PAUSE);

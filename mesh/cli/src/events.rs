@@ -12,9 +12,10 @@ use portolan_command::{
     output::{complain, print, show},
     table::shorten,
 };
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// The time that is shown without `--since`.
-const DEFAULT_SPAN_MS: u64 = 86_400_000;
+/// A day, which is the time that is shown without `--since`.
+const DAY_MS: u64 = 86_400_000;
 /// The pause between two questions of `--follow`, and the time by which an event may be recorded after it has happened.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(2);
 const LATE_MS: u64 = 150_000;
@@ -26,15 +27,34 @@ pub(crate) struct EventsArgs {
     pub(crate) what: Option<String>,
     /// Begin at this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before the end]
     #[arg(long, value_name = "TIME", value_parser = time)]
-    since: Option<u64>,
+    since: Option<Moment>,
     /// End at this time [default: now]
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "follow")]
-    until: Option<u64>,
+    until: Option<Moment>,
     /// Keep printing new events. JSON then has one event on each line
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
     listing: Listing,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Moment {
+    unix_ms: u64,
+    /// True for a time of day, of which `unix_ms` is the last occurrence.
+    is_daily: bool,
+}
+
+impl EventsArgs {
+    /// Returns the first and the last millisecond. An end is the whole of its second, and a time of day may still be ahead.
+    fn span(&self) -> (u64, Option<u64>) {
+        let since = self.since.map(|it| it.unix_ms);
+        let until = self.until.map(|it| {
+            let is_ahead = it.is_daily && since.is_some_and(|since| since > it.unix_ms);
+            it.unix_ms / 1000 * 1000 + 999 + if is_ahead { DAY_MS } else { 0 }
+        });
+        (since.unwrap_or(until.unwrap_or_else(now_ms).saturating_sub(DAY_MS)), until)
+    }
 }
 
 /// `what` is the escaped argument.
@@ -43,29 +63,39 @@ pub(crate) async fn run(
     what: Option<String>,
     args: &EventsArgs,
 ) -> Result<(), Failure> {
-    let mut since =
-        args.since.unwrap_or(args.until.unwrap_or_else(now_ms).saturating_sub(DEFAULT_SPAN_MS));
-    if args.until.is_some_and(|until| until < since) {
+    let (mut since, until) = args.span();
+    if until.is_some_and(|until| until < since) {
         return Err(Failure::input(
             "--until is earlier than --since; a time such as 2h means 2 hours ago",
         ));
     }
-    let rest =
-        [what.map(|it| format!("&what={it}")), args.until.map(|it| format!("&until_ms={it}"))];
+    let rest = [what.map(|it| format!("&what={it}")), until.map(|it| format!("&until_ms={it}"))];
     let rest: String = rest.into_iter().flatten().collect();
     let (mut printed, mut missing) = (Vec::<Event>::new(), BTreeSet::new());
-    loop {
+    let mut has_answered = false;
+    while has_reader() {
         let asked = now_ms();
-        let answer: Events = client.get(&format!("/v1/events?since_ms={since}{rest}")).await?;
+        let answer: Events = match client.get(&format!("/v1/events?since_ms={since}{rest}")).await {
+            // The agent may be restarting.
+            Err(error) if has_answered => {
+                let warning = format!("warning: {error}; trying again");
+                complain(missing.insert(String::new()).then_some(warning).as_slice());
+                tokio::time::sleep(FOLLOW_PAUSE).await;
+                continue;
+            }
+            answer => answer?,
+        };
+        has_answered = true;
         let new = answer.unanswered.iter().filter(|it| !missing.contains(&it.node));
         let warnings: Vec<_> =
             new.map(|it| format!("warning: events are missing: {}", it.reason)).collect();
         if !args.follow {
             show(args.listing.format, &answer, |all| match all.events.as_slice() {
                 [] => format!(
-                    "No events{} since {}\n",
+                    "No events{} from {} to {}\n",
                     args.what.as_ref().map(|it| format!(" of {it}")).unwrap_or_default(),
-                    local(since)
+                    local(since),
+                    local(until.unwrap_or(asked))
                 ),
                 events => events.iter().map(|it| line(it, &all.answered)).collect(),
             })?;
@@ -87,6 +117,15 @@ pub(crate) async fn run(
         printed.retain(|it| it.time_ms + SAME_EVENT_MS >= since);
         tokio::time::sleep(FOLLOW_PAUSE).await;
     }
+    Ok(())
+}
+
+/// Returns false once the other end of standard output is closed, as in `portolan events --follow | head`.
+fn has_reader() -> bool {
+    let out = std::io::stdout();
+    let mut asked = [PollFd::new(&out, PollFlags::empty())];
+    poll(&mut asked, Some(&Timespec::default())).is_err()
+        || asked.iter().all(|it| !it.revents().intersects(PollFlags::ERR | PollFlags::HUP))
 }
 
 /// Returns true if an event is a printed one. Its time changes when another set of nodes reports it.
@@ -118,8 +157,9 @@ fn local(ms: u64) -> String {
     time.to_zoned_datetime(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
-fn time(text: &str) -> Result<u64, String> {
-    parse_time(text, &ZonedDateTime::now()).and_then(|ms| u64::try_from(ms).ok()).ok_or_else(|| {
+fn time(text: &str) -> Result<Moment, String> {
+    let unix_ms = parse_time(text, &ZonedDateTime::now()).and_then(|ms| u64::try_from(ms).ok());
+    unix_ms.map(|unix_ms| Moment { unix_ms, is_daily: text.contains(':') && !text.contains('-') }).ok_or_else(|| {
         "not a time; write a duration such as 90m, a time of day such as 03:00, a date such as 2026-01-31T03:00, or Unix seconds".to_owned()
     })
 }
@@ -180,5 +220,19 @@ mod tests {
         for text in ["", "yesterday", "25:00", "2026-02-30", "1769846340000"] {
             assert_eq!(minutes_ago(text), None, "{text}");
         }
+    }
+
+    #[test]
+    fn an_end_that_is_still_ahead_is_today() {
+        let daily = |unix_ms| Some(Moment { unix_ms, is_daily: true });
+        let listing = Listing { format: Format::Table };
+        let args = EventsArgs {
+            what: None,
+            since: daily(DAY_MS),
+            until: daily(60_000),
+            follow: false,
+            listing,
+        };
+        assert_eq!(args.span(), (DAY_MS, Some(DAY_MS + 60_999)));
     }
 }

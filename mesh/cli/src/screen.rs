@@ -21,6 +21,9 @@ impl Screen {
         if let Some(mut keys) = before.clone() {
             keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
             keys.special_codes[SpecialCodeIndex::VMIN] = 1;
+            // Ctrl-Z and Ctrl-\ would leave the terminal without an echo, so they are turned off.
+            keys.special_codes[SpecialCodeIndex::VSUSP] = 0;
+            keys.special_codes[SpecialCodeIndex::VQUIT] = 0;
             termios::tcsetattr(io::stdin(), OptionalActions::Now, &keys).ok();
         }
         Self(before)

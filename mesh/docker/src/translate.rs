@@ -27,7 +27,7 @@ pub use containers::NamedContainer;
 pub use labels::{LabelPolicy, LabelSource};
 use network::Networks;
 pub(crate) use network::is_ours as is_our_driver;
-pub use selection::{ONLY_ALL, ONLY_LABEL};
+pub use selection::{ONLY_ALL, ONLY_LABEL, ONLY_SINCE_LABEL};
 pub use version::{is_of_swarm, is_same_state, next_state};
 
 /// The desired state that follows from the state of one engine. All lists are sorted by id.

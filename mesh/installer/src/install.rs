@@ -44,6 +44,11 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let swarm =
         restrictions::services(&manager, |it| selection::assume(it, chosen.as_deref())).await?;
     selection::check(args, &swarm.0)?;
+    let given_back = if old.is_some() && !args.only.is_empty() {
+        selection::given_back(&restrictions::services(&manager, |_| {}).await?.1, &swarm.1)
+    } else {
+        Vec::new()
+    };
     let outcomes = preflight::check(&manager, args, (&spec, &image), &nodes).await?;
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
     if args.target.dry_run {
@@ -51,10 +56,24 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
             &wanted_spec(old.as_ref(), args, &image, plan.as_ref().unwrap_or(&Plan::default()))?;
         let (installed, nodes, running, outcomes, swarm) =
             (old.as_ref(), &nodes, &running, &outcomes, &swarm);
-        return Preview { args, installed, spec, nodes, running, outcomes, swarm }
-            .show(plan.map(drop));
+        let verdict = plan.and_then(|plan| {
+            ensure!(
+                plan.faulty.is_empty(),
+                "no agent would run on {}; remove the causes above",
+                names(plan.faulty)
+            );
+            Ok(())
+        });
+        return Preview { args, installed, spec, nodes, running, outcomes, swarm, given_back }
+            .show(verdict);
     }
     let plan = plan?;
+    restrictions::confirm(
+        "--only replaces the last choice:",
+        given_back,
+        "name these services too",
+    )
+    .await?;
     // Agents from 0.5 on enforce the same restrictions.
     let enforces_less = |old: &Spec| version::numbers(old.version()) < vec![0, 5];
     if old.as_ref().is_none_or(|old| old.image() != spec.image() && enforces_less(old)) {
@@ -196,6 +215,11 @@ async fn deploy(
         image,
         plan,
     )?;
+    if spec.selection().is_some() && (args.all || !args.only.is_empty()) {
+        let services: Vec<Value> = manager.engine.get("/services").await?;
+        let latest = services.iter().filter_map(|it| it.pointer("/Version/Index")?.as_u64()).max();
+        spec.set_selection_since(latest.unwrap_or(0) + 1);
+    }
     match installed {
         None => {
             spec.set_secret(&key(manager).await?);

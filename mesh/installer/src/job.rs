@@ -12,7 +12,7 @@ use crate::{
     json::text,
     lines::last_line,
     manager::{Manager, Node, Task},
-    spec::{JOB_LABEL, Spec},
+    spec::{DRY_RUN, JOB_LABEL, Spec},
 };
 
 /// The time between two questions about something that is awaited.
@@ -186,9 +186,10 @@ pub(super) async fn run<'n, T: DeserializeOwned>(
     Ok(nodes.iter().filter_map(|node| Some((*node, outcomes.remove(&node.id)?))).collect())
 }
 
-/// Removes the jobs of all commands.
-pub(super) async fn remove_all(manager: &Manager) -> Result<()> {
-    for job in manager.engine.list::<Value>("/services", ("label", JOB_LABEL)).await? {
+/// Removes the jobs of all commands. A dry run must not disturb another command, and removes only its like.
+pub(super) async fn remove_all(manager: &Manager, is_dry_run: bool) -> Result<()> {
+    let label = if is_dry_run { format!("{JOB_LABEL}={DRY_RUN}") } else { JOB_LABEL.to_owned() };
+    for job in manager.engine.list::<Value>("/services", ("label", &label)).await? {
         manager.engine.remove(&format!("/services/{}", text(&job, "/ID"))).await?;
     }
     Ok(())

@@ -47,14 +47,15 @@ pub fn run(host: &Host, command: SwarmCommand) -> Result<(), Failure> {
             let socket = args.target.socket()?;
             runtime.block_on(async {
                 let manager = Manager::connect(&socket).await?;
-                with_jobs(&manager, install::run(manager.clone(), &args)).await
+                with_jobs(&manager, args.target.dry_run, install::run(manager.clone(), &args)).await
             })
         }
         SwarmCommand::Uninstall(args) => {
             let socket = args.target.socket()?;
             runtime.block_on(async {
                 let manager = Manager::connect(&socket).await?;
-                with_jobs(&manager, uninstall::run(manager.clone(), &args)).await
+                with_jobs(&manager, args.target.dry_run, uninstall::run(manager.clone(), &args))
+                    .await
             })
         }
         SwarmCommand::Node(step) => step::run(host, &runtime, step),
@@ -63,15 +64,19 @@ pub fn run(host: &Host, command: SwarmCommand) -> Result<(), Failure> {
 }
 
 /// Runs a command until it ends or the user interrupts it. Removes its jobs, and those of a command that was killed.
-async fn with_jobs(manager: &Manager, command: impl Future<Output = Result<()>>) -> Result<()> {
+async fn with_jobs(
+    manager: &Manager,
+    is_dry_run: bool,
+    command: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let (mut interrupt, mut terminate) =
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let interrupted = || Err(anyhow!("interrupted; run the command again to finish it"));
-    job::remove_all(manager).await?;
+    job::remove_all(manager, is_dry_run).await?;
     let done = tokio::select! {
         done = command => done,
         _ = interrupt.recv() => interrupted(),
         _ = terminate.recv() => interrupted(),
     };
-    done.and(job::remove_all(manager).await)
+    done.and(job::remove_all(manager, is_dry_run).await)
 }

@@ -9,7 +9,7 @@ use portolan_model::{PlaneChoice, Service};
 
 use crate::{
     args::InstallArgs,
-    job::Outcome,
+    job::{NoAnswer, Outcome},
     lines::{printable, say},
     manager::{Node, Obstacle, Task, names},
     restrictions, selection,
@@ -28,6 +28,8 @@ pub(super) struct Preview<'a> {
     /// The answers of the nodes that have run this build of the image.
     pub(super) outcomes: &'a [(&'a Node, Outcome<Checked>)],
     pub(super) swarm: &'a (Observed, DesiredState),
+    /// The services that `--only` would give back to Docker.
+    pub(super) given_back: Vec<String>,
 }
 
 impl Preview<'_> {
@@ -39,7 +41,7 @@ impl Preview<'_> {
             part.lines().for_each(|line| say(&printable(line)));
         }
         say("");
-        verdict.map_err(|error| error.context("the installation would stop"))?;
+        verdict.map_err(|error| error.context("the installation would fail"))?;
         say("This was a dry run. Nothing is in the way of the installation.");
         Ok(())
     }
@@ -55,7 +57,7 @@ impl Preview<'_> {
             return match outcome {
                 Some(Err(reason)) => format!("not checked: {reason}"),
                 Some(Ok(_)) => "would get no agent".to_owned(),
-                None => "not checked: it runs no job now".to_owned(),
+                None => "not checked: it is down, drained, paused or not Linux".to_owned(),
             };
         };
         let action = match self.installed {
@@ -101,7 +103,13 @@ impl Preview<'_> {
                     None if dockers.is_some_and(|it| it.host) => {
                         ["Docker (host mode)", "the same as now"].map(str::to_owned)
                     }
-                    None => ["Swarm's mesh", "an address of the mesh"].map(str::to_owned),
+                    None => self.by_node(|checked| {
+                        if checked.is_some_and(|it| it.lacks_ipvs) {
+                            ["Swarm's mesh (which lacks IPVS)", "no client"]
+                        } else {
+                            ["Swarm's mesh", "an address of the mesh"]
+                        }
+                    }),
                 };
                 row([format!("{number}/{protocol}"), swarm.name.clone(), server, seen]);
             }
@@ -144,7 +152,7 @@ impl Preview<'_> {
             Some(it) if it.lacks_ipvs && is_ours && it.no_fast_path.is_none() => {
                 ["Portolan", "the caller's address"]
             }
-            Some(it) if it.lacks_ipvs => ["nothing, for lack of IPVS,", "-"],
+            Some(it) if it.lacks_ipvs => ["nothing (IPVS is missing)", "no caller"],
             Some(it) if is_ours && choice == "always" && it.no_fast_path.is_none() => {
                 ["Portolan (TCP) and IPVS (UDP)", "the caller's address over TCP"]
             }
@@ -156,7 +164,12 @@ impl Preview<'_> {
     fn by_node(&self, of: impl Fn(Option<&Checked>) -> [&'static str; 2]) -> [String; 2] {
         let mut groups = BTreeMap::<_, Vec<&Node>>::new();
         for node in self.nodes.iter().filter(|it| it.obstacle != Some(Obstacle::Down)) {
-            let is_unknown = node.obstacle.is_none() && self.checked(node).is_none();
+            let is_excluded = self.outcomes.iter().any(|(it, outcome)| {
+                it.id == node.id && matches!(outcome, Err(NoAnswer::Unscheduled))
+            });
+            let may_have_agent = node.obstacle.is_none() && !is_excluded
+                || node.obstacle == Some(Obstacle::Paused) && self.running.contains_key(&node.id);
+            let is_unknown = may_have_agent && self.checked(node).is_none();
             groups
                 .entry(if is_unknown { ["unknown"; 2] } else { of(self.checked(node)) })
                 .or_default()
@@ -175,6 +188,7 @@ impl Preview<'_> {
     fn notes(&self) -> Vec<String> {
         let (_, wanted) = self.swarm;
         let mut notes = Vec::from_iter(selection::describe(self.spec.selection()));
+        notes.extend(self.given_back.iter().cloned());
         let published = wanted.services.iter().filter(|it| !it.service.ports.is_empty());
         let published: Vec<&str> = published.map(|it| it.service.name.as_str()).collect();
         if !published.is_empty()

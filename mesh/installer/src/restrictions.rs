@@ -26,11 +26,20 @@ const MAX_LINES: usize = 60;
 /// Prints the services that this version closes to some clients, although 0.4 and Swarm's mesh let them in. In a terminal, it
 /// asks before it goes on.
 pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
-    let lines = closures(wanted);
+    confirm(
+        "This version enforces restrictions that may close ports which are open now:",
+        closures(wanted),
+        "correct or remove these labels",
+    )
+    .await
+}
+
+/// Prints some lines, if there are any. In a terminal, it asks before it goes on.
+pub(super) async fn confirm(heading: &str, lines: Vec<String>, remedy: &str) -> Result<()> {
     if lines.is_empty() {
         return Ok(());
     }
-    say("This version enforces restrictions that may close ports which are open now:");
+    say(heading);
     for line in lines {
         say(&format!("  {line}"));
     }
@@ -42,7 +51,7 @@ pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
         let answer = answer.await?.transpose()?.unwrap_or_default();
         ensure!(
             matches!(answer.trim(), "y" | "Y" | "yes"),
-            "correct or remove these labels, or answer y; the Swarm is unchanged"
+            "{remedy}, or answer y; the Swarm is unchanged"
         );
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use portolan_docker::{
-    ONLY_ALL, ONLY_LABEL,
+    DesiredState, ONLY_ALL, ONLY_LABEL,
     observed::{Observed, SwarmService},
 };
 
@@ -12,7 +12,7 @@ use crate::{args::InstallArgs, spec::Spec};
 pub(super) fn label(args: &InstallArgs, installed: Option<&Spec>) -> Option<String> {
     let before = installed.and_then(Spec::selection);
     match args.only.as_slice() {
-        [] if args.all => before.map(|_| ONLY_ALL.to_owned()),
+        [] if args.all => installed.map(|_| ONLY_ALL.to_owned()),
         [] => before.map(str::to_owned),
         names => Some(names.join(",")),
     }
@@ -38,6 +38,21 @@ pub(super) fn assume(observed: &mut Observed, label: Option<&str>) {
     observed
         .services
         .extend(label.and_then(|_| portolan_docker::observed::read::<SwarmService>(spec).ok()));
+}
+
+/// Names the services that the agents serve before a change of the choice, and not after it.
+pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<String> {
+    let gone = before
+        .services
+        .iter()
+        .filter(|old| !after.services.iter().any(|new| new.service.id == old.service.id));
+    gone.map(|it| {
+        format!(
+            "service {} goes back to Docker, and loses all that only Portolan does for it",
+            it.service.name
+        )
+    })
+    .collect()
 }
 
 /// Returns a sentence on a choice that leaves services to Docker.

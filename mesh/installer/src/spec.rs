@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use portolan_config::swarm_service::{NODE_ROOT, NODE_USR, VERSION_LABEL};
-use portolan_docker::ONLY_LABEL;
+use portolan_docker::{ONLY_LABEL, ONLY_SINCE_LABEL};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -35,6 +35,8 @@ const ENCRYPTION_LABEL: &str = "org.portolan.encryption";
 /// The label that makes Swarm replace the agents if an image changes and keeps its name.
 const BUILD_LABEL: &str = "org.portolan.build";
 
+/// The name of a dry run's job.
+pub(super) const DRY_RUN: &str = "preview";
 /// The variable by which a step keeps running after its answer.
 pub(super) const LINGER: &str = "LINGER_AFTER_ANSWER";
 
@@ -128,6 +130,10 @@ impl Spec {
         self.set(&format!("/Labels/{ONLY_LABEL}"), label.map(Value::from));
     }
 
+    pub(super) fn set_selection_since(&mut self, index: u64) {
+        self.set(&format!("/Labels/{ONLY_SINCE_LABEL}"), Some(json!(index.to_string())));
+    }
+
     /// Returns the value of the variable `PORTOLAN_NAME`.
     pub(super) fn variable(&self, name: &str) -> Option<&str> {
         let prefix = format!("PORTOLAN_{name}=");
@@ -212,6 +218,8 @@ impl Spec {
         }
         if items(&self.0, ENV).iter().any(|it| text(it, "").starts_with(LINGER)) {
             job.set("/Mode", Some(json!({"Global": {}})));
+            job.set("/Name", Some(json!(format!("{STACK}_{DRY_RUN}"))));
+            job.set("/Labels", Some(json!({JOB_LABEL: DRY_RUN})));
         }
         // A job needs no key, and must not create the volume or keep it in use.
         job.retain(ENV, |variable| !text(variable, "").starts_with("PORTOLAN_KEY_FILE="));

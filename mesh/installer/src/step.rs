@@ -35,6 +35,8 @@ use crate::{
 
 /// The time after which a job ends by itself, if the command that started it was killed.
 const JOB_TIMEOUT: Duration = Duration::from_hours(6);
+/// The same for a step that has answered.
+const LINGER_TIMEOUT: Duration = Duration::from_mins(5);
 /// The time that a ready agent has to meet the others.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time for which ports and problems have to stay the same.
@@ -98,7 +100,8 @@ fn kernel_lack() -> Option<String> {
     if numbers < vec![5, 15] {
         return Some(format!("Linux {} is older than 5.15", release.trim()));
     }
-    (!Path::new("/sys/kernel/btf/vmlinux").exists()).then(|| "its kernel has no BTF".to_owned())
+    (!Path::new("/sys/kernel/btf/vmlinux").exists())
+        .then(|| "its kernel has no type information for eBPF (/sys/kernel/btf/vmlinux)".to_owned())
 }
 
 /// Does a step on this node.
@@ -186,7 +189,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
     };
     print(&format!("{ANSWER}{answer}\n")).map_err(|failure| anyhow!(failure.lines().join("; ")))?;
     if std::env::var_os(LINGER).is_some() {
-        std::thread::sleep(JOB_TIMEOUT);
+        runtime.block_on(async { sleep(LINGER_TIMEOUT).await });
     }
     Ok(())
 }

@@ -70,12 +70,12 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     if args.target.dry_run {
         for node in &nodes {
             node.say(&match unable.iter().find(|(it, _)| it.id == node.id) {
-                Some((_, reason)) => format!("not checked, and would not be cleaned: {reason}"),
+                Some((_, reason)) => format!("not checked, and would keep Portolan's files and links: {reason}"),
                 None if node.obstacle.is_some() => {
-                    "not checked, and would not be cleaned: it runs no job now".to_owned()
+                    "not checked, and would keep Portolan's files and links: it is down, drained, paused or not Linux".to_owned()
                 }
-                None if has_agent(node) => "would lose its agent, and be cleaned".to_owned(),
-                None => "has no agent, and would be cleaned".to_owned(),
+                None if has_agent(node) => "would lose its agent, and all that this has changed".to_owned(),
+                None => "has no agent, and would lose what an earlier one has left".to_owned(),
             });
         }
         say(

@@ -12,8 +12,9 @@ use imbl::OrdMap;
 use serde::Serialize;
 
 use crate::{
-    AddressView, CanaryLinks, Container, Endpoint, Network, NetworkName, Node, NodeId, Placement,
-    PublishedPort, Service, ServiceId, Slice, Standing, Task, TaskId, TaskState,
+    AddressView, CanaryLinks, Capability, Container, Endpoint, Network, NetworkName, Node, NodeId,
+    Placement, Protocol, PublishedPort, Service, ServiceId, Slice, Standing, Task, TaskId,
+    TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -242,14 +243,27 @@ impl Snapshot {
             .filter_map(|id| self.tasks.get(id))
     }
 
-    /// Returns true if a service or one of its canaries has a healthy task that has not stopped listening.
+    /// Returns true if a service or one of its canaries has a healthy task that has not closed all its published ports.
     pub fn has_listening_task(&self, view: &ServiceView) -> bool {
         let sides =
             [&view.service.id].into_iter().chain(view.links.canaries.iter().map(|it| &it.0));
+        let listens = |task: &Task| {
+            let mut tcp = view.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+            !task.has_stopped_listening() || tcp.any(|port| task.closed_at(port.target).is_none())
+        };
         let mut tasks = sides.flat_map(|id| self.tasks_of(id));
-        tasks.any(|it| {
-            it.state == TaskState::Healthy && it.task.weight > 0 && !it.task.has_stopped_listening()
-        })
+        tasks.any(|it| it.state == TaskState::Healthy && it.task.weight > 0 && listens(&it.task))
+    }
+
+    /// Returns true if a service should have a healthy task. A Swarm's service without ports may be a job that has finished, and
+    /// managers of 0.4 do not say which services are scaled to 0.
+    pub fn expects_task(&self, view: &ServiceView) -> bool {
+        let tells_scale = |id| self.node(id).is_some_and(|it| it.has(Capability::Deployments));
+        let is_wanted = view.service.is_of_swarm()
+            && !view.ports.is_empty()
+            && !view.declared_by.is_empty()
+            && view.declared_by.iter().all(tells_scale);
+        !view.service.is_scaled_to_zero && (is_wanted || !view.tasks.is_empty())
     }
 
     /// Returns the networks that this node is on, each with the node's gateway address.

@@ -190,16 +190,11 @@ impl Facts {
         })
     }
 
-    /// Returns true if a service should have a task that takes connections, and has none that lasts. A service of the Swarm
-    /// without ports may be a job that has finished.
+    /// Returns true if a service should have a task that takes connections, and has none that lasts.
     pub(crate) fn is_down(&self, view: &ServiceView) -> bool {
-        let service = &view.service;
-        let is_expected = !view.tasks.is_empty() || service.is_of_swarm() && !view.ports.is_empty();
-        let is_failing = self.has_failing_tasks(view)
-            && (!view.ports.is_empty()
-                || self.report_of(view).is_some_and(|it| it.is_crash_looping));
-        !service.is_scaled_to_zero
-            && (is_failing || is_expected && !self.cx.snapshot.has_listening_task(view))
+        let snapshot = &self.cx.snapshot;
+        let is_looping = self.report_of(view).is_some_and(|it| it.is_crash_looping);
+        is_looping || snapshot.expects_task(view) && !snapshot.has_listening_task(view)
     }
 
     /// Returns why the cluster has fewer tasks of a service than the Swarm wants, if that is a problem.

@@ -36,7 +36,7 @@ impl Facts {
                     None if view.service.is_scaled_to_zero => {
                         ("its service is scaled to 0".to_owned(), false)
                     }
-                    None => ("its service has no task".to_owned(), view.service.is_of_swarm()),
+                    None => ("its service has no task".to_owned(), snapshot.expects_task(view)),
                 };
                 all.push(row(port.to_string(), &reason, fails));
             }

@@ -42,6 +42,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The interval at which the agent notes that it is alive.
 const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
 
+/// The time that tasks have to become healthy after the agent's start.
+const START_PERIOD_MS: u64 = 30_000;
+
 /// Asks a node for its events.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EventsRequest(pub EventFilter);
@@ -66,6 +69,8 @@ struct State {
     recent: VecDeque<Event>,
     /// The last snapshot that was complete.
     last: Option<Arc<Snapshot>>,
+    /// The first one with its time, until the outages that began before it are recorded.
+    first: Option<(u64, Arc<Snapshot>)>,
 }
 
 /// What the next agent needs to go on. An agent that is killed writes no last event, so its successor does that.
@@ -96,10 +101,7 @@ impl History {
         if was_killed {
             let cause =
                 if has_booted { "its machine went down" } else { "it crashed or was killed" };
-            let text = format!(
-                "its agent ended within {} s of this time: {cause}",
-                CHECKPOINT_INTERVAL_MS / 1000
-            );
+            let text = format!("its agent ended within a minute after this time: {cause}");
             history.add(&mut history.state(), vec![Kind::AgentLost.of_node(node, text, alive_ms)]);
         }
         let boot = if has_booted { " after a boot of the machine" } else { "" };
@@ -127,11 +129,18 @@ impl History {
             .map(|it| changes::between(it, snapshot, tasks, now))
             .unwrap_or_default();
         events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, now));
+        if before.is_none() {
+            state.first = Some((now, Arc::clone(snapshot)));
+        } else if let Some((first_ms, first)) =
+            state.first.take_if(|it| now.abs_diff(it.0) >= START_PERIOD_MS)
+        {
+            events.extend(state.checkpoint.outages.adopt([&first, snapshot], first_ms));
+        }
         self.add(&mut state, events);
     }
 
     /// Records the problems that have begun or ended, and the repeated events that are due.
-    pub fn follow_problems(&self, problems: Vec<Problem>) {
+    pub fn follow_problems(&self, problems: &[Problem]) {
         let (mut state, now) = (self.state(), now_ms());
         let events = state.checkpoint.problems.follow(
             problems,
@@ -233,8 +242,11 @@ impl History {
 
     fn add(&self, state: &mut State, events: Vec<Event>) {
         let (now, has_news) = (now_ms(), !events.is_empty());
+        // The log must name every ban, however many there are.
+        let is_of_bans = |event: &&Event| event.code == Kind::BansChanged.code();
+        let bans: Vec<Event> = events.iter().filter(is_of_bans).cloned().collect();
         let events = state.checkpoint.limiter.pass(events, now);
-        for event in &events {
+        for event in bans.iter().chain(events.iter().filter(|it| !is_of_bans(it))) {
             tracing::info!(event = event.code, "{}: {}", event.subject, event.line());
         }
         state.recent.extend(events.iter().cloned());

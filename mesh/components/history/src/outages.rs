@@ -78,6 +78,37 @@ impl Outages {
         events
     }
 
+    /// Returns the outages of the services that had no task when the agent started, and still have none.
+    pub(crate) fn adopt(&mut self, [first, now]: [&Snapshot; 2], first_ms: u64) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (id, view) in &now.services {
+            let was_down = first.services.get(id).is_some_and(|it| !first.has_listening_task(it));
+            if was_down
+                && !view.ports.is_empty()
+                && now.expects_task(view)
+                && !now.has_listening_task(view)
+                && !self.0.contains_key(id)
+            {
+                let began = Kind::OutageBegan.of_service(
+                    view,
+                    "has no healthy task when the agent starts".to_owned(),
+                    first_ms,
+                );
+                events.push(began.clone());
+                self.0.insert(
+                    id.clone(),
+                    Outage {
+                        began,
+                        ended_ms: None,
+                        clients: AffectedClients::default(),
+                        counters: None,
+                    },
+                );
+            }
+        }
+        events
+    }
+
     /// Adds the clients since the last reading. Returns the counts of the outages that are over.
     pub(crate) fn count(&mut self, stats: &PlanesStats, now: u64) -> Vec<Event> {
         let mut readings: BTreeMap<&ServiceId, (BTreeMap<String, [i64; 2]>, u64)> = BTreeMap::new();

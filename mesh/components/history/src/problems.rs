@@ -36,17 +36,13 @@ impl OpenProblems {
 
     pub(crate) fn follow(
         &mut self,
-        mut problems: Vec<Problem>,
+        problems: &[Problem],
         snapshot: &Snapshot,
         node: &str,
         now: u64,
     ) -> Vec<Event> {
-        problems.sort_by_key(|it| it.severity);
-        let present: BTreeMap<String, &Problem> = problems
-            .iter()
-            .take(MAX_PROBLEMS)
-            .map(|it| (format!("{} {}", it.code, it.subject), it))
-            .collect();
+        let present: BTreeMap<String, &Problem> =
+            problems.iter().map(|it| (format!("{} {}", it.code, it.subject), it)).collect();
         let mut events = Vec::new();
         self.0.retain(|key, open| {
             if present.contains_key(key) {
@@ -66,7 +62,12 @@ impl OpenProblems {
             }));
             open.is_recorded && !has_ended
         });
+        let mut present = Vec::from_iter(present);
+        present.sort_by_key(|(_, problem)| problem.severity);
         for (key, problem) in present {
+            if self.0.len() >= MAX_PROBLEMS && !self.0.contains_key(&key) {
+                continue;
+            }
             let new = || Open {
                 began: began(problem, snapshot, node, now),
                 is_recorded: false,
@@ -108,6 +109,13 @@ fn began(problem: &Problem, snapshot: &Snapshot, node: &str, now: u64) -> Event 
             ),
         }
     }
+    // A subject such as `docker` or `plane ebpf` is a part of this node.
+    if !["service ", "member ", "Swarm", "network ", "node "]
+        .iter()
+        .any(|it| subject.starts_with(it))
+    {
+        names.push(node.to_owned());
+    }
     let text = format!("{} {}: {}", problem.severity.word(), problem.code, problem.observed);
     Event {
         problem: Some(problem.code.clone()),
@@ -130,12 +138,7 @@ mod tests {
         {
             let problem = is_there
                 .then(|| Problem::new(Code::ServiceOutOfRotation, "service web", "it is ill"));
-            events.extend(open.follow(
-                problem.into_iter().collect(),
-                &snapshot,
-                "n1",
-                second * 1000,
-            ));
+            events.extend(open.follow(problem.as_slice(), &snapshot, "n1", second * 1000));
         }
         let lines: Vec<_> = events.iter().map(|it| (it.time_ms / 1000, it.line())).collect();
         assert_eq!(

@@ -1,6 +1,6 @@
 //! Folds events that keep coming, so that a crash loop or a mass change does not push the others out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use portolan_api::{AffectedClients, Event, Repeats};
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,9 @@ const SINGLE: u32 = 10;
 /// The most series of one kind. Further subjects share one.
 const MAX_SERIES: usize = 100;
 
+/// The most names by which a folded event is found.
+const MAX_NAMES: usize = 400;
+
 /// The series by kind and subject.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Limiter(BTreeMap<String, BTreeMap<String, Series>>);
@@ -22,6 +25,9 @@ struct Series {
     window_ms: u64,
     /// The number of events that may still pass.
     left: u32,
+    /// The longest duration among the events that have passed.
+    #[serde(default)]
+    longest_ms: u64,
     folded: Option<Event>,
 }
 
@@ -35,6 +41,13 @@ impl Limiter {
                     return true;
                 }
                 (series.since_ms, series.window_ms) = (now, WINDOW_MS.1.min(2 * series.window_ms));
+                if series
+                    .folded
+                    .as_ref()
+                    .is_some_and(|it| it.repeats.is_none_or(|it| it.count <= SINGLE.into()))
+                {
+                    (series.left, series.window_ms) = (SINGLE, WINDOW_MS.0);
+                }
                 series.folded.take().map(|it| passed.push(it)).is_some()
             });
         }
@@ -50,10 +63,14 @@ impl Limiter {
                 since_ms: now,
                 window_ms: WINDOW_MS.0,
                 left: SINGLE,
+                longest_ms: 0,
                 folded: None,
             });
-            if let Some(left) = series.left.checked_sub(1) {
-                series.left = left;
+            // One long outage must not vanish among short ones.
+            let lasted_ms = event.lasted_ms.unwrap_or(0);
+            if series.left > 0 || lasted_ms > 2 * series.longest_ms {
+                (series.left, series.longest_ms) =
+                    (series.left.saturating_sub(1), series.longest_ms.max(lasted_ms));
                 passed.push(event);
                 continue;
             }
@@ -62,6 +79,13 @@ impl Limiter {
                     earlier.repeats.unwrap_or(Repeats { count: 1, first_ms: earlier.time_ms });
                 event.repeats = Some(Repeats { count: so_far.count + 1, ..so_far });
                 event.clients = AffectedClients::sum(earlier.clients, event.clients);
+                let names: BTreeSet<String> =
+                    event.names.into_iter().chain(earlier.names).take(MAX_NAMES).collect();
+                event.names = names.into_iter().collect();
+                if is_crowded {
+                    event.text = format!("{}: {}", event.subject, event.text);
+                    "several subjects".clone_into(&mut event.subject);
+                }
             }
             series.folded = Some(event);
         }
@@ -92,6 +116,14 @@ mod tests {
         assert_eq!(counted, times.count() as u64);
         let other = vec![Kind::TaskEnded.of_node("n2", String::new(), 7 * 86_400_000)];
         assert_eq!(limiter.pass(other.clone(), 7 * 86_400_000).last(), other.last());
+    }
+
+    #[test]
+    fn a_long_outage_stands_out_of_short_ones() {
+        let ended =
+            |ms| Event { lasted_ms: Some(ms), ..Kind::OutageEnded.of_node("n1", String::new(), 0) };
+        let events = [vec![ended(2000); 20], vec![ended(30_000), ended(2000)]].concat();
+        assert_eq!(Limiter::default().pass(events, 0).last(), Some(&ended(30_000)));
     }
 
     #[test]

@@ -115,10 +115,13 @@ fn work(folder: &Path, queue: &mpsc::Receiver<Job>, shared: &Mutex<Shared>) {
                 unsaved.extend(events);
                 unsaved.drain(..unsaved.len().saturating_sub(10 * crate::IN_MEMORY));
                 let checkpoint = lock(shared).checkpoint.take();
-                let appended = append(folder, &unsaved, base::now_ms()).map(|()| unsaved.clear());
-                let saved = appended.and_then(|()| {
+                // The checkpoint comes first, because an agent that ends does not wait for a slow disk.
+                let replaced = create(folder).and_then(|()| {
                     checkpoint.map_or(Ok(()), |it| replace(&folder.join(CHECKPOINT), &it))
                 });
+                let saved = append(folder, &unsaved, base::now_ms())
+                    .map(|()| unsaved.clear())
+                    .and(replaced);
                 lock(shared).error =
                     saved.err().map(|error| format!("{}: {error}", folder.display()));
             }
@@ -127,6 +130,11 @@ fn work(folder: &Path, queue: &mpsc::Receiver<Job>, shared: &Mutex<Shared>) {
             Job::Close(reply) => return reply.send(()).unwrap_or_default(),
         }
     }
+}
+
+/// Creates the folder. The state directory may have been removed, and must not come back.
+fn create(folder: &Path) -> io::Result<()> {
+    fs::create_dir(folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })
 }
 
 /// Replaces a file without waiting for the disk, because it changes twice a minute.
@@ -155,8 +163,6 @@ fn files(folder: &Path) -> io::Result<Vec<(u64, PathBuf, fs::Metadata)>> {
 
 /// Adds events to the newest file, and removes the files that are too old or too many.
 fn append(folder: &Path, events: &[Event], now: u64) -> io::Result<()> {
-    // The state directory may have been removed, and must not come back.
-    fs::create_dir(folder).or_else(|error| if folder.is_dir() { Ok(()) } else { Err(error) })?;
     let all = files(folder)?;
     let mut bytes = 0;
     for (_, path, about) in all.iter().rev() {

@@ -10,18 +10,26 @@ pub const ONLY_LABEL: &str = "org.portolan.only";
 /// Its value once all services are chosen again.
 pub const ONLY_ALL: &str = "*";
 
+/// The label with the index in the Swarm's log from which the choice counts. A removed declaration returns only with a later version.
+pub const ONLY_SINCE_LABEL: &str = "org.portolan.only-since";
+
 /// The name of the agents' service.
 const AGENTS: &str = "portolan_agent";
 /// The labels by which a service asks for Portolan itself.
 const REQUESTS: [&str; 3] = ["portolan.enable", "portolan.publish", "portolan.canary_of"];
 
-/// The label's value, and the version of the agents' service.
+/// The values of both labels.
 pub(super) struct Selection<'a>(Option<(&'a str, u64)>);
 
 impl<'a> Selection<'a> {
     pub(super) fn of(observed: &'a Observed) -> Self {
         let agents = observed.services.iter().find(|it| it.name == AGENTS);
-        Self(agents.and_then(|it| Some((it.labels.get(ONLY_LABEL)?.as_str(), it.version))))
+        let since = agents.and_then(|it| {
+            it.labels.get(ONLY_SINCE_LABEL)?.parse::<u64>().ok().map(|since| since.min(it.version))
+        });
+        Self(agents.and_then(|it| {
+            Some((it.labels.get(ONLY_LABEL)?.as_str(), since.unwrap_or(it.version)))
+        }))
     }
 
     /// Returns true if a service with these labels is chosen.

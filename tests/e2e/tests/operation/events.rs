@@ -124,5 +124,17 @@ fn follow_prints_each_event_once() -> Result<()> {
     let _task = cluster.whoami("a1", 1, "web")?;
     let printed = wait_printed("gets connections")?;
     ensure!(printed.matches("service web: is new").count() == 1, "{printed}");
+    let socket = cluster.file(0, "agent.sock");
+    let first = format!(
+        "set -o pipefail; timeout 30 {} --socket {} events --follow | head -1",
+        cluster.program(0)?.display(),
+        socket.display()
+    );
+    cluster.client.run(["bash", "-c", &first])?;
+    cluster.kill_agent(0)?;
+    wait_printed("trying again")?;
+    cluster.start_agent(0)?;
+    let printed = wait_printed("it crashed or was killed")?;
+    ensure!(printed.matches("service web: is new").count() == 1, "{printed}");
     Ok(())
 }

@@ -31,7 +31,7 @@ fn a_dry_run_changes_nothing_and_only_takes_the_named_services() -> Result<()> {
     let install = "$PORTOLAN swarm install --no-encryption";
     let printed = refused(manager, &format!("{install} --dry-run"))?;
     ensure!(
-        printed.contains("would stop") && printed.matches("not checked").count() == 2,
+        printed.contains("would fail") && printed.matches("not checked").count() == 2,
         "{printed}"
     );
     let tar = pack(manager)?;
@@ -66,7 +66,9 @@ fn a_dry_run_changes_nothing_and_only_takes_the_named_services() -> Result<()> {
     );
     ensure!(sh(manager, install)?.contains("Portolan serves only one,"));
     wait_taken(&cluster, &["late", "one"])?;
-    sh(manager, &format!("{install} --only two"))?;
+    ensure!(
+        sh(manager, &format!("{install} --only two"))?.contains("service one goes back to Docker")
+    );
     wait_taken(&cluster, &["late", "two"])?;
     sh(manager, &format!("{install} --all"))?;
     ensure!(

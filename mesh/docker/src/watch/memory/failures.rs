@@ -17,6 +17,8 @@ const RARELY: u32 = 30;
 const EARLY_QUESTIONS: u32 = 10;
 /// The pulses for which a task has to run, so that a service whose tasks have kept failing counts as well.
 const STEADY: u32 = 20;
+/// The longest time for two rounds of a crash loop.
+const LOOP_MS: u64 = 240_000;
 /// The maximum number of services in one question. Further ones take turns.
 const AT_ONCE: usize = 50;
 
@@ -114,17 +116,20 @@ impl Failures {
     }
 }
 
-/// Returns true if the last two tasks of one slot that have ended did so with an error, within two minutes.
+/// Returns true if the programs of the last two tasks of one slot have exited with errors, shortly after the tasks were created.
 fn has_crashed_twice<'a>(tasks: impl Iterator<Item = &'a SwarmTask>) -> bool {
-    let mut ended: Vec<&SwarmTask> = tasks.filter(|task| task.state == Progress::After).collect();
-    ended.sort_by_key(|task| std::cmp::Reverse(task.created_ms));
-    let Some((last, earlier)) = ended.split_first() else { return false };
-    let before = earlier
-        .iter()
-        .find(|it| it.slot == last.slot && (it.slot.is_some() || it.node == last.node));
-    before.is_some_and(|it| {
-        it.error.is_some() && last.error.is_some() && last.created_ms - it.created_ms < 120_000
-    })
+    let mut all: Vec<&SwarmTask> = tasks.collect();
+    all.sort_by_key(|task| std::cmp::Reverse(task.created_ms));
+    let mut ended = all.iter().filter(|task| task.state == Progress::After);
+    let (Some(newest), Some(last)) = (all.first(), ended.next()) else { return false };
+    let before =
+        ended.find(|it| it.slot == last.slot && (it.slot.is_some() || it.node == last.node));
+    let has_exited =
+        |task: &SwarmTask| task.error.as_ref().is_some_and(|it| it.contains("non-zero exit"));
+    newest.id != last.id
+        && before.is_some_and(|it| {
+            has_exited(it) && has_exited(last) && newest.created_ms - it.created_ms < LOOP_MS
+        })
 }
 
 #[cfg(test)]
@@ -160,15 +165,18 @@ mod tests {
         assert_eq!(answer(&mut failures, &[task(1, "preparing", "")]), None);
         let stuck = answer(&mut failures, &[task(1, "pending", "no suitable\nnode")]);
         assert_eq!(stuck.unwrap(), "no suitable node");
-        let again = [task(1, "failed", "exit (1)"), task(2, "running", "")];
-        assert_eq!(answer(&mut failures, &again).unwrap(), "exit (1)");
+        let again = [task(1, "failed", "non-zero exit (1)"), task(2, "running", "")];
+        assert_eq!(answer(&mut failures, &again).unwrap(), "non-zero exit (1)");
         failures.take(&failures.next(), None);
-        assert_eq!(failures.of("web").unwrap(), "exit (1)");
+        assert_eq!(failures.of("web").unwrap(), "non-zero exit (1)");
         assert!(!failures.is_looping("web"));
-        let again =
-            [task(1, "failed", "exit (1)"), task(2, "failed", "exit (1)"), task(3, "running", "")];
+        let again = [
+            task(1, "failed", "non-zero exit (1)"),
+            task(2, "failed", "non-zero exit (1)"),
+            task(3, "running", ""),
+        ];
         for _ in 0..STEADY {
-            assert_eq!(answer(&mut failures, &again).unwrap(), "exit (1)");
+            assert_eq!(answer(&mut failures, &again).unwrap(), "non-zero exit (1)");
             assert!(failures.is_looping("web"));
             failures.pulse();
         }
