@@ -271,9 +271,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	int is_test = is_port_test(p);
 	if (is_test)
 		note_test(p->seq, TEST_ARRIVED);
-	/* A client that is shut out does not count as held. */
-	int is_shut_out = frontend->flags & FRONTEND_HELD && ((!link && is_banned()) || (!p->gated && !allows(frontend, p)));
-	int wait = is_test || is_shut_out ? 0 : apply_hold(reason == AGAIN);
+	int wait = apply_hold(reason == AGAIN, is_test);
 	if (wait)
 		return wait;
 	if (!frontend->slots)
@@ -325,7 +323,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	else
 		scratch->flow.ifindex = scratch->back;
 	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
-	scratch->flow.state |= is_test ? 0 : scratch->spare_refusals;
+	scratch->flow.state |= scratch->spare_refusals;
 	if (!link)
 		note_private_client(skb);
 	if (is_test)

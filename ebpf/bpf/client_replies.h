@@ -139,7 +139,7 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node, __u
 		 * another task has (RFC 8684, section 3.6). */
 		if (!p->has_options)
 			eject(index, now);
-		if (hides_refusal(p, f))
+		if (hides_refusal(f))
 			return drop(DROP_REFUSED);
 		/* Drop the refusal: the client repeats its packet, and another backend may accept it. If that one
 		 * refuses too, the client gets the refusal. */
@@ -150,7 +150,7 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node, __u
 		if (f->state & COUNTED)
 			count_answer(index, !p->has_options, dialled);
 	} else if (!f->packets_out && p->what == SEGMENT) {
-		if (hides_refusal(p, f))
+		if (hides_refusal(f))
 			return drop(DROP_REFUSED);
 		__u32 frontend = f->frontend;
 		__u64 *last = bpf_map_lookup_elem(&answers, &frontend);

@@ -2,7 +2,8 @@
 /* Lets new TCP clients wait while their service has lost its last task. A client repeats a SYN that is dropped, so the wait needs
  * no state, and `held` only counts. All functions take the client and the frontend from `scratch`. */
 #pragma once
-#include "flow.h"
+#include "choose.h"
+#include "client_table.h"
 
 /* Returns a verdict if a SYN to a frontend with FRONTEND_HELD has to wait, and 0 once the time is over. */
 static __always_inline int hold_client(struct scratch *scratch)
@@ -27,17 +28,22 @@ static __always_inline int hold_client(struct scratch *scratch)
 
 /* Returns a verdict if the first packet of a flow has to wait, and 0 otherwise. If `is_again` is set, `spare_refusals` in `scratch`
  * has the state of the client's last attempt at the call. Afterwards it has the bits for the new flow's state. */
-__noinline int apply_hold(int is_again)
+__noinline int apply_hold(int is_again, int is_test)
 {
 	struct scratch *scratch = get_scratch();
 	if (!scratch)
 		return 0;
 	__u32 flags = scratch->frontend.flags, left = scratch->spare_refusals & SPARE_REFUSALS;
 	scratch->spare_refusals = 0;
-	if (!(flags & (FRONTEND_HELD | FRONTEND_ARMED)) || !is_syn(&scratch->packet))
+	if (!(flags & (FRONTEND_HELD | FRONTEND_ARMED)) || is_test || !is_syn(&scratch->packet))
 		return 0;
-	if (flags & FRONTEND_HELD)
+	if (flags & FRONTEND_HELD) {
+		/* A client that is shut out does not count as held. */
+		const struct packet *p = &scratch->packet;
+		if ((!scratch->frontend.network && is_banned()) || (!p->gated && !allows(&scratch->frontend, p)))
+			return 0;
 		return hold_client(scratch);
+	}
 	/* A lookup takes no lock. */
 	if (bpf_map_lookup_elem(&held, &scratch->tuple))
 		bpf_map_delete_elem(&held, &scratch->tuple);
@@ -49,8 +55,12 @@ __noinline int apply_hold(int is_again)
 
 /* Returns true if a task's refusal must not reach the client, because the task may have just ended. The client then repeats
  * its SYN. */
-static __always_inline int hides_refusal(const struct packet *p, struct flow *f)
+__noinline int hides_refusal(struct flow *f)
 {
+	struct scratch *scratch = get_scratch();
+	if (!scratch || !f)
+		return 0;
+	const struct packet *p = &scratch->packet;
 	if (!(f->state & SPARE_REFUSALS) || f->packets_out || p->has_options)
 		return 0;
 	if ((p->tcp & (TCP_RST | TCP_ACK)) != (TCP_RST | TCP_ACK))

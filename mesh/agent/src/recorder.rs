@@ -96,6 +96,7 @@ impl Own {
         for task in &known.wanted.tasks {
             let image =
                 images.get(&task.container).and_then(|it| it.split('@').next()).unwrap_or_default();
+            let image = image.strip_prefix("sha256:").and_then(|id| id.get(..12)).unwrap_or(image);
             self.containers.insert(task.id.clone(), (task.container.clone(), image.to_owned()));
         }
         self.exits =

@@ -170,7 +170,8 @@ fn parse_time(text: &str, now: &ZonedDateTime) -> Option<i64> {
     if text.bytes().all(|it| it.is_ascii_digit() || it == b'.') {
         return Some((text.parse::<f64>().ok().filter(|it| *it < 1e11)? * 1000.0) as i64);
     }
-    if let Ok(ago) = text.parse::<jiff::Span>() {
+    // The library would also read 03:12:04 as a duration.
+    if let Some(ago) = text.parse::<jiff::Span>().ok().filter(|_| !text.contains(':')) {
         return Some(now.checked_sub(ago).ok()?.timestamp().as_millisecond().max(0));
     }
     let (date, rest) = text.split_at_checked(10).unwrap_or((text, ""));
@@ -213,6 +214,7 @@ mod tests {
             ("2026-01-31Z", 480),
             ("1769846340.5", 0),
             ("8:50", 10),
+            ("08:45:00", 15),
             ("23:00", 600),
         ] {
             assert_eq!(minutes_ago(text), Some(minutes), "{text}");

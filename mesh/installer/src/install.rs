@@ -44,12 +44,17 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let swarm =
         restrictions::services(&manager, |it| selection::assume(it, chosen.as_deref())).await?;
     selection::check(args, &swarm.0)?;
-    let given_back = if old.is_some() && !args.only.is_empty() {
+    let mut given_back = if old.is_some() && !args.only.is_empty() {
         selection::given_back(&restrictions::services(&manager, |_| {}).await?.1, &swarm.1)
     } else {
         Vec::new()
     };
     let outcomes = preflight::check(&manager, args, (&spec, &image), &nodes).await?;
+    let lacking = outcomes.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.lacks_ipvs));
+    let lacking = names(lacking.map(|(node, _)| *node));
+    if !args.only.is_empty() && !lacking.is_empty() {
+        given_back.push(format!("IPVS is not loaded on {lacking}, so the ports that are left to Swarm's mesh do not answer there"));
+    }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
     if args.target.dry_run {
         let spec =
@@ -69,9 +74,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     }
     let plan = plan?;
     restrictions::confirm(
-        "--only replaces the last choice:",
+        "--only leaves all other services to Docker:",
         given_back,
-        "name these services too",
+        "name more services",
     )
     .await?;
     // Agents from 0.5 on enforce the same restrictions.

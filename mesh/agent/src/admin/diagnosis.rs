@@ -54,7 +54,17 @@ pub(super) async fn explain(
     let facts = requests::facts_with_swarm(&shared).await;
     let mut explanation = Explanation::default();
     match facts.subject(&query.what) {
-        Subject::Unknown(near) => explanation.near = near,
+        Subject::Unknown(near) => match facts.left_to_docker_by(&query.what) {
+            Some(name) => {
+                return Err(Refusal::new(
+                    axum::http::StatusCode::CONFLICT,
+                    format!(
+                        "service {name} is left to Docker, by the label portolan.enable=false or by `portolan swarm install --only`; see `docker service ps {name}`"
+                    ),
+                ));
+            }
+            None => explanation.near = near,
+        },
         Subject::Range(range) => {
             let (clients, mut parts) = (&shared.components.clients, Vec::<ExplainedPart>::new());
             for (at, [first, last]) in

@@ -72,6 +72,23 @@ impl Facts {
         }
     }
 
+    /// Returns the name of a service that Portolan does not serve, and that has a name or a port.
+    pub(crate) fn left_to_docker_by(&self, what: &str) -> Option<&str> {
+        let port = what.parse::<TraceFrontend>().ok();
+        let mut all = self
+            .cx
+            .snapshot
+            .unserved_services
+            .values()
+            .map(|it| &it.service)
+            .filter(|it| it.is_of_swarm() && !it.docker_ports.is_empty());
+        let found = all.find(|it| {
+            it.name == what
+                || port.is_some_and(|asked| it.docker_ports.iter().any(|it| covers(it, asked)))
+        });
+        found.map(|it| it.name.as_str())
+    }
+
     /// Returns a service with its tasks, as this node knows them, without the nodes.
     pub(crate) fn explained(&self, id: &ServiceId) -> Option<ExplainedService> {
         let mut services = self.services().into_iter();
@@ -144,14 +161,11 @@ impl Facts {
             problems.extend(own.map(|problem| problem.to_string()));
             if let Some(hold) = self.hold(view, stats) {
                 problems.push(hold);
-            } else if view.tasks.is_empty()
-                && is_of_swarm(view.service.spec_version)
-                && !view.service.is_scaled_to_zero
-                && !self.has_failing_tasks(view)
-            {
-                problems.push(format!(
-                    "service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager"
-                ));
+            } else if view.tasks.is_empty() && is_of_swarm(view.service.spec_version) {
+                let is_explained = view.service.is_scaled_to_zero || self.has_failing_tasks(view);
+                problems.extend((!is_explained).then(|| {
+                    format!("service {name}: no agent reports a task of it; see `docker service ps {name}` on a manager")
+                }));
             } else if view.tasks.is_empty() {
                 problems.push(format!(
                     "service {name}: it has no tasks; start its containers, or add a task with `portolan task add {name}`"

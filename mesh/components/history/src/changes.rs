@@ -39,8 +39,8 @@ pub(crate) fn between(
         Some(match item {
             DiffItem::Add(_, view) => {
                 let ports = event::ports(view.service.ports.iter()).join(", ");
-                let with = if ports.is_empty() { ports } else { format!(" with {ports}") };
-                Kind::ServiceCreated.of_service(view, format!("is new{with}"), now)
+                let with = if ports.is_empty() { ports } else { format!(", with {ports}") };
+                Kind::ServiceCreated.of_service(view, format!("is new to Portolan{with}"), now)
             }
             DiffItem::Remove(id, view) if after.unserved_services.contains_key(id) => {
                 Kind::ServiceRemoved.of_service(view, "is left to Docker".to_owned(), now)
@@ -53,10 +53,22 @@ pub(crate) fn between(
             }
         })
     }));
-    all.extend(before.tasks.diff(&after.tasks).filter_map(|item| match item {
-        DiffItem::Add(_, new) => task(after, None, Some(new), facts, now),
-        DiffItem::Update { old, new } => task(after, Some(old.1), Some(new.1), facts, now),
-        DiffItem::Remove(_, old) => task(before, Some(old), None, facts, now),
+    all.extend(before.tasks.diff(&after.tasks).filter_map(|item| {
+        match item {
+            DiffItem::Add(_, new) => task(after, None, Some(new), facts, now),
+            DiffItem::Update { old, new } => task(after, Some(old.1), Some(new.1), facts, now),
+            // Its container may still run.
+            DiffItem::Remove(_, old)
+                if old
+                    .task
+                    .service
+                    .as_ref()
+                    .is_some_and(|id| after.unserved_services.contains_key(id)) =>
+            {
+                None
+            }
+            DiffItem::Remove(_, old) => task(before, Some(old), None, facts, now),
+        }
     }));
     all.extend(after.addresses.iter().filter_map(|(ip, view)| {
         let (node, claim) = *after.holders(view).first()?;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forwarding::planes::PlanesStats;
 use imbl::ordmap::DiffItem;
 use portolan_api::{AffectedClients, Event};
-use portolan_model::{Protocol, ServiceId, ServiceView, Snapshot, Standing};
+use portolan_model::{Protocol, ServiceId, ServiceView, Snapshot, Standing, TaskId};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{self, Kind};
@@ -22,10 +22,13 @@ struct Outage {
     began: Event,
     ended_ms: Option<u64>,
     clients: AffectedClients,
-    /// The last reading of the counters of held and of failed clients, by plane, port and task.
+    /// The last reading.
     #[serde(skip)]
-    counters: Option<BTreeMap<String, [i64; 2]>>,
+    counters: Counters,
 }
+
+/// The numbers of held and of failed clients, by plane and port, and then by task. `None` stands for those that reached no task.
+type Counters = BTreeMap<String, BTreeMap<Option<TaskId>, [i64; 2]>>;
 
 impl Outages {
     pub(crate) fn is_empty(&self) -> bool {
@@ -68,7 +71,7 @@ impl Outages {
                 let earlier = self.0.remove(id);
                 events.extend(earlier.as_ref().and_then(Outage::toll));
                 events.push(began.clone());
-                let counters = earlier.and_then(|it| it.counters);
+                let counters = earlier.map(|it| it.counters).unwrap_or_default();
                 self.0.insert(
                     id.clone(),
                     Outage { began, ended_ms: None, clients: AffectedClients::default(), counters },
@@ -101,7 +104,7 @@ impl Outages {
                         began,
                         ended_ms: None,
                         clients: AffectedClients::default(),
-                        counters: None,
+                        counters: Counters::new(),
                     },
                 );
             }
@@ -111,7 +114,7 @@ impl Outages {
 
     /// Adds the clients since the last reading. Returns the counts of the outages that are over.
     pub(crate) fn count(&mut self, stats: &PlanesStats, now: u64) -> Vec<Event> {
-        let mut readings: BTreeMap<&ServiceId, (BTreeMap<String, [i64; 2]>, u64)> = BTreeMap::new();
+        let mut readings: BTreeMap<&ServiceId, (Counters, u64)> = BTreeMap::new();
         for (plane, all) in &stats.planes {
             for it in all
                 .frontends
@@ -125,20 +128,15 @@ impl Outages {
                     .filter(|(why, _)| *why == "no_backend")
                     .map(|(_, count)| count)
                     .sum();
-                counters.insert(
-                    format!("{plane} {}", it.frontend),
-                    [it.held.total.cast_signed(), refused.cast_signed()],
-                );
+                let counters = counters.entry(format!("{plane} {}", it.frontend)).or_default();
+                counters.insert(None, [it.held.total.cast_signed(), refused.cast_signed()]);
                 for (task, _, backend) in &it.backends {
                     let unanswered = if it.frontend.protocol == Protocol::Tcp {
                         backend.outcomes.unanswered
                     } else {
                         0
                     };
-                    counters.insert(
-                        format!("{plane} {} {task}", it.frontend),
-                        [0, backend.outcomes.refused + unanswered],
-                    );
+                    counters.insert(Some(task.clone()), [0, backend.outcomes.refused + unanswered]);
                 }
                 *waiting += it.held.waiting;
             }
@@ -146,18 +144,17 @@ impl Outages {
         let mut events = Vec::new();
         self.0.retain(|id, outage| {
             let (counters, waiting) = readings.remove(id).unwrap_or_default();
-            for (key, [held, failed]) in outage.counters.iter().flat_map(|_| &counters) {
-                let [old_held, old_failed] = outage
-                    .counters
-                    .as_ref()
-                    .and_then(|it| it.get(key))
-                    .copied()
-                    .unwrap_or_default();
-                outage.clients.held += (held - old_held).max(0).cast_unsigned();
-                outage.clients.failed =
-                    outage.clients.failed.saturating_add_signed(failed - old_failed);
+            for (port, rows) in &counters {
+                // The first reading of a port only serves for comparison. The fast path keeps counting across a restart.
+                let Some(before) = outage.counters.get(port) else { continue };
+                for (task, [held, failed]) in rows {
+                    let [old_held, old_failed] = before.get(task).copied().unwrap_or_default();
+                    outage.clients.held += (held - old_held).max(0).cast_unsigned();
+                    outage.clients.failed =
+                        outage.clients.failed.saturating_add_signed(failed - old_failed);
+                }
             }
-            outage.counters = Some(counters);
+            outage.counters = counters;
             let is_over =
                 outage.ended_ms.is_some_and(|end| waiting == 0 || now.abs_diff(end) > AFTERMATH_MS);
             events.extend(outage.toll().filter(|_| is_over));

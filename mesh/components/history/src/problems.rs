@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use portolan_api::{Event, Problem};
-use portolan_model::Snapshot;
+use portolan_model::{ServiceView, Snapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{self, Kind};
@@ -109,6 +109,12 @@ fn began(problem: &Problem, snapshot: &Snapshot, node: &str, now: u64) -> Event 
             ),
         }
     }
+    let publishes = |view: &&ServiceView| {
+        event::ports(view.ports.iter()).iter().any(|port| names.contains(port))
+    };
+    let owner =
+        subject.starts_with("port ").then(|| snapshot.services.values().find(publishes)).flatten();
+    names.extend(owner.map(|view| view.service.name.clone()));
     // A subject such as `docker` or `plane ebpf` is a part of this node.
     if !["service ", "member ", "Swarm", "network ", "node "]
         .iter()

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use portolan_api::{AffectedClients, Event, Repeats};
 use serde::{Deserialize, Serialize};
 
+use crate::event::Kind;
+
 /// The time in which a series may have its first events, and after which the others become one. It doubles while they go on.
 const WINDOW_MS: (u64, u64) = (600_000, 3_600_000);
 /// The events of one kind and subject that are kept singly.
@@ -52,6 +54,7 @@ impl Limiter {
             });
         }
         for mut event in events {
+            self.reopen_for(&event, &mut passed);
             let of_kind = self.0.entry(event.code.clone()).or_default();
             let mut key =
                 format!("{} {}", event.subject, event.problem.as_deref().unwrap_or_default());
@@ -92,6 +95,22 @@ impl Limiter {
         passed
     }
 
+    /// Gives the tasks of a service a few more single events if a new outage gets one, so that its cause is kept.
+    fn reopen_for(&mut self, event: &Event, passed: &mut Vec<Event>) {
+        let key = format!("{} ", event.subject);
+        let is_single =
+            self.0.get(&event.code).and_then(|it| it.get(&key)).is_none_or(|it| it.left > 0);
+        if event.code != Kind::OutageBegan.code() || !is_single {
+            return;
+        }
+        for kind in [Kind::TaskStarted, Kind::TaskUnhealthy, Kind::TaskEnded] {
+            if let Some(series) = self.0.get_mut(&kind.code()).and_then(|it| it.get_mut(&key)) {
+                passed.extend(series.folded.take());
+                series.left = series.left.max(3);
+            }
+        }
+    }
+
     /// Returns the events that stand for the present windows.
     pub(crate) fn pending(&self) -> impl Iterator<Item = Event> {
         self.0.values().flat_map(BTreeMap::values).filter_map(|it| it.folded.clone())
@@ -101,7 +120,6 @@ impl Limiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kind;
 
     #[test]
     fn a_week_of_crashes_is_few_events_and_none_is_uncounted() {

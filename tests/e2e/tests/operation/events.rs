@@ -54,7 +54,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
     cluster.start_agent(1)?;
     cluster.reload(0)?;
     let story = [
-        "is new with 8080/tcp",
+        "is new to Portolan, with 8080/tcp",
         "lost its last healthy task",
         "has a healthy task again after",
         "0 held, 5 failed",
