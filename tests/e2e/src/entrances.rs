@@ -91,10 +91,13 @@ fn limit(cluster: &Cluster, client: &Node) -> Result<()> {
 }
 
 fn client_address(cluster: &mut Cluster, client: &Node) -> Result<()> {
-    let status = cluster.cli(0, &["status"])?;
-    for port in [INGRESS, HOST_MODE, PLAIN] {
-        ensure!(status.contains(&format!("*:{port}/tcp (IPv6)")), "{status}");
-    }
+    wait_until(PATIENCE, "status names the ports that hide IPv6 clients", || {
+        let status = cluster.cli(0, &["status"])?;
+        for port in [INGRESS, HOST_MODE, PLAIN] {
+            ensure!(status.contains(&format!("*:{port}/tcp (IPv6)")), "{status}");
+        }
+        Ok(Some(()))
+    })?;
     set_label(cluster, "portolan.client_address=required")?;
     // The tasks listen only on IPv4.
     let own = IpAddr::V4(client.ipv4());
