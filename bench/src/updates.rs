@@ -44,8 +44,6 @@ pub(crate) fn measure() -> Result<()> {
     cluster.wait_ready()?;
     cluster.wait_served("single", 1)?;
     rows.push(row("Portolan's fast path", &cluster, port)?);
-    // The server listens only on IPv4.
-    rows.push(row("Portolan's relay", &cluster, cluster.node(0).at_v6(PORT))?);
     let head = ["", "clients lost", "clients that waited", "their wait, median", "longest"];
     print_block("updates", &format!("{}\n{}\n", table(&head, rows), origin()?));
     Ok(())
