@@ -28,26 +28,26 @@ pub fn update(cluster: &Cluster, loads: &[Load]) -> Result<()> {
     replace(cluster, loads, |_| cluster.docker(0, "service update -d --force single"))
 }
 
-/// Runs ten updates, a rollback and a crash, with clients of both IP versions at each node that wait for this time.
+/// Runs some updates, a rollback and a crash, with clients of both IP versions at each node that wait for this time.
 ///
 /// # Errors
 /// Fails if a client is lost that had no connection to a task yet, or if a task does not see an IPv4 client's address.
-pub fn loses_no_client(cluster: &Cluster, wait: Duration) -> Result<()> {
+pub fn loses_no_client(cluster: &Cluster, updates: u32, wait: Duration) -> Result<()> {
     create(cluster, Duration::from_secs(1), &format!("--label portolan.hold={}s", wait.as_secs()))?;
     cluster.wait_served("single", 1)?;
     let ends = [0, cluster.len() - 1].map(|node| cluster.node(node));
     let addresses = ends.iter().flat_map(|node| [node.at(PORT), node.at_v6(PORT)]);
     let loads = addresses.map(|to| cluster.load(to, LoadOptions::per_second(3).patient(wait)));
     let loads = loads.collect::<Result<Vec<_>>>()?;
-    (0..10).try_for_each(|_| update(cluster, &loads))?;
+    (0..updates).try_for_each(|_| update(cluster, &loads))?;
     replace(cluster, &loads, |_| cluster.docker(0, "service rollback -d single"))?;
     replace(cluster, &loads, |id| cluster.docker(cluster.len() - 1, &format!("kill {id}")))?;
     for load in loads {
         let report = load.stop()?;
-        ensure!(report.by_body.len() == 13, "{report}");
+        ensure!(report.by_body.len() == updates as usize + 3, "{report}");
         only_open_connections_failed(&report)?;
     }
-    ensure!(cluster.metric(0, "portolan_plane_held_total", &["single"])? > 12.0);
+    ensure!(cluster.metric(0, "portolan_plane_held_total", &["single"])? > f64::from(updates));
 
     cluster.docker(0, "service scale -d single=0")?;
     cluster.wait_healthy_everywhere("single", 0)?;

@@ -62,7 +62,7 @@ fn a_swarm_changes_under_load() -> Result<()> {
 #[test]
 fn a_single_replica_is_replaced_and_loses_no_client() -> Result<()> {
     let cluster = start("single", 2, Machines::Swarm, Plane::Ebpf)?;
-    portolan_e2e::one_replica::loses_no_client(&cluster, std::time::Duration::from_secs(20))
+    portolan_e2e::one_replica::loses_no_client(&cluster, 10, std::time::Duration::from_secs(20))
 }
 
 /// Runs the checks of DNS names on Docker's own overlay networks.

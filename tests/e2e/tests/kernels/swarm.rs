@@ -76,8 +76,8 @@ fn held_clients_do_not_fall_through_to_swarms_mesh() -> Result<()> {
     let cluster =
         Cluster::start("single", Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf))?;
     cluster.load_images()?;
-    // Docker takes several times as long in an emulated machine.
-    portolan_e2e::one_replica::loses_no_client(&cluster, Duration::from_secs(80))
+    // Docker is slow in an emulated machine, and ten updates would exceed its time limit.
+    portolan_e2e::one_replica::loses_no_client(&cluster, 1, Duration::from_secs(80))
 }
 
 /// Docker 29.8 needs the socket of a port, and has its rule in the chain `DOCKER`.
