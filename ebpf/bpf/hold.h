@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
-/* Lets new TCP clients wait while their service has lost its last task. A client repeats a SYN that is dropped, so the wait needs
- * no state, and `held` only counts. All functions take the client and the frontend from `scratch`. */
+/* Lets new TCP clients wait while their service has lost its last task. A client repeats a SYN that is dropped, so the
+ * wait needs no state, and `held` only counts. All functions take the client and the frontend from `scratch`. */
 #pragma once
 #include "choose.h"
 #include "client_table.h"
@@ -12,7 +12,8 @@ static __always_inline int hold_client(struct scratch *scratch)
 	struct held_client client = {.first = scratch->packet.now, .frontend = scratch->frontend.id};
 	struct hold *hold = bpf_map_lookup_elem(&holds, &client.frontend);
 	if (!hold || client.first >= hold->until) {
-		/* The relay counts its refusal. The agent counts a client whose entry stays, because Swarm's mesh does not. */
+		/* The relay counts its refusal. The agent counts a client whose entry stays, because Swarm's mesh does
+		 * not. */
 		if (!has_port(&shared_ports, t->proto, t->dport))
 			bpf_map_delete_elem(&held, t);
 		return 0;
@@ -26,8 +27,9 @@ static __always_inline int hold_client(struct scratch *scratch)
 	return drop(DROP_HELD);
 }
 
-/* Returns a verdict if the first packet of a flow has to wait, and 0 otherwise. If `is_again` is set, `spare_refusals` in `scratch`
- * has the state of the client's last attempt at the call. Afterwards it has the bits for the new flow's state. */
+/* Returns a verdict if the first packet of a flow has to wait, and 0 otherwise. If `is_again` is set, `spare_refusals`
+ * in `scratch` has the state of the client's last attempt at the call. Afterwards it has the bits for the new flow's
+ * state. */
 __noinline int apply_hold(int is_again, int is_test)
 {
 	struct scratch *scratch = get_scratch();
@@ -53,8 +55,8 @@ __noinline int apply_hold(int is_again, int is_test)
 	return 0;
 }
 
-/* Returns true if a task's refusal must not reach the client, because the task may have just ended. The client then repeats
- * its SYN. */
+/* Returns true if a task's refusal must not reach the client, because the task may have just ended. The client then
+ * repeats its SYN. */
 __noinline int hides_refusal(struct flow *f)
 {
 	struct scratch *scratch = get_scratch();
