@@ -57,8 +57,8 @@ pub fn loses_no_client(cluster: &Cluster, updates: u32, wait: Duration) -> Resul
 
 /// Checks that at most two requests failed, each on a connection that a task had accepted when it stopped.
 pub fn only_open_connections_failed(report: &Report) -> Result<()> {
-    let was_open = |error: &str| !error.contains(": connect") && error.contains("reset");
-    let was_open = |error: &str| was_open(error) || error.contains("closed");
+    // `connect` too reports a reset only after the handshake. A reset before it is a refusal.
+    let was_open = |error: &str| error.contains("reset") || error.contains("closed");
     let all_were_open = report.failures.iter().all(|it| was_open(&it.error));
     ensure!(report.requests > 0 && report.failures.len() <= 2 && all_were_open, "{report}");
     Ok(())

@@ -82,7 +82,9 @@ fn left_to_docker(cluster: &Cluster) -> Result<()> {
             ensure!(page == "blue", "{page}");
             Ok(Some(()))
         })?;
-        let status = cluster.json(node, &["status"])?;
+        // Only the list of entrances that hide clients names the port, for docker-proxy.
+        let mut status = cluster.json(node, &["status"])?;
+        status["hidden_clients"].take();
         ensure!(!status.to_string().contains("8082"), "Portolan has a part in it: {status:#}");
     }
     // A manager knows the port, and `portolan services` shows it there.
