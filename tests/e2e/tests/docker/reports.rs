@@ -53,7 +53,7 @@ pub(crate) fn faults_of_the_swarm_are_reported(cluster: &mut Cluster) -> Result<
     let stranger = format!("Swarm node n3 ({}): it has no agent", cluster.node(2).ipv4());
     // A worker's engine knows none of this.
     for node in 0..2 {
-        says(cluster, node, &["status"], "service broken: none of its tasks runs: task: non-zero")?;
+        says(cluster, node, &["status"], "service broken: its tasks keep exiting: task: non-zero")?;
         says(cluster, node, &["status"], &stranger)?;
         says(cluster, node, &["services"], " 2/3 ")?;
     }
