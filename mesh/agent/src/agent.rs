@@ -124,7 +124,9 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let (snapshot_sender, snapshots) = watch::channel(empty);
     let inputs = Inputs { config: Arc::clone(&config), snapshots, members: gossip.view(), docker };
     let ended_tasks = sources::add(&inputs, &gossip, docker_watcher, &mut tasks);
-    let early = Early { boot: machine::boot(), identities, calls, overlay, plane, floating };
+    let verdicts = node.state().verdicts.clone();
+    let early =
+        Early { boot: machine::boot(), verdicts, identities, calls, overlay, plane, floating };
     let components = Components::new(&inputs, &gossip, early, &mut tasks);
 
     let (commands, command_inbox) = mpsc::channel(64);

@@ -1,5 +1,6 @@
 //! Answers the requests of other agents.
 
+use audit::TasksRequest;
 use clients::{BansRequest, BlockListRequest, LedgerRequest, TopRequest};
 use encryption::TrialRequest;
 use floating::AddressRequest;
@@ -52,6 +53,7 @@ enum Question {
     Cordon(CordonRequest),
     Ready,
     Events(EventsRequest),
+    Tasks(TasksRequest),
 }
 
 /// Answers the questions of other agents until it is told to end.
@@ -74,7 +76,7 @@ pub(crate) async fn follow(
                 answers.spawn(async move {
                     // If there is no answer, the other node learns that this one does not
                     // understand the question.
-                    if let Some(answer) = answer(&shared, &question.bytes).await {
+                    if let Some(answer) = answer(&shared, question.sender, &question.bytes).await {
                         question.answer(answer.into());
                     }
                 });
@@ -84,7 +86,7 @@ pub(crate) async fn follow(
     }
 }
 
-async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
+async fn answer(shared: &Shared, sender: Option<NodeId>, question: &[u8]) -> Option<Vec<u8>> {
     let Components {
         clients, encryption, floating, forwarding, policy, probes, service_map, ..
     } = &shared.components;
@@ -104,11 +106,18 @@ async fn answer(shared: &Shared, question: &[u8]) -> Option<Vec<u8>> {
             problems.truncate(MAX_PROBLEMS);
             request.respond(&problems)
         }
-        Question::Bans(request) => request.respond(&clients.answer_previous(&request).await),
-        Question::Ledger(request) => request.respond(&clients.answer(&request).await),
+        Question::Bans(request) => {
+            request.respond(&clients.answer_previous(sender, &request).await)
+        }
+        Question::Ledger(request) => request.respond(&clients.answer(sender, &request).await),
         Question::BlockList(request) => request.respond(&clients.list_page(&request)),
         Question::Top(request) => request.respond(&clients.top_of_node(&request).await),
-        Question::Cordon(request) => request.respond(&cordon::answer(shared, &request).await),
+        Question::Cordon(request) => {
+            request.respond(&cordon::answer(shared, sender, &request).await)
+        }
+        Question::Tasks(request) => {
+            request.respond(&shared.components.audit.answer(&request).await)
+        }
         Question::Ready => ReadyRequest.respond(&readiness::obstacles(shared).is_empty()),
         Question::Events(request) => {
             request.respond(&shared.components.history.of_node(&request.0).await)

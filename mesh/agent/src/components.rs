@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::Identities;
+use audit::Audit;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
 use clients::Clients;
 use encryption::{DockerOverlays, Encryption};
@@ -20,6 +21,7 @@ use policy::Policy;
 use portolan_api::{MapRow, Problem};
 use portolan_config::Config;
 use portolan_gossip::{Call, Gossip, View};
+use portolan_model::Verdicts;
 use portolan_overlay::Counters;
 use probes::Probes;
 use sandboxes::Sandboxes;
@@ -44,6 +46,7 @@ pub(crate) const METRICS: &[&[base::metrics::Definition]] = &[
 #[derive(Clone)]
 pub(crate) struct Components {
     pub identities: Arc<Identities>,
+    pub audit: Audit,
     pub sandboxes: Sandboxes,
     pub forwarding: Forwarding,
     pub entrances: Entrances,
@@ -65,6 +68,7 @@ pub(crate) struct Early {
     pub floating: Floating,
     /// A number that changes when the machine boots.
     pub boot: Option<u32>,
+    pub verdicts: Verdicts,
 }
 
 /// The state of all components at one moment.
@@ -79,6 +83,7 @@ pub(crate) struct Statuses {
     policy: Arc<policy::Status>,
     refusing_unknown: BTreeSet<String>,
     history: Option<Problem>,
+    audit: Option<Problem>,
 }
 
 /// The counters of components, which only a scrape reads.
@@ -93,7 +98,7 @@ pub(crate) struct Readings {
 impl Components {
     /// Creates the components, and adds their tasks.
     pub(crate) fn new(inputs: &Inputs, gossip: &Gossip, early: Early, tasks: &mut Tasks) -> Self {
-        let Early { identities, calls, overlay, plane, floating, boot } = early;
+        let Early { identities, calls, overlay, plane, floating, boot, verdicts } = early;
         let (peers, docker) = (Peers::new(gossip.clone()), inputs.docker.clone());
         let task = Arc::clone(&identities).follow(gossip.clone(), calls, docker, tasks.ends());
         tasks.add("the identities", task);
@@ -107,6 +112,7 @@ impl Components {
         let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
         Self {
             history: History::open(inputs, &peers, boot, portolan_command::VERSION),
+            audit: Audit::new(inputs, &peers, verdicts, tasks),
             identities,
             sandboxes,
             forwarding,
@@ -131,6 +137,7 @@ impl Components {
             policy: self.policy.status.borrow().clone(),
             refusing_unknown: self.service_map.refusing_unknown(),
             history: self.history.problem(),
+            audit: self.audit.failure(),
         }
     }
 
@@ -219,6 +226,8 @@ impl Statuses {
     /// Returns the problems of the features that span the cluster. `without_agent` names the Swarm's nodes that have no agent.
     pub(crate) fn cluster_problems(&self, cx: &Context, without_agent: &[String]) -> Vec<Problem> {
         [
+            audit::problems(cx),
+            Vec::from_iter(self.audit.clone()),
             self.entrances(cx).problems(),
             self.clients.problems(),
             self.encryption(cx).problems(),

@@ -11,6 +11,9 @@ use crate::{readiness, runner::Command, shared::Shared};
 /// The wait for the snapshot from which `/readyz` answers.
 const SNAPSHOT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
+/// The action that restricted workers are refused.
+const OTHER_NODE: &str = "changing the cordon of another node";
+
 /// Asks a node to cordon itself, or to end that.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CordonRequest {
@@ -44,6 +47,9 @@ pub(crate) async fn set(
         let name = asked.node.as_deref().unwrap_or_default().escape_debug();
         return Err(format!("there is no node '{name}'; `portolan nodes` lists their names"));
     };
+    if id != snapshot.me {
+        snapshot.needs_signer(OTHER_NODE)?;
+    }
     if !node.has(Capability::Deployments) {
         return Err(format!("the agent of {} is too old for this; upgrade it", node.name));
     }
@@ -63,7 +69,7 @@ pub(crate) async fn set(
     let change = async |is_cordoned| {
         let request = CordonRequest { is_cordoned };
         let failure = match shared.view().members.get(&id) {
-            _ if id == snapshot.me => answer(shared, &request).await,
+            _ if id == snapshot.me => answer(shared, Some(id), &request).await,
             Some(member) => shared.peers.ask(member, &request).await?,
             None => Some(format!("member {} is down; start its agent", node.name)),
         };
@@ -81,7 +87,16 @@ pub(crate) async fn set(
 }
 
 /// Changes this node, and waits for the disk.
-pub(crate) async fn answer(shared: &Shared, request: &CordonRequest) -> Option<String> {
+pub(crate) async fn answer(
+    shared: &Shared,
+    sender: Option<NodeId>,
+    request: &CordonRequest,
+) -> Option<String> {
+    let view = shared.view();
+    let roles = &view.admitted.roles;
+    if roles.is_restricted() && !sender.is_some_and(|it| it == view.me || roles.is_signer(it)) {
+        return Some(roles.refusal(OTHER_NODE));
+    }
     let (reply, done) = oneshot::channel();
     let sent = shared.commands.send(Command::SetCordoned(request.is_cordoned, reply)).await;
     if sent.is_err() || done.await.is_err() {

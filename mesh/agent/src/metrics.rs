@@ -150,6 +150,7 @@ impl Counted {
             ("limit", drops.limit),
             ("stale", drops.stale),
             ("misdirected", drops.misdirected),
+            ("hearsay", drops.hearsay),
         ] {
             to.add(&d::GOSSIP_DROPS, &[reason], count);
         }

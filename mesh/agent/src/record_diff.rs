@@ -62,6 +62,7 @@ fn key_name(key: &RecordKey) -> String {
         RecordKey::Floating(ip) => format!("address {ip}"),
         RecordKey::Unserved(id) => format!("unserved service {id}"),
         RecordKey::Placement(node) => format!("zone of node {node}"),
+        RecordKey::Overruled(_, range) => format!("lost claim of {range}"),
         RecordKey::Repeat(key) => format!("repeated {}", key_name(key)),
     }
 }

@@ -19,7 +19,7 @@ use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
-use portolan_model::{Listeners, Record, ServiceId, Snapshot, TaskId, with_causes};
+use portolan_model::{Listeners, Record, ServiceId, Snapshot, TaskId, Verdicts, with_causes};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use probes::{health::HealthChecks, listening::Closed, silence::Silence};
@@ -34,6 +34,7 @@ use attachments::Attachments;
 use command::Refusal;
 use first_contact::FirstContact;
 use gossip_records::GossipRecords;
+use members::Members;
 use saver::Saver;
 use state_dir::StateDir;
 
@@ -77,6 +78,9 @@ pub(super) struct Wires {
     pub bans_digest: watch::Receiver<clients::Digest>,
     pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     pub address_parts: watch::Receiver<Parts>,
+    pub held: watch::Sender<Members>,
+    pub verdicts: watch::Receiver<Verdicts>,
+    pub summaries: watch::Receiver<BTreeMap<Bytes, Bytes>>,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub reasons: watch::Sender<Reasons>,
     pub arrivals: watch::Sender<Arrivals>,
@@ -103,6 +107,9 @@ impl Wires {
             bans_digest: components.clients.digest(),
             listeners: components.probes.listeners.clone(),
             address_parts: components.floating.parts.clone(),
+            held: components.audit.held.clone(),
+            verdicts: components.audit.verdicts.subscribe(),
+            summaries: components.audit.summaries.subscribe(),
             snapshots,
             reasons: watch::Sender::default(),
             arrivals: watch::Sender::default(),
@@ -147,16 +154,18 @@ pub(super) struct PendingStack {
 
 impl Runner {
     pub(super) fn new(
-        node: Node,
+        mut node: Node,
         state_dir: StateDir,
         gossip: Gossip,
         forwarding: &Forwarding,
         left_at_work: bool,
         wires: Wires,
     ) -> Self {
+        let roles = Arc::clone(&gossip.view().borrow().admitted.roles);
+        node.set_roles(&roles);
         Self {
             node,
-            gossip_records: GossipRecords::new(state_dir.members().load()),
+            gossip_records: GossipRecords::new(state_dir.members().load(&roles)),
             saver: Saver::start(state_dir),
             gossip,
             overlay: forwarding.overlay.clone(),
@@ -240,6 +249,10 @@ impl Runner {
                     self.node.set_listeners(&self.wires.listeners.borrow_and_update());
                 }
                 Ok(()) = self.wires.bans_digest.changed() => self.published = None,
+                Ok(()) = self.wires.summaries.changed() => self.published = None,
+                Ok(()) = self.wires.verdicts.changed() => {
+                    self.node.set_verdicts(self.wires.verdicts.borrow_and_update().clone());
+                }
                 Ok(()) = self.wires.address_parts.changed() => {}
                 Ok(()) = self.wires.docker_overlays.changed() => {}
                 Some(done) = self.attachments.work.join_next() => {
@@ -309,7 +322,7 @@ impl Runner {
         self.apply_pending_stacks();
         self.answer_waiting();
         self.saver.save(self.node.state());
-        self.saver.save_members(self.gossip_records.take_changes());
+        self.pass_on_members();
         self.publish();
         self.answers.drain(..).for_each(|answer| answer());
         self.attach_and_detach();
@@ -358,8 +371,18 @@ impl Runner {
         if view.synced {
             self.node.set_synced(base::now_ms());
         }
+        self.node.set_roles(&view.admitted.roles);
         self.node.remember_only(|node| view.admitted.contains(node));
         self.gossip_records.apply_to(view, self.node.catalog());
+    }
+
+    /// Gives the changed records of other nodes to the disk, and to the check of workers' tasks.
+    fn pass_on_members(&mut self) {
+        let changes = self.gossip_records.take_changes();
+        if !changes.is_empty() {
+            self.wires.held.send_replace(self.gossip_records.held().clone());
+        }
+        self.saver.save_members(changes, &self.node.snapshot().roles);
     }
 
     /// Returns true if the snapshot changes.
@@ -444,6 +467,7 @@ impl Runner {
         if let Some(digest) = self.wires.bans_digest.borrow().encode() {
             encoded.insert(clients::DIGEST_KEY.into(), digest.into());
         }
+        encoded.extend(self.wires.summaries.borrow_and_update().clone());
         if let Err(error) = self.gossip.set_records(encoded) {
             problems.push(with_causes(&error));
         }
@@ -498,6 +522,12 @@ impl Runner {
                 engine.push(Problem::new(Code::DockerObjectInvalid, subject, finding.text));
             }
         }
+        let refused = self.node.refused().into_iter();
+        engine.extend(
+            refused.map(|it| {
+                Problem::new(Code::NeedsManager, it.subject, it.reason).remedy(it.remedy)
+            }),
+        );
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| {
             Some((id.clone(), self.node.why_waiting(id).or_else(|| self.health.failure(id))?))

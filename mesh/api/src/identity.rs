@@ -9,6 +9,9 @@ pub struct IdentityList {
     pub cluster: Option<String>,
     /// True until the node requires identities.
     pub accepts_shared_key: bool,
+    /// True if only signers may change the cluster.
+    #[serde(default)]
+    pub restricts_workers: bool,
     /// The number of this node's tokens that can still be used.
     pub open_tokens: usize,
     /// The nodes, by name.
@@ -52,6 +55,14 @@ pub struct IdentityRow {
 pub struct SwitchToIdentities {
     /// The names of the nodes that get no admission.
     pub without: Vec<String>,
+}
+
+/// A request to restrict the workers, or to end that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestrictWorkers {
+    /// True to restrict them.
+    pub on: bool,
 }
 
 /// A request about one node.

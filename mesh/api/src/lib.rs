@@ -84,7 +84,7 @@ pub use entrances::{EntranceRow, HiddenClients, RestrictionRow};
 pub use events::{AffectedClients, Event, EventFilter, Events, Repeats, SAME_EVENT_MS};
 pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
-    RemoveNode, Revoked, Signed, SwitchToIdentities,
+    RemoveNode, RestrictWorkers, Revoked, Signed, SwitchToIdentities,
 };
 pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
 pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort, UntestedPort};

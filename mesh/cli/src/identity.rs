@@ -2,9 +2,10 @@
 
 use std::fmt::Write as _;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use portolan_api::{
-    DemoteNode, HiddenSigner, IdentityList, NamedNode, RemoveNode, Signed, SwitchToIdentities,
+    DemoteNode, HiddenSigner, IdentityList, NamedNode, RemoveNode, RestrictWorkers, Signed,
+    SwitchToIdentities,
 };
 use portolan_command::{
     client::Client,
@@ -42,6 +43,23 @@ enum IdentityCommand {
     /// Make a member a signer after all signers are lost. Run this on that member, and then on every other node
     #[command(after_help = "Example: portolan identity recover n2")]
     Recover(NodeArgs),
+    /// Let only signers change services, networks, rules and settings, as only managers do in a Swarm. Run this on a signer
+    #[command(
+        after_help = "Changes nothing while workers declare something, or while an agent is older than 0.5. It names these.\n\n\
+                      Example: portolan identity restrict on"
+    )]
+    Restrict {
+        /// Whether workers are restricted
+        state: Switch,
+        #[command(flatten)]
+        listing: Listing,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Switch {
+    On,
+    Off,
 }
 
 /// The subcommands of `portolan node` that a signer runs.
@@ -98,6 +116,17 @@ pub(super) async fn identity(client: &Client, args: IdentityArgs) -> Result<(), 
                 )));
             }
             let done = "each node has its own key, and the shared key admits nobody";
+            show(listing.format, &signed, |signed| outcome(done, signed))
+        }
+        Some(IdentityCommand::Restrict { state, listing }) => {
+            let on = state == Switch::On;
+            let signed: Signed =
+                client.post("/v1/identity/restrict", &RestrictWorkers { on }).await?;
+            let done = if on {
+                "workers are restricted: only signers change the cluster"
+            } else {
+                "every member may change the cluster"
+            };
             show(listing.format, &signed, |signed| outcome(done, signed))
         }
         Some(IdentityCommand::Recover(NodeArgs { name, listing })) => {
@@ -180,6 +209,11 @@ fn list(list: &IdentityList) -> String {
     }
     if list.accepts_shared_key {
         text.push_str("\nThe shared key still counts, until all nodes have their admissions.\n");
+    }
+    if list.restricts_workers {
+        text.push_str("\nWorkers are restricted: only signers change the cluster.\n");
+    } else if !list.accepts_shared_key && list.nodes.iter().any(|row| !row.signer) {
+        text.push_str("\nEvery member may change the cluster. To leave that to signers, run `portolan identity restrict on`.\n");
     }
     if list.open_tokens > 0 {
         let _ = writeln!(text, "\nOpen join tokens of this node: {}", list.open_tokens);

@@ -6,7 +6,7 @@ mod event;
 mod http;
 mod nodes;
 mod running;
-mod task_ends;
+mod swarm_tasks;
 mod task_errors;
 
 use std::{
@@ -24,7 +24,7 @@ pub use control::Control;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
 pub use running::running_containers;
-pub use task_ends::ended_tasks;
+pub use swarm_tasks::{SwarmTask, swarm_tasks};
 pub use task_errors::task_errors;
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.

@@ -22,8 +22,8 @@ mod translate;
 mod watch;
 
 pub use engine::{
-    Control, EngineError, ListedNode, NodeLookup, ended_tasks, own_swarm, running_containers,
-    task_errors,
+    Control, EngineError, ListedNode, NodeLookup, SwarmTask, own_swarm, running_containers,
+    swarm_tasks, task_errors,
 };
 pub use images::KnownImages;
 pub use observed::Observed;

@@ -5,6 +5,7 @@
 
 mod admitted;
 mod blocked;
+mod first_hand;
 mod name_conflict;
 mod pull;
 mod receive;
@@ -70,6 +71,8 @@ pub(crate) enum Input {
     },
     Message {
         stream: StreamId,
+        /// The member at the other end, if it has shown its own key.
+        sender: Option<NodeId>,
         bytes: Bytes,
     },
     Closed {
@@ -214,7 +217,7 @@ impl Core {
     pub(crate) fn step(&mut self, now: Duration, input: Input) -> Vec<Output> {
         match input {
             Input::Datagram { sender, bytes } => self.datagram(sender, bytes, now),
-            Input::Message { stream, bytes } => self.message(stream, bytes, now),
+            Input::Message { stream, sender, bytes } => self.message((stream, sender), bytes, now),
             Input::Closed { stream } => self.closed(stream, now),
             Input::Records(records) => self.records(records, now),
             Input::Join(seeds) => {
@@ -296,7 +299,8 @@ impl Core {
             return;
         };
         let changes = [change];
-        for peer in self.choose(END_PEERS) {
+        let count = if self.is_restricted() { usize::MAX } else { END_PEERS };
+        for peer in self.choose(count) {
             let groups = [(me.node, boot, &changes[..])];
             self.send(peer, datagram::deltas(self.header(now), groups));
         }
@@ -369,6 +373,9 @@ impl Core {
     fn send_changes(&mut self, count: usize, now: Duration) {
         if !self.synced || self.queue.len() == 0 {
             return;
+        }
+        if self.is_restricted() {
+            return self.send_changes_to_all(now);
         }
         for peer in self.choose(count) {
             let groups = self.queue.fill(&self.table);
@@ -510,6 +517,9 @@ impl Core {
     }
 
     fn transmissions(&self) -> u32 {
+        if self.is_restricted() {
+            return first_hand::TRANSMISSIONS;
+        }
         transmissions(self.membership.peers().len() + 1)
     }
 

@@ -160,6 +160,12 @@ impl Driver {
             seed,
         };
         let mut core = Core::new(core_settings);
+        // Even the first view must have the roles. A core without members has no outputs.
+        if let Some(admitted) =
+            config.trust.read(|own| identities::admitted(own, me.node)).flatten()
+        {
+            core.step(Duration::ZERO, Input::Admitted(admitted));
+        }
         let first = core.view().unwrap_or_else(|| View::empty(me.node));
         let (view, views) = watch::channel(Arc::new(first));
         let (command_sender, commands) = mpsc::channel(MAX_COMMANDS);
@@ -180,7 +186,7 @@ impl Driver {
             cipher: DatagramCipher::new(secrets, me.node, session, config.limits.members),
             name: config.name,
             state_dir: config.state_dir,
-            streams: Streams::new(config.timing.stream, config.trust.calls.clone()),
+            streams: Streams::new(config.timing.stream, config.trust.clone()),
             start: Instant::now(),
             udp,
             tcp,
@@ -426,11 +432,11 @@ impl Driver {
 
     fn stream_event(&mut self, event: Event) -> Result<bool, DriverError> {
         match event {
-            Event::Message { stream, peer, bytes } => {
+            Event::Message { stream, peer, sender, bytes } => {
                 if matches!(stream, StreamId::Out(_)) {
                     self.forget_failure(peer);
                 }
-                self.step(Input::Message { stream, bytes })
+                self.step(Input::Message { stream, sender, bytes })
             }
             Event::Moved { received, sent } => {
                 self.traffic.tcp_bytes_in += received;

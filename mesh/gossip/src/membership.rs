@@ -211,13 +211,8 @@ impl Membership {
         self.check_sender(src)?;
         self.reported_down.remove(&src.node);
         let before = packet.updates.len();
-        let from_itself = |update: &Update| update.id().node == src.node;
-        packet.updates = std::mem::take(&mut packet.updates)
-            .into_iter()
-            .filter_map(|update| {
-                if from_itself(&update) { Some(update) } else { self.filter_report(update) }
-            })
-            .collect();
+        packet.updates =
+            self.filter_reports(src.node, std::mem::take(&mut packet.updates), true, now);
         self.stale |= before > 0;
         match &packet.header.message {
             Message::Ack(number) => self.acked(src.node, *number, now),
@@ -239,9 +234,8 @@ impl Membership {
     }
 
     /// Applies the states of members that a peer sent in a pull.
-    pub(crate) fn learn(&mut self, updates: Vec<Update>, now: Duration) {
-        let updates: Vec<Update> =
-            updates.into_iter().filter_map(|update| self.filter_report(update)).collect();
+    pub(crate) fn learn(&mut self, peer: NodeId, updates: Vec<Update>, now: Duration) {
+        let updates = self.filter_reports(peer, updates, false, now);
         // The peer considers these members alive, and this node considers them down. Contact them
         // to resolve that.
         let lost: Vec<Identity> = updates

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use portolan_model::NodeId;
 use tokio::sync::oneshot;
 
 /// The message types of a question and an answer. `codec::stream` defines the other types.
@@ -16,6 +17,8 @@ const CALL: u8 = 9;
 /// answer.
 #[derive(Debug)]
 pub struct Question {
+    /// The member that asks, if it has shown its own key.
+    pub sender: Option<NodeId>,
     /// The content of the question.
     pub bytes: Bytes,
     pub(crate) reply: oneshot::Sender<Bytes>,
@@ -32,6 +35,8 @@ impl Question {
 /// An answer from another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
+    /// The member that has answered, if it has shown its own key.
+    pub sender: Option<NodeId>,
     /// The content of the answer.
     pub bytes: Bytes,
     /// The time that the TCP connection took to open, which is one round trip.

@@ -13,6 +13,7 @@ mod checks;
 mod faults;
 mod host;
 mod network;
+mod thief;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use portolan_model::Roles;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use crate::{config::Timing, core::Input, stats::Stats, view::Admitted};
@@ -41,6 +43,9 @@ pub struct World {
     events: u64,
     wakeups: u64,
     digest: u64,
+    roles: Roles,
+    /// The values that a thief has seen.
+    loot: Vec<Bytes>,
 }
 
 /// The interval at which [`World::until`] checks its condition.
@@ -79,6 +84,8 @@ impl World {
             events: 0,
             wakeups: 0,
             digest: seed,
+            roles: Roles::default(),
+            loot: Vec::new(),
         }
     }
 
@@ -122,6 +129,7 @@ impl World {
         };
         host.start(self.now, seeds, seed, self.timing.clone());
         let records = host.records.clone();
+        self.tell_roles(node);
         self.step(node, Input::Records(records));
     }
 
@@ -149,7 +157,7 @@ impl World {
     /// Tells a node that another one was removed from the cluster.
     pub fn remove(&mut self, viewer: usize, removed: usize) {
         let others = self.hosts.iter().filter(|host| host.index != removed);
-        let admitted = Admitted::only(others.map(|host| host.id));
+        let admitted = Admitted::only(others.map(|host| host.id)).with_roles(self.roles.clone());
         self.step(viewer, Input::Admitted(admitted));
     }
 

@@ -27,6 +27,8 @@ pub struct Drops {
     pub stale: u64,
     /// The message is for another node, or its sender is not who it claims to be.
     pub misdirected: u64,
+    /// A restricted worker has sent records or news of another node.
+    pub hearsay: u64,
 }
 
 /// Pulls over TCP.
@@ -133,6 +135,7 @@ impl Stats {
             limit: drops.limit,
             stale: drops.stale,
             misdirected: drops.misdirected,
+            hearsay: drops.hearsay,
         };
         self.udp_packets_in = traffic.udp_packets_in;
         self.udp_packets_out = traffic.udp_packets_out;

@@ -344,15 +344,20 @@ impl Table {
     }
 
     /// Returns the changes that a peer lacks in the buckets of `mask`, up to `budget` bytes.
-    /// `theirs` describes the peer's logs.
-    pub(crate) fn parts(&self, theirs: &[Digest], mask: u64, mut budget: usize) -> Vec<Part> {
+    /// `theirs` describes the peer's logs, and `is_sent` selects the owners.
+    pub(crate) fn parts(
+        &self,
+        theirs: &[Digest],
+        (mask, is_sent): (u64, impl Fn(NodeId) -> bool),
+        mut budget: usize,
+    ) -> Vec<Part> {
         // Only a node that has just started gets the logs of owners that are down. Otherwise nodes would give them to
         // each other again after their retention time.
         let is_new = mask == u64::MAX && theirs.iter().all(|digest| digest.contig == 0);
         let theirs: BTreeMap<NodeId, &Digest> = theirs.iter().map(|d| (d.owner, d)).collect();
         let mut parts = Vec::new();
         for (&owner, slot) in self.in_buckets(mask) {
-            if slot.is_down() && !is_new {
+            if slot.is_down() && !is_new || !is_sent(owner) {
                 continue;
             }
             let ours = slot.log.digest(owner);
@@ -375,6 +380,12 @@ impl Table {
             }
         }
         parts
+    }
+
+    /// Returns true if a peer's copy of a log is further than this node's.
+    pub(crate) fn is_behind(&self, theirs: &Digest) -> bool {
+        let own = self.slots.get(&theirs.owner).map(|slot| slot.log.digest(theirs.owner));
+        own.is_none_or(|own| (own.boot, own.contig) < (theirs.boot, theirs.contig))
     }
 
     /// Returns the latest change of a key, and the boot number of its log.

@@ -6,7 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use portolan_identity::{NodeKey, PublicKey, Roster, Statement, message::Stage};
+use portolan_identity::{
+    NodeKey, PublicKey, Role, Roster, Statement,
+    message::{Restriction, Stage},
+};
+use portolan_model::{NodeId, Roles};
 use tokio::sync::{mpsc, watch};
 
 use crate::question::Question;
@@ -25,6 +29,8 @@ pub struct Credentials {
     pub roster: Roster,
     /// The stage, which says what the shared key still counts for.
     pub stage: Stage,
+    /// The last command about the powers of workers.
+    pub restriction: Restriction,
 }
 
 impl Credentials {
@@ -36,6 +42,22 @@ impl Credentials {
     /// Returns true if this node is a member.
     pub fn is_member(&self) -> bool {
         self.admits(&self.key.public())
+    }
+
+    /// Returns the roles of the members.
+    pub fn roles(&self) -> Roles {
+        let restriction = self.restriction.is_on.then_some(self.restriction.number);
+        let mut roles = Roles { restriction, ..Roles::default() };
+        for (node, member) in self.roster.members() {
+            if member.role() == Role::Signer {
+                roles.signers.insert(*node, member.name.clone());
+            } else {
+                roles.workers.insert(*node, member.swarm.clone().map(|it| it.node));
+            }
+        }
+        let admitted = self.roster.admissions().map(|it| NodeId::of_name(&it.name));
+        roles.removed = admitted.filter(|it| !self.roster.members().contains_key(it)).collect();
+        roles
     }
 }
 
@@ -99,7 +121,9 @@ impl Trust {
 
     /// Changes the credentials, if there are any. `change` must not use this handle.
     pub fn change<T>(&self, change: impl FnOnce(&mut Credentials) -> T) -> Option<T> {
-        let state = |it: &Credentials| (it.roster.log().len(), it.roster.awaited_root(), it.stage);
+        let state = |it: &Credentials| {
+            (it.roster.log().len(), it.roster.awaited_root(), it.stage, it.restriction)
+        };
         let mut result = None;
         self.credentials.send_if_modified(|credentials| {
             let Some(credentials) = credentials else { return false };
@@ -142,6 +166,12 @@ impl Trust {
 
     pub(crate) fn stage(&self) -> Option<Stage> {
         self.read(|credentials| credentials.stage)
+    }
+
+    /// Returns the member at the other end of a stream, if it has shown its own key.
+    pub(crate) fn node_of(&self, caller: Caller) -> Option<NodeId> {
+        let Caller::Member(key) = caller else { return None };
+        self.read(|own| own.roster.member_with(&key).map(|it| NodeId::of_name(&it.name)))?
     }
 
     /// Returns true if a stream may go on. A removal also ends the streams that are open.

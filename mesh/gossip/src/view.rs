@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use portolan_model::NodeId;
+use portolan_model::{NodeId, Roles};
 
 use crate::trust::NOTE;
 
@@ -68,19 +68,29 @@ impl View {
     }
 }
 
-/// The nodes that may be members. By default these are all, as in a cluster with a shared key.
+/// The nodes that may be members, and their roles. By default these are all, as in a cluster with a shared key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Admitted(Option<Arc<BTreeSet<NodeId>>>);
+pub struct Admitted {
+    nodes: Option<Arc<BTreeSet<NodeId>>>,
+    /// The roles.
+    pub roles: Arc<Roles>,
+}
 
 impl Admitted {
     /// Admits only these nodes.
     pub fn only(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self(Some(Arc::new(nodes.into_iter().collect())))
+        Self { nodes: Some(Arc::new(nodes.into_iter().collect())), roles: Arc::default() }
+    }
+
+    /// Gives the nodes roles.
+    #[must_use]
+    pub fn with_roles(self, roles: Roles) -> Self {
+        Self { roles: Arc::new(roles), ..self }
     }
 
     /// Returns true if the node may be a member.
     pub fn contains(&self, node: NodeId) -> bool {
-        self.0.as_ref().is_none_or(|nodes| nodes.contains(&node))
+        self.nodes.as_ref().is_none_or(|nodes| nodes.contains(&node))
     }
 }
 

@@ -323,3 +323,89 @@ fn a_single_node_rests_and_is_healthy_when_another_joins() {
         assert!(stalled.is_none() && world.is_settled(), "{}", world.rerun());
     }
 }
+
+/// Starts a cluster whose first two nodes are signers, and whose others are restricted.
+fn restricted(nodes: usize, seed: u64) -> World {
+    let mut world = World::new(nodes, seed);
+    world.restrict(2);
+    world.start_all(SECOND);
+    settle(&mut world, 20 * SECOND);
+    world
+}
+
+/// Lets honest nodes change their records while the last node lies. Returns the first thing that goes wrong.
+fn withstands_lies(world: &mut World, thief: usize) -> Result<(), String> {
+    let honest: Vec<usize> = world.running().into_iter().filter(|it| *it != thief).collect();
+    for (round, &owner) in (0..30).zip(honest.iter().cycle()) {
+        let key = round % 4;
+        let value = world.publish(owner, key);
+        // The thief also keeps its messages from one node.
+        world.heal();
+        world.cut(thief, owner, round % 5 == 0);
+        for _ in 0..20 {
+            world.lie(thief);
+            world.run(SECOND / 100);
+            world.check()?;
+        }
+        let is_everywhere = |world: &mut World| {
+            world.lie(thief);
+            honest.iter().all(|viewer| world.shows(*viewer, owner, key, &value))
+        };
+        world
+            .until(10 * SECOND, is_everywhere)
+            .ok_or(format!("a change of n{owner} is held up"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restricted_worker_cannot_forge_replay_or_erase_records() {
+    for seed in seeds(0..20) {
+        let mut world = restricted(8, seed);
+        if seed % 2 == 1 {
+            (0..2).for_each(|signer| world.kill(signer));
+        }
+        if let Err(wrong) = withstands_lies(&mut world, 7) {
+            panic!("{}: {wrong}", world.rerun());
+        }
+        world.heal();
+        world.kill(7);
+        world.running().into_iter().for_each(|viewer| world.remove(viewer, 7));
+        settle(&mut world, 20 * SECOND);
+    }
+    assert!(withstands_lies(&mut cluster(8, 0), 7).is_err(), "the lies work without a restriction");
+}
+
+#[test]
+fn faults_leave_no_trace_among_restricted_workers() {
+    for seed in seeds(0..10) {
+        let mut world = restricted(20, seed);
+        if let Err(wrong) = world.inject_faults(20 * SECOND) {
+            panic!("{}: {wrong}", world.rerun());
+        }
+        world.stop_faults();
+        // Only a signer can tell a node that it has lost its boot number.
+        if !world.running().contains(&0) {
+            world.start(0);
+        }
+        settle(&mut world, 40 * SECOND);
+    }
+}
+
+#[test]
+fn a_restriction_slows_neither_a_change_nor_the_return_of_a_worker_without_signers() {
+    let time_of_change = |world: &mut World, owner| {
+        let (value, viewers) = (world.publish(owner, 1), world.running());
+        world
+            .until(10 * SECOND, |world| viewers.iter().all(|it| world.shows(*it, owner, 1, &value)))
+            .expect("it arrives")
+    };
+    for nodes in [5, 50] {
+        let mut world = restricted(nodes, 1);
+        assert!(time_of_change(&mut world, 4) <= time_of_change(&mut cluster(nodes, 1), 4));
+        for node in [0, 1, 4] { world.kill(node); }
+        settle(&mut world, 10 * SECOND);
+        world.start_with(4, [0, 3].into());
+        settle(&mut world, 8 * SECOND);
+    }
+}

@@ -36,6 +36,24 @@ impl Stage {
     }
 }
 
+/// The last command about the powers of workers. Of two, the greater one counts.
+///
+/// It is no statement, because agents of 0.4 could not read a roster with it. A node takes it only from a signer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Restriction {
+    /// The time of the command in Unix milliseconds, and more than that of any earlier one.
+    pub number: u64,
+    /// True if workers are restricted.
+    pub is_on: bool,
+}
+
+impl Restriction {
+    /// Returns true if there has been no command.
+    pub fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// A node's note to all members, which gossip spreads with its records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -67,6 +85,9 @@ pub struct Standing {
     pub is_saved: bool,
     /// The stage on the node's disk.
     pub stage: Option<Stage>,
+    /// The restriction on the node's disk.
+    #[serde(default, skip_serializing_if = "Restriction::is_unset")]
+    pub restriction: Restriction,
 }
 
 /// A request to another agent.
@@ -110,6 +131,8 @@ pub enum Reply {
     Exchange(Exchange),
     /// The sender is a member, or is about to become a signer. Contains the whole log.
     Admitted(Vec<Statement>),
+    /// The same in a cluster that restricts its workers. An agent of 0.4 cannot read this, and so stays out.
+    AdmittedWithRestriction(Vec<Statement>, Restriction),
     /// The sender's key was removed. Another key may be admitted.
     Removed,
     /// The signer refuses, for this reason.

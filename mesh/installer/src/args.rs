@@ -50,6 +50,9 @@ pub struct InstallArgs {
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
+    /// Let only managers change services and settings, as `portolan identity restrict on` does [default: as installed]
+    #[arg(long, conflicts_with = "shared_key")]
+    pub(super) restrict_workers: bool,
     /// A program on each node that assigns a floating address to that node, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
     #[arg(long, value_name = "FILE", value_parser = program)]
     pub(super) address_command: Option<String>,
@@ -112,6 +115,8 @@ pub enum Step {
     Decrypt,
     /// Move the agents from the shared key to identities
     Identities,
+    /// Restrict the workers
+    Restrict,
     /// Mend the node's identity
     Repair {
         /// The orders, as JSON

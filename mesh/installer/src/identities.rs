@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use portolan_api::{IdentityList, Signed, SwitchToIdentities};
+use portolan_api::{IdentityList, RestrictWorkers, Signed, SwitchToIdentities};
 use portolan_command::client::Client;
 use tokio::time::{Instant, sleep};
 
@@ -68,4 +68,41 @@ pub(super) async fn step(client: Client) -> Result<Vec<String>> {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Restricts the workers, through the agent of one manager.
+pub(super) async fn restrict(
+    manager: &Manager,
+    spec: &Spec,
+    nodes: &[&Node],
+    timeout: Duration,
+) -> Result<()> {
+    let failure = "the agents run, but the workers are not restricted";
+    let Some(signer) = nodes.iter().find(|node| node.is_manager) else {
+        bail!(
+            "{failure}, because no manager runs one; make a manager active, and run the command again"
+        );
+    };
+    let mut spec = spec.clone();
+    spec.place_on(&signer.id);
+    for (_, outcome) in
+        job::run::<Signed>(manager, &spec, ("restrict", &[]), &[signer], timeout).await?
+    {
+        let Signed { unconfirmed, .. } =
+            outcome.map_err(|reason| anyhow!("{failure}: {reason}"))?;
+        say("Only managers change services and settings");
+        if !unconfirmed.is_empty() {
+            say(&format!(
+                "These nodes follow when they next reach a manager: {}",
+                unconfirmed.join(", ")
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Does that job on its node.
+pub(super) async fn restrict_step(client: Client) -> Result<Signed> {
+    let signed = client.post("/v1/identity/restrict", &RestrictWorkers { on: true }).await;
+    signed.map_err(|error| anyhow!(error.to_string().replace('\n', "; ")))
 }

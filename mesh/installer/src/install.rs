@@ -133,6 +133,17 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if identities_are_due(&deployed, &reports) {
         identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
     }
+    let is_restricted = reports.values().any(|report| report.restricts_workers);
+    if args.restrict_workers && !reports.values().all(|report| report.restricts_workers) {
+        identities::restrict(&manager, &deployed, &fit, args.target.timeout).await?;
+    } else if !is_restricted
+        && deployed.wants_identities()
+        && fit.iter().any(|node| !node.is_manager)
+    {
+        say(
+            "A worker's agent may change any service. To leave that to managers, add --restrict-workers",
+        );
+    }
     let runs = format!("Portolan runs on {} of {}", reports.len(), count(nodes.len(), "node"));
     ensure!(
         attempt != Some(Attempt::Unfinished),

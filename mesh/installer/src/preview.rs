@@ -213,6 +213,7 @@ impl Preview<'_> {
             None if self.args.no_encryption => "Traffic between the nodes would stay in clear text.",
             None => "Traffic between the nodes would be encrypted if all kernels have WireGuard. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --no-encryption avoids that.",
         }.to_owned());
+        notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
         let port = |name: &str, default: &'static str| self.spec.variable(name).unwrap_or(default);
         notes.push(format!(
             "These ports must be open between the nodes: {} for TCP and UDP, and {} and {} for UDP. Only the nodes' own firewalls were checked.",

@@ -79,6 +79,7 @@ pub(super) struct Report {
     pub(super) gossip_port: u16,
     /// True if the agent has a key of its own.
     pub(super) has_identity: bool,
+    pub(super) restricts_workers: bool,
     /// The agent's identity. An agent that is moving to identities gives none.
     pub(super) survey: Option<Survey>,
     /// The encryption of the overlay, or `None` if the agent has not answered.
@@ -154,6 +155,9 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
         }
         Step::Identities => serde_json::to_string(
             &runtime.block_on(identities::step(Client::new(&config.socket)))?,
+        )?,
+        Step::Restrict => serde_json::to_string(
+            &runtime.block_on(identities::restrict_step(Client::new(&config.socket)))?,
         )?,
         Step::Ports => {
             serde_json::to_string(&runtime.block_on(port_test::step(Client::new(&config.socket)))?)?
@@ -239,15 +243,14 @@ async fn report(
         .findings
         .iter()
         .filter(|it| it.is(Code::NetworkNotEncrypted) || it.is(Code::OverlayExposed));
+    let identity: IdentityList = client.get("/v1/identity").await.unwrap_or_default();
     let mut report = Report {
         clear_text_problems: of_clear_text.map(ToString::to_string).collect(),
         no_fast_path: no_fast_path(&status),
         members: alive(&status),
         gossip_port: config.gossip_port,
-        has_identity: client
-            .get::<IdentityList>("/v1/identity")
-            .await
-            .is_ok_and(|it| it.cluster.is_some()),
+        has_identity: identity.cluster.is_some(),
+        restricts_workers: identity.restricts_workers,
         survey: client.get("/v1/identity/repair").await.ok(),
         encryption: encryption::state(&client).await,
         losses,

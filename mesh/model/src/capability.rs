@@ -33,6 +33,8 @@ pub enum Capability {
     BlockLists = 10,
     /// The agent holds clients, gives canaries their share, and can be cordoned.
     Deployments = 11,
+    /// The agent obeys a restriction of the workers.
+    Roles = 12,
 }
 
 impl Capability {
@@ -50,6 +52,7 @@ impl Capability {
         Self::Entrances,
         Self::BlockLists,
         Self::Deployments,
+        Self::Roles,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

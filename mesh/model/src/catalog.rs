@@ -1,7 +1,10 @@
 //! The catalog: the records of all nodes as received. It merges them into a [`Snapshot`].
 
+mod contest;
 mod floating;
 mod merge;
+mod owner;
+mod workers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,77 +12,25 @@ use std::{
 };
 
 use crate::{
-    Container, Floating, Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Placement,
-    Reach, Record, RecordKey, Service, Snapshot, Task, TaskId, TaskView,
+    NetworkName, NodeId, Reach, Record, RecordKey, Roles, Service, Snapshot, TaskId, TaskView,
+    Verdict, Verdicts,
 };
+use owner::{Held, Owner, Owners};
+use workers::{Filter, Outcome};
 
 /// The number of changed tasks above which a full merge is faster than looking up each task at
 /// every node.
 const FEW_TASKS: usize = 256;
 
-/// The records of one node.
-#[derive(Debug, Clone, Default)]
-struct Owner {
-    /// True if the node's agent answers.
-    visible: bool,
-    reach: Reach,
-    records: BTreeMap<RecordKey, Held>,
-}
-
-impl Owner {
-    /// Returns true if the node has said that it leaves, and has fallen silent since. Only its slices
-    /// stay claimed then.
-    fn has_left(&self) -> bool {
-        let node = self.records.get(&RecordKey::Node);
-        !self.visible && matches!(node, Some(Held::Node(node)) if node.state == NodeState::Leaving)
-    }
-
-    /// Returns true if the node itself declares this object, and false if it only repeats the
-    /// declaration of others.
-    fn declares(&self, key: &RecordKey) -> bool {
-        let repeat = RecordKey::Repeat(Box::new(key.clone()));
-        !self.records.contains_key(&repeat)
-    }
-}
-
-/// A stored record. Snapshots share unchanged records, so comparing addresses is enough to find
-/// them equal.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Held {
-    Node(Arc<Node>),
-    Network(Arc<Network>),
-    NodeSlices(NodeSlices),
-    Service(Arc<Service>),
-    Task(Arc<Task>),
-    Container(Arc<Container>),
-    Floating(Box<Floating>),
-    Placement(Arc<Placement>),
-    Unserved(Arc<Service>),
-    /// A record whose key says everything.
-    Key,
-}
-
-impl From<Record> for Held {
-    fn from(record: Record) -> Self {
-        match record {
-            Record::Node(node) => Self::Node(Arc::new(node)),
-            Record::Network(network) => Self::Network(Arc::new(network)),
-            Record::NodeSlices(attach) => Self::NodeSlices(attach),
-            Record::Service(service) => Self::Service(Arc::new(service)),
-            Record::Task(task) => Self::Task(Arc::new(task)),
-            Record::Container(container) => Self::Container(Arc::new(container)),
-            Record::Floating(floating) => Self::Floating(Box::new(floating)),
-            Record::Unserved(service) => Self::Unserved(Arc::new(service)),
-            Record::Placement(placement) => Self::Placement(Arc::new(placement)),
-            Record::Ended(_) | Record::Repeat(_) => Self::Key,
-        }
-    }
-}
-
 /// The records of all nodes. A single task writes them, and readers get a [`Snapshot`].
 #[derive(Debug, Clone)]
 pub struct Catalog {
     owners: BTreeMap<NodeId, Owner>,
+    roles: Arc<Roles>,
+    is_new: bool,
+    verdicts: Verdicts,
+    /// What the last merge has found about restricted workers.
+    filtered: Outcome,
     revision: u64,
     /// The result of the last merge. Changes that affect only tasks and containers are applied to it directly.
     merged: Snapshot,
@@ -90,7 +41,29 @@ pub struct Catalog {
 impl Catalog {
     /// Creates an empty catalog for this node.
     pub fn new(me: NodeId) -> Self {
-        Self { owners: BTreeMap::new(), revision: 0, merged: Snapshot::empty(me), stale: true }
+        let (owners, roles, verdicts, filtered) = Default::default();
+        let merged = Snapshot::empty(me);
+        Self { owners, roles, is_new: false, verdicts, filtered, revision: 0, merged, stale: true }
+    }
+
+    /// Sets the roles of the members. `is_new` is true if this node has only just met its cluster. Then what it remembers is of
+    /// no value, and as the only signer it takes the cluster's settings from the majority of the workers.
+    pub fn set_roles(&mut self, roles: &Arc<Roles>, is_new: bool) {
+        let is_new = is_new && roles.is_restricted();
+        if (&self.roles, self.is_new) != (roles, is_new) {
+            (self.roles, self.is_new) = (Arc::clone(roles), is_new);
+            self.revision += 1;
+            self.stale = true;
+        }
+    }
+
+    /// Sets which tasks of restricted workers count.
+    pub fn set_verdicts(&mut self, verdicts: &Verdicts) {
+        if self.verdicts != *verdicts {
+            self.verdicts = verdicts.clone();
+            self.revision += 1;
+            self.stale = true;
+        }
     }
 
     /// Returns a number that rises with every change. Results computed at the same revision are
@@ -148,6 +121,7 @@ impl Catalog {
         self.revision += 1;
         self.stale |= all || tasks.len() > FEW_TASKS;
         for id in tasks {
+            self.stale = self.stale || self.needs_filter(&id);
             if self.stale {
                 break;
             }
@@ -222,19 +196,57 @@ impl Catalog {
     /// Merges all records. `synced` tells if all sources have reported.
     pub fn snapshot(&mut self, synced: bool) -> Snapshot {
         if std::mem::take(&mut self.stale) {
-            self.merged = merge::merge(&self.owners, &self.merged);
+            let (roles, is_new, verdicts) = (&self.roles, self.is_new, &self.verdicts);
+            let filter =
+                Filter { owners: &self.owners, roles, is_new, verdicts, last: &self.merged };
+            let owners = filter.apply(&mut self.filtered);
+            let distrusted =
+                verdicts.workers.iter().filter(|(_, it)| matches!(it, Verdict::Only(_)));
+            self.merged = Snapshot {
+                distrusted: distrusted.map(|(node, _)| *node).collect(),
+                lost_claims: self.filtered.lost_claims.clone(),
+                ..merge::merge(&owners, roles, &self.merged)
+            };
         }
         Snapshot { synced, ..self.merged.clone() }
+    }
+
+    /// Returns true if the limits of workers may affect a task, so that only a full merge gives the right result.
+    fn needs_filter(&self, id: &TaskId) -> bool {
+        if !self.roles.is_restricted() {
+            return false;
+        }
+        let key = RecordKey::Task(id.clone());
+        let holder = |network: &NetworkName, ip| {
+            let mut claims = self.merged.claimed.get(network)?.iter();
+            claims.find(|(_, slice)| slice.prefix.contains(ip)).map(|(node, _)| *node)
+        };
+        let tasks =
+            self.owners.iter().filter_map(|(node, owner)| match owner.records.get(&key)? {
+                Held::Task(task) => Some((*node, task)),
+                _ => None,
+            });
+        self.filtered.has_twins
+            || tasks.enumerate().any(|(earlier, (node, task))| {
+                earlier > 0
+                    || self.verdicts.workers.contains_key(&node)
+                    || workers::trespasses(node, task, holder)
+            })
+    }
+
+    /// Returns true if a node whose word counts says that a task has ended.
+    fn has_ended(&self, id: &TaskId) -> bool {
+        let key = RecordKey::Ended(id.clone());
+        self.owners
+            .iter()
+            .any(|(node, it)| it.records.contains_key(&key) && self.roles.trusts(*node))
     }
 
     /// Updates one container in the merged snapshot from the current records.
     fn follow_container(&mut self, id: TaskId, node: NodeId) {
         let owner = self.owners.get(&node).filter(|owner| !owner.has_left());
-        let ended = RecordKey::Ended(id.clone());
         match owner.and_then(|owner| owner.records.get(&RecordKey::Container(id.clone()))) {
-            Some(Held::Container(container))
-                if self.owners.values().all(|owner| !owner.records.contains_key(&ended)) =>
-            {
+            Some(Held::Container(container)) if !self.has_ended(&id) => {
                 self.merged.containers.insert((id, node), Arc::clone(container))
             }
             _ => self.merged.containers.remove(&(id, node)),
@@ -245,8 +257,7 @@ impl Catalog {
     fn follow_task(&mut self, id: &TaskId) {
         let key = RecordKey::Task(id.clone());
         let present = self.owners.iter().filter(|(_, owner)| !owner.has_left());
-        let ended = RecordKey::Ended(id.clone());
-        let has_ended = self.owners.values().any(|owner| owner.records.contains_key(&ended));
+        let has_ended = self.has_ended(id);
         let found = present.filter(|_| !has_ended).filter_map(|(node, owner)| {
             match owner.records.get(&key) {
                 Some(Held::Task(task)) => Some((*node, owner, task)),

@@ -28,6 +28,7 @@ mod ranges;
 mod record;
 mod remedy;
 mod restrictions;
+mod roles;
 mod rules;
 mod service;
 pub mod shares;
@@ -64,6 +65,7 @@ pub use record::{
 };
 pub use remedy::{Deployment, Remedy};
 pub use restrictions::{PortBinding, Restrictions};
+pub use roles::{Roles, Verdict, Verdicts};
 pub use rules::{
     Beyond, CompiledPolicy, Directory, Grant, NOT_INTERNET, NetworkContext, Peer, Ports, Rule,
     RuleError, Rules, Side, Subnet, Target, Workload, is_internet, is_workload_name,

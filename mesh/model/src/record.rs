@@ -14,7 +14,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ClosedPorts, Container, Floating, Labelled, Listeners, NetworkName, Placement, Service,
+    ClosedPorts, Container, Floating, Labelled, Listeners, NetworkName, NodeId, Placement, Service,
     ServiceId, TaskId, cbor,
 };
 
@@ -299,6 +299,8 @@ pub enum RecordKey {
     Placement(String),
     /// A statement that another node's task has ended.
     Ended(TaskId),
+    /// A statement that a node's claim of some addresses has lost.
+    Overruled(NodeId, Ipv4Network),
     /// A note that the owner only repeats another node's declaration, which has this key.
     Repeat(Box<Self>),
 }
@@ -313,6 +315,7 @@ impl RecordKey {
                 return key;
             }
             Self::Floating(ip) => return format!("f{ip}").into_bytes(),
+            Self::Overruled(node, range) => return format!("o{node} {range}").into_bytes(),
             Self::Placement(node) => (b'p', node.as_str()),
             Self::Node => (b'n', ""),
             Self::Network(name) => (b'w', name.as_str()),
@@ -349,6 +352,10 @@ impl RecordKey {
             b'e' => Self::Ended(parse(name)?),
             b'f' => Self::Floating(parse(name)?),
             b'p' => Self::Placement(name.to_owned()),
+            b'o' => {
+                let (node, range) = name.split_once(' ').unwrap_or_default();
+                Self::Overruled(parse(node)?, parse(range)?)
+            }
             // Reject a repeat of a repeat, so that the nesting of keys has a limit.
             b'r' if !name.starts_with('r') => match Self::decode(name.as_bytes())? {
                 Some(key) => Self::Repeat(Box::new(key)),
@@ -387,6 +394,8 @@ pub enum Record {
     Placement(Placement),
     /// A manager's statement that its Swarm has seen another node's task end.
     Ended(TaskId),
+    /// A signer's statement that a node has claimed some addresses after another node.
+    Overruled(NodeId, Ipv4Network),
     /// A note that the owner only repeats the declaration with this key, which other nodes have
     /// made.
     ///
@@ -415,6 +424,7 @@ impl Record {
             Self::Floating(floating) => RecordKey::Floating(floating.ip),
             Self::Placement(placement) => RecordKey::Placement(placement.node.clone()),
             Self::Ended(id) => RecordKey::Ended(id.clone()),
+            Self::Overruled(node, range) => RecordKey::Overruled(*node, *range),
             Self::Repeat(key) => RecordKey::Repeat(Box::new(key.clone())),
         }
     }
@@ -437,7 +447,7 @@ impl Record {
             Self::Container(container) => minicbor::to_vec(container),
             Self::Floating(floating) => minicbor::to_vec(floating),
             Self::Placement(placement) => minicbor::to_vec(placement),
-            Self::Ended(_) | Self::Repeat(_) => minicbor::to_vec(()),
+            Self::Ended(_) | Self::Overruled(..) | Self::Repeat(_) => minicbor::to_vec(()),
         }
         .expect("encoding to memory");
         if bytes.len() > MAX_RECORD_BYTES {
@@ -461,6 +471,7 @@ impl Record {
             RecordKey::Container(_) => Self::Container(minicbor::decode(value)?),
             RecordKey::Floating(_) => Self::Floating(minicbor::decode(value)?),
             RecordKey::Placement(_) => Self::Placement(minicbor::decode(value)?),
+            RecordKey::Overruled(node, range) => Self::Overruled(*node, *range),
             RecordKey::Ended(id) => Self::Ended(id.clone()),
             RecordKey::Repeat(key) => Self::Repeat((**key).clone()),
         };

@@ -9,11 +9,12 @@ use std::{
 };
 
 use imbl::OrdMap;
+use ipnetwork::Ipv4Network;
 use serde::Serialize;
 
 use crate::{
     AddressView, CanaryLinks, Capability, Container, Endpoint, Network, NetworkName, Node, NodeId,
-    Placement, Protocol, PublishedPort, Service, ServiceId, Slice, Standing, Task, TaskId,
+    Placement, Protocol, PublishedPort, Roles, Service, ServiceId, Slice, Standing, Task, TaskId,
     TaskState,
 };
 
@@ -162,6 +163,12 @@ pub struct Snapshot {
     pub addresses: BTreeMap<IpAddr, AddressView>,
     /// The settings of the nodes that have a zone in their Swarm, or are drained there.
     pub placements: BTreeMap<NodeId, Arc<Placement>>,
+    /// The roles of the members.
+    pub roles: Arc<Roles>,
+    /// The restricted workers whose tasks count only once the Swarm has confirmed them.
+    pub distrusted: BTreeSet<NodeId>,
+    /// The claims of addresses that have lost to those of other nodes, while workers are restricted.
+    pub lost_claims: BTreeSet<(NodeId, Ipv4Network)>,
 }
 
 impl Snapshot {
@@ -183,6 +190,9 @@ impl Snapshot {
             claimed: BTreeMap::new(),
             addresses: BTreeMap::new(),
             placements: BTreeMap::new(),
+            roles: Arc::default(),
+            distrusted: BTreeSet::new(),
+            lost_claims: BTreeSet::new(),
         }
     }
 

@@ -30,6 +30,8 @@ pub struct PortLimit {
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DeclareError {
+    #[error("{0}")]
+    NeedsManager(String),
     #[error("port {published}/{protocol} is already published by service {holder}; publish another one for {service}, or remove {holder} first", published = port.published, protocol = port.protocol)]
     PortTaken { service: String, port: PublishedPort, holder: String },
     #[error(
@@ -131,6 +133,12 @@ impl Node {
             self.rebuild(now_ms);
         }
         errors.extend(self.check_port_limit(published));
+        let mut changed = applied.created.iter().chain(&applied.updated).chain(&applied.removed);
+        if let Some(Err(refusal)) =
+            changed.next().map(|it| self.needs_signer(&format!("changing {it}")))
+        {
+            errors = vec![refusal];
+        }
         if errors.is_empty() {
             Ok(applied)
         } else {
@@ -142,6 +150,10 @@ impl Node {
 
     /// Removes a stack with all its services and networks, a single service, or an unused network.
     pub fn remove(&mut self, name: &str, now_ms: u64) -> Result<Removed, DeclareError> {
+        if self.snapshot.is_restricted_worker() && self.forget_void(name) {
+            return Ok(Removed { services: vec![name.to_owned()], networks: Vec::new() });
+        }
+        self.needs_signer("removing a service or a network")?;
         let snapshot = Arc::clone(&self.snapshot);
         let of_stack = |stack: &Option<String>| stack.as_deref() == Some(name);
         let mut services: Vec<Arc<Service>> = snapshot

@@ -77,9 +77,20 @@ impl Node {
             return;
         };
         let wanted = &*self.with_short_names(&known.wanted);
-        let swarm = known.observed.engine.swarm.as_ref();
-        let swarm = swarm.map(|swarm| swarm.node_id.as_str());
         self.docker_refusals.clear();
+        if self.snapshot.is_restricted_worker() {
+            self.refuse_labels(wanted);
+        } else {
+            let swarm = known.observed.engine.swarm.as_ref();
+            self.declare_all(wanted, swarm.map(|swarm| swarm.node_id.as_str()), now_ms);
+        }
+        self.rebuild(now_ms);
+        self.follow_containers(wanted);
+        self.compare_labels(wanted);
+    }
+
+    /// Declares the engine's networks and services, and withdraws the others. `swarm` is the engine's id in its Swarm.
+    fn declare_all(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
         for network in &wanted.networks {
             let declared = self.declare_network(network, now_ms);
             self.note(declared, None);
@@ -113,9 +124,6 @@ impl Node {
         self.forget_successions();
         self.withdraw_services(wanted, swarm, now_ms);
         self.withdraw_networks(wanted, swarm, now_ms);
-        self.rebuild(now_ms);
-        self.follow_containers(wanted);
-        self.compare_labels(wanted);
     }
 
     fn note(&mut self, declared: Result<(), DeclareError>, service: Option<&ServiceId>) {
@@ -130,7 +138,7 @@ impl Node {
 
     /// Returns true if labels describe a service that an operator or the Swarm declares. That
     /// declaration counts, and the labelled containers are reported.
-    fn yields(&mut self, wanted: &DesiredService, all: &DesiredState) -> bool {
+    pub(crate) fn yields(&mut self, wanted: &DesiredService, all: &DesiredState) -> bool {
         let id = &wanted.service.id;
         let Some(view) = self.snapshot.services.get(id) else {
             return false;

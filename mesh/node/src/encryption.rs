@@ -62,7 +62,8 @@ impl Node {
                 ip.map(|ip| TunnelAddress { ip, claimed_ms: now_ms, is_label });
         }
         if let Some(stage) = setting.stage.next().filter(|_| self.settled)
-            && (self.snapshot.behind_in_encryption().next().is_none()
+            // A restricted worker that went ahead would look behind to the others.
+            && (self.snapshot.behind_in_encryption().next().is_none() && !self.snapshot.is_restricted_worker()
                 || now_ms - since_ms >= STAGE_TIMEOUT_MS)
         {
             self.advance_encryption(setting.at(stage));

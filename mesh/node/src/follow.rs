@@ -22,7 +22,15 @@ impl Node {
     pub(crate) fn follow_declarations(&mut self, now_ms: u64) {
         let snapshot = std::sync::Arc::clone(&self.snapshot);
         let tasks = self.state.tasks.values();
-        let used: BTreeSet<ServiceId> = tasks.filter_map(|task| task.service.clone()).collect();
+        let mut used: BTreeSet<ServiceId> = tasks.filter_map(|task| task.service.clone()).collect();
+        // The copies of restricted workers count nowhere else, so signers keep what any task uses.
+        let (is_restricted, is_signer) =
+            (self.roles.is_restricted(), self.roles.is_signer(self.identity.id));
+        let of_cluster =
+            (is_restricted && is_signer).then(|| snapshot.services.values()).into_iter().flatten();
+        let of_cluster: Vec<_> =
+            of_cluster.filter(|view| !view.tasks.is_empty()).map(|view| &view.service).collect();
+        used.extend(of_cluster.iter().map(|service| service.id.clone()));
         let services: BTreeSet<ServiceId> =
             self.state.services.keys().chain(&used).cloned().collect();
         for id in services {
@@ -47,6 +55,8 @@ impl Node {
         let mut used = self.driver_networks();
         let tasks = self.state.tasks.values();
         used.extend(tasks.flat_map(|task| task.networks.iter().cloned()));
+        used.extend(of_cluster.iter().flat_map(|service| service.task_networks()));
+        used.extend((is_restricted || is_signer).then(NetworkName::ingress));
         let held = self.state.slices.keys();
         let networks: BTreeSet<NetworkName> =
             self.state.networks.keys().chain(held).chain(&used).cloned().collect();

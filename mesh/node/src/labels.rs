@@ -25,8 +25,18 @@ impl Node {
 
     /// Returns the task whose labels count: the one that was started last.
     fn deciding(&self, id: &ServiceId) -> Option<&TaskView> {
-        let declaring = self.living(id).filter(|view| exposure(view).is_some());
+        let declaring =
+            self.living(id).filter(|view| exposure(view).is_some() && self.may_declare(view));
         declaring.max_by_key(|view| (view.task.labels.as_ref().map(|it| it.started_ms), view.node))
+    }
+
+    fn may_declare(&self, task: &TaskView) -> bool {
+        self.snapshot.roles.trusts(task.node)
+    }
+
+    /// Returns the clients that the labels which count let in.
+    pub(crate) fn deciding_exposure(&self, id: &ServiceId) -> Option<Exposure> {
+        exposure(self.deciding(id)?)
     }
 
     /// Returns true if the labels of this node's containers replace any declaration of a service by labels, even a later one.
@@ -63,7 +73,9 @@ impl Node {
         let here = here.filter(|(id, _)| *id == short || all.short_names.get(id) == Some(short));
         let own =
             here.clone().find(|(id, _)| *id == long).and_then(|(_, it)| it.namespace.as_ref());
-        let elsewhere = self.living(short).filter(|view| view.node != self.identity.id);
+        let elsewhere = self
+            .living(short)
+            .filter(|view| view.node != self.identity.id && self.may_declare(view));
         let elsewhere = elsewhere.filter_map(|view| view.task.labels.as_ref());
         let claims = here.map(|(_, labels)| labels).chain(elsewhere).filter_map(|labels| {
             let namespace = labels.namespace.as_ref()?;
@@ -98,7 +110,10 @@ impl Node {
     }
 
     fn disagreement(&self, view: &ServiceView) -> Option<String> {
-        let declaring = || self.staying(view).filter_map(|task| Some((task, exposure(task)?)));
+        let declaring = || {
+            let tasks = self.staying(view).filter(|task| self.may_declare(task));
+            tasks.filter_map(|task| Some((task, exposure(task)?)))
+        };
         let started = |task: &TaskView| task.task.labels.as_ref().map(|it| it.started_ms);
         let (newest, counts) = declaring().max_by_key(|(task, _)| (started(task), task.node))?;
         let (other, differs) = declaring().find(|(_, other)| *other != counts)?;

@@ -28,6 +28,7 @@ mod room;
 pub mod state;
 mod subnets;
 mod tasks;
+mod workers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,8 +39,8 @@ use std::{
 use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{
     Capability, Catalog, ClosedPorts, Container, HealthCheck, Labelled, NetworkName, NodeId,
-    NodeSlices, NodeState, Protocol, PublishedPort, Record, ServiceId, Snapshot, Task, TaskId,
-    TaskState,
+    NodeSlices, NodeState, Protocol, PublishedPort, Record, Roles, ServiceId, Snapshot, Task,
+    TaskId, TaskState,
 };
 
 pub use declare::{DeclareError, PortLimit};
@@ -47,6 +48,7 @@ pub use docker::Finding;
 pub use docker_encryption::ObservedOverlay;
 pub use plugin_networks::{DockerDriverError, DriverChange, Joined, check as check_driver_network};
 pub use tasks::{AttachState, TaskError};
+pub use workers::Refused;
 
 use state::{LocalState, LocalTask};
 
@@ -120,6 +122,9 @@ pub struct Node {
     /// The last state of the Docker engine, and the parts of it that this node cannot provide.
     docker: Option<Arc<portolan_docker::EngineState>>,
     docker_refusals: Vec<Finding>,
+    roles: Arc<Roles>,
+    tenure: workers::Tenure,
+    refused_labels: Vec<Refused>,
     /// The names of Nomad's services that this node uses without their namespaces, by their full names.
     short_names: BTreeMap<ServiceId, ServiceId>,
     snapshot: Arc<Snapshot>,
@@ -138,6 +143,11 @@ impl Node {
         // starting until it is attached again, its connections would end on every node.
         let remembered = state.tasks.values().filter(|task| !task.endpoints.is_empty());
         let attach = remembered.map(|task| (task.id.clone(), AttachState::Attached)).collect();
+        let tenure = if state.addresses.is_empty() {
+            workers::Tenure::Alone
+        } else {
+            workers::Tenure::Established
+        };
         Self {
             identity,
             catalog: Catalog::new(id),
@@ -168,6 +178,9 @@ impl Node {
             given: BTreeMap::new(),
             docker: None,
             docker_refusals: Vec::new(),
+            roles: Arc::default(),
+            tenure,
+            refused_labels: Vec::new(),
             short_names: BTreeMap::new(),
             snapshot: Arc::new(Snapshot::empty(id)),
             revision: None,
@@ -286,6 +299,7 @@ impl Node {
     pub fn refresh(&mut self, now_ms: u64) {
         self.refreshed_ms = now_ms;
         self.mind_the_clock(now_ms);
+        self.follow_roles(now_ms);
         self.yield_ingress_while_alone();
         // A claim changes the snapshot on which the next claim depends. A few rounds settle that.
         // If two nodes keep contesting each other's claims, the next call continues.
@@ -298,6 +312,7 @@ impl Node {
             self.follow_addresses(now_ms);
             self.follow_placements();
             self.forget_ended();
+            self.overrule_claims();
             self.follow_docker(now_ms);
             self.follow_declarations(now_ms);
             self.trust_unchecked();
@@ -356,6 +371,7 @@ impl Node {
         let networks = self.state.networks.values().cloned().map(Record::Network);
         let services = self.state.services.values().cloned().map(Record::Service);
         let tasks = self.state.tasks.values().filter(|task| !self.drained(task, now_ms));
+        let tasks = tasks.filter(|task| self.why_barred(task).is_none());
         let tasks: Vec<Task> = tasks.map(|task| self.task_record(task)).collect();
         let joined = self.driver_records(&tasks);
         let tasks = tasks.into_iter().chain(joined).map(Record::Task);
@@ -370,6 +386,9 @@ impl Node {
             .chain(self.state.unserved.iter().cloned().map(Record::Unserved))
             .chain(self.state.containers.iter().cloned().map(Record::Container))
             .chain(self.ended.iter().cloned().map(Record::Ended))
+            .chain(
+                self.state.overruled.iter().map(|(node, range)| Record::Overruled(*node, *range)),
+            )
             .chain(tasks)
             .collect()
     }

@@ -107,6 +107,7 @@ impl Node {
         let of_operator =
             known.is_some_and(Service::is_operators) && !self.state.repeated.contains_key(&key);
         let own = self.state.docker.services.contains_key(&service.id) || of_operator;
+        let own = own && !self.snapshot.is_restricted_worker();
         self.publish_copy(key, own || service.removed, service.spec_version);
     }
 
@@ -116,9 +117,9 @@ impl Node {
         let known = self.state.networks.get(&network.name);
         let of_operator = known.is_some_and(|known| !is_of_swarm(known.spec_version))
             && !self.state.repeated.contains_key(&key);
-        let own = self.state.docker.networks.contains_key(&network.name)
-            || of_operator
-            || network.name == NetworkName::ingress();
+        let own = self.state.docker.networks.contains_key(&network.name) || of_operator;
+        let own =
+            own && !self.snapshot.is_restricted_worker() || network.name == NetworkName::ingress();
         self.publish_copy(key, own || network.removed, network.spec_version);
     }
 

@@ -19,8 +19,11 @@ impl Node {
         let services = state.services.values().filter(|service| !service.removed).count();
         let networks = state.networks.values().filter(|network| !network.removed).count();
         let tasks = state.tasks.len() + state.driver.endpoints.len() + state.containers.len();
-        let others =
-            1 + self.address_records().count() + state.placements.len() + state.unserved.len();
+        let others = 1
+            + self.address_records().count()
+            + state.placements.len()
+            + state.unserved.len()
+            + state.overruled.len();
         others + state.slices.len() + services + networks + state.repeated.len() + tasks
     }
 

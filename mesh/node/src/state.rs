@@ -12,8 +12,8 @@ use portolan_api::TaskLocator;
 use portolan_docker::KnownImages;
 use portolan_model::{
     AddressDeclaration, AddressPart, Container, DockerAddress, DockerPart, Endpoint, HealthCheck,
-    Labelled, MacAddress, Network, NetworkName, Placement, Service, ServiceId, Setting, Slice,
-    TaskId, TaskState, TunnelAddress,
+    Labelled, MacAddress, Network, NetworkName, NodeId, Placement, Service, ServiceId, Setting,
+    Slice, TaskId, TaskState, TunnelAddress, Verdicts,
 };
 use serde::{Deserialize, Serialize};
 
@@ -281,6 +281,12 @@ pub struct LocalState {
     /// The containers of this node. A new agent publishes them until the engine has listed its own, or rules would refuse them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<Container>,
+    /// What this node has learned about the tasks of restricted workers.
+    #[serde(default, skip_serializing_if = "is_initial")]
+    pub verdicts: Verdicts,
+    /// On a signer, the claims of addresses that have lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overruled: Vec<(NodeId, Ipv4Network)>,
     /// The requests of Docker to its network driver.
     #[serde(default)]
     pub driver: DockerDriverState,
@@ -319,6 +325,8 @@ impl Default for LocalState {
             placements: Vec::new(),
             unserved: Vec::new(),
             containers: Vec::new(),
+            verdicts: Verdicts::default(),
+            overruled: Vec::new(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),
         }

@@ -92,6 +92,7 @@ impl Node {
         subnet: Option<Ipv4Network>,
         now_ms: u64,
     ) -> Result<Ipv4Network, DeclareError> {
+        self.needs_signer("moving a network")?;
         let mut networks = self.snapshot.networks.values();
         let view = networks.find(|view| view.network.name.as_str() == name);
         let view = view.ok_or_else(|| DeclareError::NoNetwork(name.to_owned()))?;

@@ -26,6 +26,8 @@ pub enum AttachState {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TaskError {
+    #[error("{0}")]
+    NeedsManager(String),
     #[error(
         "there is no service '{0}'; `portolan services` lists them, `portolan apply` declares one"
     )]
@@ -89,6 +91,9 @@ impl Node {
             .find_service(service)
             .ok_or_else(|| TaskError::NoService(service.to_owned()))?;
         let service = std::sync::Arc::clone(&view.service);
+        if let Some(refusal) = self.bars_task(&service, false) {
+            return Err(TaskError::NeedsManager(format!("{}; {}", refusal.reason, refusal.remedy)));
+        }
         if file.is_none() && self.state.draining_since_ms.is_some() {
             return Err(TaskError::NodeDrains);
         }

@@ -17,6 +17,7 @@ mod repeat;
 mod room;
 mod subnets;
 mod time;
+mod workers;
 
 const NOW: u64 = 1_000_000;
 

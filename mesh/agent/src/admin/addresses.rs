@@ -11,7 +11,7 @@ use portolan_api::{AddAddress, AddressRow};
 use portolan_model::{AddressOptions, Service, ServiceId, Snapshot, parse_floating, parse_link};
 use tokio::time::timeout;
 
-use super::refusal::{Answer, Body, Refusal, ask};
+use super::refusal::{Answer, Body, Refusal, ask, needs_signer};
 use crate::{runner::Command, shared::Shared, views::Facts};
 
 /// The longest wait until a node holds a new address, or none holds a removed one.
@@ -25,6 +25,7 @@ pub(super) async fn add(
     State(shared): State<Shared>,
     Body(AddAddress { address, options }): Body<AddAddress>,
 ) -> Answer<AddressRow> {
+    needs_signer(&shared, "adding a floating address")?;
     let ip = parse(&address)?;
     if options.nodes.len() > AddressOptions::MAX_NODES {
         let most = AddressOptions::MAX_NODES;
@@ -56,6 +57,7 @@ pub(super) async fn remove(
     State(shared): State<Shared>,
     Path(address): Path<String>,
 ) -> Answer<AddressRow> {
+    needs_signer(&shared, "removing a floating address")?;
     let ip = parse(&address)?;
     let before = row(&shared, ip).await?;
     if let Some(service) = before.services.first().filter(|_| !before.added) {

@@ -16,7 +16,7 @@ use portolan_api::{
 use portolan_command::table::shorten;
 use serde::Deserialize;
 
-use super::refusal::{Answer, Body, Refusal};
+use super::refusal::{Answer, Body, Refusal, needs_signer};
 use crate::{
     shared::Shared,
     views::{Facts, Subject},
@@ -97,13 +97,13 @@ async fn ban(State(shared): State<Shared>, Body(request): Body<AddBans>) -> Answ
     Ok(if request.jail.is_some() { Json(changed) } else { record(&shared, "banned", changed) })
 }
 
-async fn unban(State(shared): State<Shared>, Body(request): Body<LiftBans>) -> Json<BansChanged> {
-    let changed = shared.components.clients.unban(&request).await;
-    if request.jail.is_some() {
+async fn unban(State(shared): State<Shared>, Body(request): Body<LiftBans>) -> Answer<BansChanged> {
+    let changed = shared.components.clients.unban(&request).await.map_err(Refusal::bad_input)?;
+    Ok(if request.jail.is_some() {
         Json(changed)
     } else {
         record(&shared, "lifted the ban of", changed)
-    }
+    })
 }
 
 #[derive(Deserialize)]
@@ -128,6 +128,7 @@ async fn exempt(
     State(shared): State<Shared>,
     Body(request): Body<AddExemptions>,
 ) -> Answer<BansChanged> {
+    needs_signer(&shared, "exempting clients")?;
     shared
         .components
         .clients
@@ -140,12 +141,10 @@ async fn exempt(
 async fn end_exemptions(
     State(shared): State<Shared>,
     Body(request): Body<EndExemptions>,
-) -> Json<BansChanged> {
-    record(
-        &shared,
-        "ended the exemption of",
-        shared.components.clients.end_exemptions(&request).await,
-    )
+) -> Answer<BansChanged> {
+    needs_signer(&shared, "ending an exemption")?;
+    let changed = shared.components.clients.end_exemptions(&request).await;
+    Ok(record(&shared, "ended the exemption of", changed))
 }
 
 async fn lists(State(shared): State<Shared>) -> Json<Vec<BlockListRow>> {
@@ -156,6 +155,7 @@ async fn replace_list(
     State(shared): State<Shared>,
     Body(request): Body<ReplaceBlockList>,
 ) -> Answer<BansChanged> {
+    needs_signer(&shared, "loading a block list")?;
     shared
         .components
         .clients
@@ -168,10 +168,8 @@ async fn replace_list(
 async fn remove_list(
     State(shared): State<Shared>,
     Body(request): Body<RemoveBlockList>,
-) -> Json<BansChanged> {
-    record(
-        &shared,
-        "removed the block list",
-        shared.components.clients.remove_list(&request.name).await,
-    )
+) -> Answer<BansChanged> {
+    needs_signer(&shared, "removing a block list")?;
+    let changed = shared.components.clients.remove_list(&request.name).await;
+    Ok(record(&shared, "removed the block list", changed))
 }

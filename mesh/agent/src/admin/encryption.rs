@@ -6,7 +6,7 @@ use encryption::{Cluster, Outcome, SwitchError};
 use portolan_api::{EncryptionReport, SwitchEncryption};
 use portolan_model::{DockerSetting, Setting};
 
-use super::refusal::{Answer, Body, Refusal, ask};
+use super::refusal::{Answer, Body, Refusal, ask, needs_signer};
 use crate::{runner::Command, shared::Shared, views::Facts};
 
 /// A line of the refusal of a switch whose causes are known and do not pass, such as a kernel without WireGuard.
@@ -20,6 +20,7 @@ pub(super) async fn switch(
     State(shared): State<Shared>,
     Body(request): Body<SwitchEncryption>,
 ) -> Answer<EncryptionReport> {
+    needs_signer(&shared, "switching encryption")?;
     if !shared.snapshot().synced {
         let error = "this node has not heard from its cluster yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));

@@ -10,21 +10,26 @@ use axum::{
     routing::{get, post},
 };
 use portolan_api::{
-    DemoteNode, IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, Revoked, Signed,
-    SwitchToIdentities,
+    DemoteNode, IdentityList, IssuedToken, NamedNode, NewToken, RemoveNode, RestrictWorkers,
+    Revoked, Signed, SwitchToIdentities,
 };
 use portolan_identity::{
     Role, RosterError,
     repair::{Repair, Survey},
 };
+use portolan_model::Capability;
 
-use super::refusal::{Answer, Body, Refusal};
-use crate::{shared::Shared, views::Facts};
+use super::refusal::{Answer, Body, Refusal, ask};
+use crate::{runner::Command, shared::Shared, views::Facts};
+
+/// The number of obstacles that a refusal lists.
+const LISTED: usize = 30;
 
 pub(super) fn routes() -> Router<Shared> {
     Router::new()
         .route("/v1/identity", get(list))
         .route("/v1/identity/on", post(switch))
+        .route("/v1/identity/restrict", post(restrict))
         .route("/v1/identity/recover", post(recover))
         .route("/v1/identity/repair", get(survey).post(repair))
         .route("/v1/identity/tokens", post(issue).delete(revoke))
@@ -51,6 +56,48 @@ async fn switch(
     let snapshot = shared.snapshot();
     let nodes = snapshot.nodes.iter().map(|(id, node)| (*id, node.name.clone())).collect();
     Ok(Json(shared.components.identities.switch(&shared.gossip, nodes, &without).await?))
+}
+
+async fn restrict(
+    State(shared): State<Shared>,
+    Body(RestrictWorkers { on }): Body<RestrictWorkers>,
+) -> Answer<Signed> {
+    let identities = &shared.components.identities;
+    if !identities.check_restricting()? && on {
+        check_workers(&shared).await?;
+    }
+    Ok(Json(identities.restrict(&shared.gossip, on).await?))
+}
+
+/// Fails if a restriction of the workers would take something away, or would not hold everywhere.
+async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
+    let snapshot = shared.snapshot();
+    if !snapshot.synced {
+        let error = "this node has not heard from its cluster yet; see `portolan status`";
+        return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
+    }
+    let old = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Roles));
+    let mut lines: Vec<String> = old
+        .map(|(_, it)| {
+            format!(
+                "node {}: its agent of version {} would not obey; upgrade it",
+                it.name, it.version
+            )
+        })
+        .collect();
+    let mut voided = ask(shared, Command::ListVoided).await?.unwrap_or_default();
+    voided.extend(shared.components.clients.beyond_workers());
+    if let Some(more) = voided.len().checked_sub(LISTED).filter(|more| *more > 0) {
+        voided.splice(LISTED.., [format!("and {more} more")]);
+    }
+    let remedy = "restricted workers cannot keep these; make them again on this node or as services of the Swarm, or remove them";
+    let remedy = (!voided.is_empty()).then(|| remedy.to_owned());
+    lines.extend(voided.into_iter().chain(remedy));
+    if lines.is_empty() {
+        return Ok(());
+    }
+    lines.push("nothing has changed".to_owned());
+    Err(Refusal::all(StatusCode::CONFLICT, lines))
 }
 
 async fn recover(State(shared): State<Shared>, Body(node): Body<NamedNode>) -> Answer<Signed> {

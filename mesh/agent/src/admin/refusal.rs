@@ -120,3 +120,11 @@ pub(super) async fn ask<T>(
     }
     Ok(answer)
 }
+
+/// Refuses an action on a restricted worker.
+pub(super) fn needs_signer(shared: &Shared, action: &str) -> Result<(), Refusal> {
+    shared
+        .snapshot()
+        .needs_signer(action)
+        .map_err(|error| Refusal::new(StatusCode::FORBIDDEN, error))
+}

@@ -38,6 +38,8 @@ pub(crate) enum Command {
     GiveUpDockerEncryption,
     /// Declares a floating address, or with `None` removes it.
     Address(IpAddr, Option<AddressOptions>, Reply<()>),
+    /// Lists what a restriction of the workers would take away.
+    ListVoided(Reply<Vec<String>>),
     /// Applies a request of Docker to its network driver.
     Driver(DriverChange, Reply<()>),
     /// Sets the place where an endpoint's container will be.
@@ -106,6 +108,7 @@ impl Runner {
                 self.node.declare_address(ip, options, base::now_ms());
                 self.answer(reply, Ok(()));
             }
+            Command::ListVoided(reply) => self.answer(reply, Ok(self.node.voided_by_restriction())),
             Command::Driver(change, reply) => {
                 let changed = self.change(|r| r.node.driver(change, base::now_ms()).map_err(one));
                 self.answer(reply, changed);

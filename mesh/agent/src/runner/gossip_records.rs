@@ -2,7 +2,8 @@
 //! on, because a node may have thousands of tasks and change one.
 //!
 //! Silence removes nothing here. A node's records stay until it replaces them by a complete set, until it leaves or is
-//! removed, or until it has been silent for a long time.
+//! removed, or until it has been silent for a long time. Among restricted workers, the declarations of a signer stay even then,
+//! until another signer is there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +14,16 @@ use std::{
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use portolan_gossip::{Owner, View};
-use portolan_model::{Catalog, NodeId, Reach, Record, RecordKey, Service, with_causes};
+use portolan_model::{Catalog, NodeId, Reach, Record, RecordKey, Roles, Service, with_causes};
 use probes::silence::Silence;
 
-use super::members::Members;
+use super::members::{Members, declarations, is_gone, is_lasting};
 
 /// The time for which a node stays after gossip has forgotten it, unless it is known to be dead.
 const UNATTENDED_TTL: Duration = Duration::from_hours(7 * 24);
+
+/// The time that a signer has after its return to read its engine, before it replaces those that are gone.
+const RETURN_DELAY: Duration = Duration::from_secs(30);
 
 /// The last records that were passed to the catalog, by node.
 #[derive(Debug, Default)]
@@ -31,6 +35,9 @@ pub(crate) struct GossipRecords {
     unlisted: BTreeMap<NodeId, Instant>,
     /// The nodes whose records have changed since [`Self::take_changes`].
     changed: BTreeSet<NodeId>,
+    roles: Arc<Roles>,
+    /// True if a signer is alive, and the last time at which none was.
+    signers: (bool, Option<Instant>),
 }
 
 impl GossipRecords {
@@ -40,6 +47,15 @@ impl GossipRecords {
 
     /// Passes all changes to the catalog. Nothing else may write the records of other nodes.
     pub(crate) fn apply_to(&mut self, view: &View, catalog: &mut Catalog) {
+        self.roles = Arc::clone(&view.admitted.roles);
+        let is_present = |id: &NodeId| {
+            *id == view.me || view.owners.get(id).is_some_and(|it| it.visible && it.complete)
+        };
+        let has_signer = self.roles.signers.keys().any(is_present);
+        if view.synced && (!has_signer || !self.signers.0 && self.signers.1.is_some()) {
+            self.signers.1 = Some(Instant::now());
+        }
+        self.signers.0 = has_signer;
         let known = self.held.keys().chain(self.remembered.keys());
         for id in known.filter(|id| !view.admitted.contains(**id)).copied().collect::<Vec<_>>() {
             self.remembered.remove(&id);
@@ -47,7 +63,8 @@ impl GossipRecords {
         }
         if view.synced {
             for (id, owner) in std::mem::take(&mut self.remembered) {
-                if view.owners.get(&id).is_none_or(|now| !replaces(now, &owner)) {
+                let is_outdated = self.is_kept(id, &owner) && self.has_successor();
+                if !is_outdated && view.owners.get(&id).is_none_or(|now| !replaces(now, &owner)) {
                     self.hold(id, &owner, false, catalog);
                 }
             }
@@ -65,7 +82,7 @@ impl GossipRecords {
         let unlisted = self.held.iter().filter(|(id, _)| !view.owners.contains_key(id));
         for (id, boot) in unlisted.map(|(id, held)| (*id, held.boot)).collect::<Vec<_>>() {
             if view.departed.get(&id).is_some_and(|left| *left >= boot) {
-                self.forget(id, catalog);
+                self.retire(id, catalog);
             } else {
                 self.unlisted.entry(id).or_insert_with(Instant::now);
                 catalog.change_owner(id, false, []);
@@ -85,8 +102,12 @@ impl GossipRecords {
             Reach::Silent { counted_ms: Some(ms) } if ms > Service::MAX_NODE_TIMEOUT_MS => true,
             _ => since.elapsed() >= UNATTENDED_TTL,
         });
-        for id in over.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.forget(id, catalog);
+        let kept = self
+            .held
+            .iter()
+            .filter(|(id, owner)| self.unlisted.contains_key(id) && self.is_kept(**id, owner));
+        for id in over.map(|(id, _)| *id).chain(kept.map(|(id, _)| *id)).collect::<Vec<_>>() {
+            self.retire(id, catalog);
         }
         catalog.revision() != revision
     }
@@ -95,6 +116,31 @@ impl GossipRecords {
     pub(crate) fn take_changes(&mut self) -> BTreeMap<NodeId, Option<Arc<Owner>>> {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|id| (id, self.held.get(&id).cloned())).collect()
+    }
+
+    /// Returns the records that the catalog has.
+    pub(crate) const fn held(&self) -> &Members {
+        &self.held
+    }
+
+    /// Returns true if these are only the declarations of a signer that is gone.
+    fn is_kept(&self, id: NodeId, owner: &Owner) -> bool {
+        is_gone(owner) && (self.roles.is_signer(id) || self.roles.workers.contains_key(&id))
+    }
+
+    fn has_successor(&self) -> bool {
+        self.signers.0 && self.signers.1.is_none_or(|since| since.elapsed() >= RETURN_DELAY)
+    }
+
+    /// Forgets a node that is gone, except for the declarations that no other node can stand in for.
+    fn retire(&mut self, id: NodeId, catalog: &mut Catalog) {
+        let Some(owner) = self.held.get(&id) else { return };
+        if !is_lasting(&self.roles, id) || self.has_successor() {
+            self.forget(id, catalog);
+        } else if !is_gone(owner) {
+            self.hold(id, &Arc::new(declarations(owner)), false, catalog);
+            self.unlisted.entry(id).or_insert_with(Instant::now);
+        }
     }
 
     fn hold(&mut self, id: NodeId, owner: &Arc<Owner>, visible: bool, catalog: &mut Catalog) {
@@ -267,6 +313,39 @@ mod tests {
         records.apply_to(&View { admitted: Admitted::only([me]), ..view([]) }, &mut catalog);
         assert_eq!(tasks(&mut catalog), []);
         assert_eq!(records.take_changes(), [(n1, None), (n2, None)].into());
+    }
+
+    #[test]
+    fn the_declarations_of_the_last_signer_outlast_it_among_restricted_workers() {
+        let [me, m1, m2] = ["me", "m1", "m2"].map(NodeId::of_name);
+        let signers = [(m1, "m1".into()), (m2, "m2".into())].into();
+        let admitted = Admitted::default().with_roles(Roles {
+            restriction: Some(1),
+            signers,
+            ..Roles::default()
+        });
+        let web = Record::Service(Service::new("web".parse().unwrap()));
+        let node = (Bytes::from("n"), Bytes::new());
+        let all = [
+            node.clone(),
+            (web.key().encode().into(), web.encode().unwrap().into()),
+            task("t1", TaskState::Healthy),
+        ];
+        let second = || view([("m2", OrdMap::from_iter([node.clone()]))]);
+        for (others, stays) in [(view([]), true), (second(), false)] {
+            let (mut records, mut catalog) = (GossipRecords::default(), Catalog::new(me));
+            catalog.set_roles(&admitted.roles, false);
+            let mut services_after = |view: View| {
+                records.apply_to(&View { admitted: admitted.clone(), ..view }, &mut catalog);
+                records.apply_silence(&Silence::default(), &mut catalog);
+                (catalog.snapshot(true).services.len(), tasks(&mut catalog).len())
+            };
+            assert_eq!(services_after(view([("m1", OrdMap::from_iter(all.clone()))])), (1, 1));
+            let left = View { departed: [(m1, 1)].into(), ..others.clone() };
+            for view in [left, others, second()] {
+                assert_eq!(services_after(view), (stays.into(), 0));
+            }
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use portolan_gossip::Owner;
-use portolan_model::{NodeId, with_causes};
+use portolan_model::{NodeId, Roles, with_causes};
 use portolan_node::state::LocalState;
 use tokio::{sync::watch, time::timeout};
 
@@ -38,6 +38,7 @@ pub(super) struct Saver {
 struct Unsaved {
     state: Option<Arc<LocalState>>,
     members: BTreeMap<NodeId, Option<Arc<Owner>>>,
+    roles: Arc<Roles>,
 }
 
 #[derive(Debug, Default)]
@@ -110,9 +111,15 @@ impl Saver {
     }
 
     /// Saves the changed records of other nodes soon.
-    pub(super) fn save_members(&self, changed: BTreeMap<NodeId, Option<Arc<Owner>>>) {
+    pub(super) fn save_members(
+        &self,
+        changed: BTreeMap<NodeId, Option<Arc<Owner>>>,
+        roles: &Arc<Roles>,
+    ) {
         if !changed.is_empty() {
-            lock(&self.unsaved).members.extend(changed);
+            let mut unsaved = lock(&self.unsaved);
+            unsaved.members.extend(changed);
+            unsaved.roles = Arc::clone(roles);
             self.wake();
         }
     }
@@ -169,10 +176,11 @@ fn run(
         }
         if ends || members_at <= began {
             let members = std::mem::take(&mut lock(unsaved).members);
+            let roles = Arc::clone(&lock(unsaved).roles);
             members_at =
                 began + if members.is_empty() { Duration::ZERO } else { MIN_SAVE_INTERVAL };
             for (id, owner) in members {
-                if files.save(id, owner.as_deref()).is_err() {
+                if files.save(id, owner.as_deref(), &roles).is_err() {
                     lock(unsaved).members.entry(id).or_insert(owner);
                 }
             }

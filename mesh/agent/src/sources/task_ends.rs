@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use portolan_docker::{EngineState, EngineView, ended_tasks};
+use portolan_docker::{EngineState, EngineView, swarm_tasks};
 use portolan_gossip::{MemberState, View};
-use portolan_model::{NodeId, Snapshot, TaskId};
+use portolan_model::{NodeId, Snapshot, TaskId, TaskView};
 use tokio::sync::watch;
 
 /// The interval between two questions.
@@ -27,7 +27,14 @@ pub(crate) async fn follow(mut sources: Sources, ended: watch::Sender<Vec<TaskId
         let tasks = known.map(|known| unattended(&known, &view, &snapshot)).unwrap_or_default();
         if !tasks.is_empty() {
             // The watcher reports an engine that fails.
-            let found = ended_tasks(&sources.socket, &tasks).await.unwrap_or_default();
+            let ids: Vec<TaskId> = tasks.iter().map(|(id, _)| id.clone()).collect();
+            let listed = swarm_tasks(&sources.socket, &ids).await.ok();
+            let over = tasks.into_iter().filter(|(id, is_node_ready)| {
+                listed
+                    .as_ref()
+                    .is_some_and(|all| all.get(id).map_or(*is_node_ready, |it| it.has_ended))
+            });
+            let found: Vec<TaskId> = over.map(|(id, _)| id).collect();
             if !found.is_empty() {
                 tracing::info!(
                     tasks = found.len(),
@@ -58,7 +65,12 @@ fn unattended(known: &EngineState, view: &View, snapshot: &Snapshot) -> Vec<(Tas
     }
     let services = known.observed.services.iter().filter_map(|service| service.id.parse().ok());
     let tasks = services.flat_map(|service| snapshot.tasks_of(&service).collect::<Vec<_>>());
-    let tasks = tasks.filter(|task| is_away(&task.node)).filter_map(|task| {
+    // The statement would also end another node's container with that id.
+    let is_borrowed = |task: &TaskView| {
+        let mut others = snapshot.all_nodes().filter(|(node, _)| **node != task.node);
+        others.any(|(node, _)| snapshot.containers.contains_key(&(task.task.id.clone(), *node)))
+    };
+    let tasks = tasks.filter(|task| is_away(&task.node) && !is_borrowed(task)).filter_map(|task| {
         let (node, mut listed) = (snapshot.node(&task.node)?, known.observed.nodes.iter());
         let is_ready = listed.any(|it| it.ready && it.is(&node.name, node.underlay));
         Some((task.task.id.clone(), is_ready))

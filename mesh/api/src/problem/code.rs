@@ -100,6 +100,11 @@ codes! {
     HiddenSigner = "hidden_signer", Error, Subject, "`portolan identity` lists the key";
     SecondCluster = "second_cluster", Error, Subject, "`portolan identity` on that node shows its cluster";
     RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
+    NeedsManager = "needs_manager", Error, Text, "do this on a manager";
+    WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be stolen, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
+    TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents run";
+    RestrictionIgnored = "restriction_ignored", Error, Subject, "upgrade its agent";
+    RestrictionDiffers = "restriction_differs", Error, Subject, "run `portolan identity restrict on` or `off` on a signer";
     IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
     SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, Remedy::CheckManager;
     SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";

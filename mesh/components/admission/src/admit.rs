@@ -13,7 +13,7 @@ use portolan_identity::{
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    Identities, IdentityError, encode, open_tokens,
+    Identities, IdentityError, encode, open_tokens, restrict,
     store::{Membership, Stored},
 };
 
@@ -71,7 +71,7 @@ impl Identities {
             _ => return None,
         };
         Some(match admitted {
-            Ok(()) => Reply::Admitted(self.trust.read(|own| own.roster.log().to_vec())?),
+            Ok(()) => self.trust.read(restrict::admission)?,
             Err(IdentityError::Roster(RosterError::Removed)) => Reply::Removed,
             Err(
                 error @ (IdentityError::Later(_)
@@ -133,9 +133,10 @@ impl Identities {
             return Err(IdentityError::Moving);
         }
         let (mut invitations, known) = (open_tokens(&stored, &own), own.roster.log().len());
+        let restriction = own.restriction;
         let result = change(&mut own, &mut invitations)?;
         let new = own.roster.log().get(known..).unwrap_or_default();
-        if !new.is_empty() || invitations != stored.invitations {
+        if !new.is_empty() || invitations != stored.invitations || restriction != own.restriction {
             let next =
                 Stored { membership: Some(Membership::of(&own)), invitations, ..stored.clone() };
             self.save(&mut stored, next).await?;

@@ -140,7 +140,7 @@ impl Identities {
         self.trust.change(change).ok_or(IdentityError::SharedKey)?
     }
 
-    async fn confirmed(&self, gossip: &Gossip) -> Signed {
+    pub(super) async fn confirmed(&self, gossip: &Gossip) -> Signed {
         Signed { unconfirmed: self.unconfirmed(gossip, CONFIRM_TIMEOUT).await, ..Signed::default() }
     }
 }

@@ -9,6 +9,7 @@ mod error;
 mod metrics;
 mod repair;
 mod report;
+mod restrict;
 mod spread;
 mod start;
 mod store;
@@ -28,7 +29,7 @@ use portolan_docker::EngineView;
 use portolan_gossip::{Call, Credentials, Gossip, Trust};
 use portolan_identity::{
     Digest, Invitations, NodeKey, Roster, RosterError, Secret,
-    message::{Reply, Stage},
+    message::{Reply, Restriction, Stage},
 };
 use portolan_model::NodeId;
 use tokio::{
@@ -54,8 +55,8 @@ pub struct Identities {
     former: Option<Credentials>,
     /// The content of the file. The lock lets one change happen at a time.
     stored: Mutex<Stored>,
-    /// The digest of the roster on the disk, and the stage there.
-    saved: watch::Sender<Option<(Digest, Stage)>>,
+    /// The digest of the roster on the disk, and the stage and the restriction there.
+    saved: watch::Sender<Option<(Digest, Stage, Restriction)>>,
     /// The number of this node's call to move to identities, while it lasts.
     attempt: watch::Sender<Option<u64>>,
     /// The lasting problems, each with its text.
@@ -136,7 +137,11 @@ impl Identities {
         let next = Stored { membership, invitations, ..stored.clone() };
         let saved = if next == *stored { Ok(()) } else { self.save(&mut stored, next).await };
         if saved.is_ok() {
-            self.saved.send_replace(Some((current.roster.digest(), current.stage)));
+            self.saved.send_replace(Some((
+                current.roster.digest(),
+                current.stage,
+                current.restriction,
+            )));
         }
         let problem = |error: &IdentityError| {
             format!(
@@ -180,7 +185,13 @@ impl Identities {
     }
 
     /// Makes this node a member with a roster that admits `key`. Nothing changes if the disk refuses.
-    async fn enter(&self, key: NodeKey, roster: Roster, stage: Stage) -> Result<(), IdentityError> {
+    async fn enter(
+        &self,
+        key: NodeKey,
+        roster: Roster,
+        stage: Stage,
+        restriction: Restriction,
+    ) -> Result<(), IdentityError> {
         if roster.member(&self.config.name).is_none_or(|member| member.key != key.public()) {
             return Err(RosterError::Unknown(self.config.name.clone()).into());
         }
@@ -190,7 +201,11 @@ impl Identities {
         if stage < Stage::Required && self.trust.read(is_same) == Some(true) {
             return Ok(());
         }
-        let credentials = Credentials { key, roster, stage };
+        let known = self
+            .trust
+            .read(|own| (own.roster.cluster() == roster.cluster()).then_some(own.restriction));
+        let restriction = restriction.max(known.flatten().unwrap_or_default());
+        let credentials = Credentials { key, roster, stage, restriction };
         let token = self.config.join_token.as_ref();
         let next = Stored {
             membership: Some(Membership::of(&credentials)),
@@ -216,8 +231,9 @@ impl Identities {
         answer: &[u8],
         voucher: Voucher,
     ) -> Result<(), IdentityError> {
-        match serde_json::from_slice(answer) {
-            Ok(Reply::Admitted(log)) => {
+        let (reply, restriction) = restrict::parse_reply(answer);
+        match reply {
+            Some(Reply::Admitted(log)) => {
                 let is_member =
                     |own: &Credentials| own.is_member() && own.key.public() == key.public();
                 let roster = if self.trust.read(is_member) != Some(true) {
@@ -229,18 +245,20 @@ impl Identities {
                     None
                 };
                 let Some(roster) = roster else { return Ok(()) };
-                self.enter(key, roster, Stage::Required).await
+                self.enter(key, roster, Stage::Required, restriction).await
             }
-            Ok(Reply::Removed) => {
+            Some(Reply::Removed) => {
                 // The key may have been admitted and removed while its first answer was lost.
                 self.stored.lock().await.next_key.take_if(|next| next.key == *key.seed());
                 Err(RosterError::Removed.into())
             }
-            Ok(Reply::Refused(reason)) => Err(IdentityError::Refused(reason)),
-            Ok(Reply::Later(reason)) => Err(IdentityError::Later(reason)),
-            Ok(Reply::Exchange(_)) | Err(_) => Err(IdentityError::Later(
-                "its answer cannot be read; install the same version on both nodes".to_owned(),
-            )),
+            Some(Reply::Refused(reason)) => Err(IdentityError::Refused(reason)),
+            Some(Reply::Later(reason)) => Err(IdentityError::Later(reason)),
+            Some(Reply::Exchange(_) | Reply::AdmittedWithRestriction(..)) | None => {
+                Err(IdentityError::Later(
+                    "its answer cannot be read; install the same version on both nodes".to_owned(),
+                ))
+            }
         }
     }
 

@@ -4,12 +4,13 @@ use base::now_ms;
 use portolan_gossip::{Credentials, Gossip, call_issuer};
 use portolan_identity::{
     NodeKey, Roster, Secret, SwarmNode,
-    message::{Reply, Request, Stage},
+    message::{Reply, Request, Restriction, Stage},
     repair::{Keyholder, Repair, Summary, Survey},
 };
 
 use crate::{
     Identities, IdentityError, Voucher, encode,
+    restrict::parse_reply,
     start::no_answer,
     swarm_admit::{is_signer, later, role_of},
 };
@@ -50,15 +51,16 @@ impl Identities {
             && self.trust.read(is_signer) != Some(true)
         {
             let own = self.trust.read(|own| own.roster.log().to_vec()).unwrap_or_default();
-            let mut roster = if source.key == key.public() {
-                Roster::restore(&own)?
+            let (mut roster, restriction) = if source.key == key.public() {
+                (Roster::restore(&own)?, Restriction::default())
             } else {
-                self.roster_of(source, &key, &Request::Log).await?.0
+                let (roster, answer) = self.roster_of(source, &key, &Request::Log).await?;
+                (roster, parse_reply(&answer).1)
             };
             roster.merge(&own);
             roster.take_over(&key, &self.config.name, now_ms())?;
             tracing::info!("making this manager a signer, as the operator asks");
-            self.enter(key, roster, Stage::Required).await?;
+            self.enter(key, roster, Stage::Required, restriction).await?;
         }
         let mut done = Ok(());
         for Keyholder { node, name, key, .. } in &repair.nodes {
@@ -112,8 +114,8 @@ impl Identities {
         let answer = call_issuer(to, &self.config.cluster, key, &request).await;
         let answer =
             answer.map_err(|error| IdentityError::Later(no_answer(node.address, &error)))?;
-        match serde_json::from_slice(&answer) {
-            Ok(Reply::Admitted(log)) => Ok((Roster::restore(&log)?, answer)),
+        match parse_reply(&answer).0 {
+            Some(Reply::Admitted(log)) => Ok((Roster::restore(&log)?, answer)),
             _ => {
                 Err(IdentityError::Later(format!("{} does not accept this node's key", node.name)))
             }

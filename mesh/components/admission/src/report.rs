@@ -10,7 +10,7 @@ use portolan_model::{NodeId, Remedy};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
-    Identities,
+    Identities, restrict,
     spread::{address_of, notes, standing_in},
 };
 
@@ -25,6 +25,8 @@ const FOREIGN_PACKET_WINDOW: Duration = Duration::from_secs(40);
 pub struct Summary {
     /// The node's stage, or `None` if it has no identity.
     pub stage: Option<Stage>,
+    /// True if workers are restricted.
+    pub restricts_workers: bool,
     /// The number of admitted nodes.
     pub members: usize,
     /// The number of signers among them.
@@ -55,6 +57,7 @@ impl Identities {
             IdentityList {
                 cluster: Some(own.roster.cluster().to_string()),
                 accepts_shared_key: own.stage < Stage::Required,
+                restricts_workers: own.restriction.is_on,
                 open_tokens,
                 nodes,
                 hidden_signers: hidden_signers(&own.roster),
@@ -69,10 +72,14 @@ impl Identities {
             let behind = self.behind(own, view);
             Summary {
                 stage: Some(own.stage),
+                restricts_workers: own.restriction.is_on,
                 members: own.roster.members().len(),
                 signers: own.roster.signers().len(),
                 unconfirmed: behind.len(),
-                problems: problems(own, &sorted_names(&behind)),
+                problems: problems(own, &sorted_names(&behind))
+                    .into_iter()
+                    .chain(restrict::forgotten(own, view))
+                    .collect(),
             }
         });
         let mut summary = summary.unwrap_or_else(|| {
@@ -174,6 +181,8 @@ impl Identities {
             };
             !standing.is_some_and(|it| {
                 it.digest == own.roster.digest() && it.is_saved && it.stage == Some(Stage::Required)
+ // A node that has joined after the restriction ended lacks its number for a moment.
+ && (it.restriction == own.restriction || !it.restriction.is_on && !own.restriction.is_on)
             })
         });
         members.map(|(node, member)| (*node, member)).collect()

@@ -17,7 +17,7 @@ use portolan_api::Code;
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{
     Digest, Invitations, NodeKey, Roster,
-    message::{Exchange, Note, Reply, Request, Stage, Standing},
+    message::{Exchange, Note, Reply, Request, Restriction, Stage, Standing},
 };
 use portolan_model::NodeId;
 use tokio::{
@@ -64,6 +64,7 @@ pub(super) async fn follow(identities: &Arc<Identities>, gossip: &Gossip) {
         let view = views.borrow_and_update().clone();
         let notes = notes(&view);
         identities.advance(&notes);
+        identities.follow_restriction(&notes);
         let note = identities.note(&view, &notes).await;
         identities.trust.set_note(note.as_ref().map(|note| encode(note).into()));
         let differing = identities.differing(&view, &notes).await;
@@ -154,8 +155,9 @@ impl Identities {
         Standing {
             cluster: own.roster.cluster(),
             digest,
-            is_saved: saved.is_some_and(|(saved, _)| saved == digest),
-            stage: saved.map(|(_, stage)| stage),
+            is_saved: saved.is_some_and(|(saved, ..)| saved == digest),
+            stage: saved.map(|(_, stage, _)| stage),
+            restriction: saved.map(|(.., restriction)| restriction).unwrap_or_default(),
         }
     }
 
@@ -167,7 +169,7 @@ impl Identities {
             && let Ok(roster) = Roster::restore(&theirs.statements)
             && roster.member_with(&key.public()).is_some()
         {
-            let entered = self.enter(key, roster, Stage::Accepting).await;
+            let entered = self.enter(key, roster, Stage::Accepting, Restriction::default()).await;
             self.set_trouble(Code::IdentityNotSaved, entered.err().map(|error| error.describe()));
         }
         let part = |own: &Credentials| Exchange {

@@ -10,7 +10,7 @@ use portolan_config::Config;
 use portolan_gossip::{Call, Credentials, StreamError, Trust, call_issuer};
 use portolan_identity::{
     NodeKey, Roster, RosterError, Token,
-    message::{Request, Stage},
+    message::{Request, Restriction, Stage},
 };
 use portolan_model::Remedy;
 use tokio::{
@@ -84,7 +84,7 @@ pub async fn start(
     if founds {
         let key = identities.next_key().await?;
         let roster = Roster::found(&key, &config.name, now_ms())?;
-        identities.enter(key, roster, Stage::Required).await?;
+        identities.enter(key, roster, Stage::Required, Restriction::default()).await?;
     } else if let Some(token) = token.as_ref().filter(|_| is_member) {
         // The node may have been removed while it was away. If not, it needs no token, and must not wait for one.
         if let Err(error) = identities.redeem(token).await {

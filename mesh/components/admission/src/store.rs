@@ -13,7 +13,8 @@ use std::{
 use portolan_config::{ClusterSettings, IDENTITY_COPY, IDENTITY_FILE};
 use portolan_gossip::Credentials;
 use portolan_identity::{
-    Digest, Invitations, NodeKey, PublicKey, Roster, Secret, Statement, message::Stage,
+    Digest, Invitations, NodeKey, PublicKey, Roster, Secret, Statement,
+    message::{Restriction, Stage},
 };
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +60,8 @@ pub(super) struct Membership {
     stage: Stage,
     awaited_root: Option<PublicKey>,
     statements: Vec<Statement>,
+    #[serde(default, skip_serializing_if = "Restriction::is_unset")]
+    restriction: Restriction,
 }
 
 impl Default for Stored {
@@ -136,7 +139,9 @@ impl Stored {
         if roster.admissions().all(|admission| admission.key != key.public()) {
             return Err(damaged());
         }
-        Ok(Loaded { stored, credentials: Some(Credentials { key, roster, stage }), notice: None })
+        let credentials =
+            Some(Credentials { key, roster, stage, restriction: membership.restriction });
+        Ok(Loaded { stored, credentials, notice: None })
     }
 
     /// Replaces the file. It is synced when this returns.
@@ -184,6 +189,7 @@ impl Membership {
             stage: credentials.stage,
             awaited_root: credentials.roster.awaited_root(),
             statements: credentials.roster.log().to_vec(),
+            restriction: credentials.restriction,
         }
     }
 }
@@ -200,7 +206,12 @@ mod tests {
         let (dir, key) = (dir.path(), NodeKey::new(Secret::new([7; 32])));
         assert!(Stored::load(dir, true).unwrap().credentials.is_none());
         let roster = Roster::found(&key, "n1", 1).unwrap();
-        let credentials = Credentials { key, roster, stage: Stage::Required };
+        let credentials = Credentials {
+            key,
+            roster,
+            stage: Stage::Required,
+            restriction: Restriction { number: 7, is_on: true },
+        };
         let stored = Stored { membership: Some(Membership::of(&credentials)), ..Stored::default() };
         stored.write(dir).unwrap();
         let loaded = Stored::load(dir, false).unwrap();

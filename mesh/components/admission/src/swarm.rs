@@ -127,7 +127,7 @@ impl Identities {
         let admission = Admission { name, key: key.public(), role, swarm, at_ms: now_ms() };
         roster.admit(&former.key, admission)?;
         roster.retire(&key, former.key.public())?;
-        self.enter(key, roster, Stage::Required).await?;
+        self.enter(key, roster, Stage::Required, former.restriction).await?;
         let peers = state.wanted.peers.iter();
         gossip.join(peers.map(|ip| SocketAddr::new(*ip, self.config.gossip_port)).collect());
         Ok(())

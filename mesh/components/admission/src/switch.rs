@@ -10,7 +10,7 @@ use portolan_api::Signed;
 use portolan_gossip::{Gossip, MemberState, View};
 use portolan_identity::{
     Admission, PublicKey, Role, Roster,
-    message::{Note, Stage},
+    message::{Note, Restriction, Stage},
 };
 use portolan_model::NodeId;
 use tokio::{
@@ -66,7 +66,7 @@ impl Identities {
                 roster
                     .admit(&own, Admission { name, key, role: Role::Member, swarm: None, at_ms })?;
             }
-            self.enter(own, roster, Stage::Accepting).await?;
+            self.enter(own, roster, Stage::Accepting, Restriction::default()).await?;
         }
         Ok(Signed {
             unconfirmed: self.unconfirmed(gossip, STAGES_TIMEOUT).await,

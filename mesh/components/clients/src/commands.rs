@@ -4,12 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use ipnetwork::IpNetwork;
 use portolan_api::{AddBans, Ban, BanRow, BansChanged, LiftBans, range_text};
+use portolan_model::{NodeId, Roles};
 use portolan_plane::Clients as Addresses;
 
 use crate::{
     Clients,
     exempt::Spared,
-    ledger::{Delta, Ledger, MAX_BANS},
+    ledger::{Delta, Ledger, MAX_BANS, MAX_WORKER_BANS, is_single_client},
     monotonic_ms,
 };
 
@@ -26,7 +27,8 @@ impl Clients {
     pub async fn ban(&self, request: &AddBans) -> Result<BansChanged, String> {
         let spared = self.spared(&self.ledger());
         check(request, &spared, &self.swarm_subnets())?;
-        let change = self.change(|ledger, now| add(ledger, request, &self.inputs.config.name, now));
+        let author = (self.inputs.config.name.as_str(), &*self.roles());
+        let change = self.change(|ledger, now| add(ledger, request, author, now));
         let (delta, bans) = change.transpose()?.unwrap_or_default();
         if let Some(jail) = &request.jail {
             tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
@@ -42,10 +44,10 @@ impl Clients {
     }
 
     /// Lifts bans on all nodes.
-    pub async fn unban(&self, request: &LiftBans) -> BansChanged {
-        let (delta, bans) = self
-            .change(|ledger, now| lift(ledger, request, &self.inputs.config.name, now))
-            .unwrap_or_default();
+    pub async fn unban(&self, request: &LiftBans) -> Result<BansChanged, String> {
+        let author = (self.inputs.config.name.as_str(), &*self.roles());
+        let change = self.change(|ledger, now| lift(ledger, request, author, now));
+        let (delta, bans) = change.transpose()?.unwrap_or_default();
         if let Some(jail) = &request.jail {
             tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
         }
@@ -58,12 +60,8 @@ impl Clients {
             format!("the block list {name} still bans these clients; `portolan ban --exempt` lets them in")
         });
         let warnings = warnings.collect();
-        self.spread_within(
-            wait_for_members(request.jail.is_some()),
-            delta,
-            BansChanged { bans, remaining, warnings, ..BansChanged::default() },
-        )
-        .await
+        let changed = BansChanged { bans, remaining, warnings, ..BansChanged::default() };
+        Ok(self.spread_within(wait_for_members(request.jail.is_some()), delta, changed).await)
     }
 
     /// Names the networks of nodes and the exemptions that some ranges reach into. A single address is meant as it is.
@@ -151,16 +149,28 @@ pub(crate) fn is_wider(range: IpNetwork, (v4, v6): (u8, u8)) -> bool {
 pub(crate) fn add(
     ledger: &mut Ledger,
     request: &AddBans,
-    node: &str,
+    (node, roles): (&str, &Roles),
     now: u64,
 ) -> Result<Change, String> {
     let ranges: BTreeSet<IpNetwork> = request.ranges.iter().copied().collect();
+    let (me, is_restricted) = (NodeId::of_name(node), !roles.trusts(NodeId::of_name(node)));
     let is_same = |ban: &Ban| {
         ranges.contains(&ban.range)
             && ban.jail == request.jail
-            && (ban.jail.is_none() || ban.node == node)
+            && (ban.jail.is_none() && !is_restricted || ban.node == node)
     };
     let mut entries = ledger.lift_bans(now, is_same);
+    if is_restricted {
+        if let Some(wide) = ranges.iter().find(|it| !is_single_client(**it)) {
+            return Err(roles.refusal(&format!("banning the range {wide}")));
+        }
+        let own = ledger.bans().filter(|(ban, _)| ban.node == node).count();
+        if own - entries.len() + ranges.len() > MAX_WORKER_BANS {
+            return Err(
+                roles.refusal(&format!("banning more than {MAX_WORKER_BANS} clients at a time"))
+            );
+        }
+    }
     let before = ledger.bans().len();
     let after = before - entries.len() + ranges.len();
     if after > MAX_BANS.max(before) {
@@ -175,21 +185,32 @@ pub(crate) fn add(
             jail: request.jail.clone(),
             reason: request.reason.clone(),
         };
-        entries.push(ledger.new_ban(ban, request.for_s.map(|seconds| i64::from(seconds) * 1000)));
+        let left_ms = request.for_s.map(|seconds| i64::from(seconds) * 1000);
+        entries.push(ledger.new_ban(ban, left_ms, roles.workers.contains_key(&me)));
     }
     let delta = Delta::from(entries);
     ledger.merge(delta.clone(), now);
     Ok((delta, ledger.rows(now, is_same)))
 }
 
-pub(crate) fn lift(ledger: &mut Ledger, request: &LiftBans, node: &str, now: u64) -> Change {
+pub(crate) fn lift(
+    ledger: &mut Ledger,
+    request: &LiftBans,
+    (node, roles): (&str, &Roles),
+    now: u64,
+) -> Result<Change, String> {
     let ranges: BTreeSet<&IpNetwork> = request.ranges.iter().collect();
     let is_lifted = |ban: &Ban| {
         ranges.contains(&ban.range)
             && (request.jail.is_none() || (ban.jail == request.jail && ban.node == node))
     };
-    let rows = ledger.rows(now, is_lifted);
-    let delta = Delta::from(ledger.lift_bans(now, is_lifted));
+    let is_permitted =
+        |ban: &Ban| is_lifted(ban) && (ban.node == node || roles.trusts(NodeId::of_name(node)));
+    let rows = ledger.rows(now, is_permitted);
+    if let Some((other, _)) = ledger.bans().find(|(ban, _)| rows.is_empty() && is_lifted(ban)) {
+        return Err(roles.refusal(&format!("lifting a ban that {} has made", other.node)));
+    }
+    let delta = Delta::from(ledger.lift_bans(now, is_permitted));
     ledger.merge(delta.clone(), now);
-    (delta, rows)
+    Ok((delta, rows))
 }

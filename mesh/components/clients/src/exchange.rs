@@ -5,6 +5,7 @@ use std::time::Duration;
 use peers::{Request, fan_out};
 use portolan_api::{BansChanged, Unanswered};
 use portolan_gossip::Member;
+use portolan_model::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -88,8 +89,8 @@ impl Request for BansRequest {
 
 impl Clients {
     /// Answers another node.
-    pub async fn answer(&self, request: &LedgerRequest) -> LedgerResponse {
-        self.merge(request.delta.clone());
+    pub async fn answer(&self, sender: Option<NodeId>, request: &LedgerRequest) -> LedgerResponse {
+        self.merge(sender, request.delta.clone());
         let mut response = LedgerResponse::default();
         let ledger = self.ledger();
         match &request.reply {
@@ -106,8 +107,12 @@ impl Clients {
     }
 
     /// Answers an agent of 0.4.
-    pub async fn answer_previous(&self, request: &BansRequest) -> BansResponse {
-        self.merge(request.entries.clone().into());
+    pub async fn answer_previous(
+        &self,
+        sender: Option<NodeId>,
+        request: &BansRequest,
+    ) -> BansResponse {
+        self.merge(sender, request.entries.clone().into());
         let Some(theirs) = &request.hashes else {
             let failure = self.confirm(false).await.err().map(|it| it.reason);
             return BansResponse { failure, ..BansResponse::default() };
@@ -127,7 +132,7 @@ impl Clients {
             let reply = Reply::Differences { hashes: self.ledger().hashes(), first };
             let request = LedgerRequest { delta: Delta::default(), reply };
             let response = self.peers.ask(member, &request).await?;
-            self.merge(response.delta);
+            self.merge(Some(NodeId::of_name(&member.name)), response.delta);
             next = response.next.filter(|next| (first + 1..response.hashes.len()).contains(next));
             theirs = response.hashes;
         }
@@ -150,7 +155,7 @@ impl Clients {
             let request = BansRequest { entries: Vec::new(), hashes: Some(own) };
             let theirs = self.peers.ask(member, &request).await?;
             let received = theirs.entries.len();
-            self.merge(theirs.entries.into());
+            self.merge(Some(NodeId::of_name(&member.name)), theirs.entries.into());
             let mut entries = self.ledger().differing_for_previous(&theirs.hashes, monotonic_ms());
             // The same hashes would bring the same entries again.
             let hashes = Some((request.hashes, theirs.hashes));
@@ -253,9 +258,10 @@ impl Clients {
         failure.map_or(Ok(()), |reason| Err(Unconfirmed { reason, is_pending: false }))
     }
 
-    fn merge(&self, delta: Delta) {
+    fn merge(&self, sender: Option<NodeId>, delta: Delta) {
         if !delta.is_empty() {
-            self.change(|ledger, now| ledger.merge(delta, now));
+            let roles = self.roles();
+            self.change(|ledger, now| ledger.merge_from(sender, &roles, delta, now));
         }
     }
 }

@@ -45,10 +45,12 @@ impl Clients {
         let snapshot = self.inputs.snapshot();
         let mut hosts: Vec<IpAddr> = vec![Ipv6Addr::LOCALHOST.into()];
         let mut networks: Vec<IpNetwork> = Vec::new();
-        for (_, node) in snapshot.all_nodes() {
+        for (id, node) in snapshot.all_nodes() {
             hosts.extend(node.own_addresses());
-            networks.extend(&node.addresses);
-            networks.extend(node.ranges.iter().copied().map(IpNetwork::V4));
+            if *id == snapshot.me || snapshot.roles.trusts(*id) {
+                networks.extend(&node.addresses);
+                networks.extend(node.ranges.iter().copied().map(IpNetwork::V4));
+            }
         }
         hosts.extend(snapshot.floating().map(|(ip, ..)| ip));
         // Hosts outside may have addresses in the rest of a network's subnet.

@@ -7,12 +7,14 @@
 mod compare;
 mod previous;
 mod tombstones;
+mod workers;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
 use ipnetwork::IpNetwork;
 use portolan_api::{Ban, BanRow};
+use portolan_model::NodeId;
 use serde::{Deserialize, Serialize};
 
 use tombstones::{NUMBER_BITS, Tombstones, scramble};
@@ -21,6 +23,7 @@ pub use compare::Digest;
 #[cfg(test)]
 pub(crate) use tombstones::MAX_SPANS;
 pub(crate) use tombstones::Series;
+pub(crate) use workers::{MAX_WORKER_BANS, is_single_client};
 
 /// The most bans that a command accepts. Commands on several nodes may exceed it together.
 pub(crate) const MAX_BANS: usize = 10_000;
@@ -106,6 +109,8 @@ pub(crate) struct Ledger {
     clock: u64,
     /// The series and the number of this agent's next entry.
     next_id: u64,
+    /// The same for its bans as a worker, from the first one on.
+    next_worker_id: Option<u64>,
     /// A number that rises with each change.
     pub revision: u64,
     pub own: Arc<OwnRanges>,
@@ -124,7 +129,7 @@ impl Ledger {
     /// Creates an empty ledger. `random` names the series of its entries, and must differ at each start: an agent whose disk
     /// was restored would otherwise use ids that have ended.
     pub(crate) fn new(random: u64) -> Self {
-        Self { next_id: random << NUMBER_BITS, ..Self::default() }
+        Self { next_id: (random << NUMBER_BITS) & (u64::MAX >> 1), ..Self::default() }
     }
 
     /// Adds the entries and tombstones that are new here.
@@ -241,9 +246,19 @@ impl Ledger {
     }
 
     /// Returns the entry of a new ban. Like the next three methods, this leaves the merge to the caller.
-    pub(crate) fn new_ban(&mut self, ban: Ban, left_ms: Option<i64>) -> BanEntry {
+    pub(crate) fn new_ban(
+        &mut self,
+        ban: Ban,
+        left_ms: Option<i64>,
+        is_of_worker: bool,
+    ) -> BanEntry {
         let stamp = self.next_stamp();
-        BanEntry { id: self.new_id(), left_ms, ban: Some(ban), is_estimate: false, stamp }
+        let id = if is_of_worker {
+            self.new_worker_id(NodeId::of_name(&ban.node))
+        } else {
+            self.new_id()
+        };
+        BanEntry { id, left_ms, ban: Some(ban), is_estimate: false, stamp }
     }
 
     pub(crate) fn new_setting(&mut self, kind: SettingKind) -> BanSetting {

@@ -24,6 +24,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     net::IpAddr,
     path::Path,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -33,6 +34,7 @@ use forwarding::Forwarding;
 use peers::{Answer, Peers, Request, fan_out};
 use portolan_api::{BanRow, Unanswered};
 use portolan_gossip::Member;
+use portolan_model::{NodeId, Roles};
 use tokio::sync::watch;
 
 use enforce::{Compiler, InPlanes};
@@ -142,6 +144,38 @@ impl Clients {
             .into_iter()
             .chain(list.listed().and(&range).prefixes());
         all.collect()
+    }
+
+    /// Returns a line for each thing that a worker has made, and that only a signer could make or renew under a restriction.
+    pub fn beyond_workers(&self) -> Vec<String> {
+        let (ledger, roles) = (self.ledger(), self.roles());
+        let is_worker = |name: &str| roles.workers.contains_key(&NodeId::of_name(name));
+        let lists =
+            ledger.lists().into_values().map(|it| (format!("block list {}", it.name), &it.node));
+        let exemptions =
+            ledger.exemptions().map(|it| (format!("exemption of {}", it.range), &it.node));
+        let wide = ledger.bans().filter(|(ban, _)| !ledger::is_single_client(ban.range));
+        let wide = wide.map(|(ban, _)| (format!("ban of {}", ban.range), &ban.node));
+        let all = lists.chain(exemptions).chain(wide).filter(|(_, node)| is_worker(node));
+        let mut lines: Vec<String> =
+            all.map(|(what, node)| format!("{what}: worker {node} has made it")).collect();
+        let mut authors: Vec<&str> = ledger.bans().map(|(ban, _)| ban.node.as_str()).collect();
+        authors.sort_unstable();
+        let many = authors.chunk_by(|a, b| a == b).filter(|it| it.len() > ledger::MAX_WORKER_BANS);
+        let many = many
+            .filter_map(|it| Some((it.len(), *it.first()?)))
+            .filter(|(_, node)| is_worker(node));
+        lines.extend(many.map(|(count, node)| {
+            format!(
+                "{count} bans: worker {node} has made them, and may keep {}",
+                ledger::MAX_WORKER_BANS
+            )
+        }));
+        lines
+    }
+
+    fn roles(&self) -> Arc<Roles> {
+        Arc::clone(&self.inputs.view().admitted.roles)
     }
 
     fn ledger(&self) -> Ledger {

@@ -1,7 +1,7 @@
 //! Keeps the ledgers of all members equal. Each node publishes a digest, and exchanges the differences with a member whose digest
 //! stays different. Both sides learn from an exchange, so it is enough if one can dial the other.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base::publish;
 use peers::fan_out;
@@ -50,8 +50,13 @@ impl Clients {
         let mut changes = self.ledger.subscribe();
         let mut differences: BTreeMap<NodeId, Difference> = BTreeMap::new();
         let mut hashed: Option<(u64, Digest)> = None;
+        let mut roles = Arc::default();
         loop {
             let view = self.inputs.members.borrow_and_update().clone();
+            if roles != view.admitted.roles {
+                roles = Arc::clone(&view.admitted.roles);
+                self.change(|ledger, now| ledger.limit_workers(&roles, now));
+            }
             let previous = self.previous_agents();
             self.change(|ledger, _| ledger.serve_previous(!previous.is_empty()));
             let ledger = changes.borrow_and_update().clone();

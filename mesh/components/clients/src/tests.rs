@@ -1,10 +1,12 @@
 //! Tests of bans on nodes whose clocks, disks and commands differ.
 
 mod histories;
+mod workers;
 
 use std::{fs, path::Path};
 
 use portolan_api::{AddBans, LiftBans, ReplaceBlockList};
+use portolan_model::Roles;
 
 use crate::{
     commands::{add, check, lift},
@@ -27,12 +29,12 @@ fn ban(range: &str, for_s: Option<u32>, jail: Option<&str>) -> AddBans {
 fn unban(ledger: &mut Ledger, node: &str, jail: Option<&str>) -> usize {
     let request =
         LiftBans { ranges: vec!["192.0.2.1".parse().unwrap()], jail: jail.map(str::to_owned) };
-    lift(ledger, &request, node, 0).1.len()
+    lift(ledger, &request, (node, &Roles::default()), 0).unwrap().1.len()
 }
 
 fn banned(for_s: Option<u32>) -> Ledger {
     let mut ledger = Ledger::default();
-    add(&mut ledger, &ban("192.0.2.1", for_s, None), "n1", 0).unwrap();
+    add(&mut ledger, &ban("192.0.2.1", for_s, None), ("n1", &Roles::default()), 0).unwrap();
     ledger
 }
 
@@ -121,12 +123,13 @@ fn a_change_writes_only_itself_and_a_torn_line_loses_nothing_else() {
     let mut store = Store::new(dir.path());
     let mut ledger = banned(None);
     let ranges = (1..5000_u32).map(|ip| std::net::IpAddr::from(ip.to_be_bytes()).into()).collect();
-    add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, "n1", 0).unwrap();
+    add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, ("n1", &Roles::default()), 0)
+        .unwrap();
     store.write(&ledger, now).unwrap();
     let read = |name| fs::read(dir.path().join(name)).unwrap();
     let whole = read("bans.json");
     unban(&mut ledger, "n1", None);
-    add(&mut ledger, &ban("192.0.2.2", Some(60), None), "n1", 0).unwrap();
+    add(&mut ledger, &ban("192.0.2.2", Some(60), None), ("n1", &Roles::default()), 0).unwrap();
     store.write(&ledger, now).unwrap();
     assert!(read("bans.json") == whole && read("bans.journal").len() < 500);
     let torn = [read("bans.journal"), b"{\"saved\":".to_vec()].concat();
@@ -138,7 +141,8 @@ fn a_change_writes_only_itself_and_a_torn_line_loses_nothing_else() {
 fn a_jail_replaces_and_lifts_only_its_own_ban() {
     let mut ledger = banned(None);
     for (node, jail) in [("n1", "web"), ("n1", "web"), ("n2", "web"), ("n1", "mail")] {
-        add(&mut ledger, &ban("192.0.2.1", Some(60), Some(jail)), node, 0).unwrap();
+        add(&mut ledger, &ban("192.0.2.1", Some(60), Some(jail)), (node, &Roles::default()), 0)
+            .unwrap();
     }
     assert_eq!(
         [Some("web"), Some("web"), None].map(|jail| unban(&mut ledger, "n1", jail)),
@@ -151,13 +155,14 @@ fn a_full_list_refuses_new_bans_and_renews_old_ones() {
     let mut ledger = banned(None);
     let ranges =
         (1..10_000_u32).map(|ip| std::net::IpAddr::from(ip.to_be_bytes()).into()).collect();
-    add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, "n1", 0).unwrap();
+    add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, ("n1", &Roles::default()), 0)
+        .unwrap();
     assert!(
-        add(&mut ledger, &ban("192.0.2.2", None, None), "n1", 0)
+        add(&mut ledger, &ban("192.0.2.2", None, None), ("n1", &Roles::default()), 0)
             .unwrap_err()
             .contains("holds 10000")
     );
-    add(&mut ledger, &ban("192.0.2.1", Some(5), None), "n2", 0).unwrap();
+    add(&mut ledger, &ban("192.0.2.1", Some(5), None), ("n2", &Roles::default()), 0).unwrap();
     assert_eq!((ledger.bans().count(), ledger.next_end()), (10_000, 5000));
 }
 

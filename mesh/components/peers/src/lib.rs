@@ -61,7 +61,14 @@ impl Peers {
 
     /// Sends a request to a member.
     pub async fn ask<R: Request>(&self, member: &Member, request: &R) -> Answer<R> {
-        self.ask_at(&member.name, member.addr, request).await.map(|(response, _)| response)
+        let (response, answer) = self.exchange(&member.name, member.addr, request).await?;
+        if answer.sender.is_some_and(|sender| sender != NodeId::of_name(&member.name)) {
+            let (name, ip) = (&member.name, member.addr.ip());
+            return Err(format!(
+                "member {name} ({ip}): another member answers at this address; check `portolan nodes`"
+            ));
+        }
+        Ok(response)
     }
 
     /// Sends a request to an agent that need not be a member. Also returns the round-trip time.
@@ -71,13 +78,24 @@ impl Peers {
         at: SocketAddr,
         request: &R,
     ) -> Result<(R::Response, Duration), String> {
+        self.exchange(name, at, request)
+            .await
+            .map(|(response, answer)| (response, answer.round_trip))
+    }
+
+    async fn exchange<R: Request>(
+        &self,
+        name: &str,
+        at: SocketAddr,
+        request: &R,
+    ) -> Result<(R::Response, portolan_gossip::Answer), String> {
         let (gossip, node) = (&self.gossip, NodeId::of_name(name));
         let message = request.encode().map_err(|error| error.to_string())?;
         let exchange = async {
             let answer = gossip.ask(gossip.stream_address(node, at).await, &message).await?;
             let response =
                 serde_json::from_slice(&answer.bytes).map_err(|_| StreamError::Closed)?;
-            Ok((response, answer.round_trip))
+            Ok((response, answer))
         };
         let failure = |reason: String| format!("member {name} ({}): {reason}", at.ip());
         let (error, is_heard) = match timeout(R::TIMEOUT, exchange).await {

@@ -11,7 +11,12 @@ use portolan_model::NodeId;
 
 use super::{Core, Output, StreamId, Timer};
 use crate::{
-    codec::{datagram, members::Update, records::Part, stream::Message},
+    codec::{
+        datagram,
+        members::Update,
+        records::{Digest, Part},
+        stream::Message,
+    },
     identity::Identity,
     table::log::LEFT,
     view::MemberState,
@@ -160,6 +165,26 @@ impl Core {
         self.open_pull(addr, Some(peer), full);
     }
 
+    /// Returns true if another member is alive, and no pull from it is open or paused.
+    pub(super) fn may_pull(&self, peer: NodeId, now: Duration) -> bool {
+        peer != self.me().node
+            && self.membership.known().get(&peer).is_some_and(|known| known.state.is_active())
+            && self.pulls.backoff.get(&peer).is_none_or(|(until, _)| *until <= now)
+            && self.pulls.outgoing.values().all(|(_, it)| it.peer() != Some(peer))
+    }
+
+    /// Pulls from a member, however recent the last pull is.
+    pub(super) fn pull_at_once(&mut self, peer: NodeId) {
+        if let Some(addr) = self.address_of(peer) {
+            self.open_pull(addr, Some(peer), false);
+        }
+    }
+
+    /// Returns the records that a peer lacks, as far as it takes them from this node.
+    pub(super) fn parts_for(&self, theirs: &[Digest], mask: u64) -> Vec<Part> {
+        self.table.parts(theirs, (mask, |owner| self.speaks_for(self.me().node, owner)), BUDGET)
+    }
+
     /// Pulls from a random peer, even if the hashes are equal.
     pub(super) fn pull_random(&mut self, now: Duration) {
         self.pulls.random += 1;
@@ -215,8 +240,18 @@ impl Core {
         }
     }
 
-    pub(super) fn message(&mut self, stream: StreamId, bytes: Bytes, now: Duration) {
+    pub(super) fn message(
+        &mut self,
+        (stream, sender): (StreamId, Option<NodeId>),
+        bytes: Bytes,
+        now: Duration,
+    ) {
         let message = match Message::decode(bytes) {
+            Ok(message) if self.is_restricted() && !self.is_from(sender, stream, &message) => {
+                self.stats.drops.misdirected += 1;
+                self.close(stream, now);
+                return;
+            }
             Ok(message) if !self.leaving => message,
             Ok(_) => {
                 self.close(stream, now);
@@ -234,6 +269,17 @@ impl Core {
         }
     }
 
+    /// Returns true if a message comes from the node that it, or an earlier one on its stream, names as the sender.
+    fn is_from(&self, sender: Option<NodeId>, stream: StreamId, message: &Message) -> bool {
+        let named = match (message, stream) {
+            (Message::Open { from, .. } | Message::Digest { from, .. }, _) => Some(from.node),
+            (Message::Datagram(bytes), _) => datagram::source(bytes.clone()).map(|it| it.node),
+            (_, StreamId::Out(id)) => self.pulls.outgoing.get(&id).and_then(|(_, it)| it.peer()),
+            (_, StreamId::In(_)) => self.pulls.incoming.get(&stream).map(|it| it.from.node),
+        };
+        matches!(message, Message::Busy) || sender.is_some() && named == sender
+    }
+
     pub(super) fn close(&mut self, stream: StreamId, now: Duration) {
         self.closed(stream, now);
         self.outputs.push(Output::Close { stream });
@@ -249,7 +295,7 @@ impl Core {
         let members = members
             .into_iter()
             .filter(|update| *update.id() != from || update.state() != State::Down);
-        self.membership.learn([first].into_iter().chain(members).collect(), now);
+        self.membership.learn(from.node, [first].into_iter().chain(members).collect(), now);
         self.run_effects(now);
     }
 
@@ -257,9 +303,12 @@ impl Core {
     pub(super) fn merge(&mut self, peer: NodeId, parts: Vec<Part>, now: Duration) -> bool {
         let before = self.table.hash();
         let mut useful = false;
-        let times = self.transmissions();
         for part in parts {
             let (owner, boot) = (part.owner, part.boot);
+            if !self.speaks_for(peer, owner) {
+                self.stats.drops.hearsay += 1;
+                continue;
+            }
             let (fresh, full) = self.table.merge(part, owner == peer, now);
             if full {
                 self.count_over_limit(owner);
@@ -273,7 +322,7 @@ impl Core {
                     self.membership.departed(owner, boot, now);
                 }
                 if pass_on {
-                    self.queue.push(owner, key, times, false);
+                    self.pass_on(owner, key);
                 }
             }
         }

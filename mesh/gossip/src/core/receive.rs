@@ -40,6 +40,9 @@ impl Core {
         };
         self.attempts.datagrams.clear(sender);
         match body {
+            Body::Notice(_) if !self.speaks_for(sender, self.me().node) => {
+                self.stats.drops.hearsay += 1;
+            }
             Body::Notice(known) => self.notice(sender, known, now),
             _ if sender == self.membership.me().node => self.stats.drops.misdirected += 1,
             Body::Membership(packet) => {
@@ -54,7 +57,11 @@ impl Core {
                     return;
                 }
                 for delta in deltas {
-                    self.delta(delta, now);
+                    if self.speaks_for(sender, delta.owner) {
+                        self.delta(delta, now);
+                    } else {
+                        self.stats.drops.hearsay += 1;
+                    }
                 }
                 self.compare(sender, header, now);
             }
@@ -89,7 +96,7 @@ impl Core {
                 if key == LEFT {
                     self.membership.departed(owner, boot, now);
                 }
-                self.queue.push(owner, key, self.transmissions(), false);
+                self.pass_on(owner, key);
             }
         }
     }

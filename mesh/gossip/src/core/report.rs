@@ -48,7 +48,9 @@ impl Core {
         for (node, member) in known {
             if let Some(name) = self.table.name(*node) {
                 let name = String::from_utf8_lossy(name);
-                if self.names.get(node).is_none_or(|known| *known != name) {
+                let is_own =
+                    || self.admitted.roles.trusts(*node) || NodeId::of_name(&name) == *node;
+                if self.names.get(node).is_none_or(|known| *known != name) && is_own() {
                     let before = self.names.insert(*node, name.to_string());
                     if before.is_none() && member.state.is_active() {
                         tracing::info!(member = %name, addr = %member.identity.addr, "member is up");

@@ -3,25 +3,33 @@
 use std::{net::SocketAddr, time::Instant};
 
 use portolan_identity::message::Stage;
+use portolan_model::NodeId;
 
 use super::{Driver, DriverError};
-use crate::{core::Input, trust::NOTE, view::Admitted};
+use crate::{
+    core::Input,
+    trust::{Credentials, NOTE},
+    view::Admitted,
+};
+
+/// Returns the nodes that credentials admit, or `None` while the shared key counts. A node that is no member itself admits no
+/// other node.
+pub(super) fn admitted(credentials: &Credentials, me: NodeId) -> Option<Admitted> {
+    let members = credentials.roster.members().iter();
+    let members = members.filter(|(_, member)| credentials.admits(&member.key));
+    (credentials.stage == Stage::Required).then(|| {
+        Admitted::only(members.map(|(node, _)| *node).chain([me])).with_roles(credentials.roles())
+    })
+}
 
 impl Driver {
-    /// Applies the latest credentials. A node that is no member itself admits no other node.
+    /// Applies the latest credentials.
     pub(super) fn take_credentials(&mut self) -> Result<bool, DriverError> {
-        let admitted = {
-            let credentials = self.credentials.borrow_and_update();
-            let Some(credentials) = credentials.as_ref() else { return Ok(false) };
+        let admitted = self.credentials.borrow_and_update().as_ref().and_then(|credentials| {
             self.cipher.set_credentials(credentials);
-            if credentials.stage < Stage::Required {
-                return Ok(false);
-            }
-            let members = credentials.roster.members().iter();
-            let members = members.filter(|(_, member)| credentials.admits(&member.key));
-            Admitted::only(members.map(|(node, _)| *node).chain([self.core.me().node]))
-        };
-        self.step(Input::Admitted(admitted))
+            admitted(credentials, self.core.me().node)
+        });
+        admitted.map_or(Ok(false), |admitted| self.step(Input::Admitted(admitted)))
     }
 
     /// Counts a packet of a node that has no admission.

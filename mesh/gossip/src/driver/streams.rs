@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use portolan_identity::{NodeKey, message::Stage};
+use portolan_model::NodeId;
 use portolan_model::shares::{Share, Shares, source};
 use tokio::{
     net::TcpStream,
@@ -27,7 +28,7 @@ use crate::{
     core::StreamId,
     encryption::{PAIRED, Secrets},
     question::{Answer, Question, answer_in, call_in, encode_answer, encode_call, question_in},
-    trust::{Call, Caller},
+    trust::{Call, Caller, Trust},
 };
 use cipher::{EncryptedStream, HELLO, read_exact};
 pub use error::StreamError;
@@ -58,6 +59,7 @@ pub(super) enum Event {
     Message {
         stream: StreamId,
         peer: SocketAddr,
+        sender: Option<NodeId>,
         bytes: Bytes,
     },
     /// The bytes that a stream received and sent, including encryption.
@@ -96,11 +98,11 @@ pub(super) struct Streams {
 struct Inboxes {
     events: mpsc::Sender<Event>,
     questions: Option<mpsc::Sender<Question>>,
-    calls: mpsc::Sender<Call>,
+    trust: Trust,
 }
 
 impl Streams {
-    pub(super) fn new(stream_timeout: Duration, calls: mpsc::Sender<Call>) -> Self {
+    pub(super) fn new(stream_timeout: Duration, trust: Trust) -> Self {
         let (sender, events) = mpsc::channel(EVENTS);
         Self {
             stream_timeout,
@@ -111,7 +113,7 @@ impl Streams {
             reserved: Shares::new(RESERVED, 1),
             handshakes: Arc::new(Mutex::new(Limiter::new(HANDSHAKES_PER_SECOND))),
             start: Instant::now(),
-            inboxes: Inboxes { events: sender, questions: None, calls },
+            inboxes: Inboxes { events: sender, questions: None, trust },
             events,
         }
     }
@@ -272,17 +274,19 @@ async fn converse(
             bytes = encrypted.read() => bytes?,
         };
         let caller = encrypted.caller();
+        let sender = inboxes.trust.node_of(caller);
         if let Some(call) = call_in(&bytes) {
             let wrap = |question| Call { caller, addr, question };
-            return answer(encrypted, call, Some(&inboxes.calls), wrap).await;
+            return answer(encrypted, (sender, call), Some(&inboxes.trust.calls), wrap).await;
         }
         if !matches!(caller, Caller::Shared | Caller::Member(_)) {
             return Err(StreamError::NotAdmitted);
         }
         if let Some(question) = question_in(&bytes) {
-            return answer(encrypted, question, inboxes.questions.as_ref(), |it| it).await;
+            return answer(encrypted, (sender, question), inboxes.questions.as_ref(), |it| it)
+                .await;
         }
-        let event = Event::Message { stream, peer: addr, bytes };
+        let event = Event::Message { stream, peer: addr, sender, bytes };
         if inboxes.events.send(event).await.is_err() {
             return Ok(());
         }
@@ -296,7 +300,7 @@ async fn converse(
 /// Passes a question to the program, and sends the answer.
 async fn answer<T>(
     encrypted: &mut EncryptedStream,
-    bytes: Bytes,
+    (sender, bytes): (Option<NodeId>, Bytes),
     questions: Option<&mpsc::Sender<T>>,
     wrap: impl FnOnce(Question) -> T,
 ) -> Result<(), StreamError> {
@@ -305,7 +309,7 @@ async fn answer<T>(
     };
     let (reply, answer) = oneshot::channel();
     // If the program has ended, `answer` returns an error.
-    drop(questions.send(wrap(Question { bytes, reply })).await);
+    drop(questions.send(wrap(Question { sender, bytes, reply })).await);
     if let Ok(answer) = answer.await {
         encrypted.write(&encode_answer(&answer)).await?;
     }
@@ -326,7 +330,7 @@ pub(crate) async fn ask(
         encrypted.write(question).await?;
         let message = encrypted.read().await?;
         let bytes = answer_in(&message).ok_or(StreamError::Closed)?;
-        Ok(Answer { bytes, round_trip })
+        Ok(Answer { sender: secrets.trust().node_of(encrypted.caller()), bytes, round_trip })
     };
     timeout_at(start + ASK_TIMEOUT, talk).await.unwrap_or(Err(StreamError::Stalled))
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use foca::State;
+use portolan_model::NodeId;
 
-use super::{Effect, Membership, MembershipTimer, Update};
+use super::{Effect, MAX_ANNOUNCES, Membership, MembershipTimer, Update};
 use crate::identity::Identity;
 
 /// The number of reported members that are checked at a time. Further reports are ignored, because
@@ -16,8 +17,39 @@ const ANNOUNCES: u32 = 3;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(150);
 
 impl Membership {
+    /// Returns the updates that foca should see. `takes_own` lets those about the sender pass unchecked.
+    ///
+    /// A restricted worker cannot introduce a member, or give one a new address or boot number. This node asks that member.
+    pub(super) fn filter_reports(
+        &mut self,
+        sender: NodeId,
+        updates: Vec<Update>,
+        takes_own: bool,
+        now: Duration,
+    ) -> Vec<Update> {
+        let (mut taken, mut rumoured) = (Vec::new(), Vec::new());
+        for update in updates {
+            let id = *update.id();
+            let is_hearsay = id.node != sender && !self.admitted.roles.trusts(sender);
+            let known = || self.state_of(id.node).map(|known| *known.id());
+            if id.node == sender && takes_own {
+                taken.push(update);
+            } else if !is_hearsay || id == self.me() || known() == Some(id) {
+                taken.extend(self.filter_report(update, is_hearsay));
+            } else if id.node != self.me().node
+                && update.state() != State::Down
+                && self.admitted.contains(id.node)
+                && known().is_none_or(|known| known.generation() < id.generation())
+            {
+                rumoured.push(id);
+            }
+        }
+        rumoured.into_iter().take(MAX_ANNOUNCES).for_each(|id| self.announce_to(id, now));
+        taken
+    }
+
     /// Returns the update if foca should see it.
-    pub(super) fn filter_report(&mut self, update: Update) -> Option<Update> {
+    fn filter_report(&mut self, update: Update, is_hearsay: bool) -> Option<Update> {
         let me = self.me();
         let id = *update.id();
         if id.node == me.node {
@@ -43,7 +75,10 @@ impl Membership {
             return Some(update);
         }
         let known = self.state_of(id.node)?;
-        if *known.id() != id || known.state() != State::Alive {
+        // The same worker may have invented the suspicion.
+        let is_doubted =
+            known.state() == State::Alive || is_hearsay && known.state() == State::Suspect;
+        if *known.id() != id || !is_doubted {
             return Some(update);
         }
         // Do not believe this report yet. A node that was cut off considers all others down. If the
@@ -67,12 +102,13 @@ impl Membership {
             None => (State::Down, 0),
         };
         let waits = self.reported_down.contains(&member.node);
+        let waits = waits && (state == State::Alive || self.admitted.roles.is_restricted());
         let after = match state {
-            State::Alive if waits && step < ANNOUNCES => {
+            State::Alive | State::Suspect if waits && step < ANNOUNCES => {
                 self.announce_to(member, now);
                 ANNOUNCE_INTERVAL
             }
-            State::Alive if waits && step == ANNOUNCES => {
+            State::Alive | State::Suspect if waits && step == ANNOUNCES => {
                 self.set_state(member, incarnation, State::Suspect, now);
                 self.timing.reported_down
             }

@@ -100,6 +100,10 @@ impl Host {
         self.tick_at = None;
     }
 
+    pub(super) fn identity(&self) -> Option<Identity> {
+        self.core.as_ref().map(Core::me)
+    }
+
     pub(super) fn lose_disk(&mut self) {
         self.disk = 0;
     }

@@ -330,17 +330,19 @@ impl World {
         let Some(connection) = self.network.connections.get_mut(&id) else {
             return;
         };
-        let (end, queue) = if connection.other.node == to {
-            (&connection.other, &mut connection.to_other)
+        let (from, end, queue) = if connection.other.node == to {
+            (connection.opener.node, &connection.other, &mut connection.to_other)
         } else {
-            (&connection.opener, &mut connection.to_opener)
+            (connection.other.node, &connection.opener, &mut connection.to_opener)
         };
         if queue.is_empty() {
             return;
         }
         let (node, life, stream) = (end.node, end.life, end.stream);
         let input = match queue.remove(0) {
-            Piece::Message(bytes) => Input::Message { stream, bytes },
+            Piece::Message(bytes) => {
+                Input::Message { stream, sender: Some(self.hosts[from].id), bytes }
+            }
             Piece::End => {
                 if let Some(ended) = self.network.connections.remove(&id) {
                     let End { node, life, stream } = ended.opener;

@@ -33,7 +33,7 @@ fn viewer() -> Table {
 
 /// Sends what `to` lacks, as in a pull. Returns the number of parts.
 fn pull(from: &Table, to: &mut Table) -> usize {
-    let parts = from.parts(&to.digests(u64::MAX), u64::MAX, usize::MAX);
+    let parts = from.parts(&to.digests(u64::MAX), (u64::MAX, |_| true), usize::MAX);
     let owned = from.me;
     let count = parts.len();
     for part in parts {
@@ -92,7 +92,7 @@ fn a_part_that_is_cut_by_its_budget_is_continued() {
     let mut viewer = viewer();
     let mut pulls = 0;
     loop {
-        let parts = one.parts(&viewer.digests(u64::MAX), u64::MAX, 20_000);
+        let parts = one.parts(&viewer.digests(u64::MAX), (u64::MAX, |_| true), 20_000);
         if parts.is_empty() {
             break;
         }

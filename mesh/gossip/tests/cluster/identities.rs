@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use portolan_gossip::{Caller, Credentials, StreamError, Trust, call_issuer};
-use portolan_identity::{Admission, NodeKey, Role, Roster, Secret, message::Stage};
+use portolan_identity::{
+    Admission, NodeKey, Role, Roster, Secret,
+    message::{Restriction, Stage},
+};
 use tokio::task::JoinSet;
 
 use crate::support::{Setup, records};
@@ -24,7 +27,12 @@ fn roster(members: u8) -> Roster {
 }
 
 fn credentials(number: u8, roster: Roster) -> Credentials {
-    Credentials { key: key(number), roster, stage: Stage::Required }
+    Credentials {
+        key: key(number),
+        roster,
+        stage: Stage::Required,
+        restriction: Restriction::default(),
+    }
 }
 
 fn trust(number: u8, roster: Roster) -> Trust {

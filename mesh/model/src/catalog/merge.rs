@@ -7,10 +7,10 @@ use std::{
 
 use imbl::OrdMap;
 
-use super::{Held, Owner, floating};
+use super::{Held, Owner, Owners, floating};
 use crate::{
     CanaryLinks, Network, NetworkName, NetworkView, NodeId, NodeState, PortHolders, Problem, Reach,
-    RecordKey, Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState,
+    RecordKey, Roles, Service, ServiceId, ServiceView, Slice, Snapshot, Standing, Task, TaskState,
     TaskView, canary, claims,
 };
 
@@ -18,8 +18,8 @@ use crate::{
 type Owned<'a> = (NodeId, &'a Owner, &'a Arc<Task>);
 
 /// Merges everything. The result shares unchanged objects with the last snapshot.
-pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapshot {
-    let mut snapshot = Snapshot::empty(last.me);
+pub(super) fn merge(owners: &Owners<'_>, roles: &Arc<Roles>, last: &Snapshot) -> Snapshot {
+    let mut snapshot = Snapshot { roles: Arc::clone(roles), ..Snapshot::empty(last.me) };
     let mut services: BTreeMap<ServiceId, Declared<Service>> = BTreeMap::new();
     let mut networks: BTreeMap<NetworkName, Declared<Network>> = BTreeMap::new();
     let mut tasks: Vec<Owned<'_>> = Vec::new();
@@ -27,7 +27,11 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
     let (mut addresses, mut placements, mut ended) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (&node, owner) in owners {
         let has_left = owner.has_left();
-        if !has_left && matches!(owner.reach, Reach::Silent { .. }) {
+        // The copies of restricted workers prove nothing, so the declarations of a signer outlast it, as copies.
+        let is_gone =
+            roles.is_restricted() && roles.is_signer(node) && (has_left || owner.node().is_none());
+        let declarer = |key| (!is_gone && owner.declares(key)).then_some(node);
+        if !has_left && !is_gone && matches!(owner.reach, Reach::Silent { .. }) {
             snapshot.silent.insert(node);
         }
         for (key, record) in &owner.records {
@@ -42,19 +46,18 @@ pub(super) fn merge(owners: &BTreeMap<NodeId, Owner>, last: &Snapshot) -> Snapsh
                         ended.insert(task);
                     }
                 }
+                Held::Network(it) if is_gone || !has_left => {
+                    Declared::add(&mut networks, it.name.clone(), declarer(key), it);
+                }
+                Held::Service(it) if is_gone || !has_left => {
+                    Declared::add(&mut services, it.id.clone(), declarer(key), it);
+                }
                 _ if has_left => {}
+                Held::Network(_) | Held::Service(_) => {}
                 Held::Node(record) => {
                     let nodes =
                         if owner.visible { &mut snapshot.nodes } else { &mut snapshot.away };
                     nodes.insert(node, Arc::clone(record));
-                }
-                Held::Network(network) => {
-                    let by = owner.declares(key).then_some(node);
-                    Declared::add(&mut networks, network.name.clone(), by, network);
-                }
-                Held::Service(service) => {
-                    let by = owner.declares(key).then_some(node);
-                    Declared::add(&mut services, service.id.clone(), by, service);
                 }
                 Held::Unserved(it) => Declared::add(&mut unserved, it.id.clone(), Some(node), it),
                 Held::Task(task) => tasks.push((node, owner, task)),
@@ -167,7 +170,7 @@ fn tasks_by_service<'a>(tasks: &[Owned<'a>]) -> HashMap<&'a ServiceId, Vec<&'a T
 }
 
 fn merge_networks(
-    owners: &BTreeMap<NodeId, Owner>,
+    owners: &Owners<'_>,
     declared: BTreeMap<NetworkName, Declared<Network>>,
     snapshot: &mut Snapshot,
 ) {

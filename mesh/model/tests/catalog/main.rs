@@ -2,3 +2,4 @@
 
 mod following;
 mod records;
+mod workers;

@@ -165,7 +165,7 @@ pub(super) const fn scramble(word: u64) -> u64 {
 }
 
 /// Returns the series of an id, and its number there.
-const fn split(id: u64) -> (u64, u32) {
+pub(super) const fn split(id: u64) -> (u64, u32) {
     let word = fold(fold(id).wrapping_mul(INVERSE)).wrapping_mul(INVERSE);
     (word >> NUMBER_BITS, (word % (1 << NUMBER_BITS)) as u32)
 }

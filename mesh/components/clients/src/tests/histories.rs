@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use ipnetwork::IpNetwork;
 use portolan_api::{AddBans, AddExemptions, LiftBans, MAX_LIST_ENTRIES};
+use portolan_model::Roles;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tempfile::TempDir;
 
@@ -90,11 +91,15 @@ impl World {
             0..=4 => {
                 let for_s = [None, Some(3600), Some(7 * 86_400)][random.random_range(0..3)];
                 let request = AddBans { ranges, for_s, ..AddBans::default() };
-                add(ledger, &request, "n", now).map(|it| it.0).unwrap_or_default()
+                add(ledger, &request, ("n", &Roles::default()), now)
+                    .map(|it| it.0)
+                    .unwrap_or_default()
             }
             5 => {
                 ranges.retain(|_| random.random());
-                lift(ledger, &LiftBans { ranges, jail: None }, "n", now).0
+                lift(ledger, &LiftBans { ranges, jail: None }, ("n", &Roles::default()), now)
+                    .unwrap()
+                    .0
             }
             6 => {
                 let version = ListVersion {
@@ -208,8 +213,10 @@ fn renewals_take_no_room_and_the_newest_unban_is_forgotten_last() {
     let ranges: Vec<IpNetwork> =
         (0..100).map(|it| IpNetwork::V4(Ipv4Addr::from_bits(it).into())).collect();
     let request = AddBans { ranges: ranges.clone(), for_s: Some(60), ..AddBans::default() };
-    let old: Vec<Delta> = (0..5).map(|_| add(&mut ledger, &request, "n", 0).unwrap().0).collect();
-    lift(&mut ledger, &LiftBans { ranges, jail: None }, "n", 0);
+    let old: Vec<Delta> = (0..5)
+        .map(|_| add(&mut ledger, &request, ("n", &Roles::default()), 0).unwrap().0)
+        .collect();
+    lift(&mut ledger, &LiftBans { ranges, jail: None }, ("n", &Roles::default()), 0).unwrap();
     let all = ledger.select(|_| true, 0).ended;
     let own: Vec<_> = all.iter().filter(|it| it.stamp > 0).collect();
     assert!(own.len() == 1 && own[0].len() == 1, "{own:?}");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BUDGET, Outgoing};
+use super::Outgoing;
 use crate::{
     codec::{
         datagram::{self, Body},
@@ -43,13 +43,14 @@ impl Core {
                     self.close(stream, now);
                     return;
                 }
+                let known = known.filter(|_| self.speaks_for(from.node, self.me().node));
                 if !self.is_accepted(known, now) {
                     self.close(stream, now);
                     return;
                 }
                 let before = self.membership.hash();
                 self.learn(from, members, now);
-                let parts = self.table.parts(&digests, differing, BUDGET);
+                let parts = self.parts_for(&digests, differing);
                 let useful = !parts.is_empty() || before != self.membership.hash();
                 if let Some((_, request)) = self.pulls.outgoing.get_mut(&id) {
                     *request = Outgoing::Pull { peer: Some(from.node), useful };
@@ -60,6 +61,7 @@ impl Core {
                     parts,
                 };
                 self.reply(stream, &answer);
+                self.fetch_first_hand(from.node, &digests, now);
             }
             (Outgoing::Pull { peer, useful }, Message::Parts(parts)) => {
                 let owner = peer.unwrap_or(self.membership.me().node);
@@ -75,7 +77,9 @@ impl Core {
                     self.back_off(peer, now);
                 }
                 self.accepted_by_seed();
-                self.set_synced(now);
+                if self.completes_view(owner) {
+                    self.set_synced(now);
+                }
             }
             _ => {
                 self.close(stream, now);

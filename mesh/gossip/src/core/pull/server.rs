@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{BUDGET, Incoming};
+use super::Incoming;
 use crate::{
     codec::{
         datagram::{self, Body},
@@ -59,9 +59,10 @@ impl Core {
                 }
                 self.learn(from, members, now);
                 self.merge(from.node, parts, now);
-                let parts = self.table.parts(&digests, mask, BUDGET);
+                let parts = self.parts_for(&digests, mask);
                 self.reply(stream, &Message::Parts(parts));
                 self.outputs.push(Output::Close { stream });
+                self.fetch_first_hand(from.node, &digests, now);
             }
             Message::Digest { .. } | Message::Parts(_) | Message::Busy => {
                 self.stats.drops.malformed += 1;

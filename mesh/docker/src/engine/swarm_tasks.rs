@@ -1,0 +1,103 @@
+//! What a Swarm knows about some tasks.
+
+use std::{collections::BTreeMap, path::Path};
+
+use portolan_model::{Service, TaskId};
+use portolan_provider::Labels;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{Client, EngineError, http};
+
+/// The number of tasks in one request.
+const AT_ONCE: usize = 100;
+/// The length of the id of a task in a Swarm. The engine would take a shorter one for a prefix.
+const ID_LENGTH: usize = 25;
+
+/// A task as a manager lists it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SwarmTask {
+    /// The id of its node.
+    pub node: String,
+    /// The id of its service.
+    pub service: String,
+    /// True if its own engine has reported its end. A manager sets `orphaned` and `rejected` also for a silent node, whose
+    /// containers may still serve.
+    pub has_ended: bool,
+    /// The greatest weight that its labels allow.
+    pub max_weight: u16,
+}
+
+/// Asks a manager's engine about some tasks. The result lacks those that the Swarm does not know. It drops a task that was scaled
+/// away once that has ended, or a day after its node fell silent.
+pub async fn swarm_tasks(
+    socket: &Path,
+    ids: &[TaskId],
+) -> Result<BTreeMap<TaskId, SwarmTask>, EngineError> {
+    let ids: Vec<&str> =
+        ids.iter().map(TaskId::as_str).filter(|id| id.len() == ID_LENGTH).collect();
+    let (client, mut tasks) = (Client::connect(socket).await?, BTreeMap::new());
+    for some in ids.chunks(AT_ONCE) {
+        let filters = serde_json::json!({ "id": some }).to_string();
+        let path = format!("/tasks?filters={}", http::escape(&filters));
+        let listed: Vec<Value> =
+            serde_json::from_value(client.get(&path).await?).map_err(|error| {
+                EngineError::Broken { path: "/tasks".to_owned(), source: error.into() }
+            })?;
+        tasks.extend(listed.iter().filter_map(read));
+    }
+    Ok(tasks)
+}
+
+fn read(task: &Value) -> Option<(TaskId, SwarmTask)> {
+    let text = |pointer| task.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let labels = task.pointer("/Spec/ContainerSpec/Labels").and_then(Value::as_object);
+    let labels =
+        labels.into_iter().flatten().filter_map(|(name, it)| Some((name.as_str(), it.as_str()?)));
+    // No manager knows the labels of the image.
+    let takes_image_labels =
+        labels.clone().any(|(name, it)| name == "portolan.image_labels" && it != "false");
+    let weight =
+        Labels::apply(labels, "", &mut Service::new(text("/ServiceID").parse().ok()?)).weight;
+    let listed = SwarmTask {
+        node: text("/NodeID").to_owned(),
+        service: text("/ServiceID").to_owned(),
+        has_ended: matches!(text("/Status/State"), "complete" | "shutdown" | "failed"),
+        max_weight: if takes_image_labels { u16::MAX } else { weight.unwrap_or(1).max(1) },
+    };
+    Some((text("/ID").parse().ok()?, listed))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn what_a_swarm_concludes_from_silence_ends_no_task() {
+        let has_ended = |state| {
+            let task = json!({"ID": "a", "ServiceID": "s", "DesiredState": "shutdown", "Status": {"State": state}});
+            read(&task).unwrap().1.has_ended
+        };
+        assert_eq!(
+            ["running", "orphaned", "rejected", "shutdown"].map(has_ended),
+            [false, false, false, true]
+        );
+    }
+
+    #[test]
+    fn the_labels_limit_the_weight() {
+        let most = |labels| {
+            let task =
+                json!({"ID": "a", "ServiceID": "s", "Spec": {"ContainerSpec": {"Labels": labels}}});
+            read(&task).unwrap().1.max_weight
+        };
+        let labels = [
+            json!(null),
+            json!({"portolan.weight": "5"}),
+            json!({"portolan.image_labels": "true"}),
+        ];
+        assert_eq!(labels.map(most), [1, 5, u16::MAX]);
+    }
+}
