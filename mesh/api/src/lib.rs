@@ -39,6 +39,7 @@
 //! | GET `/v1/join` | | [`Joining`] |
 //! | GET `/v1/identity` | | [`IdentityList`] |
 //! | POST `/v1/identity/on` | [`SwitchToIdentities`] | [`Signed`] |
+//! | POST `/v1/identity/restrict` | [`RestrictWorkers`] | [`Signed`] |
 //! | POST `/v1/identity/tokens`, DELETE `/v1/identity/tokens` | [`NewToken`] | [`IssuedToken`], [`Revoked`] |
 //! | POST `/v1/node/remove` | [`RemoveNode`] | [`Signed`] |
 //! | POST `/v1/node/promote`, `/v1/identity/recover` | [`NamedNode`] | [`Signed`] |

@@ -403,7 +403,9 @@ fn a_restriction_slows_neither_a_change_nor_the_return_of_a_worker_without_signe
     for nodes in [5, 50] {
         let mut world = restricted(nodes, 1);
         assert!(time_of_change(&mut world, 4) <= time_of_change(&mut cluster(nodes, 1), 4));
-        for node in [0, 1, 4] { world.kill(node); }
+        for node in [0, 1, 4] {
+            world.kill(node);
+        }
         settle(&mut world, 10 * SECOND);
         world.start_with(4, [0, 3].into());
         settle(&mut world, 8 * SECOND);

@@ -1,7 +1,7 @@
 //! A Swarm that `portolan swarm install` has set up, with a proxy and an application under load, while its operator drains,
 //! reboots, renames and prunes nodes. Only the clients of the node at hand may notice.
 //!
-//! `CHAOS_CHORES=Drain,Prune` selects some chores.
+//! `CHAOS_CHORES=Drain,Prune` selects some chores. The workers are restricted, unless `CHAOS_UNRESTRICTED` is set.
 
 use std::{
     env, fs,
@@ -152,6 +152,9 @@ pub(crate) fn run(seed: u64, length: Duration) -> Result<()> {
 impl Swarm {
     fn start() -> Result<Self> {
         let cluster = installation::installed_swarm("day")?;
+        if env::var_os("CHAOS_UNRESTRICTED").is_none() {
+            sh(cluster.engine(0)?, "$PORTOLAN swarm install --restrict-workers")?;
+        }
         cluster.load_programs(&["haproxy"], &[("haproxy:lts", HAPROXY)])?;
         fs::write(cluster.file(0, "haproxy.cfg"), HAPROXY_CFG)?;
         let stack = cluster.file(0, "shop.yml");
@@ -342,6 +345,10 @@ impl Swarm {
                 let identity = ask(engine, "identity")?;
                 let signers = rows(&identity["nodes"]).filter(|it| it["signer"] == true).count();
                 ensure!((rows(&identity["nodes"]).count(), signers) == (NODES, 1), "{identity:#}");
+                ensure!(
+                    identity["restricts_workers"] == env::var_os("CHAOS_UNRESTRICTED").is_none(),
+                    "{identity:#}"
+                );
             }
             self.holder().map(|_| Some(()))
         })

@@ -2,6 +2,7 @@
 
 mod docker;
 mod machine;
+mod theft;
 mod wait;
 
 use std::{

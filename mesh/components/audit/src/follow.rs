@@ -27,6 +27,8 @@ const MAX_ASKED_EACH: usize = 200;
 struct Round {
     restriction: u64,
     workers: BTreeMap<NodeId, Worker>,
+    /// The ids in the Swarm of distrusted workers. They outlast a change of the name.
+    distrusted_ids: BTreeSet<String>,
     /// The times at which a manager last looked for a surplus, and last made all tasks due.
     rechecked: (Instant, Instant),
     /// True if a service may have a surplus.
@@ -149,7 +151,14 @@ impl Round {
         let workers =
             stored.map(|(node, it)| (*node, Worker::new(*node, Some(it.clone())))).collect();
         let now = Instant::now();
-        Self { restriction, workers, rechecked: (now, now), may_have_surplus: true, failures: 0 }
+        Self {
+            restriction,
+            workers,
+            distrusted_ids: BTreeSet::new(),
+            rechecked: (now, now),
+            may_have_surplus: true,
+            failures: 0,
+        }
     }
 
     fn summary(&self, held: &Held, signer: NodeId, worker: NodeId) -> Option<Summary> {
@@ -177,7 +186,7 @@ impl Round {
     fn observe(&mut self, cx: &Context, held: &Held) {
         let (roles, now) = (&cx.view.admitted.roles, Instant::now());
         self.workers.retain(|node, _| roles.workers.contains_key(node));
-        for node in roles.workers.keys().filter(|node| **node != cx.view.me) {
+        for (node, id) in roles.workers.iter().filter(|(node, _)| **node != cx.view.me) {
             let summaries =
                 roles.signers.keys().filter_map(|signer| self.summary(held, *signer, *node));
             let is_distrusted = summaries.into_iter().any(|it| it.is_distrusted);
@@ -185,9 +194,10 @@ impl Round {
             if let Some(owner) = held.get(node) {
                 worker.observe(&owner.records, &cx.snapshot, is_alive(cx, *node), now);
             }
-            if is_distrusted {
+            if is_distrusted || id.as_ref().is_some_and(|id| self.distrusted_ids.contains(id)) {
                 worker.distrust();
             }
+            self.distrusted_ids.extend(id.iter().filter(|_| worker.is_distrusted()).cloned());
         }
     }
 

@@ -49,7 +49,8 @@ impl World {
         else {
             return;
         };
-        let boot = self.pick([real.boot, real.boot, real.boot - 1, real.boot + 1, u64::MAX]);
+        let boot =
+            self.pick([real.boot, real.boot, real.boot - 1, real.boot.saturating_add(1), u64::MAX]);
         let forged = Identity {
             boot,
             addr: self.pick([real.addr, from.addr]),

@@ -1,9 +1,9 @@
 //! A Swarm decides which nodes are admitted: nobody handles a token.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, rows};
 use portolan_testbed::wait_until;
 use serde_json::Value;
 
@@ -101,4 +101,48 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     reinstall(&mut cluster, 2)?;
     cluster.wait_problem(2, "this node of the Swarm was removed")?;
     wait_admitted(&cluster, 0, "n1 n2*")
+}
+
+#[test]
+fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Result<()> {
+    let mut cluster = swarm("pl-limit")?;
+    cluster.load_images()?;
+    cluster.cli(0, &["identity", "restrict", "on"])?;
+    cluster.docker(
+        0,
+        "service create -d --name web -p 8080:80 --constraint node.hostname==n2 web:blue",
+    )?;
+    cluster.wait_served("web", 1)?;
+    cluster.docker(1, "run -d --name own --label portolan.publish=8081:80 web:blue")?;
+    cluster
+        .wait_problem(1, "container own: declaring service own by its labels needs a manager")?;
+    cluster.docker(1, "rm -f own")?;
+    let refused = cluster.try_cli(2, &["task", "add", "web", "--address", "10.77.0.13"])?;
+    ensure!(refused.stderr.contains("needs a manager"), "{}", refused.stderr);
+
+    cluster.steal(2)?;
+    cluster.wait_served("web", 1)?;
+    let _invented = cluster.whoami("fake", 2, "web")?;
+    for node in 0..2 {
+        let named =
+            |problems: &Value| problems["findings"].to_string().contains("worker_distrusted");
+        cluster.wait_within(Duration::from_secs(10), node, "n3 is named", &["status"], named)?;
+        cluster.wait_problem(node, "node n3: it has published a task")?;
+    }
+    // The real task comes after the next invented one, and so shows that all nodes have heard of that.
+    let _next = cluster.whoami("fake2", 2, "web")?;
+    cluster.docker(
+        0,
+        "service create -d --name real -p 8082:80 --constraint node.hostname==n3 web:blue",
+    )?;
+    cluster.wait_served("real", 1)?;
+    cluster.reload(0)?;
+    for node in 0..2 {
+        cluster.wait_healthy(node, "real", 1)?;
+        let tasks = cluster.json(node, &["tasks"])?;
+        ensure!(rows(&tasks).count() == 2, "{tasks:#}");
+    }
+    cluster.docker(0, "node rm --force n3")?;
+    cluster.docker(0, "service rm real")?;
+    (0..2).try_for_each(|node| cluster.wait_no_problem(node))
 }

@@ -5,6 +5,7 @@ mod restore;
 mod signers;
 mod switch;
 mod tokens;
+mod workers;
 
 use std::fs;
 

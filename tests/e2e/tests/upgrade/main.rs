@@ -299,3 +299,36 @@ fn both_versions_share_bans(cluster: &Cluster) -> Result<()> {
     })?;
     cluster.cli(0, &["unban", "--exempt", "192.0.2.1"]).map(drop)
 }
+
+#[test]
+#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
+fn workers_are_restricted_only_without_earlier_agents() -> Result<()> {
+    let previous = path_in("PORTOLAN_PREVIOUS")?;
+    let mut cluster = Cluster::prepare("limit", Options::nodes(2))?;
+    cluster.install(0, &binary()?)?;
+    cluster.install(1, &previous)?;
+    (0..2).try_for_each(|node| cluster.start_agent(node))?;
+    cluster.wait_ready()?;
+    cluster.cli(0, &["identity", "on"])?;
+    let refused = cluster.try_cli(0, &["identity", "restrict", "on"])?;
+    ensure!(refused.stderr.contains("node n2: its agent of version 0.4"), "{}", refused.stderr);
+
+    let start = |cluster: &mut Cluster, node, program: &Path| {
+        cluster.kill_agent(node)?;
+        cluster.install(node, program)?;
+        cluster.start_agent(node)?;
+        cluster.wait_ready()
+    };
+    start(&mut cluster, 1, &binary()?)?;
+    wait_until(PATIENCE, "the restriction", || {
+        cluster.cli(0, &["identity", "restrict", "on"]).map(Some)
+    })?;
+    start(&mut cluster, 1, &previous)?;
+    cluster.wait_problem(0, "does not know that workers are restricted")?;
+    // The state of a signer that has restricted its workers opens in the earlier version.
+    start(&mut cluster, 0, &previous)?;
+    cluster.apply(1, &stack("web", 8080))?;
+    cluster
+        .wait_for(0, "the worker's service", &["services"], |it| it[0]["name"] == "web")
+        .map(drop)
+}
