@@ -10,14 +10,13 @@ use portolan_plane::Clients as Addresses;
 use crate::{
     Clients,
     exempt::Spared,
+    form::{check_form, check_text},
     ledger::{Delta, Ledger, MAX_BANS, MAX_WORKER_BANS, is_single_client},
     monotonic_ms,
 };
 
 /// The shortest prefixes of IPv4 and IPv6 that need no `--force`.
 const WIDEST: (u8, u8) = (16, 32);
-/// The longest reason and the longest name of a jail, in bytes.
-const MAX_TEXT: usize = 200;
 
 /// The part of the ledger that other nodes need, and the entries that the user is shown.
 pub(crate) type Change = (Delta, Vec<BanRow>);
@@ -120,25 +119,6 @@ pub(crate) fn check(request: &AddBans, spared: &Spared, swarm: &Addresses) -> Re
         };
         Err(format!("{} {fault}", range_text(*range)))
     })
-}
-
-pub(crate) fn check_text(text: &str) -> Result<(), String> {
-    if text.len() > MAX_TEXT || text.contains(char::is_control) {
-        return Err(format!(
-            "the reason or the jail's name is too long or has control characters; write one line of up to {MAX_TEXT} bytes"
-        ));
-    }
-    Ok(())
-}
-
-pub(crate) fn check_form(range: IpNetwork) -> Result<(), String> {
-    if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
-        return Err(format!(
-            "{} is not a range in its usual form; write its first address, and IPv4 as IPv4",
-            range_text(range)
-        ));
-    }
-    Ok(())
 }
 
 /// Returns true if a range has a shorter prefix than the limit for its IP version.

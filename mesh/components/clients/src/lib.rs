@@ -10,6 +10,7 @@ mod enforce;
 mod exchange;
 mod exempt;
 mod filter;
+mod form;
 mod ledger;
 mod lists;
 mod report;

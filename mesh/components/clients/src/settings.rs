@@ -11,7 +11,8 @@ use tokio::task::block_in_place;
 
 use crate::{
     Clients,
-    commands::{Change, check_form, check_text, is_wider},
+    commands::{Change, is_wider},
+    form::{check_form, check_text},
     ledger::{Delta, Ledger, ListVersion, SettingKind},
     lists::{Content, MAX_NAME, is_name},
 };

@@ -1,5 +1,9 @@
 //! Tests of the catalog beside a restricted worker that publishes anything.
-#![expect(clippy::unwrap_used, reason = "a test that cannot set up has failed")]
+#![expect(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test that cannot set up has failed"
+)]
 
 use std::{net::Ipv4Addr, sync::Arc};
 
@@ -167,19 +171,19 @@ fn of_others(snapshot: &Snapshot) -> String {
     let networks = snapshot
         .networks
         .values()
-        .map(|it| (&it.network, Vec::from_iter(it.slices.iter().filter(|it| is_other(it.0)))));
+        .map(|it| (&it.network, it.slices.iter().filter(|it| is_other(it.0)).collect::<Vec<_>>()));
     let addresses = snapshot.floating().map(|(ip, options, _)| (ip, options));
     let all = (
-        (Vec::from_iter(services), &snapshot.removed_services, &snapshot.unserved_services),
+        (services.collect::<Vec<_>>(), &snapshot.removed_services, &snapshot.unserved_services),
         (
-            Vec::from_iter(networks),
+            networks.collect::<Vec<_>>(),
             &snapshot.removed_networks,
-            Vec::from_iter(addresses),
+            addresses.collect::<Vec<_>>(),
             &snapshot.placements,
         ),
-        Vec::from_iter(snapshot.tasks.values().filter(|it| is_other(&it.node))),
-        Vec::from_iter(snapshot.nodes.iter().filter(|it| is_other(it.0))),
-        Vec::from_iter(snapshot.tunnel_ends().into_iter().filter(|it| is_other(&it.0))),
+        snapshot.tasks.values().filter(|it| is_other(&it.node)).collect::<Vec<_>>(),
+        snapshot.nodes.iter().filter(|it| is_other(it.0)).collect::<Vec<_>>(),
+        snapshot.tunnel_ends().into_iter().filter(|it| is_other(&it.0)).collect::<Vec<_>>(),
         (snapshot.encryption(), snapshot.docker_setting()),
     );
     format!("{all:#?}")
@@ -217,7 +221,13 @@ fn a_promotion_and_a_demotion_take_effect_at_once() {
     catalog.change_owner(id(3), true, [(new.key(), Some(new))]);
     let services = [&[0][..], &[0, 3], &[3]].map(|signers| {
         catalog.set_roles(&roles(signers), false);
-        Vec::from_iter(catalog.snapshot(true).services.keys().map(ToString::to_string)).join(" ")
+        catalog
+            .snapshot(true)
+            .services
+            .keys()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(" ")
     });
     assert_eq!(services, ["web", "new web", "new"]);
 }

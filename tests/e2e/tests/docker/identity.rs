@@ -122,7 +122,7 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
 
     cluster.steal(2)?;
     cluster.wait_served("web", 1)?;
-    let _invented = cluster.whoami("fake", 2, "web")?;
+    cluster.cli(2, &["task", "add", "web", "--address", "10.77.0.13"])?;
     for node in 0..2 {
         let named =
             |problems: &Value| problems["findings"].to_string().contains("worker_distrusted");
@@ -130,7 +130,7 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
         cluster.wait_problem(node, "node n3: it has published a task")?;
     }
     // The real task comes after the next invented one, and so shows that all nodes have heard of that.
-    let _next = cluster.whoami("fake2", 2, "web")?;
+    cluster.cli(2, &["task", "add", "web", "--address", "10.77.0.99"])?;
     cluster.docker(
         0,
         "service create -d --name real -p 8082:80 --constraint node.hostname==n3 web:blue",

@@ -13,7 +13,7 @@ use super::{
     BanEntry, Delta, Ledger, Series,
     tombstones::{NUMBER_BITS, Tombstones, scramble, split},
 };
-use crate::commands::{check_form, check_text};
+use crate::form::{check_form, check_text};
 
 /// The most bans of one worker at a time.
 pub(crate) const MAX_WORKER_BANS: usize = 1000;

@@ -21,7 +21,7 @@ fn refuses_stack(cluster: &Cluster, node: usize, stack: &str) -> Result<()> {
 
 fn wait_bans(cluster: &Cluster, node: usize, expected: &str) -> Result<()> {
     let ranges =
-        |bans: &_| Vec::from_iter(rows(bans).filter_map(|it| it["range"].as_str())).join(" ");
+        |bans: &_| rows(bans).filter_map(|it| it["range"].as_str()).collect::<Vec<_>>().join(" ");
     cluster.wait_for(node, expected, &["bans"], |bans| ranges(bans) == expected).map(drop)
 }
 

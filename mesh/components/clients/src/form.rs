@@ -1,0 +1,26 @@
+//! The checks of the form of ranges and texts, for commands and for what other nodes send.
+
+use ipnetwork::IpNetwork;
+use portolan_api::range_text;
+
+/// The longest reason and the longest name of a jail, in bytes.
+const MAX_TEXT: usize = 200;
+
+pub(crate) fn check_text(text: &str) -> Result<(), String> {
+    if text.len() > MAX_TEXT || text.contains(char::is_control) {
+        return Err(format!(
+            "the reason or the jail's name is too long or has control characters; write one line of up to {MAX_TEXT} bytes"
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_form(range: IpNetwork) -> Result<(), String> {
+    if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
+        return Err(format!(
+            "{} is not a range in its usual form; write its first address, and IPv4 as IPv4",
+            range_text(range)
+        ));
+    }
+    Ok(())
+}
