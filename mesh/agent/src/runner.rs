@@ -522,6 +522,10 @@ impl Runner {
                 engine.push(Problem::new(Code::DockerObjectInvalid, subject, finding.text));
             }
         }
+        let lost = self.node.lost_declarations().into_iter();
+        engine.extend(lost.map(|(name, text)| {
+            Problem::new(Code::DeclarationLost, format!("service {name}"), text)
+        }));
         let refused = self.node.refused().into_iter();
         engine.extend(
             refused.map(|it| {

@@ -127,7 +127,13 @@ pub(super) async fn identity(client: &Client, args: IdentityArgs) -> Result<(), 
             } else {
                 "every member may change the cluster"
             };
-            show(listing.format, &signed, |signed| outcome(done, signed))
+            show(listing.format, &signed, |signed| match &signed.unconfirmed[..] {
+                [] => outcome(done, signed),
+                names => format!(
+                    "{done}\nnot confirmed by these members, which follow when they next reach a signer: {}\n",
+                    shorten(names, SHOWN)
+                ),
+            })
         }
         Some(IdentityCommand::Recover(NodeArgs { name, listing })) => {
             let node = NamedNode { name: name.clone() };

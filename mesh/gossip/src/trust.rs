@@ -51,6 +51,7 @@ impl Credentials {
         for (node, member) in self.roster.members() {
             if member.role() == Role::Signer {
                 roles.signers.insert(*node, member.name.clone());
+                roles.manager_ids.extend(member.swarm.clone().map(|it| it.node));
             } else {
                 roles.workers.insert(*node, member.swarm.clone().map(|it| it.node));
             }

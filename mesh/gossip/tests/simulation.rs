@@ -408,6 +408,6 @@ fn a_restriction_slows_neither_a_change_nor_the_return_of_a_worker_without_signe
         }
         settle(&mut world, 10 * SECOND);
         world.start_with(4, [0, 3].into());
-        settle(&mut world, 8 * SECOND);
+        settle(&mut world, 4 * SECOND);
     }
 }

@@ -133,8 +133,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if identities_are_due(&deployed, &reports) {
         identities::switch(&manager, &deployed, &fit, args.target.timeout).await?;
     }
-    let is_restricted = reports.values().any(|report| report.restricts_workers);
-    if args.restrict_workers && !reports.values().all(|report| report.restricts_workers) {
+    let restricted = reports.values().filter(|report| report.restricts_workers).count();
+    // A repaired manager has the setting from one node, which may have lied.
+    let is_restricted = 2 * restricted > reports.len();
+    if (args.restrict_workers || is_restricted) && restricted < reports.len() {
         identities::restrict(&manager, &deployed, &fit, args.target.timeout).await?;
     } else if !is_restricted
         && deployed.wants_identities()

@@ -12,8 +12,8 @@ use std::{
 };
 
 use crate::{
-    NetworkName, NodeId, Reach, Record, RecordKey, Roles, Service, Snapshot, TaskId, TaskView,
-    Verdict, Verdicts,
+    NetworkName, NodeId, Reach, Record, RecordKey, Roles, Service, ServiceId, Snapshot, TaskId,
+    TaskView, Verdict, Verdicts,
 };
 use owner::{Held, Owner, Owners};
 use workers::{Filter, Outcome};
@@ -166,6 +166,14 @@ impl Catalog {
         self.owners.keys()
     }
 
+    /// Returns true if a signer publishes a service or its removal.
+    pub fn is_known_to_signers(&self, id: &ServiceId) -> bool {
+        let key = RecordKey::Service(id.clone());
+        self.owners
+            .iter()
+            .any(|(node, it)| self.roles.is_signer(*node) && it.records.contains_key(&key))
+    }
+
     /// Returns true if a node publishes a task, even if the task is known to have ended.
     pub fn has_task(&self, id: &TaskId) -> bool {
         let key = RecordKey::Task(id.clone());
@@ -203,6 +211,7 @@ impl Catalog {
             let distrusted =
                 verdicts.workers.iter().filter(|(_, it)| matches!(it, Verdict::Only(_)));
             self.merged = Snapshot {
+                is_recovering: filter.is_recovering(),
                 distrusted: distrusted.map(|(node, _)| *node).collect(),
                 lost_claims: self.filtered.lost_claims.clone(),
                 ..merge::merge(&owners, roles, &self.merged)

@@ -13,6 +13,8 @@ pub struct Roles {
     pub restriction: Option<u64>,
     /// The signers, with their names.
     pub signers: BTreeMap<NodeId, String>,
+    /// The ids in the Swarm of the signers that have one.
+    pub manager_ids: BTreeSet<String>,
     /// The workers, each with its id in the Swarm if it has one.
     pub workers: BTreeMap<NodeId, Option<String>>,
     /// The nodes that were members, and are none now.
@@ -91,6 +93,13 @@ impl Snapshot {
     /// Returns true if this node is a worker, and workers are restricted.
     pub fn is_restricted_worker(&self) -> bool {
         !self.roles.trusts(self.me)
+    }
+
+    /// Returns true if more than half of the workers are alive, or if there are none.
+    pub fn has_most_workers(&self) -> bool {
+        let workers = &self.roles.workers;
+        workers.is_empty()
+            || 2 * self.nodes.keys().filter(|it| workers.contains_key(it)).count() > workers.len()
     }
 
     /// Fails on a restricted worker, with [`Roles::refusal`].

@@ -165,6 +165,8 @@ pub struct Snapshot {
     pub placements: BTreeMap<NodeId, Arc<Placement>>,
     /// The roles of the members.
     pub roles: Arc<Roles>,
+    /// True if this node is the only signer, has lost its state, and takes the settings from the restricted workers.
+    pub is_recovering: bool,
     /// The restricted workers whose tasks count only once the Swarm has confirmed them.
     pub distrusted: BTreeSet<NodeId>,
     /// The claims of addresses that have lost to those of other nodes, while workers are restricted.
@@ -191,6 +193,7 @@ impl Snapshot {
             addresses: BTreeMap::new(),
             placements: BTreeMap::new(),
             roles: Arc::default(),
+            is_recovering: false,
             distrusted: BTreeSet::new(),
             lost_claims: BTreeSet::new(),
         }

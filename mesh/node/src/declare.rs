@@ -150,8 +150,10 @@ impl Node {
 
     /// Removes a stack with all its services and networks, a single service, or an unused network.
     pub fn remove(&mut self, name: &str, now_ms: u64) -> Result<Removed, DeclareError> {
-        if self.snapshot.is_restricted_worker() && self.forget_void(name) {
-            return Ok(Removed { services: vec![name.to_owned()], networks: Vec::new() });
+        if self.snapshot.is_restricted_worker()
+            && let Some(removed) = self.forget_void(name)
+        {
+            return Ok(removed);
         }
         self.needs_signer("removing a service or a network")?;
         let snapshot = Arc::clone(&self.snapshot);

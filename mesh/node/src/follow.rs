@@ -43,6 +43,7 @@ impl Node {
             let Some(winner) = alive.or_else(|| snapshot.removed_services.get(&id)) else {
                 continue;
             };
+            self.note_rollback(winner, now_ms);
             self.publish_copy_of_service(winner);
             if self.state.services.get(&id) != Some(winner) {
                 self.state.services.insert(id.clone(), (**winner).clone());

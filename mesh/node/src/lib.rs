@@ -125,6 +125,8 @@ pub struct Node {
     roles: Arc<Roles>,
     tenure: workers::Tenure,
     refused_labels: Vec<Refused>,
+    /// The services that signers have set back, each with the lost version and the time of that.
+    rollbacks: BTreeMap<ServiceId, (u64, u64)>,
     /// The names of Nomad's services that this node uses without their namespaces, by their full names.
     short_names: BTreeMap<ServiceId, ServiceId>,
     snapshot: Arc<Snapshot>,
@@ -143,7 +145,7 @@ impl Node {
         // starting until it is attached again, its connections would end on every node.
         let remembered = state.tasks.values().filter(|task| !task.endpoints.is_empty());
         let attach = remembered.map(|task| (task.id.clone(), AttachState::Attached)).collect();
-        let tenure = if state.addresses.is_empty() {
+        let tenure = if state.addresses.is_empty() || state.is_recovering {
             workers::Tenure::Alone
         } else {
             workers::Tenure::Established
@@ -181,6 +183,7 @@ impl Node {
             roles: Arc::default(),
             tenure,
             refused_labels: Vec::new(),
+            rollbacks: BTreeMap::new(),
             short_names: BTreeMap::new(),
             snapshot: Arc::new(Snapshot::empty(id)),
             revision: None,

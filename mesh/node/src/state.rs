@@ -284,6 +284,9 @@ pub struct LocalState {
     /// What this node has learned about the tasks of restricted workers.
     #[serde(default, skip_serializing_if = "is_initial")]
     pub verdicts: Verdicts,
+    /// True while this node is a new signer among restricted workers, and may still have to learn the settings from them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_recovering: bool,
     /// On a signer, the claims of addresses that have lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<(NodeId, Ipv4Network)>,
@@ -326,6 +329,7 @@ impl Default for LocalState {
             unserved: Vec::new(),
             containers: Vec::new(),
             verdicts: Verdicts::default(),
+            is_recovering: false,
             overruled: Vec::new(),
             driver: DockerDriverState::default(),
             stack_files: BTreeMap::new(),

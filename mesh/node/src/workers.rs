@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use portolan_api::Removed;
 use portolan_docker::{DesiredState, Origin, is_of_swarm};
 use portolan_model::{Exposure, NetworkName, NodeId, Roles, Service, Snapshot, Verdicts};
 
@@ -15,13 +16,15 @@ use super::{
 
 /// The time for which a node counts as new after it has met its cluster, in milliseconds.
 const NEW_MS: u64 = 60_000;
+/// The time for which a worker reports that the signers have gone back to an earlier declaration, in milliseconds.
+const ROLLBACK_MS: u64 = 24 * 3_600_000;
 /// The most lost claims that a signer publishes.
 const MAX_OVERRULED: usize = 1000;
 
 /// Whether a node's state comes from its cluster. See [`portolan_model::Catalog::set_roles`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tenure {
-    /// The node has never had company.
+    /// The node has never had company. A signer that has lost its state waits for most workers.
     Alone,
     /// The node has met its cluster at this time, in Unix milliseconds.
     Since(u64),
@@ -53,15 +56,19 @@ impl Node {
     /// Passes the roles and the verdicts to the catalog.
     pub(crate) fn follow_roles(&mut self, now_ms: u64) {
         let (roles, has_company) = (&self.roles, self.snapshot.nodes.len() > 1);
+        let is_signer = roles.is_signer(self.identity.id);
         // Only a repair makes a signer of a node that has started without an identity in a restricted cluster.
-        let is_founder = roles.is_signer(self.identity.id)
-            && (!roles.is_restricted() || self.state.cluster.is_some());
+        let has_own_state = self.state.cluster.is_some() && !self.state.is_recovering;
+        let has_met =
+            has_company && (!self.snapshot.is_recovering || self.snapshot.has_most_workers());
         self.tenure = match self.tenure {
-            _ if is_founder || has_company && !roles.is_restricted() => Tenure::Established,
-            Tenure::Alone if has_company => Tenure::Since(now_ms),
+            _ if is_signer && has_own_state => Tenure::Established,
+            _ if (is_signer || has_company) && !roles.is_restricted() => Tenure::Established,
+            Tenure::Alone if has_met => Tenure::Since(now_ms),
             Tenure::Since(since) if now_ms.abs_diff(since) >= NEW_MS => Tenure::Established,
             tenure => tenure,
         };
+        self.state.is_recovering = is_signer && self.tenure != Tenure::Established;
         if roles.restriction != Some(self.state.verdicts.restriction) {
             self.state.verdicts = Verdicts::default();
         }
@@ -131,6 +138,46 @@ impl Node {
         self.refused_labels = refused.into_iter().map(refusal).collect();
     }
 
+    /// Notes if a restricted worker's copy of an operator's service is about to be replaced by an earlier declaration.
+    pub(crate) fn note_rollback(&mut self, winner: &Service, now_ms: u64) {
+        let copy =
+            self.state.services.get(&winner.id).filter(|_| self.snapshot.is_restricted_worker());
+        if let Some(copy) =
+            copy.filter(|it| it.is_operators() && it.spec_version > winner.spec_version)
+            && self.state.repeated.contains_key(&service_key(&copy.id))
+        {
+            self.rollbacks.insert(copy.id.clone(), (copy.spec_version, now_ms));
+        }
+        self.rollbacks.retain(|id, (version, since_ms)| {
+            now_ms.abs_diff(*since_ms) < ROLLBACK_MS
+                && (*id != winner.id || *version > winner.spec_version)
+        });
+    }
+
+    /// Returns the names of the services of which this restricted worker knows a later state than the signers, each with a description.
+    pub fn lost_declarations(&self) -> Vec<(&str, &'static str)> {
+        let snapshot = &self.snapshot;
+        if !snapshot.is_restricted_worker()
+            || snapshot.nodes.keys().all(|it| !snapshot.roles.is_signer(*it))
+        {
+            return Vec::new();
+        }
+        let used: BTreeSet<_> =
+            self.state.tasks.values().filter_map(|task| task.service.as_ref()).collect();
+        let services = used.into_iter().filter_map(|id| Some(&snapshot.services.get(id)?.service));
+        let lost = services.filter(|it| it.is_operators()).filter_map(|service| {
+            let text = if self.rollbacks.contains_key(&service.id) {
+                "the signers have gone back to an earlier declaration of it"
+            } else if self.catalog.is_known_to_signers(&service.id) {
+                return None;
+            } else {
+                "no signer knows it any more, so only the nodes with its tasks serve it"
+            };
+            Some((service.name.as_str(), text))
+        });
+        lost.collect()
+    }
+
     /// Returns all that this node does not publish because it is a restricted worker.
     pub fn refused(&self) -> Vec<Refused> {
         if !self.snapshot.is_restricted_worker() || !self.settled {
@@ -166,10 +213,17 @@ impl Node {
         services.chain(networks.map(|it| (network_key(&it.name), it.name.to_string())))
     }
 
-    /// Drops a declaration of a restricted worker that counts nowhere. Returns false if there is none with this name.
-    pub(crate) fn forget_void(&mut self, name: &str) -> bool {
+    /// Drops a declaration of a restricted worker that counts nowhere. Returns `None` if there is none with this name.
+    pub(crate) fn forget_void(&mut self, name: &str) -> Option<Removed> {
         let named = self.void_declarations().filter(|(_, it)| it == name);
         let keys: BTreeSet<String> = named.map(|(key, _)| key).collect();
+        let services =
+            self.state.services.values().filter(|it| keys.contains(&service_key(&it.id)));
+        let networks = self.state.networks.keys().filter(|it| keys.contains(&network_key(it)));
+        let removed = Removed {
+            services: services.map(|it| it.name.clone()).collect(),
+            networks: networks.map(ToString::to_string).collect(),
+        };
         self.state.services.retain(|id, it| {
             it.removed |= keys.contains(&service_key(id));
             true
@@ -177,7 +231,7 @@ impl Node {
         self.drop_tasks_of_removed();
         self.state.services.retain(|id, _| !keys.contains(&service_key(id)));
         self.state.networks.retain(|name, _| !keys.contains(&network_key(name)));
-        !keys.is_empty()
+        (!keys.is_empty()).then_some(removed)
     }
 
     /// Returns a line for each service, network and task that would stop counting if workers were restricted now.

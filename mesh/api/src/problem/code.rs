@@ -104,7 +104,9 @@ codes! {
     WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be stolen, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
     TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents run";
     RestrictionIgnored = "restriction_ignored", Error, Subject, "upgrade its agent";
-    RestrictionDiffers = "restriction_differs", Error, Subject, "run `portolan identity restrict on` or `off` on a signer";
+    RestrictionDiffers = "restriction_differs", Error, Subject, "start the agent of a signer; if this node is one, run `portolan identity restrict on` or `off`";
+    DeclarationLost = "declaration_lost", Warning, Subject, "apply its latest stack file on a signer again";
+    SignerRecovering = "signer_recovering", Error, Subject, "start the agents of the workers, or remove the nodes that are gone";
     IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
     SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, Remedy::CheckManager;
     SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";

@@ -67,20 +67,29 @@ impl Identities {
     }
 }
 
-/// Returns a problem on a signer that lacks the restriction of some workers, as after its disk was restored.
+/// Returns a problem if a worker has a later setting than this node, and no other signer is there to tell which is right. This
+/// node has missed the command then, or its disk was restored.
 pub(super) fn forgotten(own: &Credentials, view: &View) -> Option<Problem> {
-    if own.restriction.is_on || own.roster.check_signer(&own.key.public()).is_err() {
+    let members = own.roster.members().iter();
+    let living =
+        members.filter(|(node, _)| **node != view.me && address_of(view, **node).is_some());
+    if living.clone().any(|(_, it)| it.role() == Role::Signer) {
         return None;
     }
+    let is_signer = own.roster.check_signer(&own.key.public()).is_ok();
     let notes = notes(view);
-    let ahead = own.roster.members().iter().filter(|(node, member)| {
+    let ahead = living.filter(|(node, _)| {
         let theirs = standing_in(&own.roster, notes.get(node)).map(|it| it.restriction);
-        let is_ahead = theirs.is_some_and(|it| it.is_on && it > own.restriction);
-        is_ahead && member.role() == Role::Member && address_of(view, **node).is_some()
+        // A signer that restricts its workers does not care what they say.
+        theirs.is_some_and(|it| {
+            it > own.restriction && it.is_on != own.restriction.is_on && (it.is_on || !is_signer)
+        })
     });
     let name = ahead.map(|(_, member)| &member.name).min()?;
-    let observed =
-        format!("it does not restrict the workers, but {name} has a later order to do so");
+    let (here, there) = if own.restriction.is_on { ("on", "off") } else { ("off", "on") };
+    let observed = format!(
+        "the restriction of workers is {here} here, but {name} says that it was turned {there} later"
+    );
     Some(Problem::of_node(Code::RestrictionDiffers, observed))
 }
 

@@ -192,7 +192,7 @@ impl Round {
             let is_distrusted = summaries.into_iter().any(|it| it.is_distrusted);
             let worker = self.workers.entry(*node).or_insert_with(|| Worker::new(*node, None));
             if let Some(owner) = held.get(node) {
-                worker.observe(&owner.records, &cx.snapshot, is_alive(cx, *node), now);
+                worker.observe(owner, &cx.snapshot, is_alive(cx, *node), now);
             }
             if is_distrusted || id.as_ref().is_some_and(|id| self.distrusted_ids.contains(id)) {
                 worker.distrust();
@@ -239,7 +239,7 @@ impl Round {
             let services = cx.known().into_iter().flat_map(|known| &known.observed.services);
             let surplus = services.filter_map(|service| {
                 let id: ServiceId = service.id.parse().ok()?;
-                (cx.snapshot.services.get(&id)?.tasks.len() > service.wanted.unwrap_or(0) as usize)
+                (cx.snapshot.services.get(&id)?.tasks.len() > service.wanted? as usize)
                     .then_some(id)
             });
             let surplus: BTreeSet<ServiceId> = surplus.collect();

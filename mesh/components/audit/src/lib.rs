@@ -115,7 +115,11 @@ pub fn problems(cx: &Context) -> Vec<Problem> {
         let observed = format!("its agent of version {} does not know that workers are restricted, and believes all of them", node.version);
         Problem::new(Code::RestrictionIgnored, subject(id), observed)
     });
-    distrusted.chain(old).collect()
+    let recovering = (snapshot.is_recovering && !snapshot.has_most_workers()).then(|| {
+        let observed = "it has lost its state, and gets encryption, floating addresses and bans back only once most workers answer";
+        Problem::of_node(Code::SignerRecovering, observed)
+    });
+    distrusted.chain(old).chain(recovering).collect()
 }
 
 /// Returns true if this node is a signer, and its engine a manager.

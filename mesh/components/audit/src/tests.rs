@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use imbl::OrdMap;
 use portolan_docker::SwarmTask;
+use portolan_gossip::Owner;
 use portolan_model::{
     Catalog, NodeId, Record, Roles, Service, Snapshot, Task, TaskId, TaskState, Verdict,
 };
@@ -22,6 +23,7 @@ struct Check {
     swarm: BTreeMap<TaskId, SwarmTask>,
     tasks: Vec<Task>,
     is_alive: bool,
+    is_complete: bool,
     now: Instant,
 }
 
@@ -64,8 +66,15 @@ impl Check {
         catalog.set_owner(me, true, services);
         let (swarm, tasks) = Default::default();
         let (worker, snapshot) = (Worker::new(w, stored), catalog.snapshot(true));
-        let mut check =
-            Self { worker, snapshot, swarm, tasks, is_alive: true, now: Instant::now() };
+        let mut check = Self {
+            worker,
+            snapshot,
+            swarm,
+            tasks,
+            is_alive: true,
+            is_complete: true,
+            now: Instant::now(),
+        };
         check.run("right", "W");
         check.run("elsewhere", "OTHER");
         check
@@ -79,8 +88,13 @@ impl Check {
     }
 
     fn run(&mut self, id: &str, node: &str) {
-        let task =
-            SwarmTask { node: node.into(), service: "web".into(), has_ended: false, max_weight: 1 };
+        let task = SwarmTask {
+            node: node.into(),
+            service: "web".into(),
+            has_ended: false,
+            is_given_up: false,
+            max_weight: 1,
+        };
         self.swarm.insert(id.parse().unwrap(), task);
     }
 
@@ -95,7 +109,9 @@ impl Check {
         let records: OrdMap<Bytes, Bytes> = records
             .map(|it| (Bytes::from(it.key().encode()), Bytes::from(it.encode().unwrap())))
             .collect();
-        self.worker.observe(&records, &self.snapshot, self.is_alive, self.now);
+        let owner =
+            Owner { boot: 1, visible: true, complete: self.is_complete, position: 1, records };
+        self.worker.observe(&owner, &self.snapshot, self.is_alive, self.now);
     }
 
     fn ask(&mut self) {
@@ -209,4 +225,39 @@ fn tasks_that_vanish_before_each_question_are_asked_about_at_once() {
         check.worker.compare(&managers, check.now)
     });
     assert_eq!(asks.collect::<Vec<_>>(), [false, false, false, true]);
+}
+
+#[test]
+fn the_late_part_of_the_first_records_is_as_old_as_the_rest() {
+    let mut check = Check::new(Some("W"), None);
+    check.is_complete = false;
+    check.publish(&[]);
+    check.is_complete = true;
+    check.publish(&[web("old")]);
+    check.ask();
+    assert_eq!((check.counting(), check.worker.is_distrusted()), (vec![], false));
+}
+
+#[test]
+fn a_worker_that_has_joined_the_swarm_again_gets_its_tasks_with_its_new_id() {
+    let mut check = Check::started();
+    check.run("new", "NEW");
+    check.publish(&[web("new")]);
+    check.ask();
+    assert_eq!(check.counting(), [""; 0]);
+    check.snapshot = Check::new(Some("NEW"), None).snapshot;
+    check.wait(20);
+    check.ask();
+    assert_eq!((check.counting(), check.worker.is_distrusted()), (vec!["new"], false));
+}
+
+#[test]
+fn a_task_that_the_swarm_has_given_up_counts_only_if_it_has_served() {
+    let mut check = Check::started();
+    check.run("rejected", "W");
+    check.swarm.values_mut().for_each(|it| it.is_given_up = true);
+    check.publish(&[web("right"), web("rejected")]);
+    check.worker.recheck(|_| true);
+    check.ask();
+    assert_eq!(check.counting(), ["right"]);
 }

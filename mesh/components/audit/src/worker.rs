@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use portolan_docker::SwarmTask;
+use portolan_gossip::Owner;
 use portolan_model::{NodeId, Record, RecordKey, ServiceId, Snapshot, TaskId, Verdict};
 use sha2::{Digest as _, Sha256};
 
@@ -17,6 +18,8 @@ const SUMMARY_DELAY: Duration = Duration::from_millis(1500);
 const MAX_PAUSE: Duration = Duration::from_secs(6);
 /// The time in which a living agent withdraws a task that has ended while it was away.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which the rest of the first set of records arrives.
+const FIRST_SET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of doubtful acts from which a worker is distrusted. An honest one may commit some, around a crash.
 const MAX_STRIKES: u32 = 3;
 /// The number of remembered ids of void tasks.
@@ -55,6 +58,10 @@ pub(crate) struct Worker {
     /// The verdict of the last agent, until the first records are read.
     stored: Option<Verdict>,
     records: Option<OrdMap<Bytes, Bytes>>,
+    /// The time of the first look at the records, until a whole set has come.
+    first_set: Option<Instant>,
+    /// The worker's id in the Swarm, which changes when it joins again.
+    swarm_id: Option<String>,
     claims: BTreeMap<TaskId, Claim>,
     /// The tasks that have been void.
     voided: BTreeSet<TaskId>,
@@ -76,6 +83,8 @@ impl Worker {
             strikes: if matches!(stored, Some(Verdict::Only(_))) { MAX_STRIKES } else { 0 },
             stored,
             records: None,
+            first_set: None,
+            swarm_id: None,
             claims: BTreeMap::new(),
             voided: BTreeSet::new(),
             evasions: 0,
@@ -96,13 +105,23 @@ impl Worker {
     /// Takes the worker's present records.
     pub(crate) fn observe(
         &mut self,
-        records: &OrdMap<Bytes, Bytes>,
+        Owner { records, complete, .. }: &Owner,
         snapshot: &Snapshot,
         is_alive: bool,
         now: Instant,
     ) {
         let before = self.records.replace(records.clone());
-        let is_inherited = before.is_none();
+        let first_set = if before.is_none() { Some(now) } else { self.first_set };
+        let is_inherited = first_set.is_some_and(|since| now < since + FIRST_SET_TIMEOUT);
+        self.first_set = first_set.filter(|_| !complete);
+        let swarm_id = snapshot.roles.workers.get(&self.node).cloned().flatten();
+        if std::mem::replace(&mut self.swarm_id, swarm_id) != self.swarm_id && before.is_some() {
+            self.voided.clear();
+            self.claims
+                .values_mut()
+                .filter(|it| it.is_void())
+                .for_each(|it| it.status = Status::Unserved);
+        }
         for change in before.unwrap_or_default().diff(records) {
             let (key, value) = match change {
                 DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
@@ -250,23 +269,28 @@ impl Worker {
         snapshot: &Snapshot,
         is_alive: bool,
     ) {
-        let workers = &snapshot.roles.workers;
-        let is_own = |node: &String| match workers.get(&self.node) {
-            Some(Some(own)) => own == node,
-            // A manager learns the id a moment after the move to identities.
-            _ => workers.values().flatten().all(|other| other != node),
+        let roles = &snapshot.roles;
+        let is_members = |node: &String| {
+            roles.workers.values().flatten().chain(&roles.manager_ids).any(|it| it == node)
+        };
+        // A manager learns the id a moment after the move to identities.
+        let is_own = |node: &String| {
+            self.swarm_id.as_ref().map_or_else(|| !is_members(node), |own| own == node)
         };
         let mut strikes = 0;
         for id in asked {
             let Some(claim) = self.claims.get_mut(id).filter(|it| it.is_asked()) else { continue };
             let fits = |it: &SwarmTask| {
-                is_own(&it.node)
-                    && it.service == claim.service.as_str()
-                    && claim.weight <= it.max_weight
+                it.service == claim.service.as_str() && claim.weight <= it.max_weight
             };
-            claim.status = match listed.get(id) {
-                Some(task) if fits(task) && !task.has_ended => Status::Confirmed { is_due: false },
-                Some(task) if fits(task) => Status::Ended,
+            let has_served = claim.is_inherited || claim.status != Status::Unchecked;
+            let may_serve = |it: &SwarmTask| !it.has_ended && (has_served || !it.is_given_up);
+            claim.status = match listed.get(id).filter(|it| fits(it)) {
+                Some(task) if is_own(&task.node) && may_serve(task) => {
+                    Status::Confirmed { is_due: false }
+                }
+                // A worker that has joined the Swarm again is admitted under its new id a moment later.
+                Some(task) if is_own(&task.node) || !is_members(&task.node) => Status::Ended,
                 None if claim.status != Status::Unchecked => Status::Ended,
                 _ => {
                     // The records of an agent that is away may be old.

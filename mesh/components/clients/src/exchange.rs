@@ -1,6 +1,6 @@
 //! The requests by which two nodes merge their ledgers, and by which a command tells all nodes.
 
-use std::time::Duration;
+use std::{sync::PoisonError, time::Duration};
 
 use peers::{Request, fan_out};
 use portolan_api::{BansChanged, Unanswered};
@@ -261,6 +261,13 @@ impl Clients {
     fn merge(&self, sender: Option<NodeId>, delta: Delta) {
         if !delta.is_empty() {
             let roles = self.roles();
+            if let Some(worker) =
+                sender.filter(|it| !roles.trusts(*it) && self.inputs.snapshot().is_recovering)
+            {
+                let mut witnesses = self.witnesses.lock().unwrap_or_else(PoisonError::into_inner);
+                let agreed = witnesses.hear(worker, delta.clone(), roles.workers.len());
+                self.change(|ledger, now| ledger.merge(agreed, now));
+            }
             self.change(|ledger, now| ledger.merge_from(sender, &roles, delta, now));
         }
     }

@@ -20,12 +20,13 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod top;
+mod witnesses;
 
 use std::{
     hash::{BuildHasher, RandomState},
     net::IpAddr,
     path::Path,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
@@ -42,6 +43,7 @@ use enforce::{Compiler, InPlanes};
 use filter::Filter;
 use ledger::Ledger;
 use lists::Contents;
+use witnesses::Witnesses;
 
 pub use exchange::{BansRequest, LedgerRequest};
 pub use ledger::Digest;
@@ -65,6 +67,7 @@ pub struct Clients {
     in_planes: watch::Sender<InPlanes>,
     status: watch::Sender<Status>,
     digest: watch::Sender<Digest>,
+    witnesses: Arc<Mutex<Witnesses>>,
     started: Instant,
 }
 
@@ -94,6 +97,7 @@ impl Clients {
             contents: watch::Sender::new(contents.clone()),
             in_planes: watch::Sender::default(),
             status: watch::Sender::new(status),
+            witnesses: Arc::default(),
             started: Instant::now(),
         };
         // The relay must have the bans before it opens a port.

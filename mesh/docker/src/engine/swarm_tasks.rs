@@ -21,9 +21,10 @@ pub struct SwarmTask {
     pub node: String,
     /// The id of its service.
     pub service: String,
-    /// True if its own engine has reported its end. A manager sets `orphaned` and `rejected` also for a silent node, whose
-    /// containers may still serve.
+    /// True if its own engine has reported its end.
     pub has_ended: bool,
+    /// True if it is `orphaned` or `rejected`. A manager sets these also for a silent node, whose containers may still serve.
+    pub is_given_up: bool,
     /// The greatest weight that its labels allow.
     pub max_weight: u16,
 }
@@ -63,6 +64,7 @@ fn read(task: &Value) -> Option<(TaskId, SwarmTask)> {
         node: text("/NodeID").to_owned(),
         service: text("/ServiceID").to_owned(),
         has_ended: matches!(text("/Status/State"), "complete" | "shutdown" | "failed"),
+        is_given_up: matches!(text("/Status/State"), "orphaned" | "rejected"),
         max_weight: if takes_image_labels { u16::MAX } else { weight.unwrap_or(1).max(1) },
     };
     Some((text("/ID").parse().ok()?, listed))

@@ -9,10 +9,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use foca::State;
 use portolan_model::NodeId;
 
 use super::Core;
-use crate::codec::{datagram, records::Digest};
+use crate::codec::{datagram, members::Update, records::Digest};
 
 /// The number of times that an owner sends a change to each member.
 pub(super) const TRANSMISSIONS: u32 = 2;
@@ -73,9 +74,11 @@ impl Core {
         }
     }
 
-    /// Returns true if a pull from a member gives this node all declarations.
-    pub(super) fn completes_view(&self, peer: NodeId) -> bool {
+    /// Returns true if a pull from a member gives this node all that it can get. `members` are that member's reports.
+    pub(super) fn completes_view(&self, peer: NodeId, members: &[Update]) -> bool {
         let roles = &self.admitted.roles;
-        roles.trusts(peer) || roles.signers.keys().all(|signer| *signer == self.me().node)
+        let living = members.iter().filter(|it| it.state() != State::Down).map(|it| it.id().node);
+        roles.trusts(peer)
+            || living.filter(|node| *node != self.me().node).all(|node| !roles.is_signer(node))
     }
 }

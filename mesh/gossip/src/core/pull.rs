@@ -47,6 +47,8 @@ enum Outgoing {
         peer: Option<NodeId>,
         /// True if the pull has changed something.
         useful: bool,
+        /// True if this node is synced after the pull.
+        completes: bool,
     },
 }
 
@@ -201,7 +203,7 @@ impl Core {
             buckets: Box::new(*self.table.buckets()),
         };
         self.stats.pulls.started += 1;
-        let request = Outgoing::Pull { peer, useful: false };
+        let request = Outgoing::Pull { peer, useful: false, completes: !self.is_restricted() };
         self.open(addr, request, &message);
     }
 

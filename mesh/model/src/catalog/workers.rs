@@ -72,6 +72,11 @@ impl<'a> Filter<'a> {
                     };
                     verdict.is_none_or(|it| it.upholds(task)) && !trespasses(*node, task, holder)
                 }
+                // No node routes a slice that contains the address of a member.
+                Held::Node(it) => !slices.values().flatten().any(|(holder, slice)| {
+                    holder != node
+                        && matches!(it.underlay, IpAddr::V4(ip) if slice.prefix.contains(ip))
+                }),
                 _ => true,
             });
         }
@@ -176,13 +181,16 @@ impl<'a> Filter<'a> {
         own
     }
 
-    /// Returns true if this node is the only signer and has lost its state, and most workers remember the same.
-    fn is_witnessed(&self, agrees: impl Fn(&Owner) -> bool) -> bool {
+    /// See [`Snapshot::is_recovering`].
+    pub(super) fn is_recovering(&self) -> bool {
         let me = self.last.me;
+        self.is_new && self.roles.is_signer(me) && self.signers().all(|(node, _)| *node == me)
+    }
+
+    /// Returns true if this node is recovering, and most workers remember the same.
+    fn is_witnessed(&self, agrees: impl Fn(&Owner) -> bool) -> bool {
         let witnesses = self.roles.workers.keys().filter_map(|node| self.owners.get(node));
-        self.is_new
-            && self.roles.is_signer(me)
-            && self.signers().all(|(node, _)| *node == me)
+        self.is_recovering()
             && 2 * witnesses.filter(|it| agrees(it)).count() > self.roles.workers.len()
     }
 
@@ -234,13 +242,13 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// Drops the claims that lose: slices, addresses in the tunnel, and those of Docker's VXLAN. Returns the valid slices.
+/// Drops the claims that lose: slices, addresses in the tunnel and in Docker's VXLAN, and keys of WireGuard. Returns the valid slices.
 fn settle_claims(
     owners: &mut Owners<'_>,
     contests: &mut Contests<'_>,
 ) -> BTreeMap<NetworkName, Vec<(NodeId, Slice)>> {
     let mut slices: BTreeMap<NetworkName, Vec<(NodeId, Slice)>> = BTreeMap::new();
-    let (mut in_tunnel, mut of_docker) = (Vec::new(), Vec::new());
+    let (mut in_tunnel, mut of_docker, mut keys) = (Vec::new(), Vec::new(), Vec::new());
     for (node, owner) in owners.iter() {
         for it in owner.slices() {
             slices
@@ -254,11 +262,12 @@ fn settle_claims(
         };
         let claim = |ip: Ipv4Addr, claimed_ms| (*node, Slice { prefix: ip.into(), claimed_ms });
         in_tunnel.extend(own.address.map(|it| claim(it.ip, it.claimed_ms)));
+        keys.extend(own.key.map(|it| claim(address_of_key(it), 0)));
         // A node that is away may be the same machine under its earlier name.
         let end = own.docker.and_then(|it| it.end).filter(|_| owner.visible);
         of_docker.extend(end.map(|it| claim(it.address, 0)));
     }
-    for claims in slices.values().cloned().chain([in_tunnel, of_docker]) {
+    for claims in slices.values().cloned().chain([in_tunnel, of_docker, keys]) {
         contests.decide(claims);
     }
     let losers: BTreeSet<NodeId> = contests.lost.iter().map(|(node, _)| *node).collect();
@@ -269,6 +278,7 @@ fn settle_claims(
             && let Some(own) = &mut Arc::make_mut(record).encryption
         {
             own.address.take_if(|it| is_lost(it.ip.into()));
+            own.key.take_if(|it| is_lost(address_of_key(*it).into()));
             own.docker.as_mut().and_then(|it| it.end.take_if(|end| is_lost(end.address.into())));
         }
     }
@@ -276,6 +286,11 @@ fn settle_claims(
         claims.retain(|(node, slice)| !contests.lost.contains(&(*node, slice.prefix)));
     }
     slices
+}
+
+/// Returns an address that stands for a key in a contest. A worker with another node's key would take over that node's peer.
+const fn address_of_key([a, b, c, d, ..]: [u8; 32]) -> Ipv4Addr {
+    Ipv4Addr::new(a, b, c, d)
 }
 
 fn retain_slices(owner: &mut Owner, keeps: impl Fn(&NetworkName, &Slice) -> bool) {

@@ -128,6 +128,10 @@ fn forgery() -> impl Strategy<Value = Record> {
             });
     let off = Setting { round: u32::MAX, trial: u32::MAX, stage: Stage::Off };
     prop_oneof![
+        (0..3_usize).prop_map(|of| Record::Node(Node {
+            underlay: slice(of, 0).prefix.ip().into(),
+            ..node(3, ON, 50)
+        })),
         declaration,
         (0..3_usize, any::<Index>()).prop_map(|(of, which)| which.get(&honest(of)).clone()),
         (0..4_usize).prop_map(move |of| Record::Node(Node {
@@ -201,6 +205,10 @@ proptest! {
             catalog.change_owner(id(3), true, [(record.key(), is_added.then_some(record))]);
             let snapshot = catalog.snapshot(true);
             prop_assert_eq!(of_others(&snapshot), expected.as_str());
+            if let Some(thief) = snapshot.node(&id(3)) {
+                prop_assert!(thief.encryption.unwrap().key.is_none_or(|key| key == [3; 32]));
+                prop_assert!((0..3).all(|of| thief.underlay != slice(of, 0).prefix.ip()));
+            }
             let own = snapshot.tasks.values().filter(|it| it.node == id(3));
             for ip in own.flat_map(|it| &it.task.endpoints).map(|it| it.ip) {
                 prop_assert_eq!(ip, slice(3, 0).prefix.nth(20).unwrap());

@@ -114,11 +114,45 @@ fn the_only_signer_gets_the_settings_back_after_it_has_lost_its_state() {
     );
     exchange(&mut nodes, NOW);
 
+    // It meets one worker, restarts, and meets the others much later.
+    let roles = Arc::clone(&nodes[1].roles);
     nodes[0] = node("m1");
-    set_roles(&mut nodes, &["m1"], true, None);
-    exchange(&mut nodes, NOW + 120_000);
+    nodes[0].set_roles(&roles);
+    exchange(&mut nodes[..2], NOW);
+    exchange(&mut nodes[..2], NOW + 100_000);
+    let mut state = nodes[0].state().clone();
+    state.cluster = Some("id".to_owned());
+    nodes[0] = Node::new(nodes[0].identity.clone(), state);
+    nodes[0].set_roles(&roles);
+    nodes[0].set_synced(NOW);
+    exchange(&mut nodes, NOW + 110_000);
+    exchange(&mut nodes, NOW + 200_000);
     for snapshot in nodes.iter().map(Node::snapshot) {
         let ingress = snapshot.networks[&NetworkName::ingress()].network.subnet;
         assert_eq!((snapshot.encryption(), snapshot.floating().count(), ingress), (on, 1, subnet));
     }
+}
+
+#[test]
+fn a_worker_reports_what_a_restored_signer_has_lost() {
+    let mut nodes = [node("m1"), node("w1")];
+    set_roles(&mut nodes, &["m1"], true, None);
+    nodes[0].apply(&stack(&[("web", 8080)]), false, NOW).unwrap();
+    exchange(&mut nodes, NOW);
+    let (backup, latest) = (nodes[0].state().clone(), stack(&[("web", 8081), ("api", 9090)]));
+    nodes[0].apply(&latest, false, NOW + 1).unwrap();
+    exchange(&mut nodes, NOW);
+    add(&mut nodes[1], "t1", "web");
+    add(&mut nodes[1], "t2", "api");
+    exchange(&mut nodes, NOW);
+    let lost =
+        |node: &Node| node.lost_declarations().iter().map(|it| it.0).collect::<Vec<_>>().join(" ");
+    assert_eq!(lost(&nodes[1]), "");
+
+    nodes[0] = restarted("m1", backup);
+    set_roles(&mut nodes, &["m1"], true, None);
+    assert_eq!(lost(&nodes[1]), "api web");
+    nodes[0].apply(&latest, false, NOW + 9).unwrap();
+    exchange(&mut nodes, NOW);
+    assert_eq!(lost(&nodes[1]), "");
 }

@@ -87,6 +87,8 @@ impl Tombstones {
         for (id, mut series) in touched {
             series.ended.normalise();
             series.lapsed.normalise();
+            // Other nodes take no such note from a restricted worker, so it must not last.
+            series.lapsed.remove(&series.ended);
             if series.len() > 0 && self.0.get(&id).is_none_or(|known| **known != series) {
                 self.0.insert(id, Arc::new(series));
                 has_changed = true;
@@ -152,6 +154,19 @@ impl Spans {
             touches
         });
         self.0.shrink_to_fit();
+    }
+
+    /// Removes the numbers that other spans have. Both must be normalised.
+    fn remove(&mut self, other: &Self) {
+        for [mut first, last] in std::mem::take(&mut self.0) {
+            let from = other.0.partition_point(|[_, end]| *end < first);
+            let mut is_left = true;
+            for [start, end] in other.0.iter().skip(from).take_while(|[start, _]| *start <= last) {
+                self.0.extend((*start > first).then(|| [first, start - 1]));
+                (is_left, first) = (*end < last, end.saturating_add(1));
+            }
+            self.0.extend(is_left.then_some([first, last]));
+        }
     }
 
     fn since(&self, earlier: &Self) -> Self {

@@ -10,6 +10,7 @@ use crate::{
     commands::{add, lift},
     ledger::{BanEntry, Delta, Ledger},
     settings::exempt,
+    witnesses::Witnesses,
 };
 
 fn roles(is_restricted: bool) -> Roles {
@@ -99,4 +100,33 @@ fn a_changed_agent_gets_nothing_more_past_the_other_nodes() {
     }
     honest.limit_workers(&Roles { removed: [NodeId::of_name("thief")].into(), ..roles(true) }, 0);
     assert_eq!(banned(&honest), ["192.0.2.1/32 m", "192.0.2.2/32 w"]);
+}
+
+#[test]
+fn a_worker_agrees_with_the_others_after_a_ban_has_ended_while_it_was_off() {
+    let (mut manager, mut worker) = (Ledger::new(1), Ledger::new(2));
+    let request = AddBans { for_s: Some(60), ..many(0, 3) };
+    let (Delta { entries, .. }, _) = add(&mut manager, &request, ("m", &roles(true)), 0).unwrap();
+    let stored =
+        entries.into_iter().map(|it| BanEntry { is_estimate: true, left_ms: Some(-1), ..it });
+    worker.merge(stored.collect::<Vec<_>>().into(), 0);
+    lift(&mut manager, &unban("11.0.0.1"), ("m", &roles(true)), 0).unwrap();
+    receive(&mut worker, "m", manager.select(|_| true, 0));
+    manager.expire(60_000);
+    receive(&mut worker, "m", manager.select(|_| true, 60_000));
+    assert_eq!(worker.digest(), manager.digest());
+}
+
+#[test]
+fn a_signer_without_its_state_believes_what_most_workers_remember() {
+    let (mut worker, mut witnesses) = (Ledger::new(1), Witnesses::default());
+    add(&mut worker, &ban("192.0.2.0/24", Some(60), None), ("m", &roles(true)), 0).unwrap();
+    let mut thief = worker.clone();
+    add(&mut thief, &ban("0.0.0.0/1", None, None), ("m", &roles(true)), 0).unwrap();
+    let believed = [("thief", &thief, 1), ("thief", &thief, 2), ("w", &worker, 3)].map(
+        |(name, ledger, now)| {
+            witnesses.hear(NodeId::of_name(name), ledger.select(|_| true, now), 2).entries.len()
+        },
+    );
+    assert_eq!(believed, [0, 0, 1]);
 }

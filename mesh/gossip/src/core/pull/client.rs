@@ -49,11 +49,12 @@ impl Core {
                     return;
                 }
                 let before = self.membership.hash();
+                let completes = self.completes_view(from.node, &members);
                 self.learn(from, members, now);
                 let parts = self.parts_for(&digests, differing);
                 let useful = !parts.is_empty() || before != self.membership.hash();
                 if let Some((_, request)) = self.pulls.outgoing.get_mut(&id) {
-                    *request = Outgoing::Pull { peer: Some(from.node), useful };
+                    *request = Outgoing::Pull { peer: Some(from.node), useful, completes };
                 }
                 let answer = Message::Exchange {
                     digests: self.table.digests(differing),
@@ -63,7 +64,7 @@ impl Core {
                 self.reply(stream, &answer);
                 self.fetch_first_hand(from.node, &digests, now);
             }
-            (Outgoing::Pull { peer, useful }, Message::Parts(parts)) => {
+            (Outgoing::Pull { peer, useful, completes }, Message::Parts(parts)) => {
                 let owner = peer.unwrap_or(self.membership.me().node);
                 let useful = self.merge(owner, parts, now) || useful;
                 self.pulls.outgoing.remove(&id);
@@ -77,7 +78,7 @@ impl Core {
                     self.back_off(peer, now);
                 }
                 self.accepted_by_seed();
-                if self.completes_view(owner) {
+                if completes {
                     self.set_synced(now);
                 }
             }
