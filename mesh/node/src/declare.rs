@@ -135,7 +135,7 @@ impl Node {
         errors.extend(self.check_port_limit(published));
         let mut changed = applied.created.iter().chain(&applied.updated).chain(&applied.removed);
         if let Some(Err(refusal)) =
-            changed.next().map(|it| self.needs_signer(&format!("changing {it}")))
+            changed.next_back().map(|it| self.needs_signer(&format!("changing {it}")))
         {
             errors = vec![refusal];
         }

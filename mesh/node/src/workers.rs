@@ -108,14 +108,19 @@ impl Node {
     /// Does the same for a task that exists.
     pub(crate) fn why_barred(&self, task: &LocalTask) -> Option<Refused> {
         let service = task.service.as_ref().filter(|_| self.snapshot.is_restricted_worker())?;
-        self.bars_task(&self.snapshot.services.get(service)?.service, task.docker.is_some())
+        let known = self.snapshot.services.get(service).map(|view| &*view.service);
+        self.bars_task(known.or_else(|| self.state.services.get(service))?, task.docker.is_some())
     }
 
     /// Notes the declarations of a restricted worker's engine that the cluster lacks.
     pub(crate) fn refuse_labels(&mut self, wanted: &DesiredState) {
         let snapshot = Arc::clone(&self.snapshot);
         let mut refused = Vec::new();
-        for labelled in wanted.services.iter().filter(|it| it.origin == Origin::Engine) {
+        for labelled in wanted
+            .services
+            .iter()
+            .filter(|it| it.origin == Origin::Engine && !is_local(&it.service))
+        {
             let (id, exposure) = (&labelled.service.id, Exposure::of(&labelled.service));
             let differs = self.deciding_exposure(id).is_some_and(|it| it != exposure);
             if !self.yields(labelled, wanted) && (differs || !snapshot.services.contains_key(id)) {
@@ -183,7 +188,10 @@ impl Node {
         if !self.snapshot.is_restricted_worker() || !self.settled {
             return Vec::new();
         }
-        let tasks = self.state.tasks.values().filter_map(|task| {
+        let is_local = |id| self.snapshot.services.get(id).is_some_and(|it| is_local(&it.service));
+        let tasks =
+            self.state.tasks.values().filter(|task| !task.service.as_ref().is_some_and(is_local));
+        let tasks = tasks.filter_map(|task| {
             let subject = task.docker.as_ref().map(|it| format!("container {}", it.name));
             let subject = subject.unwrap_or_else(|| format!("task {}", task.id));
             Some(Refused { subject, ..self.why_barred(task)? })
@@ -244,18 +252,31 @@ impl Node {
             Some(node) => format!("worker {} declares it", now.node_name(node)),
             None => "only workers still have its declaration".to_owned(),
         };
-        let services = now.services.values().filter_map(|view| {
-            let stays =
-                then.services.get(&view.service.id).is_some_and(|it| it.service == view.service);
-            (!stays).then(|| format!("service {}: {}", view.service.name, by(&view.declared_by)))
-        });
+        let services =
+            now.services.values().filter(|view| !is_local(&view.service)).filter_map(|view| {
+                let stays = then
+                    .services
+                    .get(&view.service.id)
+                    .is_some_and(|it| it.service == view.service);
+                (!stays)
+                    .then(|| format!("service {}: {}", view.service.name, by(&view.declared_by)))
+            });
         let networks = now.networks.iter().filter(|(name, _)| **name != NetworkName::ingress());
         let networks = networks.filter_map(|(name, view)| {
             let stays = then.networks.get(name).is_some_and(|it| it.network == view.network);
             (!stays).then(|| format!("network {name}: {}", by(&view.declared_by)))
         });
-        services.chain(networks).chain(foreign_tasks(&then)).collect()
+        services.chain(networks).chain(foreign_tasks(now)).collect()
     }
+}
+
+/// Returns true if labels only restrict their own containers. That needs no declaration.
+fn is_local(service: &Service) -> bool {
+    service.is_of_labels()
+        && service.ports.is_empty()
+        && service.networks.is_empty()
+        && service.floating.is_none()
+        && service.canary.is_none()
 }
 
 /// Returns true if a worker's task is one that its Swarm cannot know. No other container joins a service of the Swarm.
@@ -271,9 +292,11 @@ fn is_foreign_task(roles: &Roles, node: NodeId, service: &Service, is_container:
 fn foreign_tasks(snapshot: &Snapshot) -> impl Iterator<Item = String> {
     snapshot.tasks.values().filter(|view| !snapshot.roles.is_signer(view.node)).filter_map(|view| {
         let service = &snapshot.services.get(view.task.service.as_ref()?)?.service;
-        is_foreign_task(&snapshot.roles, view.node, service, true).then(|| {
-            let (task, node) = (snapshot.task_name(&view.task), snapshot.node_name(&view.node));
-            format!("task {task}: it runs on worker {node}, and the Swarm has not started it")
-        })
+        (is_foreign_task(&snapshot.roles, view.node, service, true) && !is_local(service)).then(
+            || {
+                let (task, node) = (snapshot.task_name(&view.task), snapshot.node_name(&view.node));
+                format!("task {task}: it runs on worker {node}, and the Swarm has not started it")
+            },
+        )
     })
 }

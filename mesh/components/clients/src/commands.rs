@@ -146,9 +146,9 @@ pub(crate) fn add(
         }
         let own = ledger.bans().filter(|(ban, _)| ban.node == node).count();
         if own - entries.len() + ranges.len() > MAX_WORKER_BANS {
-            return Err(
-                roles.refusal(&format!("banning more than {MAX_WORKER_BANS} clients at a time"))
-            );
+            return Err(roles.refusal(&format!(
+                "keeping more than {MAX_WORKER_BANS} bans of this node in force"
+            )));
         }
     }
     let before = ledger.bans().len();

@@ -179,6 +179,19 @@ fn nodes(before: &Snapshot, after: &Snapshot, now: u64) -> Vec<Event> {
     let mut all: Vec<Event> = gone
         .map(|(_, it)| Kind::NodeLeft.of_node(&it.name, "has left the cluster".to_owned(), now))
         .collect();
+    if before.roles.is_restricted() != after.roles.is_restricted() {
+        let text = if after.roles.is_restricted() {
+            "restricts its workers"
+        } else {
+            "no longer restricts its workers"
+        };
+        all.push(Kind::WorkersChanged.event(
+            "cluster".to_owned(),
+            Vec::new(),
+            text.to_owned(),
+            now,
+        ));
+    }
     for (id, new) in after.all_nodes() {
         let Some(old) = before.node(id) else {
             all.extend(is_new(before, id).then(|| {
@@ -242,11 +255,13 @@ mod tests {
         let service = Arc::make_mut(&mut after.services.get_mut(&id).unwrap().service);
         (service.hold_ms, service.allow) = (Some(5), vec!["192.0.2.0/24".parse().unwrap()]);
         Arc::make_mut(after.nodes.get_mut(&before.me).unwrap()).is_cordoned = true;
+        Arc::make_mut(&mut after.roles).restriction = Some(1);
         let texts: Vec<String> =
             between(&before, &after, &Crashed, 1).into_iter().map(|it| it.text).collect();
         assert_eq!(
             texts,
             [
+                "restricts its workers",
                 "is cordoned",
                 "has changed its allow list; hold",
                 "task web.1 on n1 has ended: exit code 3"

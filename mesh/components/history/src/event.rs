@@ -31,6 +31,7 @@ pub enum Kind {
     AgentLost,
     AddressMoved,
     BansChanged,
+    WorkersChanged,
 }
 
 impl Kind {

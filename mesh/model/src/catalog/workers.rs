@@ -122,7 +122,12 @@ impl<'a> Filter<'a> {
             Held::Node(_) | Held::Floating(_) => true,
             // A signer that has lost its state declares another subnet, until it has learned the right one.
             Held::Network(it) if it.name == NetworkName::ingress() => !self.is_new || is_missing(),
-            Held::Network(_) | Held::Service(_) => !own.declares(key) && is_missing(),
+            Held::Network(_) => !own.declares(key) && is_missing(),
+            Held::Service(it) => {
+                is_missing()
+                    && !own.declares(key)
+                    && own.tasks().any(|task| task.service.as_ref() == Some(&it.id))
+            }
             _ => matches!(key, RecordKey::Repeat(_)),
         };
         counts.then(|| record.clone())

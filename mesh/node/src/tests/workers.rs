@@ -75,6 +75,7 @@ fn the_switch_names_what_it_would_void_and_the_worker_what_it_has_lost() {
     let voided = [
         "service blog: worker w2 declares it",
         "service db: worker w1 declares it",
+        "task blog.1: it runs on worker w2, and the Swarm has not started it",
         "task web.1: it runs on worker w1, and the Swarm has not started it",
     ];
     assert_eq!(nodes[0].voided_by_restriction(), voided);

@@ -3,8 +3,8 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, rows};
-use portolan_testbed::wait_until;
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, matrix::Running, rows};
+use portolan_testbed::{http_get, wait_until};
 use serde_json::Value;
 
 /// Waits until a node has these admissions, all with ids of the Swarm. A star marks a signer.
@@ -117,6 +117,15 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
     cluster
         .wait_problem(1, "container own: declaring service own by its labels needs a manager")?;
     cluster.docker(1, "rm -f own")?;
+    cluster.docker(1, "run -d --name private -p 8083:80 --label portolan.allow=192.0.2.1 --label portolan.to=nobody web:blue")?;
+    let private = Running::find(cluster.engine(1)?, "private")?;
+    wait_until(PATIENCE, "the container's own labels hold", || {
+        let has_rules =
+            private.netns.run(["nft", "list", "tables"])?.stdout.contains("portolan_rules");
+        let is_closed = http_get(&cluster.client, &cluster.node(1).at(8083).to_string()).is_err();
+        Ok((has_rules && is_closed).then_some(()))
+    })?;
+    cluster.wait_no_problem(1)?;
     let refused = cluster.try_cli(2, &["task", "add", "web", "--address", "10.77.0.13"])?;
     ensure!(refused.stderr.contains("needs a manager"), "{}", refused.stderr);
 

@@ -94,3 +94,36 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     wait_members(&cluster, 1, "n1 n2")?;
     wait_problem(&cluster, 2, "this node of the Swarm was removed")
 }
+
+#[test]
+fn the_only_manager_of_restricted_workers_gets_its_settings_back_after_a_repair() -> Result<()> {
+    let mut cluster = installation::installed_swarm("pl-lost")?;
+    for line in [
+        "swarm install --restrict-workers",
+        "ban 198.51.100.0/24",
+        "ban --exempt 192.0.2.1",
+        "address add 10.77.0.99",
+    ] {
+        sh(cluster.engine(0)?, &format!("$PORTOLAN {line}"))?;
+    }
+    cluster.docker(
+        0,
+        "service create -d --name web -p 8080:80 --constraint node.hostname==n2 web:blue",
+    )?;
+    while_stopped(&mut cluster, 0, "rm -r $volume/*")?;
+    wait_problem(&cluster, 0, "run `portolan swarm install`")?;
+    sh(cluster.engine(0)?, INSTALL)?;
+    wait_until(PATIENCE, "all nodes have the settings, and no problem", || {
+        for node in 0..3 {
+            let engine = cluster.engine(node)?;
+            ensure!(ask(engine, "identity")?["restricts_workers"] == true);
+            for list in ["bans", "bans --exempt", "addresses", "services", "tasks"] {
+                let listed = ask(engine, list)?;
+                ensure!(rows(&listed).count() == 1, "n{}: {list}: {listed:#}", node + 1);
+            }
+            let problems = &ask(engine, "status")?["problems"];
+            ensure!(rows(problems).count() == 0, "n{}: {problems:#}", node + 1);
+        }
+        Ok(Some(()))
+    })
+}
