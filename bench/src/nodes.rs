@@ -18,7 +18,7 @@ use crate::{
 const REPLICAS: usize = 5;
 /// The port of the first service, and that of a service without tasks.
 const FIRST_PORT: u16 = 10_000;
-const NEW_PORT: u16 = 9999;
+pub(crate) const NEW_PORT: u16 = 9999;
 /// The time for which the agents settle, and that over which they are watched.
 const SETTLE: Duration = Duration::from_secs(20);
 const IDLE: Duration = Duration::from_secs(35);
@@ -81,7 +81,7 @@ fn column(nodes: usize) -> Result<[String; ROWS.len()]> {
     Ok(column)
 }
 
-fn start(nodes: usize) -> Result<(Cluster, Vec<Task>)> {
+pub(crate) fn start(nodes: usize) -> Result<(Cluster, Vec<Task>)> {
     let mut cluster = Cluster::prepare(
         "bench",
         Options::nodes(nodes).plane(Plane::Ebpf).args(&["--fast-path-flows", "8192"]),
@@ -113,7 +113,7 @@ fn start(nodes: usize) -> Result<(Cluster, Vec<Task>)> {
     Ok((cluster, tasks))
 }
 
-fn wait_everywhere(cluster: &Cluster, port: u16) -> Result<()> {
+pub(crate) fn wait_everywhere(cluster: &Cluster, port: u16) -> Result<()> {
     (0..cluster.len()).map(|node| cluster.node(node).at(port)).try_for_each(|at| {
         wait_until(PATIENCE, format!("{at} answers"), || {
             http_get(&cluster.client, &format!("{at}/")).map(|_| Some(()))

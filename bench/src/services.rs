@@ -89,7 +89,7 @@ fn row(pairs: Pairs, reference: &Routing, services: u32, ports: u32) -> Result<V
 const LAST: u16 = 30_000;
 
 /// Returns a stack file with 500 services on each network.
-fn stack(services: u32, ports: u32, netns: &str) -> Result<String> {
+pub(crate) fn stack(services: u32, ports: u32, netns: &str) -> Result<String> {
     let mut stack = "name: many\nservices:\n".to_owned();
     for number in 1..services {
         let port = if number < ports { format!("'{}:80'", 10_000 + number) } else { String::new() };
