@@ -24,6 +24,9 @@ jobs:
       fail-fast: false
       matrix:
         machine: [ubuntu-22.04, ubuntu-24.04, ubuntu-24.04-arm]
+        # GitHub retires this runner in April 2027, so no release waits for it.
+        exclude:
+          - machine: ${{ github.ref_type == 'tag' && 'ubuntu-22.04' || '' }}
     runs-on: ${{ matrix.machine }}
     timeout-minutes: 30
     steps:

@@ -64,7 +64,7 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     new.cluster.cli(ENTRY, &["ban", "--list", "full", "-f", &list.display().to_string()])?;
     let full = pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?;
     rows.add("the same, and a block list of 200,000", full);
-    rows.print("bans", "share of the last release's rate")
+    rows.print("bans", "share of the rate of 0.4")
 }
 
 fn times(pairs: Pairs, [new, old]: &[Contender; 2]) -> Result<()> {
@@ -89,13 +89,8 @@ fn times(pairs: Pairs, [new, old]: &[Contender; 2]) -> Result<()> {
         }
         rows.push(row);
     }
-    let head = [
-        "part of the path",
-        "requests",
-        "relative to the last release",
-        "connections",
-        "relative to the last release",
-    ];
+    let head =
+        ["part of the path", "requests", "relative to 0.4", "connections", "relative to 0.4"];
     print_block("legs", &format!("{}\n{}\n", table(&head, rows), origin()?));
     Ok(())
 }

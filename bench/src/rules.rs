@@ -37,7 +37,9 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     let times =
         [("a new caller reaches 200 tasks with rules on another node", new_callers(&mut cluster)?)];
     drop(cluster);
-    let times = times.into_iter().chain([("a new container of Docker is open", windows()?)]);
+    let times = times
+        .into_iter()
+        .chain([("a new container of Docker runs before its rules hold", windows()?)]);
     let times = times.map(|(name, mut all)| {
         let (middle, most) = (median(&mut all), all.iter().copied().fold(0.0, f64::max));
         vec![name.to_owned(), format!("{middle:.2} s"), format!("{most:.2} s")]

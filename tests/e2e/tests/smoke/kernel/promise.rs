@@ -1,4 +1,4 @@
-//! The table of kernels in README.md.
+//! The table of kernels in docs/compatibility.md.
 
 use std::{fs, path::Path};
 
@@ -12,30 +12,30 @@ const COLUMNS: [&str; 4] =
 /// The first two numbers of a kernel's release.
 type Version = (u32, u32);
 
-/// Returns the plane that README.md promises for the running kernel.
+/// Returns the plane that docs/compatibility.md promises for the running kernel.
 ///
 /// # Errors
 /// Fails if the table does not have the expected form, or begins with a later kernel.
 pub(crate) fn promised() -> Result<Plane> {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../README.md");
-    let readme = fs::read_to_string(&readme).with_context(|| readme.display().to_string())?;
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/compatibility.md");
+    let page = fs::read_to_string(&page).with_context(|| page.display().to_string())?;
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
-    plane_of(&readme, version(&release)?)
+    plane_of(&page, version(&release)?)
 }
 
 /// Returns the plane for a kernel. A row of the table counts for all kernels before the next row's first one.
-fn plane_of(readme: &str, kernel: Version) -> Result<Plane> {
-    let rows = rows(readme).context("the table \"Kernels\" of README.md")?;
+fn plane_of(page: &str, kernel: Version) -> Result<Plane> {
+    let rows = rows(page).context("the table \"Kernels\" of docs/compatibility.md")?;
     let mut older = rows.iter().rev().filter(|(from, _)| *from <= kernel);
     let (_, plane) = older
         .next()
-        .with_context(|| format!("README.md promises nothing for kernel {kernel:?}"))?;
+        .with_context(|| format!("docs/compatibility.md promises nothing for kernel {kernel:?}"))?;
     Ok(*plane)
 }
 
 /// Returns the first kernel of each row, and its plane.
-fn rows(readme: &str) -> Result<Vec<(Version, Plane)>> {
-    let (_, section) = readme
+fn rows(page: &str) -> Result<Vec<(Version, Plane)>> {
+    let (_, section) = page
         .split_once(&format!("\n{HEADING}\n"))
         .with_context(|| format!("there is no heading {HEADING:?}"))?;
     let section = section.split("\n## ").next().unwrap_or_default();
