@@ -1,11 +1,12 @@
 //! Measures what a restriction of the workers costs. One cluster takes turns with and without it.
 
 use std::{
-    fs, thread,
+    thread,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use nix::{time::clock_getcpuclockid, unistd::Pid};
 use portolan_e2e::{Cluster, Options, Plane};
 
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
 
 const ROUNDS: usize = 3;
 /// The time for which the agents settle after a change, and that over which idle ones are watched.
-const SETTLE: Duration = Duration::from_secs(5);
+const SETTLE: Duration = Duration::from_secs(12);
 const IDLE: Duration = Duration::from_secs(10);
 /// The number of new tasks in a turn.
 const CHANGES: usize = 3;
@@ -38,7 +39,7 @@ pub(crate) fn measure() -> Result<()> {
     cluster.cli(0, &["identity", "on"])?;
     let task = cluster.lab.task("task")?;
     cluster.apply(0, &services::stack(10_000, 100, &task.path().to_string_lossy())?)?;
-    cluster.wait_healthy_everywhere("s1", 0)?;
+    cluster.wait_healthy_everywhere("many_s1", 0)?;
     let [task, service] = compare(&mut cluster, changes)?;
     rows.push(vec![
         "CPU of three agents for a change of one task among 10,000 services".to_owned(),
@@ -107,8 +108,8 @@ fn changes(cluster: &mut Cluster) -> Result<[f64; 2]> {
         })
     };
     let task = cpu_of_changes(&|cluster, number| match number % 2 {
-        0 => cluster.cli(2, &["task", "add", "s1", "--address", "10.77.0.13"]),
-        _ => cluster.cli(2, &["task", "rm", "s1.1"]),
+        0 => cluster.cli(2, &["task", "add", "many_s1", "--address", "10.77.0.13"]),
+        _ => cluster.cli(2, &["task", "rm", "many_s1.1"]),
     })?;
     let service = cpu_of_changes(&|cluster, number| {
         cluster.apply(0, &format!("services: {{one: {{ports: ['{}:80']}}}}", 9000 + number))
@@ -121,19 +122,10 @@ fn cpu_of(cluster: &mut Cluster, work: impl FnOnce(&Cluster) -> Result<()>) -> R
     let pids = (0..cluster.len())
         .map(|node| Ok(cluster.agent(node)?.pid()))
         .collect::<Result<Vec<_>>>()?;
-    let total = || {
-        let threads = pids
-            .iter()
-            .flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")))
-            .flatten()
-            .flatten();
-        let stats = threads.flat_map(|thread| fs::read_to_string(thread.path().join("schedstat")));
-        let times =
-            stats.filter_map(|it| it.split(' ').next()?.parse().ok()).map(Duration::from_nanos);
-        Some(times.sum::<Duration>())
-            .filter(|it| !it.is_zero())
-            .context("the kernel has no schedstat")
+    let time_of = |pid: &u32| {
+        Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?))
     };
+    let total = || pids.iter().map(time_of).sum::<Result<Duration>>();
     let before = total()?;
     work(cluster)?;
     Ok(total()?.saturating_sub(before).as_secs_f64())

@@ -376,10 +376,11 @@ fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
 
 fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     during(events, attempt.began, at, Duration::ZERO).any(|event| {
-        // A lasting flow stays with its task until that has ended.
-        let meets_end = attempt.kind == Kind::Datagram
-            && event.ends_agent(event.node)
-            && attempt.began < event.from + 2 * NOTICE;
+        // A lasting flow stays with its task until that has ended. Swarm may replace a demoted manager's tasks at any time.
+        let is_in_time = attempt.began < event.from + 2 * NOTICE
+            || event.fault == Fault::Chore(Chore::Promotion);
+        let meets_end =
+            attempt.kind == Kind::Datagram && event.ends_agent(event.node) && is_in_time;
         event.ends_agent(attempt.way.entry) || meets_end || is_dockers(event, attempt)
     })
 }
