@@ -136,7 +136,11 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let restricted = reports.values().filter(|report| report.restricts_workers).count();
     // A repaired manager has the setting from one node, which may have lied.
     let is_restricted = 2 * restricted > reports.len();
-    if (args.restrict_workers || is_restricted) && restricted < reports.len() {
+    // Each command ends all distrust, so a worker's report alone must not cause one.
+    let managers = fit.iter().filter(|node| node.is_manager);
+    let is_missing =
+        managers.filter_map(|node| reports.get(&node.id)).all(|it| !it.restricts_workers);
+    if (args.restrict_workers || is_restricted) && is_missing {
         identities::restrict(&manager, &deployed, &fit, args.target.timeout).await?;
     } else if !is_restricted
         && deployed.wants_identities()

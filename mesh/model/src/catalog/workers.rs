@@ -72,11 +72,6 @@ impl<'a> Filter<'a> {
                     };
                     verdict.is_none_or(|it| it.upholds(task)) && !trespasses(*node, task, holder)
                 }
-                // No node routes a slice that contains the address of a member.
-                Held::Node(it) => !slices.values().flatten().any(|(holder, slice)| {
-                    holder != node
-                        && matches!(it.underlay, IpAddr::V4(ip) if slice.prefix.contains(ip))
-                }),
                 _ => true,
             });
         }
@@ -267,10 +262,19 @@ fn settle_claims(
         };
         let claim = |ip: Ipv4Addr, claimed_ms| (*node, Slice { prefix: ip.into(), claimed_ms });
         in_tunnel.extend(own.address.map(|it| claim(it.ip, it.claimed_ms)));
-        keys.extend(own.key.map(|it| claim(address_of_key(it), 0)));
         // A node that is away may be the same machine under its earlier name.
+        keys.extend(own.key.filter(|_| owner.visible).map(|it| claim(address_of_key(it), 0)));
         let end = own.docker.and_then(|it| it.end).filter(|_| owner.visible);
         of_docker.extend(end.map(|it| claim(it.address, 0)));
+    }
+    let present: BTreeSet<Ipv4Addr> = keys.iter().map(|(_, it)| it.prefix.ip()).collect();
+    for owner in owners.values_mut().filter(|owner| !owner.visible) {
+        let key = owner.node().and_then(|it| it.encryption?.key);
+        if key.is_some_and(|it| present.contains(&address_of_key(it)))
+            && let Some(own) = encryption_of(owner.to_mut())
+        {
+            own.key = None;
+        }
     }
     for claims in slices.values().cloned().chain([in_tunnel, of_docker, keys]) {
         contests.decide(claims);
@@ -279,9 +283,7 @@ fn settle_claims(
     for (node, owner) in owners.iter_mut().filter(|(node, _)| losers.contains(node)) {
         let is_lost = |range: Ipv4Network| contests.lost.contains(&(*node, range));
         retain_slices(owner.to_mut(), |_, slice| !is_lost(slice.prefix));
-        if let Some(Held::Node(record)) = owner.to_mut().records.get_mut(&RecordKey::Node)
-            && let Some(own) = &mut Arc::make_mut(record).encryption
-        {
+        if let Some(own) = encryption_of(owner.to_mut()) {
             own.address.take_if(|it| is_lost(it.ip.into()));
             own.key.take_if(|it| is_lost(address_of_key(*it).into()));
             own.docker.as_mut().and_then(|it| it.end.take_if(|end| is_lost(end.address.into())));
@@ -291,6 +293,13 @@ fn settle_claims(
         claims.retain(|(node, slice)| !contests.lost.contains(&(*node, slice.prefix)));
     }
     slices
+}
+
+fn encryption_of(owner: &mut Owner) -> Option<&mut Encryption> {
+    match owner.records.get_mut(&RecordKey::Node)? {
+        Held::Node(record) => Arc::make_mut(record).encryption.as_mut(),
+        _ => None,
+    }
 }
 
 /// Returns an address that stands for a key in a contest. A worker with another node's key would take over that node's peer.

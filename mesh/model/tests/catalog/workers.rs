@@ -128,10 +128,6 @@ fn forgery() -> impl Strategy<Value = Record> {
             });
     let off = Setting { round: u32::MAX, trial: u32::MAX, stage: Stage::Off };
     prop_oneof![
-        (0..3_usize).prop_map(|of| Record::Node(Node {
-            underlay: slice(of, 0).prefix.ip().into(),
-            ..node(3, ON, 50)
-        })),
         declaration,
         (0..3_usize, any::<Index>()).prop_map(|(of, which)| which.get(&honest(of)).clone()),
         (0..4_usize).prop_map(move |of| Record::Node(Node {
@@ -207,7 +203,6 @@ proptest! {
             prop_assert_eq!(of_others(&snapshot), expected.as_str());
             if let Some(thief) = snapshot.node(&id(3)) {
                 prop_assert!(thief.encryption.unwrap().key.is_none_or(|key| key == [3; 32]));
-                prop_assert!((0..3).all(|of| thief.underlay != slice(of, 0).prefix.ip()));
             }
             let own = snapshot.tasks.values().filter(|it| it.node == id(3));
             for ip in own.flat_map(|it| &it.task.endpoints).map(|it| it.ip) {
@@ -280,4 +275,16 @@ fn only_a_signer_that_has_lost_its_state_believes_most_workers() {
         )
     });
     assert_eq!(seen, [(Setting::default(), String::new()), (ON, "192.0.2.1".to_owned())]);
+}
+
+#[test]
+fn a_renamed_machine_keeps_its_key() {
+    let mut catalog = catalog(0);
+    catalog.snapshot(true);
+    let mut renamed = node(3, ON, 50);
+    renamed.encryption.as_mut().unwrap().key = Some([2; 32]);
+    catalog.change_owner(id(2), false, []);
+    catalog.change_owner(id(3), true, [(RecordKey::Node, Some(Record::Node(renamed)))]);
+    let ends = catalog.snapshot(true).tunnel_ends();
+    assert_eq!([2, 3].map(|it| ends[&id(it)].key), [None, Some([2; 32])]);
 }
