@@ -1,4 +1,4 @@
-# Tests a tag such as v0.4.0 and builds its packages. If all is well, publishes them with their installer and the image.
+# Tests a tag such as v0.5.0 and builds its packages. If all is well, publishes them with their installer and the image.
 name: release
 on:
   push:
