@@ -10,6 +10,10 @@ use crate::load::{Load, Measure, Target};
 const TURN: Duration = Duration::from_millis(10);
 /// The number of rounds. Each has new connections.
 const ROUNDS: usize = 3;
+/// The number of rounds if the first ones scatter.
+const MORE_ROUNDS: usize = 11;
+/// A spread above this gets more rounds, and is shown if it stays.
+pub(crate) const NOTABLE_SPREAD: f64 = 0.1;
 /// The number of steps before the first turn, which open the congestion window.
 const WARM_UP: usize = 8;
 
@@ -27,7 +31,7 @@ pub(crate) struct Pairs {
 pub(crate) struct Ratio {
     /// The median of the rounds.
     pub value: f64,
-    /// The largest distance of a round from it, as a share of it.
+    /// The largest distance of a round from it, as a share of it. The lowest and the highest quarter of the rounds do not count.
     pub spread: f64,
 }
 
@@ -48,8 +52,7 @@ impl Pairs {
         path: (Measure, Target<'_>),
         reference: (Measure, Target<'_>),
     ) -> Result<Ratio> {
-        let rounds = (0..ROUNDS).map(|_| self.round(path, reference));
-        Ok(Ratio::of(rounds.collect::<Result<_>>().context(path.0.name())?))
+        Ratio::measure(|| self.round(path, reference)).context(path.0.name())
     }
 
     fn round(
@@ -94,9 +97,23 @@ fn step(loads: &mut [Load]) -> Result<()> {
 }
 
 impl Ratio {
+    /// Runs a few rounds, and more if their results scatter.
+    fn measure(mut round: impl FnMut() -> Result<f64>) -> Result<Self> {
+        let mut rounds = (0..ROUNDS).map(|_| round()).collect::<Result<Vec<f64>>>()?;
+        if Self::of(rounds.clone()).spread > NOTABLE_SPREAD {
+            for _ in ROUNDS..MORE_ROUNDS {
+                rounds.push(round()?);
+            }
+        }
+        Ok(Self::of(rounds))
+    }
+
     pub(crate) fn of(mut rounds: Vec<f64>) -> Self {
+        // This also sorts the rounds.
         let value = median(&mut rounds);
-        let spread = rounds.iter().map(|round| (round / value - 1.0).abs()).fold(0.0, f64::max);
+        let quarter = rounds.len() / 4;
+        let middle = rounds.iter().take(rounds.len() - quarter).skip(quarter);
+        let spread = middle.map(|round| (round / value - 1.0).abs()).fold(0.0, f64::max);
         Self { value, spread }
     }
 
@@ -120,5 +137,16 @@ mod tests {
     fn a_ratio_is_the_median_and_shows_the_farthest_round() {
         assert_eq!(Ratio::of(vec![2.25, 1.0, 2.0]), Ratio { value: 2.0, spread: 0.5 });
         assert_eq!(Ratio::of(vec![5.0, 3.0]), Ratio { value: 4.0, spread: 0.25 });
+    }
+
+    #[test]
+    fn one_stray_round_costs_more_rounds_and_then_does_not_count() {
+        let mut steady = [2.0, 2.0, 2.0].into_iter();
+        let ratio = Ratio::measure(|| steady.next().context("a fourth round")).unwrap();
+        assert_eq!(ratio, Ratio { value: 2.0, spread: 0.0 });
+
+        let mut stray = [1.0].into_iter().chain([2.0; MORE_ROUNDS - 1]);
+        let ratio = Ratio::measure(|| stray.next().context("too many rounds")).unwrap();
+        assert_eq!((ratio, stray.next()), (Ratio { value: 2.0, spread: 0.0 }, None));
     }
 }

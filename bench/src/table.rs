@@ -5,10 +5,7 @@ use std::{fs, process::Command};
 use anyhow::Result;
 use portolan_testbed::binary;
 
-use crate::{load::Measure, pairs::Ratio};
-
-/// A figure shows the spread of its rounds if that is larger.
-const NOTABLE_SPREAD: f64 = 0.1;
+use crate::{load::Measure, pairs::{NOTABLE_SPREAD, Ratio}};
 
 /// The text above the first column of the README's table.
 pub(crate) const HEADLINE: &str = "Portolan's efficiency relative to";
