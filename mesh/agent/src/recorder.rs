@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use history::TaskFacts;
 use portolan_api::Code;
-use portolan_model::TaskId;
+use portolan_docker::observed::SwarmService;
+use portolan_model::{ServiceId, TaskId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{requests, runner::Reasons, shared::Shared, views::Facts};
@@ -19,12 +20,16 @@ const SNAPSHOT_DELAY: Duration = Duration::from_millis(50);
 /// The time between two readings of the counters. It grows to the second during a long outage.
 const COUNT_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 
-/// The facts about this node's tasks.
+/// The facts about this node's tasks, and on a manager about the Swarm's services.
+#[derive(Default)]
 struct Own {
     reasons: Reasons,
     /// The container and the image of each task, also of those that have just ended.
     containers: BTreeMap<TaskId, (String, String)>,
     exits: BTreeMap<String, String>,
+    /// The last `tasks_hash` of each service, by its id.
+    hashes: BTreeMap<String, u64>,
+    updated: Vec<ServiceId>,
 }
 
 /// Runs until it is dropped.
@@ -34,8 +39,7 @@ pub(crate) async fn follow(shared: Shared) {
 
 async fn snapshots(shared: &Shared) {
     let (history, mut snapshots) = (&shared.components.history, shared.inputs.snapshots.clone());
-    let mut own =
-        Own { reasons: Reasons::default(), containers: BTreeMap::new(), exits: BTreeMap::new() };
+    let mut own = Own::default();
     let mut interval = COUNT_INTERVAL.0;
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
@@ -87,6 +91,7 @@ async fn problems(shared: &Shared) {
 impl Own {
     fn read(&mut self, shared: &Shared) {
         self.reasons = shared.reasons();
+        self.updated.clear();
         let Some(known) = shared.inputs.docker.as_ref().and_then(|it| it.borrow().known.clone())
         else {
             return;
@@ -101,10 +106,23 @@ impl Own {
         }
         self.exits =
             known.observed.exits.iter().map(|it| (it.container.clone(), it.to_string())).collect();
+        self.compare_services(&known.observed.services);
+    }
+
+    fn compare_services(&mut self, services: &[SwarmService]) {
+        let is_updated =
+            |it: &&SwarmService| self.hashes.get(&it.id).is_some_and(|old| *old != it.tasks_hash);
+        let updated = services.iter().filter(is_updated);
+        self.updated = updated.filter_map(|it| it.id.parse().ok()).collect();
+        self.hashes = services.iter().map(|it| (it.id.clone(), it.tasks_hash)).collect();
     }
 }
 
 impl TaskFacts for Own {
+    fn updated(&self) -> &[ServiceId] {
+        &self.updated
+    }
+
     fn image(&self, task: &TaskId) -> Option<String> {
         Some(self.containers.get(task)?.1.clone())
     }
@@ -115,5 +133,32 @@ impl TaskFacts for Own {
 
     fn exit(&self, task: &TaskId) -> Option<String> {
         self.exits.get(&self.containers.get(task)?.0).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_is_updated_only_if_its_tasks_change() {
+        let mut own = Own::default();
+        for (index, image, replicas, is_updated) in [
+            (1, "shop:1", 1, false),
+            (2, "shop:1", 1, false),
+            (3, "shop:2", 1, true),
+            (4, "shop:2", 1, false),
+            (5, "shop:2", 3, true),
+        ] {
+            let spec = json!({
+                "Mode": {"Replicated": {"Replicas": replicas}},
+                "TaskTemplate": {"ContainerSpec": {"Image": image}},
+            });
+            let service = json!({"ID": "shop", "Version": {"Index": index}, "Spec": spec});
+            own.compare_services(&[portolan_docker::observed::read(service).unwrap()]);
+            assert_eq!(!own.updated().is_empty(), is_updated, "version {index}");
+        }
     }
 }

@@ -109,6 +109,9 @@ pub struct SwarmService {
     /// A number that rises with every change of the service. It is the index of the change in the
     /// Swarm's log, so it is the same on every manager.
     pub version: u64,
+    /// The hash of the tasks' template and their number. Unlike the version, it stays when a new leader stores all services
+    /// again, or an update makes progress. It differs between engines of different versions.
+    pub tasks_hash: u64,
     /// The creation time, in Unix milliseconds.
     pub created_ms: u64,
     /// The time of the last change, in Unix milliseconds.

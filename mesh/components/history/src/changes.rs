@@ -2,7 +2,7 @@
 
 use imbl::ordmap::DiffItem;
 use portolan_api::Event;
-use portolan_model::{NodeId, NodeState, Service, Snapshot, TaskId, TaskState, TaskView};
+use portolan_model::{NodeId, NodeState, Service, ServiceId, Snapshot, TaskId, TaskState, TaskView};
 use serde_json::Value;
 
 use crate::event::{self, Kind};
@@ -18,8 +18,10 @@ const INTERNAL: [&str; 7] = [
     "proxy_every_datagram",
 ];
 
-/// What this node knows of its own tasks beyond their records.
+/// What this node knows of tasks beyond their records.
 pub trait TaskFacts {
+    /// Returns the services for which the Swarm has got another template or number of tasks since the last snapshot.
+    fn updated(&self) -> &[ServiceId];
     /// Returns the task's image.
     fn image(&self, task: &TaskId) -> Option<String>;
     /// Returns why the task gets no connections.
@@ -52,6 +54,10 @@ pub(crate) fn between(
                 Kind::ServiceChanged.of_service(new.1, change(&old.1.service, &new.1.service)?, now)
             }
         })
+    }));
+    let updated = facts.updated().iter().filter_map(|id| after.services.get(id));
+    all.extend(updated.map(|view| {
+        Kind::ServiceChanged.of_service(view, "was updated in the Swarm".to_owned(), now)
     }));
     all.extend(before.tasks.diff(&after.tasks).filter_map(|item| {
         match item {
@@ -106,12 +112,7 @@ fn change(old: &Service, new: &Service) -> Option<String> {
         .into_iter()
         .filter(|key| !INTERNAL.contains(&key.as_str()) && was.get(*key) != is.get(*key));
     let changed: Vec<String> = changed.map(|key| setting(key, new)).collect();
-    match changed.as_slice() {
-        // Docker's versions lie far apart, and agents use those between them.
-        [] => (new.is_of_swarm() && old.spec_version.abs_diff(new.spec_version) >= 1 << 19)
-            .then(|| "was updated in the Swarm".to_owned()),
-        _ => Some(format!("has changed its {}", changed.join("; "))),
-    }
+    (!changed.is_empty()).then(|| format!("has changed its {}", changed.join("; ")))
 }
 
 /// Names a field as users know it. Lists of clients' addresses stay out, because the status page shows events.
@@ -232,6 +233,10 @@ mod tests {
     struct Crashed;
 
     impl TaskFacts for Crashed {
+        fn updated(&self) -> &[ServiceId] {
+            &[]
+        }
+
         fn image(&self, _: &TaskId) -> Option<String> {
             None
         }
@@ -243,6 +248,18 @@ mod tests {
         fn exit(&self, _: &TaskId) -> Option<String> {
             Some("exit code 3".into())
         }
+    }
+
+    #[test]
+    fn a_new_leader_of_the_swarm_updates_no_service() {
+        let with_version = |index: u64| {
+            let mut snapshot = Snapshot::clone(&portolan_fixtures::context().snapshot);
+            let id = snapshot.services.keys().next().unwrap().clone();
+            let service = Arc::make_mut(&mut snapshot.services.get_mut(&id).unwrap().service);
+            service.spec_version = Service::FIRST_OF_SWARM + (index << 20);
+            snapshot
+        };
+        assert_eq!(between(&with_version(7), &with_version(90), &Crashed, 1), []);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Parses the engine's JSON.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -104,12 +106,20 @@ macro_rules! read_by {
 
 read_by! {
     Engine, Engine, wire::Info;
-    SwarmService, Service, wire::Service;
     SwarmTask, Task, wire::Task;
     SwarmNode, Node, wire::Node;
     DockerNetwork, Network, wire::Network;
     Container, Container, wire::Inspected;
     Listed, Container, wire::Summary;
+}
+
+impl Readable for SwarmService {
+    const KIND: Kind = Kind::Service;
+    fn of_json(json: Value) -> Result<Self, String> {
+        let mut hasher = DefaultHasher::new();
+        (json.pointer("/Spec/TaskTemplate"), json.pointer("/Spec/Mode")).hash(&mut hasher);
+        Ok(Self { tasks_hash: hasher.finish(), ..from_wire::<wire::Service>(json)?.into() })
+    }
 }
 
 /// An entry of the list of containers. It is enough to decide if the container must be inspected.

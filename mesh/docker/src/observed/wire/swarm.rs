@@ -130,6 +130,7 @@ impl From<Service> for SwarmService {
             id,
             name: spec.name,
             version: version.index,
+            tasks_hash: 0,
             created_ms: unix_ms(&created_at).unwrap_or_default(),
             updated_ms: unix_ms(&updated_at).unwrap_or_default(),
             wanted: spec.mode.replicated.replicas.or(on_nodes),
