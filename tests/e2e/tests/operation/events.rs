@@ -99,7 +99,9 @@ fn a_damaged_or_unwritable_history_costs_nothing_else() -> Result<()> {
     cluster.start_agent(0)?;
     cluster.wait_ready()?;
     cluster.apply(0, STACK)?;
-    wait_told(&cluster, &[], &["service web: is new", "history_not_saved"])?;
+    // These come in either order.
+    wait_told(&cluster, &[], &["service web: is new"])?;
+    wait_told(&cluster, &[], &["history_not_saved"])?;
     cluster.cli(0, &["problems"])?;
     fs::remove_file(&folder)?;
     cluster.cli(0, &["node", "cordon", "--force"])?;
