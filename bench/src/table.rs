@@ -5,7 +5,10 @@ use std::{fs, process::Command};
 use anyhow::Result;
 use portolan_testbed::binary;
 
-use crate::{load::Measure, pairs::{NOTABLE_SPREAD, Ratio}};
+use crate::{
+    load::Measure,
+    pairs::{NOTABLE_SPREAD, Ratio},
+};
 
 /// The text above the first column of the README's table.
 pub(crate) const HEADLINE: &str = "Portolan's efficiency relative to";

@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Address {{ $labels.address }}: no node holds it, or its command fails"
+          summary: "Address {{ $labels.address }}: no node holds it, its command fails, or a port does not answer there"
       # A floating address (docs/addresses.md) has left a failing node in the last 15 minutes. Look at that node.
       - alert: PortolanAddressMoved
         expr: >-

@@ -2,7 +2,7 @@
 
 use peers::Request;
 use portolan_api::SetCordon;
-use portolan_model::{Capability, NodeId, NodeState, Snapshot};
+use portolan_model::{Capability, HostServices, NodeId, NodeState, Snapshot};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -78,6 +78,9 @@ pub(crate) async fn set(
     if is_guarded && !has_other_ready(shared, &snapshot, id).await {
         return Err(refusal);
     }
+    if is_guarded && let Some(refusal) = port_left_behind(&snapshot, id) {
+        return Err(refusal);
+    }
     change(is_cordoned).await?;
     // Other nodes may have been cordoned at the same time.
     if is_guarded && !has_other_ready(shared, &snapshot, id).await {
@@ -112,6 +115,23 @@ pub(crate) async fn answer(
         .disk
         .problem()
         .map(|problem| format!("{name} has the change only until its agent ends: {problem}"))
+}
+
+/// Returns the refusal if a floating address would leave a node without a port in host mode that its clients use there.
+fn port_left_behind(snapshot: &Snapshot, node: NodeId) -> Option<String> {
+    let services = HostServices::of(snapshot);
+    let mut held = snapshot
+        .floating()
+        .filter(|(.., view)| snapshot.holders(view).iter().any(|(holder, _)| *holder == node));
+    held.find_map(|address| {
+        let lost = services.left_behind(address, node, |it| snapshot.nodes.contains_key(it));
+        Some(format!(
+            "service {} would stop answering at {}, because its port is in host mode, and the address would move from {} to a node without a task of it; run the service on another node too, or add --force",
+            lost.first()?,
+            address.0,
+            snapshot.node_name(&node),
+        ))
+    })
 }
 
 /// Returns true if a node other than `except` says that it is ready. An older agent cannot say so, and counts while it is up.

@@ -303,7 +303,7 @@ pub struct NodeRow {
 pub struct SetCordon {
     /// The node's name. `None` is the node that answers.
     pub node: Option<String>,
-    /// True to cordon the last node that is ready.
+    /// True to cordon the last node that is ready, or one without which a floating address loses a port.
     pub force: bool,
 }
 

@@ -8,7 +8,7 @@ use portolan_command::{client::Client, failure::Failure, options::Listing, outpu
 pub(crate) struct CordonArgs {
     #[command(flatten)]
     target: UncordonArgs,
-    /// Cordon the node even if no other one is ready
+    /// Cordon the node even if no other one is ready, or a floating address would lose a port
     #[arg(long)]
     force: bool,
 }

@@ -92,8 +92,10 @@ impl Report<'_> {
             let there = service.nodes.iter().find(|node| self.cx.snapshot.nodes.contains_key(node))?;
             let ports: Vec<_> =
                 ports.iter().map(|port| format!("{}/{}", port.published, port.protocol)).collect();
+            let is_cordoned = self.cx.snapshot.node(there).is_some_and(|it| it.is_cordoned);
+            let uncordon = if is_cordoned { "uncordon that node, " } else { "" };
             Some(format!(
-                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {} has; run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
+                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {} has; {uncordon}run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
                 ports.join(", "),
                 service.name,
                 self.cx.snapshot.node_name(&holder),
@@ -107,7 +109,7 @@ impl Report<'_> {
         let from = claim.from.as_deref().unwrap_or("its node");
         let text = match claim.reason.as_str() {
             "new" => "no node held it".to_owned(),
-            "drain" => format!("{from} was drained"),
+            "drain" => format!("{from} was drained or cordoned"),
             "stop" => format!("{from} was stopped"),
             "not_ready" => format!("{from} was not ready"),
             "no_task" => format!("{from} had no task for a port in host mode"),

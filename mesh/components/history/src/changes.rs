@@ -2,7 +2,9 @@
 
 use imbl::ordmap::DiffItem;
 use portolan_api::Event;
-use portolan_model::{NodeId, NodeState, Service, ServiceId, Snapshot, TaskId, TaskState, TaskView};
+use portolan_model::{
+    NodeId, NodeState, Service, ServiceId, Snapshot, TaskId, TaskState, TaskView,
+};
 use serde_json::Value;
 
 use crate::event::{self, Kind};

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use crate::{
-    AddressOptions, AddressView, NodeId, PublishMode, PublishedPort, ServiceView, Snapshot,
-    TaskState,
+    AddressOptions, AddressView, Fitness, NodeId, PublishMode, PublishedPort, ServiceView,
+    Snapshot, TaskState,
 };
 
 /// The services with ports in host mode. These ports answer only on the nodes of their tasks.
@@ -64,6 +64,23 @@ impl<'a> HostServices<'a> {
             let ports: Vec<_> = service.ports.iter().copied().filter(is_there).collect();
             (!ports.is_empty()).then_some((service, ports))
         })
+    }
+
+    /// Returns the services that answer at an address while a node holds it, but not at the best node that could take it over.
+    pub fn left_behind(
+        &self,
+        (ip, options, view): (IpAddr, &AddressOptions, &AddressView),
+        holder: NodeId,
+        is_present: impl Fn(&NodeId) -> bool,
+    ) -> Vec<&'a str> {
+        let others = view.parts.iter().filter(|(node, _)| **node != holder && is_present(node));
+        let fitter = others.filter(|(_, part)| part.fitness() < Fitness::Draining);
+        let successor = fitter.min_by_key(|(node, part)| {
+            (part.fitness(), self.shortfall((ip, options, view), **node))
+        });
+        let missing =
+            successor.into_iter().flat_map(|(node, _)| self.missing((ip, options), *node));
+        missing.filter(|(it, _)| it.nodes.contains(&holder)).map(|(it, _)| it.name).collect()
     }
 
     /// Returns what the clients of an address would miss at a node.

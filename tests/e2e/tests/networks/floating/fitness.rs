@@ -51,6 +51,12 @@ fn an_address_follows_the_tasks_of_ports_in_host_mode(plane: Plane) -> Result<()
     wait_holders(&cluster, V4, &[third])?;
     cluster.wait_no_problem(first)?;
 
+    let cordon = cluster.try_cli(third, &["node", "cordon"])?;
+    let refusal = format!("service mail would stop answering at {V4}");
+    ensure!(!cordon.status.success() && cordon.stderr.contains(&refusal), "{cordon:?}");
+    cluster.cli(first, &["node", "cordon"])?;
+    cluster.cli(first, &["node", "uncordon"])?;
+
     cluster.retire(both)?;
     wait_holders(&cluster, V4, &[second])?;
     cluster.answered_by((V4, 8080).into(), Protocol::Tcp, "p2")
