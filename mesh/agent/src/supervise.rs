@@ -132,7 +132,14 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
         }
     }
     shared.components.floating.keep_for_next_agent().await;
-    shared.components.history.close("its agent has stopped for a restart or a reload").await;
+    let event = if is_service && outlast::is_drained(&shared.snapshot()) {
+        "its agent has stopped, because Docker has drained the node"
+    } else if end == Ending::Stayed {
+        "its agent has stopped, and the node stays a member"
+    } else {
+        "its agent has stopped for a reload"
+    };
+    shared.components.history.close(event).await;
     // Without this, the members would report the node as down after two or three seconds.
     shared.gossip.pause(RESTART_WINDOW).await;
     drop(shared);

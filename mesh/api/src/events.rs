@@ -46,6 +46,9 @@ pub struct AffectedClients {
     pub held: u64,
     /// Those that were not served, whether or not they had waited.
     pub failed: u64,
+    /// Those that were sent to a task which never answered. They may have given up, or been held or served at a later attempt.
+    #[serde(default)]
+    pub unanswered: u64,
 }
 
 /// A series of events, of which only the last is kept.
@@ -83,9 +86,11 @@ pub struct Events {
 impl AffectedClients {
     /// Returns the sum of two counts.
     pub fn sum(one: Option<Self>, other: Option<Self>) -> Option<Self> {
-        one.into_iter()
-            .chain(other)
-            .reduce(|a, b| Self { held: a.held + b.held, failed: a.failed + b.failed })
+        one.into_iter().chain(other).reduce(|a, b| Self {
+            held: a.held + b.held,
+            failed: a.failed + b.failed,
+            unanswered: a.unanswered + b.unanswered,
+        })
     }
 }
 
@@ -98,7 +103,10 @@ impl Event {
     /// Returns the text with its figures.
     pub fn line(&self) -> String {
         let lasted = self.lasted_ms.map(|ms| format!(" after {}", span(ms)));
-        let clients = self.clients.map(|it| format!(": {} held, {} failed", it.held, it.failed));
+        let clients = self.clients.map(|AffectedClients { held, failed, unanswered }| match unanswered {
+            0 => format!(": {held} held, {failed} failed"),
+            _ => format!(": {held} held, {failed} failed; {unanswered} got no answer from a task, and may have tried again"),
+        });
         let repeats = self.repeats.map(|it| {
             format!(
                 " (the last of {} such events in {})",
@@ -178,7 +186,7 @@ mod tests {
             time_ms: second * 1000,
             names: vec!["web".into(), "8000-8099/tcp".into()],
             seen_by: vec![node.into()],
-            clients: Some(AffectedClients { held: 0, failed }),
+            clients: Some(AffectedClients { held: 0, failed, unanswered: 0 }),
             ..Event::default()
         }
     }

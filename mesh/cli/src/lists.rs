@@ -16,7 +16,7 @@ pub(crate) fn nodes(rows: &[NodeRow]) -> String {
             format!("{}{}", row.name, if row.me { " *" } else { "" }),
             row.address.clone(),
             row.membership.clone(),
-            if row.cordoned { format!("{}, cordoned", row.state) } else { row.state.clone() },
+            node_state(row),
             row.tasks.to_string(),
             row.version.clone(),
             row.id.chars().take(12).collect(),
@@ -24,6 +24,11 @@ pub(crate) fn nodes(rows: &[NodeRow]) -> String {
         ]);
     }
     table.render()
+}
+
+fn node_state(row: &NodeRow) -> String {
+    let state = if row.availability == "drain" { "drained" } else { &row.state };
+    if row.cordoned { format!("{state}, cordoned") } else { state.to_owned() }
 }
 
 pub(crate) fn networks(rows: &[NetworkRow]) -> String {

@@ -42,6 +42,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The interval at which the agent notes that it is alive.
 const CHECKPOINT_INTERVAL_MS: u64 = 30_000;
 
+/// The longest absence of an agent that hardly changes the durations of outages and problems.
+const MAX_RESTART_MS: u64 = 10_000;
 /// The time that tasks have to become healthy after the agent's start.
 const START_PERIOD_MS: u64 = 30_000;
 
@@ -94,7 +96,11 @@ impl History {
             (checkpoint.alive_ms, checkpoint.alive_ms > 0 && !checkpoint.has_stopped);
         let has_booted = checkpoint.boot.zip(boot).is_some_and(|(before, now)| before != now);
         (checkpoint.has_stopped, checkpoint.boot) = (false, boot);
-        checkpoint.problems.restart(now_ms());
+        let has_gap = now_ms().abs_diff(alive_ms) > MAX_RESTART_MS;
+        checkpoint.problems.restart(now_ms(), has_gap);
+        if has_gap {
+            checkpoint.outages.resume_after_gap(now_ms());
+        }
         let state = Arc::new(Mutex::new(State { checkpoint, ..State::default() }));
         let history = Self { inputs: inputs.clone(), peers: peers.clone(), store, state };
         let node = &inputs.config.name;
@@ -141,11 +147,14 @@ impl History {
 
     /// Records the problems that have begun or ended, and the repeated events that are due.
     pub fn follow_problems(&self, problems: &[Problem]) {
+        let known = self.inputs.docker.as_ref().and_then(|it| it.borrow().known.clone());
+        let is_manager = known.is_some_and(|it| it.wanted.knows_swarm);
         let (mut state, now) = (self.state(), now_ms());
         let events = state.checkpoint.problems.follow(
             problems,
             &self.inputs.snapshot(),
             &self.inputs.config.name,
+            is_manager,
             now,
         );
         self.add(&mut state, events);

@@ -8,7 +8,10 @@ use portolan_api::{AffectedClients, Event};
 use portolan_model::{Protocol, ServiceId, ServiceView, Snapshot, Standing, TaskId};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{self, Kind};
+use crate::{
+    START_PERIOD_MS,
+    event::{self, Kind},
+};
 
 /// The longest time after an outage in which held clients may still turn out to have given up.
 const AFTERMATH_MS: u64 = 60_000;
@@ -25,14 +28,22 @@ struct Outage {
     /// The last reading.
     #[serde(skip)]
     counters: Counters,
+    /// An end before this time may have happened while the node had no agent.
+    #[serde(skip)]
+    unwatched_until_ms: u64,
 }
 
-/// The numbers of held and of failed clients, by plane and port, and then by task. `None` stands for those that reached no task.
-type Counters = BTreeMap<String, BTreeMap<Option<TaskId>, [i64; 2]>>;
+/// The numbers of held, failed and unanswered clients, by plane and port, and then by task. `None` stands for those that reached no task.
+type Counters = BTreeMap<String, BTreeMap<Option<TaskId>, [i64; 3]>>;
 
 impl Outages {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Notes that the node has had no agent for a while, so it cannot tell when its outages have ended meanwhile.
+    pub(crate) fn resume_after_gap(&mut self, now: u64) {
+        self.0.values_mut().for_each(|it| it.unwatched_until_ms = now + START_PERIOD_MS);
     }
 
     /// Returns the outages that begin or end with a snapshot.
@@ -50,6 +61,11 @@ impl Outages {
                 _ => "is scaled to 0 or no longer published, which ends its outage",
             };
             outage.ended_ms = Some(now);
+            if now < outage.unwatched_until_ms {
+                let text = "its outage is over when this node's agent returns";
+                events.push(outage.event(Kind::OutageEnded, text, now));
+                continue;
+            }
             let lasted_ms = Some(now.saturating_sub(outage.began.time_ms));
             events.push(Event { lasted_ms, ..outage.event(Kind::OutageEnded, text, now) });
         }
@@ -72,10 +88,7 @@ impl Outages {
                 events.extend(earlier.as_ref().and_then(Outage::toll));
                 events.push(began.clone());
                 let counters = earlier.map(|it| it.counters).unwrap_or_default();
-                self.0.insert(
-                    id.clone(),
-                    Outage { began, ended_ms: None, clients: AffectedClients::default(), counters },
-                );
+                self.0.insert(id.clone(), Outage { counters, ..Outage::new(began) });
             }
         }
         events
@@ -98,15 +111,7 @@ impl Outages {
                     first_ms,
                 );
                 events.push(began.clone());
-                self.0.insert(
-                    id.clone(),
-                    Outage {
-                        began,
-                        ended_ms: None,
-                        clients: AffectedClients::default(),
-                        counters: Counters::new(),
-                    },
-                );
+                self.0.insert(id.clone(), Outage::new(began));
             }
         }
         events
@@ -129,14 +134,14 @@ impl Outages {
                     .map(|(_, count)| count)
                     .sum();
                 let counters = counters.entry(format!("{plane} {}", it.frontend)).or_default();
-                counters.insert(None, [it.held.total.cast_signed(), refused.cast_signed()]);
+                counters.insert(None, [it.held.total.cast_signed(), refused.cast_signed(), 0]);
                 for (task, _, backend) in &it.backends {
                     let unanswered = if it.frontend.protocol == Protocol::Tcp {
                         backend.outcomes.unanswered
                     } else {
                         0
                     };
-                    counters.insert(Some(task.clone()), [0, backend.outcomes.refused + unanswered]);
+                    counters.insert(Some(task.clone()), [0, backend.outcomes.refused, unanswered]);
                 }
                 *waiting += it.held.waiting;
             }
@@ -147,11 +152,14 @@ impl Outages {
             for (port, rows) in &counters {
                 // The first reading of a port only serves for comparison. The fast path keeps counting across a restart.
                 let Some(before) = outage.counters.get(port) else { continue };
-                for (task, [held, failed]) in rows {
-                    let [old_held, old_failed] = before.get(task).copied().unwrap_or_default();
-                    outage.clients.held += (held - old_held).max(0).cast_unsigned();
-                    outage.clients.failed =
-                        outage.clients.failed.saturating_add_signed(failed - old_failed);
+                for (task, [held, failed, unanswered]) in rows {
+                    let [old_held, old_failed, old_unanswered] =
+                        before.get(task).copied().unwrap_or_default();
+                    let clients = &mut outage.clients;
+                    clients.held += (held - old_held).max(0).cast_unsigned();
+                    clients.failed = clients.failed.saturating_add_signed(failed - old_failed);
+                    clients.unanswered =
+                        clients.unanswered.saturating_add_signed(unanswered - old_unanswered);
                 }
             }
             outage.counters = counters;
@@ -170,6 +178,16 @@ impl Outages {
 }
 
 impl Outage {
+    fn new(began: Event) -> Self {
+        Self {
+            began,
+            ended_ms: None,
+            clients: AffectedClients::default(),
+            counters: Counters::new(),
+            unwatched_until_ms: 0,
+        }
+    }
+
     fn event(&self, kind: Kind, text: &str, time_ms: u64) -> Event {
         kind.event(self.began.subject.clone(), self.began.names.clone(), text.to_owned(), time_ms)
     }
@@ -233,5 +251,21 @@ mod tests {
         assert_eq!(outages.follow(None, &up, 9000)[0].line(), "has a healthy task again after 6 s");
         assert_eq!(outages.count(&PlanesStats::default(), 9000), []);
         assert!(outages.is_empty());
+    }
+
+    #[test]
+    fn the_absence_of_an_agent_does_not_lengthen_an_outage() {
+        let up = portolan_fixtures::context().snapshot;
+        let down = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&up) };
+        for (end_ms, line) in [
+            (3_601_000, "its outage is over when this node's agent returns"),
+            (3_660_000, "has a healthy task again after 61 min"),
+        ] {
+            let mut outages = Outages::default();
+            outages.follow(Some(&up), &down, 0);
+            outages.resume_after_gap(3_600_000);
+            let printed = outages.follow(None, &up, end_ms)[0].line();
+            assert!(printed.starts_with(line), "{printed}");
+        }
     }
 }

@@ -27,11 +27,41 @@ struct Open {
     /// The time before which its absence means nothing.
     #[serde(skip)]
     unknown_until_ms: u64,
+    /// True if the node has had no agent for a while, and has not found the problem since.
+    #[serde(skip)]
+    is_unwatched: bool,
+    /// True if the node was a manager of a Swarm when it last found the problem. Workers do not see all problems.
+    #[serde(default)]
+    is_of_manager: bool,
+}
+
+impl Open {
+    /// Returns the event of its end. It has a duration only if the node has watched the end.
+    fn ended(&self, time_ms: u64, is_manager: bool) -> Event {
+        let code = self.began.problem.as_deref().unwrap_or_default();
+        let (text, lasted_ms) = if self.is_of_manager && !is_manager {
+            (
+                format!(
+                    "{code} has ended or is out of sight, because this node is no manager any more"
+                ),
+                None,
+            )
+        } else if self.is_unwatched {
+            (format!("{code} is gone when this node's agent returns"), None)
+        } else {
+            (format!("{code} has ended"), Some(time_ms.saturating_sub(self.began.time_ms)))
+        };
+        Event { time_ms, code: Kind::ProblemEnded.code(), text, lasted_ms, ..self.began.clone() }
+    }
 }
 
 impl OpenProblems {
-    pub(crate) fn restart(&mut self, now: u64) {
-        self.0.values_mut().for_each(|it| it.unknown_until_ms = now + WARM_UP_MS);
+    /// Prepares for a new agent. `has_gap` is true if the node has had none for a while.
+    pub(crate) fn restart(&mut self, now: u64, has_gap: bool) {
+        for open in self.0.values_mut() {
+            open.unknown_until_ms = now + WARM_UP_MS;
+            open.is_unwatched = has_gap && open.gone_since_ms.is_none();
+        }
     }
 
     pub(crate) fn follow(
@@ -39,6 +69,7 @@ impl OpenProblems {
         problems: &[Problem],
         snapshot: &Snapshot,
         node: &str,
+        is_manager: bool,
         now: u64,
     ) -> Vec<Event> {
         let present: BTreeMap<String, &Problem> =
@@ -47,19 +78,15 @@ impl OpenProblems {
         self.0.retain(|key, open| {
             if present.contains_key(key) {
                 (open.gone_since_ms, open.unknown_until_ms) = (None, 0);
+                open.is_unwatched = false;
+                open.is_of_manager = is_manager;
                 return true;
             }
             let since = *open.gone_since_ms.get_or_insert(now);
             let has_ended = open.is_recorded
                 && now.abs_diff(since) >= STEADY_MS
                 && now >= open.unknown_until_ms;
-            events.extend(has_ended.then(|| Event {
-                time_ms: since,
-                code: Kind::ProblemEnded.code(),
-                text: format!("{} has ended", open.began.problem.as_deref().unwrap_or_default()),
-                lasted_ms: Some(since.saturating_sub(open.began.time_ms)),
-                ..open.began.clone()
-            }));
+            events.extend(has_ended.then(|| open.ended(since, is_manager)));
             open.is_recorded && !has_ended
         });
         let mut present = Vec::from_iter(present);
@@ -73,6 +100,8 @@ impl OpenProblems {
                 is_recorded: false,
                 gone_since_ms: None,
                 unknown_until_ms: 0,
+                is_unwatched: false,
+                is_of_manager: is_manager,
             };
             let open = self.0.entry(key).or_insert_with(new);
             if !open.is_recorded && now.abs_diff(open.began.time_ms) >= STEADY_MS {
@@ -144,7 +173,7 @@ mod tests {
         {
             let problem = is_there
                 .then(|| Problem::new(Code::ServiceOutOfRotation, "service web", "it is ill"));
-            events.extend(open.follow(problem.as_slice(), &snapshot, "n1", second * 1000));
+            events.extend(open.follow(problem.as_slice(), &snapshot, "n1", false, second * 1000));
         }
         let lines: Vec<_> = events.iter().map(|it| (it.time_ms / 1000, it.line())).collect();
         assert_eq!(
@@ -155,5 +184,25 @@ mod tests {
             ]
         );
         assert_eq!(events[1].names, ["web", "8080/tcp", "9090/udp"]);
+    }
+
+    #[test]
+    fn an_end_that_the_node_has_not_watched_has_no_duration() {
+        let snapshot = portolan_fixtures::context().snapshot;
+        let problem = [Problem::new(Code::ServiceTasksFail, "service web", "they exit")];
+        for (has_gap, stays_manager, end) in [
+            (false, true, "has ended after 20 s"),
+            (true, true, "is gone when this node's agent returns"),
+            (false, false, "because this node is no manager any more"),
+        ] {
+            let mut open = OpenProblems::default();
+            for now in [0, 10_000] {
+                open.follow(&problem, &snapshot, "n1", true, now);
+            }
+            open.restart(20_000, has_gap);
+            assert_eq!(open.follow(&[], &snapshot, "n1", stays_manager, 20_000), []);
+            let line = open.follow(&[], &snapshot, "n1", stays_manager, 90_000)[0].line();
+            assert!(line.ends_with(end), "{line}");
+        }
     }
 }
