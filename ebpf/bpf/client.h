@@ -263,15 +263,15 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 	/* Keep the entry: the agent needs it to tell the task that the connection is over. */
 	if (midway && reason == STALE)
 		return leave(ENDED);
-	/* Remove the old flow, so that packets of the new one do not match it. */
-	if (reason != UNKNOWN) {
-		bpf_map_delete_elem(&flows, &scratch->tuple);
-		bpf_map_delete_elem(&opening, &scratch->tuple);
-	}
 	int is_test = is_port_test(p);
 	if (is_test)
 		note_test(p->seq, TEST_ARRIVED);
 	int wait = apply_hold(reason == AGAIN, is_test);
+	/* Remove the old flow, so that packets of the new one do not match it. The hold has read it. */
+	if (reason != UNKNOWN) {
+		bpf_map_delete_elem(&flows, &scratch->tuple);
+		bpf_map_delete_elem(&opening, &scratch->tuple);
+	}
 	if (wait)
 		return wait;
 	if (!frontend->slots)

@@ -5,6 +5,9 @@
 #include "choose.h"
 #include "client_table.h"
 
+/* Linux waits at most 64 s before it repeats a SYN. */
+#define LONGEST_SYN_PAUSE (70000 * MS)
+
 /* Returns a verdict if a SYN to a frontend with FRONTEND_HELD has to wait, and 0 once the time is over. */
 static __always_inline int hold_client(struct scratch *scratch)
 {
@@ -19,6 +22,10 @@ static __always_inline int hold_client(struct scratch *scratch)
 		return 0;
 	}
 	client.last = client.first;
+	/* A client that has tried a task in vain already makes long pauses. It has waited about twice its last one. */
+	const struct flow *tried = bpf_map_lookup_elem(&opening, t);
+	if (tried && !tried->packets_out && client.last - tried->created < LONGEST_SYN_PAUSE)
+		client.first -= 2 * (client.last - tried->created);
 	struct held_client *known = bpf_map_lookup_elem(&held, t);
 	if (known)
 		known->last = client.last;

@@ -33,6 +33,22 @@ fn a_syn_is_dropped_until_a_task_comes_or_the_time_is_over() {
 }
 
 #[test]
+fn a_client_that_has_long_tried_a_dead_task_is_not_given_up_in_its_next_pause() {
+    on_rig(|rig| {
+        serve(rig, Hold::Armed, &[REMOTE]);
+        rig.send(CLIENT, SYN);
+        rig.age(CLIENT, FRONTEND, TCP, Duration::from_secs(8));
+        serve(rig, Hold::Until(u64::MAX >> 24), &[]);
+        rig.judged(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""), DROP, "drop_held");
+        let (_, client) = rig.plane.maps.held.iter().flatten().next().unwrap();
+        for (seconds, waiting) in [(16, 1), (40, 0)] {
+            rig.plane.count_lost_clients(client.last + seconds * 1_000_000_000);
+            assert_eq!(held(rig).waiting, waiting, "after {seconds} s");
+        }
+    });
+}
+
+#[test]
 fn the_first_three_refusals_of_the_last_task_are_hidden() {
     on_rig(|rig| {
         serve(rig, Hold::Armed, &[REMOTE]);
