@@ -56,7 +56,25 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         given_back.push(format!("IPVS is not loaded on {lacking}, so the ports that are left to Swarm's mesh do not answer there"));
     }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
+    let is_old_image = outcomes
+        .iter()
+        .any(|(_, it)| it.as_ref().is_ok_and(|it| version::is_before_0_5(&it.version)));
+    ensure!(
+        !is_old_image || args.only.is_empty() && !args.restrict_workers,
+        "the version in {} knows neither --only nor --restrict-workers; leave them out",
+        image.name
+    );
+    let has_old_agents = old.as_ref().map(|old| version::numbers(old.version()) < vec![0, 5]);
+    let goes_back = is_old_image && has_old_agents == Some(false);
     if args.target.dry_run {
+        let restrictions = match (goes_back, is_old_image) {
+            (true, _) => restrictions::way_back(&swarm.1),
+            (false, true) => Vec::new(),
+            (false, false) => restrictions::closures(&swarm.1)
+                .into_iter()
+                .map(|it| format!("This restriction would hold: {it}"))
+                .collect(),
+        };
         let spec =
             &wanted_spec(old.as_ref(), args, &image, plan.as_ref().unwrap_or(&Plan::default()))?;
         let (installed, nodes, running, outcomes, swarm) =
@@ -69,8 +87,18 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
             );
             Ok(())
         });
-        return Preview { args, installed, spec, nodes, running, outcomes, swarm, given_back }
-            .show(verdict);
+        return Preview {
+            args,
+            installed,
+            spec,
+            nodes,
+            running,
+            outcomes,
+            swarm,
+            given_back,
+            restrictions,
+        }
+        .show(verdict);
     }
     let plan = plan?;
     restrictions::confirm(
@@ -80,8 +108,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     )
     .await?;
     // Agents from 0.5 on enforce the same restrictions.
-    let enforces_less = |old: &Spec| version::numbers(old.version()) < vec![0, 5];
-    if old.as_ref().is_none_or(|old| old.image() != spec.image() && enforces_less(old)) {
+    let is_new_image = old.as_ref().is_none_or(|old| old.image() != spec.image());
+    if goes_back {
+        restrictions::confirm_way_back(&swarm.1).await?;
+    } else if is_new_image && !is_old_image && has_old_agents != Some(false) {
         restrictions::confirm_closures(&swarm.1).await?;
     }
 
@@ -143,6 +173,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if (args.restrict_workers || is_restricted) && is_missing {
         identities::restrict(&manager, &deployed, &fit, args.target.timeout).await?;
     } else if !is_restricted
+        && !is_old_image
         && deployed.wants_identities()
         && fit.iter().any(|node| !node.is_manager)
     {
@@ -155,7 +186,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         attempt != Some(Attempt::Unfinished),
         "{runs}, but the switch to encryption has not finished; run the command again, or with --no-encryption to stay in clear text"
     );
-    if let Some(line) = selection::describe(deployed.selection()) {
+    if let Some(line) = selection::describe(deployed.selection()).filter(|_| !is_old_image) {
         say(&line);
     }
     let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };

@@ -12,7 +12,7 @@ use crate::{
     job::{NoAnswer, Outcome},
     lines::{printable, say},
     manager::{Node, Obstacle, Task, names},
-    restrictions, selection,
+    selection,
     spec::Spec,
     step::Checked,
 };
@@ -30,6 +30,8 @@ pub(super) struct Preview<'a> {
     pub(super) swarm: &'a (Observed, DesiredState),
     /// The services that `--only` would give back to Docker.
     pub(super) given_back: Vec<String>,
+    /// The restrictions that would begin or end.
+    pub(super) restrictions: Vec<String>,
 }
 
 impl Preview<'_> {
@@ -202,11 +204,7 @@ impl Preview<'_> {
                 "Tasks see the addresses of IPv6 clients only if they listen on IPv6.".to_owned(),
             );
         }
-        notes.extend(
-            restrictions::closures(wanted)
-                .into_iter()
-                .map(|it| format!("This restriction would hold: {it}")),
-        );
+        notes.extend(self.restrictions.iter().cloned());
         notes.push(match self.installed {
             Some(old) if old.wants_encryption() != Some(true) || self.args.no_encryption => "The encryption would stay as it is.",
             Some(_) => "The encryption would stay as it is, or be turned on if no earlier run has managed that.",

@@ -34,6 +34,23 @@ pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
     .await
 }
 
+/// Prints what ends with the return to 0.4. In a terminal, it asks before it goes on.
+pub(super) async fn confirm_way_back(wanted: &DesiredState) -> Result<()> {
+    let remedy = "protect these ports in another way";
+    confirm("Going back to version 0.4 has these effects:", way_back(wanted), remedy).await
+}
+
+/// Returns what ends with the return to 0.4.
+pub(super) fn way_back(wanted: &DesiredState) -> Vec<String> {
+    let opened = closures(wanted).into_iter().map(|it| format!("This restriction ends: {it}"));
+    let general = [
+        "`portolan.allow` ends for the ports of `docker run -p`; `docker ps -f label=portolan.allow` lists them on each node",
+        "Holds, canaries, cordons, exemptions, --only and the restriction of workers end",
+        "Block lists stay, and cannot be lifted; first take the steps under \"Go back to 0.4\" in CHANGELOG.md",
+    ];
+    opened.chain(general.map(str::to_owned)).collect()
+}
+
 /// Prints some lines, if there are any. In a terminal, it asks before it goes on.
 pub(super) async fn confirm(heading: &str, lines: Vec<String>, remedy: &str) -> Result<()> {
     if lines.is_empty() {
@@ -241,6 +258,12 @@ mod tests {
             "{lines:?}"
         );
         assert_eq!(lines[1..], ["service db: only 127.0.0.1/32 can reach 5432:80/tcp"]);
+    }
+
+    #[test]
+    fn the_way_back_names_the_restrictions_that_end() {
+        let ends = "This restriction ends: service db: only 127.0.0.1/32 can reach 5432:80/tcp";
+        assert!(way_back(&swarm().1).contains(&ends.to_owned()));
     }
 
     #[test]

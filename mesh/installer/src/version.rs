@@ -21,6 +21,12 @@ pub(super) fn numbers(version: &str) -> Vec<u64> {
     version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
 }
 
+/// Returns true if a version is known, and lacks the restrictions and the options that came with 0.5.
+pub(super) fn is_before_0_5(version: &str) -> bool {
+    let numbers = numbers(version);
+    !numbers.is_empty() && numbers < vec![0, 5]
+}
+
 /// Returns true if a version is known, and older than the oldest supported one.
 pub(super) fn is_unsupported(version: &str) -> bool {
     let numbers = numbers(version);

@@ -96,7 +96,7 @@ async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
     if lines.is_empty() {
         return Ok(());
     }
-    lines.push("nothing has changed".to_owned());
+    lines.push("the setting has not changed".to_owned());
     Err(Refusal::all(StatusCode::CONFLICT, lines))
 }
 
