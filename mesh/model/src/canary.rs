@@ -154,7 +154,7 @@ fn primary_of(
         ))
     } else if callers(primary).is_some_and(|listed| Some(listed) != callers(own)) {
         Err(format!(
-            "its tasks would let in callers that {name} refuses; give it the same `from` and `policy`"
+            "its rules for callers differ from those of {name}; give it the same `from` and `policy`, word for word"
         ))
     } else if !own.restrictions().is_none() && own.restrictions() != primary.restrictions() {
         Err(format!(
