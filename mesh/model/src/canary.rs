@@ -139,7 +139,7 @@ fn primary_of(
         let place =
             own.stack.as_ref().map(|stack| format!(" in the stack {stack}")).unwrap_or_default();
         return Err(format!(
-            "there is no service {name}{place}; `portolan services` lists the names"
+            "there is no service {name}{place} among those of `portolan services`; one that is left to Docker needs the label portolan.enable=true"
         ));
     };
     let callers =

@@ -37,7 +37,7 @@ fn a_client_that_has_long_tried_a_dead_task_is_not_given_up_in_its_next_pause() 
     on_rig(|rig| {
         serve(rig, Hold::Armed, &[REMOTE]);
         rig.send(CLIENT, SYN);
-        rig.age(CLIENT, FRONTEND, TCP, Duration::from_secs(8));
+        rig.age(CLIENT, FRONTEND, 6, Duration::from_secs(8));
         serve(rig, Hold::Until(u64::MAX >> 24), &[]);
         rig.judged(FROM_OUTSIDE, &tcp(CLIENT, FRONTEND, SYN, &[], b""), DROP, "drop_held");
         let (_, client) = rig.plane.maps.held.iter().flatten().next().unwrap();
