@@ -19,7 +19,9 @@ use crate::{
     port_test, ports,
     preflight::{self, Plan},
     preview::Preview,
-    repair, restrictions, rollout, selection,
+    repair,
+    restrictions::{self, Before},
+    rollout, selection,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
     version,
@@ -66,11 +68,12 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     );
     let has_old_agents = old.as_ref().map(|old| version::numbers(old.version()) < vec![0, 5]);
     let goes_back = is_old_image && has_old_agents == Some(false);
+    let before = if old.is_some() { Before::OlderAgents } else { Before::Docker };
     if args.target.dry_run {
         let restrictions = match (goes_back, is_old_image) {
             (true, _) => restrictions::way_back(&swarm.1),
             (false, true) => Vec::new(),
-            (false, false) => restrictions::closures(&swarm.1)
+            (false, false) => restrictions::closures(&swarm.1, before)
                 .into_iter()
                 .map(|it| format!("This restriction would hold: {it}"))
                 .collect(),
@@ -112,7 +115,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if goes_back {
         restrictions::confirm_way_back(&swarm.1).await?;
     } else if is_new_image && !is_old_image && has_old_agents != Some(false) {
-        restrictions::confirm_closures(&swarm.1).await?;
+        restrictions::confirm_closures(&swarm.1, before).await?;
     }
 
     let service = deploy(&manager, args, &image, &plan).await?;

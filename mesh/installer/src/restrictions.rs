@@ -23,12 +23,20 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines in a node's answer, which has to fit into a line of its log.
 const MAX_LINES: usize = 60;
 
-/// Prints the services that this version closes to some clients, although 0.4 and Swarm's mesh let them in. In a terminal, it
-/// asks before it goes on.
-pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
+/// What serves the ports until this version does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Before {
+    /// Docker alone, which enforces no label.
+    Docker,
+    /// Agents of 0.4, which enforce rules, limits, and the allow lists of the ports that they serve.
+    OlderAgents,
+}
+
+/// Prints the services that this version closes to some clients. In a terminal, it asks before it goes on.
+pub(super) async fn confirm_closures(wanted: &DesiredState, before: Before) -> Result<()> {
     confirm(
         "This version enforces restrictions that may close ports which are open now:",
-        closures(wanted),
+        closures(wanted, before),
         "correct or remove these labels",
     )
     .await
@@ -42,7 +50,9 @@ pub(super) async fn confirm_way_back(wanted: &DesiredState) -> Result<()> {
 
 /// Returns what ends with the return to 0.4.
 pub(super) fn way_back(wanted: &DesiredState) -> Vec<String> {
-    let opened = closures(wanted).into_iter().map(|it| format!("This restriction ends: {it}"));
+    let opened = closures(wanted, Before::OlderAgents)
+        .into_iter()
+        .map(|it| format!("This restriction ends: {it}"));
     let general = [
         "`portolan.allow` ends for the ports of `docker run -p`; `docker ps -f label=portolan.allow` lists them on each node",
         "Holds, canaries, cordons, exemptions, --only and the restriction of workers end",
@@ -156,20 +166,27 @@ pub(super) async fn services(
     Ok((observed, wanted))
 }
 
-pub(super) fn closures(wanted: &DesiredState) -> Vec<String> {
+/// Returns the restrictions that this version enforces, and that did not hold before.
+pub(super) fn closures(wanted: &DesiredState, before: Before) -> Vec<String> {
     let misread = wanted.diagnostics.iter().filter(|it| it.diagnostic.shuts_out);
     let mut lines: Vec<String> = misread.map(|it| it.diagnostic.to_string()).collect();
     for service in declared(wanted) {
         let (name, asked) = (&service.name, service.restrictions());
-        if !asked.allow.is_empty() && !service.docker_ports.is_empty() {
+        let is_first = before == Before::Docker;
+        let own_ports = service.ports.iter().filter(|_| is_first);
+        let ports: Vec<&PublishedPort> = own_ports.chain(&service.docker_ports).collect();
+        if !asked.allow.is_empty() && !ports.is_empty() {
             let clients = match &asked.allow {
                 allow if *allow == Restrictions::nobody() => "no client".to_owned(),
                 allow => format!("only {}", joined(allow)),
             };
-            lines.push(format!(
-                "service {name}: {clients} can reach {}",
-                joined(&service.docker_ports)
-            ));
+            lines.push(format!("service {name}: {clients} can reach {}", joined(&ports)));
+        }
+        if is_first && !service.limits.is_none() && !service.ports.is_empty() {
+            lines.push(format!("service {name}: clients above its limits are refused"));
+        }
+        if is_first && service.rules.as_ref().is_some_and(|rules| !rules.audit) {
+            lines.push(format!("service {name}: calls that its rules do not allow are refused"));
         }
         if asked.requires_client_address {
             lines.push(format!(
@@ -252,12 +269,18 @@ mod tests {
 
     #[test]
     fn an_upgrade_names_the_services_that_it_closes() {
-        let lines = closures(&swarm().1);
+        let lines = closures(&swarm().1, Before::OlderAgents);
         assert!(
             lines[0].starts_with("service typo: ") && lines[0].contains("every client"),
             "{lines:?}"
         );
         assert_eq!(lines[1..], ["service db: only 127.0.0.1/32 can reach 5432:80/tcp"]);
+    }
+
+    #[test]
+    fn a_first_installation_also_names_the_allow_lists_of_ingress_ports() {
+        let right = "service right: only 192.0.2.0/24 can reach 8080:80/tcp";
+        assert!(closures(&swarm().1, Before::Docker).contains(&right.to_owned()));
     }
 
     #[test]
