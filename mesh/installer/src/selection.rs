@@ -47,8 +47,11 @@ pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<Str
         .iter()
         .filter(|old| !after.services.iter().any(|new| new.service.id == old.service.id));
     gone.map(|it| {
+        let addresses = it.service.floating.iter().flat_map(|floating| &floating.ips);
+        let addresses: String =
+            addresses.map(|ip| format!("; its floating address {ip} ends, unless something else declares it")).collect();
         format!(
-            "service {} goes back to Docker, and loses all that only Portolan does for it",
+            "service {} goes back to Docker, and loses all that only Portolan does for it{addresses}",
             it.service.name
         )
     })

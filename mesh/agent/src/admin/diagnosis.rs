@@ -59,7 +59,7 @@ pub(super) async fn explain(
                 return Err(Refusal::new(
                     axum::http::StatusCode::CONFLICT,
                     format!(
-                        "service {name} is left to Docker, by the label portolan.enable=false or by `portolan swarm install --only`; see `docker service ps {name}`"
+                        "service {name} is left to Docker, by the label portolan.enable=false or by `portolan swarm install --only`; its allow list and bans still apply, and `portolan explain ADDRESS` shows which ports a client reaches; `docker service ps {name}` shows its tasks"
                     ),
                 ));
             }
