@@ -170,6 +170,8 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
         Step::Clean => {
             runtime.block_on(clean::remove_helpers(&engine))?;
             clean::node(host, runtime, &engine, socket, &config)?;
+            // An operator runs this step by hand on a node that `swarm uninstall` has missed.
+            crate::lines::say("This node is clean");
             "true".to_owned()
         }
         Step::Cleanup { after } => {
