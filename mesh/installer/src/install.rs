@@ -66,8 +66,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         "the version in {} knows neither --only nor --restrict-workers; leave them out",
         image.name
     );
-    let has_old_agents = old.as_ref().map(|old| version::numbers(old.version()) < vec![0, 5]);
-    let goes_back = is_old_image && has_old_agents == Some(false);
+    // A service that was deployed by hand does not tell its version.
+    let has_old_agents = old.as_ref().is_some_and(|old| version::is_before_0_5(old.version()));
+    let goes_back = is_old_image && old.is_some() && !has_old_agents;
     let before = if old.is_some() { Before::OlderAgents } else { Before::Docker };
     if args.target.dry_run {
         let restrictions = match (goes_back, is_old_image) {
@@ -100,6 +101,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
             swarm,
             given_back,
             restrictions,
+            is_old_image,
         }
         .show(verdict);
     }
@@ -111,10 +113,15 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     )
     .await?;
     // Agents from 0.5 on enforce the same restrictions.
-    let is_new_image = old.as_ref().is_none_or(|old| old.image() != spec.image());
+    let may_enforce_more = match &old {
+        None => true,
+        Some(_) if is_old_image => false,
+        Some(old) if old.version().is_empty() => old.image() != spec.image(),
+        Some(_) => has_old_agents,
+    };
     if goes_back {
         restrictions::confirm_way_back(&swarm.1).await?;
-    } else if is_new_image && !is_old_image && has_old_agents != Some(false) {
+    } else if may_enforce_more {
         restrictions::confirm_closures(&swarm.1, before).await?;
     }
 

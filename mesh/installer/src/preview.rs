@@ -32,6 +32,8 @@ pub(super) struct Preview<'a> {
     pub(super) given_back: Vec<String>,
     /// The restrictions that would begin or end.
     pub(super) restrictions: Vec<String>,
+    /// True if the image has version 0.4, which does not know `--only`.
+    pub(super) is_old_image: bool,
 }
 
 impl Preview<'_> {
@@ -189,7 +191,9 @@ impl Preview<'_> {
 
     fn notes(&self) -> Vec<String> {
         let (_, wanted) = self.swarm;
-        let mut notes = Vec::from_iter(selection::describe(self.spec.selection()));
+        let mut notes = Vec::from_iter(selection::describe(
+            self.spec.selection().filter(|_| !self.is_old_image),
+        ));
         notes.extend(self.given_back.iter().cloned());
         let published = wanted.services.iter().filter(|it| !it.service.ports.is_empty());
         let published: Vec<&str> = published.map(|it| it.service.name.as_str()).collect();
@@ -197,7 +201,7 @@ impl Preview<'_> {
             && self.installed.is_none_or(|old| old.selection() != self.spec.selection())
         {
             notes.push(format!(
-                "Check the rules for clients' addresses in {}. They have seen the mesh's private address so far, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
+                "Check the rules for clients' addresses in {}. Behind Swarm's mesh they have seen a private address, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
                 shorten(&published, 8)
             ));
             notes.push(

@@ -56,7 +56,7 @@ pub(super) fn way_back(wanted: &DesiredState) -> Vec<String> {
     let general = [
         "`portolan.allow` ends for the ports of `docker run -p`; `docker ps -f label=portolan.allow` lists them on each node",
         "Holds, canaries, cordons, exemptions, --only and the restriction of workers end",
-        "Block lists stay, and cannot be lifted; first take the steps under \"Go back to 0.4\" in CHANGELOG.md",
+        "Any block list would stay, and 0.4 cannot lift it; first take the steps under \"Go back to 0.4\" in CHANGELOG.md",
     ];
     opened.chain(general.map(str::to_owned)).collect()
 }
@@ -174,7 +174,9 @@ pub(super) fn closures(wanted: &DesiredState, before: Before) -> Vec<String> {
         let (name, asked) = (&service.name, service.restrictions());
         let is_first = before == Before::Docker;
         let own_ports = service.ports.iter().filter(|_| is_first);
-        let ports: Vec<&PublishedPort> = own_ports.chain(&service.docker_ports).collect();
+        let ports: BTreeSet<&PublishedPort> =
+            own_ports.chain(dockers_ports(wanted, service)).collect();
+        let ports = Vec::from_iter(ports);
         if !asked.allow.is_empty() && !ports.is_empty() {
             let clients = match &asked.allow {
                 allow if *allow == Restrictions::nobody() => "no client".to_owned(),
@@ -212,13 +214,8 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
         let is_dockers = |port: &PublishedPort| {
             by_docker.contains(&(port.published, &port.protocol.to_string()))
         };
-        let host_ports = wanted
-            .services
-            .iter()
-            .find(|it| it.service.id == service.id && !it.left_to_docker.is_empty());
-        let host_ports = host_ports.into_iter().flat_map(|it| &it.left_to_docker);
         let ports: BTreeSet<&PublishedPort> =
-            service.ports.iter().chain(&service.docker_ports).chain(host_ports).collect();
+            service.ports.iter().chain(dockers_ports(wanted, service)).collect();
         for port in ports {
             let change = if !is_dockers(port) {
                 "closes, because only Portolan publishes it"
@@ -235,6 +232,15 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns all ports that Docker serves for a service. Its record lists only the first ones, so some come twice.
+fn dockers_ports<'a>(
+    wanted: &'a DesiredState,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a PublishedPort> {
+    let served = wanted.services.iter().filter(|it| it.service.id == service.id);
+    service.docker_ports.iter().chain(served.flat_map(|it| &it.left_to_docker))
 }
 
 fn declared(wanted: &DesiredState) -> impl Iterator<Item = &Service> {

@@ -5,6 +5,7 @@ use portolan_docker::{
     DesiredState, ONLY_ALL, ONLY_LABEL,
     observed::{Observed, SwarmService},
 };
+use portolan_model::Service;
 
 use crate::{args::InstallArgs, spec::Spec};
 
@@ -42,10 +43,13 @@ pub(super) fn assume(observed: &mut Observed, label: Option<&str>) {
 
 /// Names the services that the agents serve before a change of the choice, and not after it.
 pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<String> {
-    let gone = before
-        .services
-        .iter()
-        .filter(|old| !after.services.iter().any(|new| new.service.id == old.service.id));
+    // A service with rules stays declared, without its ports and addresses.
+    let is_kept = |old: &Service| {
+        let mut declared = after.services.iter().map(|it| &it.service);
+        declared
+            .any(|new| new.id == old.id && new.ports == old.ports && new.floating == old.floating)
+    };
+    let gone = before.services.iter().filter(|old| !is_kept(&old.service));
     gone.map(|it| {
         let addresses = it.service.floating.iter().flat_map(|floating| &floating.ips);
         let addresses: String =
