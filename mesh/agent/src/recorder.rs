@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use history::TaskFacts;
 use portolan_api::Code;
-use portolan_docker::observed::SwarmService;
+use portolan_docker::observed::{Container, SwarmService};
 use portolan_model::{ServiceId, TaskId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -19,17 +19,27 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(50);
 /// The time between two readings of the counters. It grows to the second during a long outage.
 const COUNT_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// The age from which a container that becomes a task has not just started.
+const OLD_TASK_MS: u64 = 30_000;
 
 /// The facts about this node's tasks, and on a manager about the Swarm's services.
 #[derive(Default)]
 struct Own {
     reasons: Reasons,
-    /// The container and the image of each task, also of those that have just ended.
-    containers: BTreeMap<TaskId, (String, String)>,
+    /// The container of each task, also of those that have just ended.
+    containers: BTreeMap<TaskId, TaskContainer>,
     exits: BTreeMap<String, String>,
     /// The last `tasks_hash` of each service, by its id.
     hashes: BTreeMap<String, u64>,
+    /// The version of the engine that has told these hashes.
+    engine_version: String,
     updated: Vec<ServiceId>,
+}
+
+struct TaskContainer {
+    id: String,
+    image: String,
+    started_ms: u64,
 }
 
 /// Runs until it is dropped.
@@ -96,16 +106,25 @@ impl Own {
         else {
             return;
         };
-        let images: BTreeMap<&String, &String> =
-            known.observed.containers.iter().map(|it| (&it.id, &it.image)).collect();
+        let containers: BTreeMap<&String, &Container> =
+            known.observed.containers.iter().map(|it| (&it.id, it)).collect();
         for task in &known.wanted.tasks {
-            let image =
-                images.get(&task.container).and_then(|it| it.split('@').next()).unwrap_or_default();
+            let Some(container) = containers.get(&task.container) else { continue };
+            let image = container.image.split('@').next().unwrap_or_default();
             let image = image.strip_prefix("sha256:").and_then(|id| id.get(..12)).unwrap_or(image);
-            self.containers.insert(task.id.clone(), (task.container.clone(), image.to_owned()));
+            let container = TaskContainer {
+                id: task.container.clone(),
+                image: image.to_owned(),
+                started_ms: container.started_ms,
+            };
+            self.containers.insert(task.id.clone(), container);
         }
         self.exits =
             known.observed.exits.iter().map(|it| (it.container.clone(), it.to_string())).collect();
+        if self.engine_version != known.observed.engine.version {
+            self.engine_version.clone_from(&known.observed.engine.version);
+            self.hashes.clear();
+        }
         self.compare_services(&known.observed.services);
     }
 
@@ -123,8 +142,12 @@ impl TaskFacts for Own {
         &self.updated
     }
 
+    fn is_old(&self, task: &TaskId, now: u64) -> bool {
+        self.containers.get(task).is_some_and(|it| now.saturating_sub(it.started_ms) > OLD_TASK_MS)
+    }
+
     fn image(&self, task: &TaskId) -> Option<String> {
-        Some(self.containers.get(task)?.1.clone())
+        Some(self.containers.get(task)?.image.clone())
     }
 
     fn reason(&self, task: &TaskId) -> Option<String> {
@@ -132,7 +155,7 @@ impl TaskFacts for Own {
     }
 
     fn exit(&self, task: &TaskId) -> Option<String> {
-        self.exits.get(&self.containers.get(task)?.0).cloned()
+        self.exits.get(&self.containers.get(task)?.id).cloned()
     }
 }
 

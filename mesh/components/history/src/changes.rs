@@ -24,6 +24,8 @@ const INTERNAL: [&str; 7] = [
 pub trait TaskFacts {
     /// Returns the services for which the Swarm has got another template or number of tasks since the last snapshot.
     fn updated(&self) -> &[ServiceId];
+    /// Returns true if the task's container has run for a while, as when the agent is installed beside it.
+    fn is_old(&self, task: &TaskId, now: u64) -> bool;
     /// Returns the task's image.
     fn image(&self, task: &TaskId) -> Option<String>;
     /// Returns why the task gets no connections.
@@ -152,7 +154,9 @@ fn task(
         [old, new] if old == new => return None,
         [None, new] => (Kind::TaskStarted, {
             let ready = if new == Some(TaskState::Healthy) { ", and gets connections" } else { "" };
-            format!("has started{}{ready}", detail(" with the image ", facts.image(&task.id)))
+            let verb =
+                if facts.is_old(&task.id, now) { "was found running" } else { "has started" };
+            format!("{verb}{}{ready}", detail(" with the image ", facts.image(&task.id)))
         }),
         [old, None] => {
             let verb = if old == Some(TaskState::Draining) { "was stopped" } else { "has ended" };
@@ -239,6 +243,10 @@ mod tests {
             &[]
         }
 
+        fn is_old(&self, _: &TaskId, _: u64) -> bool {
+            true
+        }
+
         fn image(&self, _: &TaskId) -> Option<String> {
             None
         }
@@ -262,6 +270,14 @@ mod tests {
             snapshot
         };
         assert_eq!(between(&with_version(7), &with_version(90), &Crashed, 1), []);
+    }
+
+    #[test]
+    fn a_task_that_is_older_than_its_record_has_not_just_started() {
+        let after = portolan_fixtures::context().snapshot;
+        let before = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&after) };
+        let events = between(&before, &after, &Crashed, 1);
+        assert!(events[0].text.starts_with("task web.1 on n1 was found running"), "{events:?}");
     }
 
     #[test]

@@ -3,6 +3,10 @@
 use portolan_api::Event;
 use portolan_model::ServiceView;
 
+/// The words that replace the duration of something whose end the node may have missed.
+pub(crate) const UNWATCHED: &str =
+    "perhaps since earlier: this node was without an agent meanwhile";
+
 /// The most ports by which an event can be found.
 const MAX_PORTS: usize = 16;
 

@@ -99,7 +99,7 @@ impl History {
         let has_gap = now_ms().abs_diff(alive_ms) > MAX_RESTART_MS;
         checkpoint.problems.restart(now_ms(), has_gap);
         if has_gap {
-            checkpoint.outages.resume_after_gap(now_ms());
+            checkpoint.outages.resume_after_gap();
         }
         let state = Arc::new(Mutex::new(State { checkpoint, ..State::default() }));
         let history = Self { inputs: inputs.clone(), peers: peers.clone(), store, state };

@@ -8,10 +8,7 @@ use portolan_api::{AffectedClients, Event};
 use portolan_model::{Protocol, ServiceId, ServiceView, Snapshot, Standing, TaskId};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    START_PERIOD_MS,
-    event::{self, Kind},
-};
+use crate::event::{self, Kind};
 
 /// The longest time after an outage in which held clients may still turn out to have given up.
 const AFTERMATH_MS: u64 = 60_000;
@@ -28,9 +25,9 @@ struct Outage {
     /// The last reading.
     #[serde(skip)]
     counters: Counters,
-    /// An end before this time may have happened while the node had no agent.
-    #[serde(skip)]
-    unwatched_until_ms: u64,
+    /// True if the node has had no agent for a part of it. It may have ended meanwhile, and another may have begun.
+    #[serde(default)]
+    has_gap: bool,
 }
 
 /// The numbers of held, failed and unanswered clients, by plane and port, and then by task. `None` stands for those that reached no task.
@@ -42,8 +39,8 @@ impl Outages {
     }
 
     /// Notes that the node has had no agent for a while, so it cannot tell when its outages have ended meanwhile.
-    pub(crate) fn resume_after_gap(&mut self, now: u64) {
-        self.0.values_mut().for_each(|it| it.unwatched_until_ms = now + START_PERIOD_MS);
+    pub(crate) fn resume_after_gap(&mut self) {
+        self.0.values_mut().for_each(|it| it.has_gap = true);
     }
 
     /// Returns the outages that begin or end with a snapshot.
@@ -61,9 +58,9 @@ impl Outages {
                 _ => "is scaled to 0 or no longer published, which ends its outage",
             };
             outage.ended_ms = Some(now);
-            if now < outage.unwatched_until_ms {
-                let text = "its outage is over when this node's agent returns";
-                events.push(outage.event(Kind::OutageEnded, text, now));
+            if outage.has_gap {
+                let text = format!("{text}, {}", event::UNWATCHED);
+                events.push(outage.event(Kind::OutageEnded, &text, now));
                 continue;
             }
             let lasted_ms = Some(now.saturating_sub(outage.began.time_ms));
@@ -184,7 +181,7 @@ impl Outage {
             ended_ms: None,
             clients: AffectedClients::default(),
             counters: Counters::new(),
-            unwatched_until_ms: 0,
+            has_gap: false,
         }
     }
 
@@ -257,15 +254,14 @@ mod tests {
     fn the_absence_of_an_agent_does_not_lengthen_an_outage() {
         let up = portolan_fixtures::context().snapshot;
         let down = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&up) };
-        for (end_ms, line) in [
-            (3_601_000, "its outage is over when this node's agent returns"),
-            (3_660_000, "has a healthy task again after 61 min"),
-        ] {
-            let mut outages = Outages::default();
-            outages.follow(Some(&up), &down, 0);
-            outages.resume_after_gap(3_600_000);
-            let printed = outages.follow(None, &up, end_ms)[0].line();
-            assert!(printed.starts_with(line), "{printed}");
-        }
+        let mut outages = Outages::default();
+        outages.follow(Some(&up), &down, 0);
+        outages.resume_after_gap();
+        let mut outages: Outages =
+            serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
+        assert_eq!(
+            outages.follow(None, &up, 3_600_000)[0].line(),
+            "has a healthy task again, perhaps since earlier: this node was without an agent meanwhile"
+        );
     }
 }

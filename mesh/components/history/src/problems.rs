@@ -28,7 +28,7 @@ struct Open {
     #[serde(skip)]
     unknown_until_ms: u64,
     /// True if the node has had no agent for a while, and has not found the problem since.
-    #[serde(skip)]
+    #[serde(default)]
     is_unwatched: bool,
     /// True if the node was a manager of a Swarm when it last found the problem. Workers do not see all problems.
     #[serde(default)]
@@ -42,12 +42,12 @@ impl Open {
         let (text, lasted_ms) = if self.is_of_manager && !is_manager {
             (
                 format!(
-                    "{code} has ended or is out of sight, because this node is no manager any more"
+                    "this node is no longer a manager, and cannot tell whether {code} has ended"
                 ),
                 None,
             )
         } else if self.is_unwatched {
-            (format!("{code} is gone when this node's agent returns"), None)
+            (format!("{code} is gone, {}", event::UNWATCHED), None)
         } else {
             (format!("{code} has ended"), Some(time_ms.saturating_sub(self.began.time_ms)))
         };
@@ -60,7 +60,7 @@ impl OpenProblems {
     pub(crate) fn restart(&mut self, now: u64, has_gap: bool) {
         for open in self.0.values_mut() {
             open.unknown_until_ms = now + WARM_UP_MS;
-            open.is_unwatched = has_gap && open.gone_since_ms.is_none();
+            open.is_unwatched |= has_gap && open.gone_since_ms.is_none();
         }
     }
 
@@ -192,8 +192,8 @@ mod tests {
         let problem = [Problem::new(Code::ServiceTasksFail, "service web", "they exit")];
         for (has_gap, stays_manager, end) in [
             (false, true, "has ended after 20 s"),
-            (true, true, "is gone when this node's agent returns"),
-            (false, false, "because this node is no manager any more"),
+            (true, true, event::UNWATCHED),
+            (false, false, "cannot tell whether service_tasks_fail has ended"),
         ] {
             let mut open = OpenProblems::default();
             for now in [0, 10_000] {
