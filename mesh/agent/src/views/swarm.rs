@@ -186,7 +186,8 @@ impl Facts {
     /// Returns true if the Swarm says why no task of a service keeps running. In a crash loop each task runs for a moment.
     pub(super) fn has_failing_tasks(&self, view: &ServiceView) -> bool {
         self.report_of(view).is_some_and(|it| {
-            it.failure.is_some() && (it.is_crash_looping || view.tasks.is_empty())
+            let has_only_starting = self.count(view, TaskState::Starting) == view.tasks.len();
+            it.failure.is_some() && (it.is_crash_looping || has_only_starting)
         })
     }
 
@@ -204,8 +205,10 @@ impl Facts {
             let name = &view.service.name;
             let state = if report.is_crash_looping {
                 "its tasks keep exiting"
-            } else {
+            } else if view.tasks.is_empty() {
                 "none of its tasks runs"
+            } else {
+                "its last task has failed, and the next one is not ready"
             };
             let observed = format!("{state}: {failure}");
             let remedy = format!("see `docker service ps --no-trunc {name}` on a manager");
