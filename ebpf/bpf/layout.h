@@ -152,7 +152,7 @@ struct hold {
 	__u64 total; /* the number of clients that have waited */
 };
 
-/* A client that waits, with the times of its first and its latest SYN. */
+/* A client that waits, with the times of its first and its latest SYN. A first one before the hold is estimated. */
 struct held_client {
 	__u64 first, last;
 	__u32 frontend, pad;

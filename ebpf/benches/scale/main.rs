@@ -1,5 +1,5 @@
 //! Measures the fast path with 10,000 services of 10 tasks each: the time to fill the maps and to change one task, or with the
-//! argument `packets` that of a packet. Prints a table of `docs/performance.md`. `make bench ARGS='changes packets'` runs it.
+//! argument `packets` that of a packet. Prints a table of `bench/README.md`. `make bench ARGS='changes packets'` runs it.
 
 #![allow(
     dead_code,

@@ -93,13 +93,13 @@ impl Report<'_> {
             let ports: Vec<_> =
                 ports.iter().map(|port| format!("{}/{}", port.published, port.protocol)).collect();
             let is_cordoned = self.cx.snapshot.node(there).is_some_and(|it| it.is_cordoned);
-            let uncordon = if is_cordoned { "uncordon that node, " } else { "" };
+            let there = self.cx.snapshot.node_name(there);
+            let uncordon = if is_cordoned { format!("uncordon {there}, ") } else { String::new() };
             Some(format!(
-                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {} has; {uncordon}run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
+                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {there} has; {uncordon}run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
                 ports.join(", "),
                 service.name,
                 self.cx.snapshot.node_name(&holder),
-                self.cx.snapshot.node_name(there),
             ))
         });
         lines.take(LISTED).collect()
