@@ -97,6 +97,11 @@ fn a_service_without_tasks_is_a_problem_only_if_they_fail() {
     };
     let failing = problems(None, web(1, 0), Some("exit (1)"));
     assert!(failing.starts_with("none of its tasks runs: exit (1); see `docker"), "{failing}");
+    let again = problems(Some(TaskState::Starting), web(1, 0), Some("exit (1)"));
+    assert!(
+        again.starts_with("its last task has failed, and the next one is not ready"),
+        "{again}"
+    );
     assert_eq!(problems(None, web(1, 0), None), "");
     assert_eq!(problems(Some(TaskState::Draining), web(0, 1), None), "");
     let mut new = web(1, 1);
