@@ -104,7 +104,10 @@ impl Forwarder {
         let addresses: Vec<SocketAddr> = others.collect();
         if addresses.is_empty() {
             return Err(match listed.first() {
-                None => format!("{} lists no resolver to forward to", self.source),
+                None => format!(
+                    "{} lists no resolver to forward to: add one, or set --dns-upstream; an agent in a container reads the node's file only when the container starts",
+                    self.source
+                ),
                 Some(first) => format!(
                     "{} lists only the resolver {}, which is this agent: set a resolver to forward to with --dns-upstream",
                     self.source,

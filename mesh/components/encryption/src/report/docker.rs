@@ -119,8 +119,8 @@ impl Report<'_> {
             let is_used = own >= DockerPhase::Sending && peers.contains_key(id);
             let (cause, remedy) = match (is_used, answers, self.cx.snapshot.away.contains_key(id)) {
                 (true, false, true) => (
-                    "it has no agent and does not answer in the tunnel, as after a boot",
-                    "start its agent, or go back to clear text with `portolan encryption off --docker --force`",
+                    "neither its agent nor its tunnel answers, as after a boot or a loss of its network",
+                    "start its agent, or go back to clear text with `portolan encryption off --docker --force`, on a manager if workers are restricted",
                 ),
                 (true, false, false) => ("it does not answer in the tunnel", "`portolan netcheck` tells more"),
                 (false, true, true) if !self.encrypts_docker() => {
