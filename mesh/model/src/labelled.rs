@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{PublishedPort, Service, claims::hash};
 
-/// The labels of a container that no Swarm has started, as far as other nodes need them.
+/// The labels of a container that no Swarm has started, as far as other nodes need them, or the target ports of a Swarm's task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 pub struct Labelled {
     /// The last start of the container, in Unix milliseconds.
@@ -20,6 +20,11 @@ pub struct Labelled {
     /// The published ports, with the container's own target ports. It is empty if the record has no room for them.
     #[n(3)]
     pub ports: Vec<PublishedPort>,
+    /// True for a Swarm's task. Only `ports` counts then.
+    #[n(4)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_swarm: bool,
 }
 
 /// The hashes of the parts of a declaration on which all containers of a service should agree.
@@ -66,8 +71,8 @@ impl Labelled {
 impl Service {
     /// Returns a published port with the target that it has in one task.
     pub fn port_in(&self, task: Option<&Labelled>, port: &PublishedPort) -> PublishedPort {
+        let task = task.filter(|labels| labels.is_of_swarm || self.is_of_labels());
         let own = task.and_then(|labels| labels.other_target(port));
-        let own = own.filter(|_| self.is_of_labels());
         PublishedPort { target: own.unwrap_or(port.target), ..*port }
     }
 }

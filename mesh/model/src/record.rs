@@ -254,7 +254,7 @@ pub struct Task {
     #[cbor(default)]
     #[serde(default)]
     pub closed: Vec<ClosedPorts>,
-    /// The labels of the task's container, outside a Swarm.
+    /// The labels of the task's container outside a Swarm, or its target ports in one.
     #[n(8)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Labelled>,

@@ -293,6 +293,11 @@ pub struct Service {
     #[n(32)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<Canary>,
+    /// True if a label of a Swarm's service publishes ports. Their targets can change while the tasks stay.
+    #[n(33)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_label_ports: bool,
 }
 
 impl Service {
@@ -345,6 +350,7 @@ impl Service {
             hold_ms: None,
             is_scaled_to_zero: false,
             canary: None,
+            has_label_ports: false,
         }
     }
 

@@ -27,6 +27,7 @@ mod repeat;
 mod room;
 pub mod state;
 mod subnets;
+mod targets;
 mod tasks;
 mod workers;
 
@@ -318,6 +319,7 @@ impl Node {
             self.overrule_claims();
             self.follow_docker(now_ms);
             self.follow_declarations(now_ms);
+            self.follow_targets();
             self.trust_unchecked();
             self.expire(now_ms);
             self.make_room();
@@ -458,6 +460,7 @@ impl Node {
     }
 
     fn task_record(&self, task: &LocalTask) -> Task {
+        let labels = task.docker.as_ref().and_then(|docker| docker.labels.clone());
         let mut record = Task {
             id: task.id.clone(),
             service: task.service.clone(),
@@ -467,7 +470,7 @@ impl Node {
             weight: task.weight,
             docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
             closed: self.closed.get(&task.id).cloned().unwrap_or_default(),
-            labels: task.docker.as_ref().and_then(|docker| docker.labels.clone()),
+            labels: labels.or_else(|| task.targets()),
             listeners: self.published_listeners(task),
             awaits_port: self.task_state(task) == TaskState::Starting
                 && self.state.draining_since_ms.is_none()
@@ -477,6 +480,9 @@ impl Node {
         };
         // A task with many networks may have no room for them, and must still be published.
         let is_too_long = |record: &Task| Record::Task(record.clone()).encode().is_err();
+        if !task.ports.is_empty() && is_too_long(&record) {
+            record.labels = None;
+        }
         if record.listeners.is_some() && is_too_long(&record) {
             record.listeners = None;
         }

@@ -56,6 +56,9 @@ pub struct LocalTask {
     /// The sockets that were last found. The next agent must not take the task's IPv6 address away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<portolan_model::Listeners>,
+    /// The published TCP ports of a Swarm's task, with the targets that they had at its start.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<portolan_model::PublishedPort>,
     /// The end of the drain, in Unix milliseconds. The task is removed then.
     pub drain_until_ms: Option<u64>,
     /// True if only the kernel knew of the task, because the state was lost. The agent leaves its links as they are.
@@ -79,6 +82,7 @@ impl LocalTask {
             docker: None,
             healthy: None,
             listeners: None,
+            ports: Vec::new(),
             drain_until_ms: None,
             recovered: false,
         }

@@ -16,6 +16,7 @@ mod plugin_networks;
 mod repeat;
 mod room;
 mod subnets;
+mod targets;
 mod time;
 mod workers;
 

@@ -10,12 +10,13 @@ use serde_json::Value;
 use crate::event::{self, Kind};
 
 /// The fields of a service that users do not set.
-const INTERNAL: [&str; 7] = [
+const INTERNAL: [&str; 8] = [
     "spec_version",
     "created_ms",
     "turn",
     "docker_vips",
     "is_scaled_to_zero",
+    "has_label_ports",
     "refuses_ipv6",
     "proxy_every_datagram",
 ];

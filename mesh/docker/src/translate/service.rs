@@ -64,6 +64,7 @@ pub(super) fn of_swarm(
     for (name, text) in swarm.container_labels.iter().chain(&swarm.labels) {
         labels.insert(name, text);
     }
+    service.has_label_ports = labels.keys().any(|name| name.starts_with("portolan.publish"));
     let is_chosen = selection.has(swarm, &labels);
     let mut labels = Labels::apply(labels, &source, &mut service);
     labels.enabled &= is_chosen;

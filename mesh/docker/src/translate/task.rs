@@ -200,6 +200,7 @@ fn member_by_labels(container: &Container, on_ours: bool) -> Option<Membership> 
             namespace: plain.nomad.map(|(namespace, _)| namespace),
             exposure: declares.then(|| Exposure::of(&plain.service)),
             ports: plain.service.ports,
+            is_of_swarm: false,
         }),
         health: plain.service.health,
         service: Some(plain.service.id),

@@ -18,6 +18,7 @@ fn container(service: &str, started_ms: u64, ports: (u16, u16)) -> (DesiredServi
         namespace: None,
         exposure: Some(Exposure::of(&declared.service)),
         ports: declared.service.ports.clone(),
+        is_of_swarm: false,
     };
     let task = task(&format!("t{started_ms}"), service);
     let labels = Some(labels);

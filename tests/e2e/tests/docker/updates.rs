@@ -22,6 +22,10 @@ pub(crate) fn an_update_and_its_rollback_lose_no_request(cluster: &mut Cluster) 
             "service update -d --image web:green --update-order start-first --update-parallelism 2 web",
             "green",
         ),
+        (
+            "service update -d --image web:blue --env-add PORT=81 --env-add START_AFTER_MS=3000 --publish-rm 80 --publish-add 8080:81 web",
+            "blue",
+        ),
     ];
     for (update, becomes) in updates {
         let loads = Loads::start(cluster, &[0, 1, 2], 8080, 20)?;
