@@ -20,6 +20,7 @@ const ADD_ELEMENT: u16 = SUBSYSTEM << 8 | 0xc;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 0xe;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 0xd;
 const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
+const GET_OBJECT: u16 = SUBSYSTEM << 8 | 19;
 
 /// The attribute of tables, rules and sets that has the table's name.
 const TABLE_NAME: u16 = 1;
@@ -30,6 +31,11 @@ const GENERATION: u16 = 1;
 const ELEMENTS_SET: u16 = 2;
 const ELEMENTS: u16 = 3;
 const LIST_ITEM: u16 = 1;
+const OBJECT_NAME: u16 = 2;
+const OBJECT_KIND: u16 = 3;
+/// `NFT_OBJECT_COUNTER`, and the nested attributes that lead from such an object to its packets.
+const COUNTER: u32 = 1;
+const COUNTER_PACKETS: [u16; 2] = [4, 2];
 /// The nested attributes that lead from an element of a set to its key, and to the packets in its counter.
 const ELEMENT_KEY: [u16; 2] = [1, 1];
 const ELEMENT_PACKETS: [u16; 3] = [7, 2, 2];
@@ -121,6 +127,16 @@ pub fn counters(
         }));
     }
     Ok(all)
+}
+
+/// Returns the packets of a named counter. `nft list counters` would first read all sets of all tables, which takes seconds beside
+/// a long block list.
+pub(crate) fn packets(table: &str, counter: &str) -> io::Result<u64> {
+    let object = [text(OBJECT_NAME, counter), encode(OBJECT_KIND, &COUNTER.to_be_bytes())].concat();
+    let answers = exchange(&open()?, &message_with(GET_OBJECT, 0, Some(table), &object)?, 1)?;
+    let packets =
+        answers.first().and_then(|it| nested(it.get(4..)?, &COUNTER_PACKETS)?.try_into().ok());
+    packets.map(u64::from_be_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// An address that enters or leaves a named set.

@@ -123,26 +123,26 @@ impl Table {
     /// # Errors
     /// Fails if a table does not exist.
     pub fn rules(&self) -> Result<String, Error> {
-        self.list("table")
+        // One run for each table, because nft 1.1.3 does not find the first table if it lists two of them in one run.
+        let list =
+            |name: &&str| nft::run(&["-s", "-t", &format!("list table {name}")], "", Limit::Usual);
+        self.names.iter().map(list).collect()
     }
 
     /// Returns the packets that each of some named counters has counted.
     ///
     /// # Errors
-    /// Fails if a table does not exist.
-    pub fn packets<const N: usize>(&self, counters: [&str; N]) -> Result<[u64; N], Error> {
-        let listing = self.list("counters table")?;
-        Ok(counters.map(|counter| packets(&listing, counter)))
-    }
-
-    fn list(&self, objects: &str) -> Result<String, Error> {
-        let options: &[&str] = if objects == "table" { &["-s", "-t"] } else { &[] };
-        // One run for each table, because nft 1.1.3 does not find the first table if it lists two of them in one run.
-        let list = |name: &&str| {
-            let command = format!("list {objects} {name}");
-            nft::run(&[options, &[&command]].concat(), "", Limit::Usual)
-        };
-        self.names.iter().map(list).collect()
+    /// Fails if a table lacks one of them.
+    pub fn packets<const N: usize>(&self, counters: [&str; N]) -> io::Result<[u64; N]> {
+        let mut sums = [0; N];
+        for (sum, counter) in sums.iter_mut().zip(counters) {
+            *sum = self
+                .names
+                .iter()
+                .map(|name| netlink::packets(name, counter))
+                .sum::<io::Result<u64>>()?;
+        }
+        Ok(sums)
     }
 
     fn remember(&mut self, must_exist: bool) {
@@ -161,28 +161,4 @@ impl Table {
 fn may_exist(table: &str) -> bool {
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     netlink::instance(table).map_or_else(is_refused, |instance| instance.is_some())
-}
-
-/// Sums a counter over all tables in the output of `nft list counters`, which looks like `counter NAME {`, then
-/// `packets N bytes M`.
-fn packets(listing: &str, counter: &str) -> u64 {
-    let name = format!("counter {counter} {{");
-    let counters = listing.split(&name).skip(1);
-    let packets = counters.filter_map(|rest| rest.split_whitespace().nth(1)?.parse::<u64>().ok());
-    packets.sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn counters_are_read_from_the_listing() {
-        let listing = "table inet portolan_overlay {\n\tcounter non_member {\n\t\tpackets 7 bytes 700\n\t}\n\
-                       \tcounter misdirected {\n\t\tpackets 0 bytes 0\n\t}\n}\n";
-        assert_eq!(
-            ["non_member", "misdirected", "other"].map(|it| packets(listing, it)),
-            [7, 0, 0]
-        );
-    }
 }

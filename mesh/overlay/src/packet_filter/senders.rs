@@ -107,7 +107,7 @@ impl SenderFilter {
     }
 
     /// Returns the packets with a forged source that the filter has dropped.
-    pub(super) fn forged_packets(&self) -> Result<u64, Error> {
+    pub(super) fn forged_packets(&self) -> std::io::Result<u64> {
         if !self.table.exists() {
             return Ok(0);
         }
