@@ -71,8 +71,8 @@ struct State {
     recent: VecDeque<Event>,
     /// The last snapshot that was complete.
     last: Option<Arc<Snapshot>>,
-    /// The first one with its time, until the outages that began before it are recorded.
-    first: Option<(u64, Arc<Snapshot>)>,
+    /// The time of the first one, until the outages that began before it are recorded.
+    first_ms: Option<u64>,
 }
 
 /// What the next agent needs to go on. An agent that is killed writes no last event, so its successor does that.
@@ -136,11 +136,10 @@ impl History {
             .unwrap_or_default();
         events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, now));
         if before.is_none() {
-            state.first = Some((now, Arc::clone(snapshot)));
-        } else if let Some((first_ms, first)) =
-            state.first.take_if(|it| now.abs_diff(it.0) >= START_PERIOD_MS)
-        {
-            events.extend(state.checkpoint.outages.adopt([&first, snapshot], first_ms));
+            state.first_ms = Some(now);
+            state.checkpoint.outages.adopt(snapshot, now);
+        } else if state.first_ms.take_if(|it| now.abs_diff(*it) >= START_PERIOD_MS).is_some() {
+            events.extend(state.checkpoint.outages.confirm(snapshot));
         }
         self.add(&mut state, events);
     }

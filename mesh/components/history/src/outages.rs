@@ -28,6 +28,9 @@ struct Outage {
     /// True if the node has had no agent for a part of it. It may have ended meanwhile, and another may have begun.
     #[serde(default)]
     has_gap: bool,
+    /// True if the agent has found it at its start, when tasks may only be starting. Only its clients are recorded then.
+    #[serde(default)]
+    is_tentative: bool,
 }
 
 /// The numbers of held, failed and unanswered clients, by plane and port, and then by task. `None` stands for those that reached no task.
@@ -58,6 +61,9 @@ impl Outages {
                 _ => "is scaled to 0 or no longer published, which ends its outage",
             };
             outage.ended_ms = Some(now);
+            if outage.is_tentative {
+                continue;
+            }
             if outage.has_gap {
                 let text = format!("{text}, {}", event::UNWATCHED);
                 events.push(outage.event(Kind::OutageEnded, &text, now));
@@ -91,26 +97,31 @@ impl Outages {
         events
     }
 
-    /// Returns the outages of the services that had no task when the agent started, and still have none.
-    pub(crate) fn adopt(&mut self, [first, now]: [&Snapshot; 2], first_ms: u64) -> Vec<Event> {
-        let mut events = Vec::new();
-        for (id, view) in &now.services {
-            let was_down = first.services.get(id).is_some_and(|it| !first.has_listening_task(it));
-            if was_down
-                && !view.ports.is_empty()
-                && now.expects_task(view)
-                && !now.has_listening_task(view)
-                && !self.0.contains_key(id)
+    /// Begins to count the clients of the services that have no task when the agent starts.
+    pub(crate) fn adopt(&mut self, first: &Snapshot, now: u64) {
+        for (id, view) in &first.services {
+            if !view.ports.is_empty() && first.expects_task(view) && !first.has_listening_task(view)
             {
-                let began = Kind::OutageBegan.of_service(
-                    view,
-                    "has no healthy task when the agent starts".to_owned(),
-                    first_ms,
-                );
-                events.push(began.clone());
-                self.0.insert(id.clone(), Outage::new(began));
+                let text = "has no healthy task when the agent starts".to_owned();
+                let began = Kind::OutageBegan.of_service(view, text, now);
+                let outage = Outage { is_tentative: true, ..Outage::new(began) };
+                self.0.entry(id.clone()).or_insert(outage);
             }
         }
+    }
+
+    /// Returns those of these outages that still last.
+    pub(crate) fn confirm(&mut self, now: &Snapshot) -> Vec<Event> {
+        let mut events = Vec::new();
+        self.0.retain(|id, outage| {
+            if !outage.is_tentative || outage.ended_ms.is_some() {
+                return true;
+            }
+            let lasts = now.services.get(id).is_some_and(|view| now.expects_task(view));
+            outage.is_tentative = false;
+            events.extend(lasts.then(|| outage.began.clone()));
+            lasts
+        });
         events
     }
 
@@ -182,6 +193,7 @@ impl Outage {
             clients: AffectedClients::default(),
             counters: Counters::new(),
             has_gap: false,
+            is_tentative: false,
         }
     }
 
@@ -190,7 +202,9 @@ impl Outage {
     }
 
     fn toll(&self) -> Option<Event> {
-        let text = if self.ended_ms.is_some() {
+        let text = if self.is_tentative {
+            "clients while it had no healthy task after the agent's start"
+        } else if self.ended_ms.is_some() {
             "clients during that outage"
         } else {
             "clients during this outage so far"
@@ -248,6 +262,27 @@ mod tests {
         assert_eq!(outages.follow(None, &up, 9000)[0].line(), "has a healthy task again after 6 s");
         assert_eq!(outages.count(&PlanesStats::default(), 9000), []);
         assert!(outages.is_empty());
+    }
+
+    #[test]
+    fn an_agent_that_starts_during_an_outage_counts_its_clients_at_once() {
+        let up = portolan_fixtures::context().snapshot;
+        let mut down = Snapshot::clone(&up);
+        for id in up.tasks.keys() {
+            down.tasks[id].state = portolan_model::TaskState::Starting;
+        }
+        let adopted = || {
+            let mut outages = Outages::default();
+            outages.adopt(&down, 0);
+            outages.0.values_mut().for_each(|it| it.clients.failed = 50);
+            outages
+        };
+        let mut short = adopted();
+        assert_eq!(short.follow(Some(&down), &up, 9000), []);
+        assert_eq!(short.confirm(&up), []);
+        let toll = short.count(&PlanesStats::default(), 9000);
+        assert_eq!(toll[0].clients.unwrap().failed, 50);
+        assert_eq!(adopted().confirm(&down)[0].text, "has no healthy task when the agent starts");
     }
 
     #[test]
