@@ -173,10 +173,13 @@ impl<'a> Filter<'a> {
         own.declaration.take_if(|_| !self.is_witnessed(agrees));
         // Each node finds out by itself whether another host has the address.
         own.part.forbids = false;
-        let options = self.last.addresses.get(&record.ip).and_then(|view| view.options.as_ref());
-        let listed = options.map_or(&[][..], |it| &it.nodes);
+        let view = self.last.addresses.get(&record.ip);
+        let listed = view.and_then(|it| it.options.as_ref()).map_or(&[][..], |it| &it.nodes);
         if !listed.is_empty() && listed.iter().all(|name| NodeId::of_name(name) != node) {
-            (own.part.candidate, own.part.claim) = (None, None);
+            own.part.candidate = None;
+            // A holder that has just been excluded keeps the address until a successor, who has to see its claim, takes it.
+            let has_held = view.and_then(|it| it.parts.get(&node)?.claim.as_ref()).is_some();
+            own.part.claim.take_if(|_| !has_held);
         }
         own
     }

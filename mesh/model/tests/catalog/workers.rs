@@ -8,7 +8,7 @@
 use std::{net::Ipv4Addr, sync::Arc};
 
 use portolan_model::{
-    AddressDeclaration, AddressOptions, AddressPart, Catalog, DockerGoal, DockerPart,
+    AddressDeclaration, AddressOptions, AddressPart, Catalog, Claim, DockerGoal, DockerPart,
     DockerSetting, Encryption, Endpoint, Floating, MacAddress, Network, Node, NodeId, NodeSlices,
     Placement, Protocol, PublishedPort, Record, RecordKey, Roles, Service, Setting, Slice,
     Snapshot, Stage, Task, TaskState, TunnelAddress, claims,
@@ -233,6 +233,32 @@ fn a_promotion_and_a_demotion_take_effect_at_once() {
             .join(" ")
     });
     assert_eq!(services, ["web", "new web", "new"]);
+}
+
+#[test]
+fn an_excluded_worker_can_hand_an_address_over_but_cannot_claim_it() {
+    let claim =
+        Claim { term: 1, since_ms: 1, reason: String::new(), from: None, is_pending: false };
+    let ip = Ipv4Addr::new(192, 0, 2, 1).into();
+    let part = AddressPart { claim: Some(claim), ..AddressPart::default() };
+    let claims = Record::Floating(Floating { ip, declaration: None, part });
+    let excludes = floating(
+        1,
+        6,
+        Some(AddressOptions { nodes: vec![names()[1].to_owned()], ..AddressOptions::default() }),
+    );
+    let is_seen = |changes: [(usize, &Record); 2]| {
+        let mut catalog = catalog(1);
+        for (node, record) in changes {
+            catalog.change_owner(id(node), true, [(record.key(), Some(record.clone()))]);
+            catalog.snapshot(true);
+        }
+        let other = Record::Service(service("new", 1, 81));
+        catalog.change_owner(id(0), true, [(other.key(), Some(other))]);
+        !catalog.snapshot(true).addresses[&ip].claims().is_empty()
+    };
+    assert!(is_seen([(3, &claims), (0, &excludes)]));
+    assert!(!is_seen([(0, &excludes), (3, &claims)]));
 }
 
 #[test]
