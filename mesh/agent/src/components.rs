@@ -131,7 +131,12 @@ impl Components {
             identity: self.identities.summary(view),
             forwarding: self.forwarding.status(),
             probes: self.probes.status(),
-            entrances: self.entrances.status.borrow().clone().unwrap_or_default(),
+            entrances: self
+                .entrances
+                .status
+                .borrow()
+                .clone()
+                .unwrap_or_else(|| Arc::new(entrances::Status::pending())),
             clients: self.clients.status(),
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
             policy: self.policy.status.borrow().clone(),

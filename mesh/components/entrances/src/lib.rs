@@ -59,9 +59,16 @@ pub struct Status {
     /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them apart.
     on_host_network: Vec<Owner>,
     filter: FilterState,
+    /// True if the list is empty only because the agent has not made one yet.
+    is_pending: bool,
 }
 
 impl Status {
+    /// Returns the state before the first list.
+    pub fn pending() -> Self {
+        Self { is_pending: true, ..Self::default() }
+    }
+
     /// Returns the allow list of each entrance.
     pub fn allow_lists(&self) -> impl Iterator<Item = &[ipnetwork::IpNetwork]> {
         self.list.iter().map(|it| it.owner.restrictions.allow.as_slice())
@@ -149,7 +156,8 @@ impl Follower {
             return;
         }
         let on_host_network = containers::on_host_network(&inventory, &snapshot);
-        let status = Status { list, on_host_network, filter: self.filter.state.clone() };
+        let status =
+            Status { list, on_host_network, filter: self.filter.state.clone(), is_pending: false };
         publish(&self.status, Some(Arc::new(status)));
     }
 

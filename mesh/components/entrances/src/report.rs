@@ -217,13 +217,22 @@ impl Report<'_> {
             );
         }
 
+        let views = || cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
+        let mut restricted = views().filter(|it| !it.service.restrictions().is_none());
+        if self.status.is_pending && restricted.any(|it| it.service.is_of_swarm()) {
+            let observed = "the agent has not applied the services' restrictions yet, so they may not hold at the ports that Docker serves";
+            all.push(
+                problem(Problem::THIS_NODE, observed.to_owned())
+                    .remedy("if this lasts, `portolan status` names what the agent waits for"),
+            );
+        }
+
         let older = cx.snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Entrances));
         let older: Vec<&str> = older.map(|(_, node)| node.name.as_str()).collect();
         if older.is_empty() {
             return all;
         }
-        let views = cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
-        let affected = views.map(|view| &view.service).filter(|it| {
+        let affected = views().map(|view| &view.service).filter(|it| {
             it.requires_client_address || !it.allow.is_empty() && !it.docker_ports.is_empty()
         });
         all.extend(affected.map(|service| {

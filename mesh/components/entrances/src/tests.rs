@@ -55,6 +55,7 @@ impl Node {
         let db = Service {
             allow: vec!["192.0.2.0/24".parse().unwrap()],
             docker_ports: vec![PublishedPort { mode: PublishMode::Host, ..port }],
+            spec_version: Service::FIRST_OF_SWARM,
             ..Service::new("db".parse().unwrap())
         };
         let services = &mut Arc::make_mut(&mut self.cx.snapshot).services;
@@ -92,6 +93,7 @@ impl Node {
             status.behind = self.behind;
         }
         let status = Status {
+            is_pending: false,
             list: list::entrances(&planes, &self.cx.snapshot, &self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
             filter: self.filter.clone(),
@@ -129,6 +131,20 @@ fn a_node_without_restrictions_has_no_table() {
     node.start_db();
     assert_eq!(node.script(), "");
     assert_eq!(node.closed_to(STRANGER), [""; 0]);
+}
+
+#[test]
+fn a_starting_agent_does_not_claim_that_restrictions_hold() {
+    let mut node = Node::new();
+    let warns = |node: &Node| {
+        let forwarding =
+            forwarding::Report { cx: &node.cx, status: &forwarding::Status::default() };
+        let report = Report { forwarding, status: &Status::pending(), bans: BanStatus::default() };
+        report.problems().iter().any(|it| it.observed.contains("has not applied"))
+    };
+    assert!(!warns(&node));
+    node.declare_db();
+    assert!(warns(&node));
 }
 
 #[test]
