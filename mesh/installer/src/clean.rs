@@ -52,13 +52,14 @@ pub(super) fn node(
     Ok(())
 }
 
-/// Removes the containers that agents have started.
+/// Removes the containers that agents have created, also those that a slow engine has never started.
 pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
     let begin = Instant::now();
     loop {
         // An agent that is still ending may start one.
         let has_agent = !agents(engine).await?.is_empty();
-        let helpers: Vec<Value> = engine.list("/containers/json", ("label", HELPER_LABEL)).await?;
+        let helpers: Vec<Value> =
+            engine.list("/containers/json?all=true", ("label", HELPER_LABEL)).await?;
         for helper in &helpers {
             // The engine refuses this for a container that it is removing already.
             drop(engine.remove(&format!("/containers/{}?force=1", text(helper, "/Id"))).await);

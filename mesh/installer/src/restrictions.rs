@@ -84,7 +84,7 @@ pub(super) async fn confirm(heading: &str, lines: Vec<String>, remedy: &str) -> 
     Ok(())
 }
 
-/// Prints the ports that will open or close without Portolan. `changes` are the results of [`changes_on_node`].
+/// Prints the ports that will open or close without Portolan, and the rules that will end. `changes` are the results of [`changes_on_node`].
 pub(super) async fn name_changes(
     manager: &Manager,
     changes: impl Iterator<Item = (&Node, &String)>,
@@ -97,7 +97,7 @@ pub(super) async fn name_changes(
     }
     lines.extend(of_nodes.into_iter().map(|(line, nodes)| format!("{line} (on {})", names(nodes))));
     if !lines.is_empty() {
-        say("Without Portolan, these ports change:");
+        say("Without Portolan, these ports and restrictions change:");
     }
     for line in lines {
         say(&format!("  {line}"));
@@ -230,6 +230,9 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
             };
             lines.push(format!("service {}: {port} {change}", service.name));
         }
+        if service.rules.as_ref().is_some_and(|rules| !rules.audit) {
+            lines.push(format!("service {}: its rules end, so all calls pass", service.name));
+        }
     }
     lines
 }
@@ -265,6 +268,7 @@ mod tests {
         let listed = json!([
             service("db", 5432, "host", json!({"portolan.allow": "127.0.0.1"})),
             service("open", 80, "ingress", json!({"portolan.publish": "81:80"})),
+            service("private", 90, "ingress", json!({"portolan.from": "open"})),
             service("right", 8080, "ingress", json!({"portolan.allow": "192.0.2.0/24"})),
             service("typo", 6379, "ingress", json!({"portolan.allow": "office"})),
         ]);
@@ -304,6 +308,7 @@ mod tests {
             [
                 format!("service db: 5432:80/tcp {opens}"),
                 "service open: 81:80/tcp closes, because only Portolan publishes it".to_owned(),
+                "service private: its rules end, so all calls pass".to_owned(),
                 format!("service right: 8080:80/tcp {opens}"),
                 format!("service typo: 6379:80/tcp {opens}"),
             ]

@@ -72,8 +72,9 @@ impl Control {
         (filter, value): (&str, &str),
     ) -> Result<Vec<T>, EngineError> {
         let filters = serde_json::json!({ filter: [value] }).to_string();
+        let separator = if path.contains('?') { '&' } else { '?' };
         let listed: Option<Vec<T>> =
-            self.get(&format!("{path}?filters={}", http::escape(&filters))).await?;
+            self.get(&format!("{path}{separator}filters={}", http::escape(&filters))).await?;
         Ok(listed.unwrap_or_default())
     }
 
