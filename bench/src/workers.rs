@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Result;
 use nix::{time::clock_getcpuclockid, unistd::Pid};
-use portolan_e2e::{Cluster, Options, Plane};
+use portolan_e2e::{Cluster, Machines, Options, Plane};
 
 use crate::{
     nodes::{self, NEW_PORT, wait_everywhere},
@@ -20,6 +20,10 @@ const ROUNDS: usize = 3;
 /// The time for which the agents settle after a change, and that over which idle ones are watched.
 const SETTLE: Duration = Duration::from_secs(12);
 const IDLE: Duration = Duration::from_secs(10);
+/// A Swarm is watched for longer, because its manager asks about all tasks once a minute.
+const SWARM_IDLE: Duration = Duration::from_mins(1);
+/// The number of tasks on that Swarm.
+const SWARM_TASKS: usize = 12;
 /// The number of new tasks in a turn.
 const CHANGES: usize = 3;
 
@@ -35,6 +39,12 @@ pub(crate) fn measure() -> Result<()> {
             cell(served),
         ]);
     }
+    let [manager, workers] = compare(&mut swarm()?, idle_swarm)?;
+    rows.push(vec![
+        format!("CPU of the idle agent of a Swarm's manager, with {SWARM_TASKS} tasks"),
+        cell(manager),
+    ]);
+    rows.push(vec!["the same for its two workers".to_owned(), cell(workers)]);
     let mut cluster = Cluster::start("bench", Options::nodes(3).plane(Plane::Ebpf))?;
     cluster.cli(0, &["identity", "on"])?;
     let task = cluster.lab.task("task")?;
@@ -84,6 +94,28 @@ fn idle_cpu(cluster: &mut Cluster) -> Result<f64> {
     })
 }
 
+fn swarm() -> Result<Cluster> {
+    let cluster =
+        Cluster::start("bench", Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf))?;
+    cluster.cli(0, &["identity", "on"])?;
+    cluster.load_images()?;
+    cluster.docker(
+        0,
+        &format!("service create -d --name web -p 8080:80 --replicas {SWARM_TASKS} web:blue"),
+    )?;
+    cluster.wait_served("web", SWARM_TASKS)?;
+    Ok(cluster)
+}
+
+/// Returns the seconds of CPU that the manager's agent uses, and those of the workers' agents.
+fn idle_swarm(cluster: &mut Cluster) -> Result<[f64; 2]> {
+    let each = cpu_of_each(cluster, |_| {
+        rest(SWARM_IDLE);
+        Ok(())
+    })?;
+    Ok([each.iter().take(1).sum(), each.iter().skip(1).sum()])
+}
+
 /// Returns the median of the seconds until a new task answers everywhere.
 fn new_task(cluster: &mut Cluster) -> Result<f64> {
     let times = (0..CHANGES).map(|_| {
@@ -117,18 +149,29 @@ fn changes(cluster: &mut Cluster) -> Result<[f64; 2]> {
     Ok([task, service])
 }
 
-/// Returns the seconds of CPU that all agents use during some work. The ticks of `stat` are too coarse for idle agents.
 fn cpu_of(cluster: &mut Cluster, work: impl FnOnce(&Cluster) -> Result<()>) -> Result<f64> {
+    Ok(cpu_of_each(cluster, work)?.iter().sum())
+}
+
+/// Returns the seconds of CPU that each agent uses during some work. The ticks of `stat` are too coarse for idle agents.
+fn cpu_of_each(
+    cluster: &mut Cluster,
+    work: impl FnOnce(&Cluster) -> Result<()>,
+) -> Result<Vec<f64>> {
     let pids = (0..cluster.len())
         .map(|node| Ok(cluster.agent(node)?.pid()))
         .collect::<Result<Vec<_>>>()?;
     let time_of = |pid: &u32| {
         Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?))
     };
-    let total = || pids.iter().map(time_of).sum::<Result<Duration>>();
-    let before = total()?;
+    let times = || pids.iter().map(time_of).collect::<Result<Vec<_>>>();
+    let before = times()?;
     work(cluster)?;
-    Ok(total()?.saturating_sub(before).as_secs_f64())
+    Ok(times()?
+        .iter()
+        .zip(before)
+        .map(|(now, then)| now.saturating_sub(then).as_secs_f64())
+        .collect())
 }
 
 #[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
