@@ -89,6 +89,9 @@ pub struct NodeService {
     /// The connections to each of [`ExplainedService::sides`].
     #[serde(default)]
     pub sides: Vec<SideTraffic>,
+    /// True if the node's agent has not answered. The node may still serve the ports.
+    #[serde(default)]
+    pub is_silent: bool,
 }
 
 /// The published ports that a client reaches on the answering node.

@@ -127,6 +127,9 @@ fn sides(text: &mut String, explained: &ExplainedService) {
         ]);
     }
     let _ = write!(text, "\n{}", table.render());
+    text.push_str(
+        "Calls by name on Docker's networks are not counted here; `portolan map` shows them\n",
+    );
 }
 
 /// Lists each problem once, with the nodes that have it.

@@ -33,6 +33,15 @@ pub(crate) fn restrictions(text: &mut String, nodes: &[NodeService]) {
     if more > 0 {
         let _ = writeln!(text, "and {more} more: portolan explain PORT");
     }
+    let silent: Vec<&str> =
+        nodes.iter().filter(|it| it.is_silent).map(|it| it.node.as_str()).collect();
+    if !silent.is_empty() {
+        let _ = writeln!(
+            text,
+            "Without a running agent, {} may serve these ports with earlier restrictions",
+            names(silent)
+        );
+    }
 }
 
 /// Returns the port, the carrier, the restrictions that hold, and the others.

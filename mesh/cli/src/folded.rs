@@ -47,8 +47,9 @@ pub(crate) fn ports(nodes: &[NodeService], is_published: bool) -> String {
                 port.problem.clone().unwrap_or_default(),
             ]
         });
-        let unserved = (is_published && node.ports.is_empty())
-            .then(|| ["", "", "not served", ""].map(str::to_owned));
+        let plane = if node.is_silent { "unknown" } else { "not served" };
+        let unserved =
+            (is_published && node.ports.is_empty()).then(|| ["", "", plane, ""].map(str::to_owned));
         for row in rows.chain(unserved) {
             groups.entry(row).or_default().push(&node.node);
         }

@@ -129,6 +129,7 @@ async fn service(
             ports: Vec::new(),
             problems: vec![reason],
             entrances: Vec::new(),
+            is_silent: true,
         })
     }));
     for node in &mut explained.nodes {

@@ -195,6 +195,7 @@ impl Facts {
             problems,
             entrances,
             sides: self.side_traffic(id, stats),
+            is_silent: false,
         }
     }
 

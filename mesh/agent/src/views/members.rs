@@ -121,7 +121,14 @@ impl Facts {
                 Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
                 Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent does not answer and its records may be outdated, so new flows avoid its tasks")
                     .remedy(format!("if this lasts, {}", Remedy::StartOrCleanPeer)),
-                _ if self.cx.snapshot.away.contains_key(node) => problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows"),
+                _ if self.cx.snapshot.away.contains_key(node) => {
+                    let problem = problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows");
+                    if self.deployment == Deployment::Service && self.cx.snapshot.is_drained(node) {
+                        problem.remedy("a drained node has no agent, but keeps its containers outside the Swarm; stop these, or make the node active")
+                    } else {
+                        problem
+                    }
+                }
                 _ => return None,
             })
         });
