@@ -261,7 +261,8 @@ impl Snapshot {
         let sides =
             [&view.service.id].into_iter().chain(view.links.canaries.iter().map(|it| &it.0));
         let listens = |task: &Task| {
-            let mut tcp = view.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+            let tcp = view.ports.iter().filter(|it| it.protocol == Protocol::Tcp);
+            let mut tcp = tcp.map(|port| view.service.port_in(task.labels.as_ref(), port));
             !task.has_stopped_listening() || tcp.any(|port| task.closed_at(port.target).is_none())
         };
         let mut tasks = sides.flat_map(|id| self.tasks_of(id));

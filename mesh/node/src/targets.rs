@@ -1,7 +1,7 @@
 //! The target ports of a Swarm's tasks. Swarm replaces the tasks of a service whose ports change, and each keeps the targets
 //! with which it was started. Docker does not tell these, so the node remembers them.
 
-use portolan_model::{Labelled, Protocol, PublishedPort, TaskState};
+use portolan_model::{Capability, Labelled, Protocol, PublishedPort, TaskState};
 
 use crate::{Node, state::LocalTask};
 
@@ -22,8 +22,11 @@ impl Node {
         if !self.settled {
             return;
         }
+        // Agents of 0.4 dial the service's targets, so the probes have to tell them which tasks listen there.
+        let is_understood =
+            self.snapshot.all_nodes().all(|(_, it)| it.has(Capability::Deployments));
         let changed = self.state.tasks.values().filter_map(|task| {
-            let ports = self.next_ports(task)?;
+            let ports = if is_understood { self.next_ports(task)? } else { Vec::new() };
             (ports != task.ports).then(|| (task.id.clone(), ports))
         });
         for (id, ports) in changed.collect::<Vec<_>>() {
@@ -37,15 +40,16 @@ impl Node {
         let is_replaced = service.is_of_swarm()
             && !service.has_label_ports
             && task.docker.as_ref().is_some_and(|it| it.labels.is_none());
-        if !is_replaced || self.task_state(task) == TaskState::Starting {
+        if !is_replaced || task.ports.is_empty() && self.task_state(task) != TaskState::Healthy {
             return Some(Vec::new());
         }
-        // The declaration may have come later than the task for which it is meant. Only TCP shows that, by refusing.
+        // The declaration may have come later than the task for which it is meant. Only a single TCP port shows that, by refusing.
         let was_never_open = |port: &PublishedPort| {
             let mut closed = self.closed.get(&task.id).into_iter().flatten();
             closed.any(|it| (it.first..=it.last).contains(&port.target) && !it.has_stopped)
         };
-        let tcp = service.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
+        let tcp =
+            service.ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.count == 1);
         let ports = tcp.take(MAX_PORTS).map(|port| {
             let same =
                 |own: &&PublishedPort| PublishedPort { target: port.target, ..**own } == *port;

@@ -121,7 +121,14 @@ async fn service(
         port,
         &shared.components.forwarding.plane.stats().await,
     ));
-    let answers = shared.peers.ask_all(&ServiceRequest { id: id.clone(), port }, |_| true).await;
+    let mut answers =
+        shared.peers.ask_all(&ServiceRequest { id: id.clone(), port }, |_| true).await;
+    // Gossip forgets a member sooner than the catalog.
+    for node in facts.cx.snapshot.away.values() {
+        if answers.iter().all(|(name, _)| *name != node.name) {
+            answers.push((node.name.clone(), Err(format!("member {} is down", node.name))));
+        }
+    }
     explained.nodes.extend(answers.into_iter().map(|(node, answer)| {
         answer.unwrap_or_else(|reason| NodeService {
             sides: Vec::new(),

@@ -220,11 +220,10 @@ impl Report<'_> {
         let views = || cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
         let mut restricted = views().filter(|it| !it.service.restrictions().is_none());
         if self.status.is_pending && restricted.any(|it| it.service.is_of_swarm()) {
-            let observed = "the agent has not applied the services' restrictions yet, so they may not hold at the ports that Docker serves";
-            all.push(
-                problem(Problem::THIS_NODE, observed.to_owned())
-                    .remedy("if this lasts, `portolan status` names what the agent waits for"),
-            );
+            let observed = "the agent is still starting, so the services' restrictions may not hold at the ports that Docker serves";
+            all.push(problem(Problem::THIS_NODE, observed.to_owned()).remedy(
+                "if this lasts, check that Docker and `nft list tables` answer on this node",
+            ));
         }
 
         let older = cx.snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Entrances));

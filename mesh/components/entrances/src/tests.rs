@@ -140,7 +140,7 @@ fn a_starting_agent_does_not_claim_that_restrictions_hold() {
         let forwarding =
             forwarding::Report { cx: &node.cx, status: &forwarding::Status::default() };
         let report = Report { forwarding, status: &Status::pending(), bans: BanStatus::default() };
-        report.problems().iter().any(|it| it.observed.contains("has not applied"))
+        report.problems().iter().any(|it| it.observed.contains("still starting"))
     };
     assert!(!warns(&node));
     node.declare_db();

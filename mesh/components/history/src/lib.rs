@@ -137,7 +137,7 @@ impl History {
         events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, now));
         if before.is_none() {
             state.first_ms = Some(now);
-            state.checkpoint.outages.adopt(snapshot, now);
+            events.extend(state.checkpoint.outages.adopt(snapshot, now));
         } else if state.first_ms.take_if(|it| now.abs_diff(*it) >= START_PERIOD_MS).is_some() {
             events.extend(state.checkpoint.outages.confirm(snapshot));
         }

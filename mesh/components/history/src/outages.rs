@@ -97,17 +97,24 @@ impl Outages {
         events
     }
 
-    /// Begins to count the clients of the services that have no task when the agent starts.
-    pub(crate) fn adopt(&mut self, first: &Snapshot, now: u64) {
+    /// Begins to count the clients of the services that have no task when the agent starts. Returns the counts of their
+    /// earlier outages.
+    pub(crate) fn adopt(&mut self, first: &Snapshot, now: u64) -> Vec<Event> {
+        let mut events = Vec::new();
         for (id, view) in &first.services {
-            if !view.ports.is_empty() && first.expects_task(view) && !first.has_listening_task(view)
+            let is_known = self.0.get(id).is_some_and(|it| it.ended_ms.is_none());
+            if !is_known
+                && !view.ports.is_empty()
+                && first.expects_task(view)
+                && !first.has_listening_task(view)
             {
                 let text = "has no healthy task when the agent starts".to_owned();
                 let began = Kind::OutageBegan.of_service(view, text, now);
                 let outage = Outage { is_tentative: true, ..Outage::new(began) };
-                self.0.entry(id.clone()).or_insert(outage);
+                events.extend(self.0.insert(id.clone(), outage).and_then(|it| it.toll()));
             }
         }
+        events
     }
 
     /// Returns those of these outages that still last.

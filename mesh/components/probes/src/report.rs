@@ -91,7 +91,9 @@ impl Report<'_> {
     fn failing(&self, frontend: &Frontend, failing: &Failing) -> Option<Problem> {
         let view = self.cx.snapshot.services.get(&failing.service)?;
         let backends = &self.forwarding.frontend_status(frontend)?.spec.backends;
-        let target = backends.first().map_or(0, |backend| backend.port);
+        // During an update the tasks may have different targets.
+        let failed = backends.iter().find(|backend| failing.tasks.contains(&backend.task));
+        let target = failed.or_else(|| backends.first()).map_or(0, |backend| backend.port);
         let tasks = failing.tasks.iter().filter_map(|id| self.cx.snapshot.tasks.get(id));
         let tasks: Vec<&TaskView> = tasks.collect();
         let is_tcp = frontend.protocol == Protocol::Tcp;
@@ -181,9 +183,16 @@ impl Report<'_> {
         let mut groups: BTreeMap<(Code, String), (Vec<String>, BTreeSet<u16>)> = BTreeMap::new();
         let tcp = view.task_ports().filter(|port| port.protocol == Protocol::Tcp);
         let udp = view.task_ports().filter(|port| port.protocol == Protocol::Udp);
-        for (published, target) in tcp.flat_map(portolan_model::PublishedPort::pairs) {
-            let closed =
-                tasks.iter().filter_map(|it| Some((*it, it.task.closed_at(target)?.were_open)));
+        for (port, (published, target)) in
+            tcp.flat_map(|port| port.pairs().map(move |pair| (port, pair)))
+        {
+            let target_in = |task: &TaskView| {
+                let own = view.service.port_in(task.task.labels.as_ref(), port);
+                own.target.saturating_add(published - port.published)
+            };
+            let closed = tasks
+                .iter()
+                .filter_map(|it| Some((*it, it.task.closed_at(target_in(it))?.were_open)));
             let (closed, were_open): (Vec<_>, Vec<_>) = closed.unzip();
             let code = match closed.len() {
                 0 => continue,
@@ -197,7 +206,7 @@ impl Report<'_> {
             };
             let (ports, targets) = groups.entry((code, self.named(&closed))).or_default();
             ports.push(format!("{published}/tcp"));
-            targets.insert(target);
+            targets.extend(closed.iter().map(|it| target_in(it)));
         }
         let problems = groups.into_iter().map(|((code, tasks), (ports, targets))| {
             let targets: Vec<String> = targets.iter().map(u16::to_string).collect();

@@ -178,8 +178,10 @@ impl<'a> Filter<'a> {
         if !listed.is_empty() && listed.iter().all(|name| NodeId::of_name(name) != node) {
             own.part.candidate = None;
             // A holder that has just been excluded keeps the address until a successor, who has to see its claim, takes it.
-            let has_held = view.and_then(|it| it.parts.get(&node)?.claim.as_ref()).is_some();
-            own.part.claim.take_if(|_| !has_held);
+            let held = view.and_then(|it| it.parts.get(&node)?.claim.as_ref());
+            own.part
+                .claim
+                .take_if(|it| it.is_pending || held.is_none_or(|held| held.term != it.term));
         }
         own
     }

@@ -55,6 +55,18 @@ fn a_task_that_came_before_its_declaration_gets_the_new_target() {
 }
 
 #[test]
+fn a_task_that_was_never_healthy_gets_the_new_target() {
+    let mut node = node("n1");
+    let ill = [DesiredTask { state: TaskState::Unhealthy, ..task("t1", "web") }];
+    for declared in [web(1, 80), web(2, 81)] {
+        hear_from(&mut node, Some("e1"), known(&[declared], &ill), NOW);
+        node.set_attached(&ill[0].id, AttachState::Attached);
+        node.refresh(NOW);
+    }
+    assert_eq!(targets(&node), [81]);
+}
+
+#[test]
 fn the_target_of_a_label_changes_in_running_tasks() {
     let mut node = node("n1");
     for (version, target) in [(1, 80), (2, 81)] {
