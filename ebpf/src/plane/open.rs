@@ -117,8 +117,8 @@ impl EbpfPlane {
         }
         let mut maps = Maps::take(&mut object)?;
         let handover = if predecessor.pins().is_some() { HANDOVER_PREPARED } else { HANDOVER_DONE };
-        // The programs of an earlier agent go on serving the gate.
-        let host = Host { netns, handover, gate_link: host.gate_link, ..Host::default() };
+        // The programs of an earlier agent read these settings too, for example to encrypt. They have an agent again.
+        let host = Host { netns, handover, lease: 0, ..host };
         maps.host.set(0, host, 0).doing("write the network namespace")?;
         // With this limit, `opening` has room for the flows that begin and end in 2 s.
         let calm = Pace {

@@ -114,3 +114,22 @@ fn pins_are_of_one_network_namespace_and_of_one_size() {
         assert_eq!(rig.plane.maps.host.get(&0, 0).unwrap(), host);
     });
 }
+
+#[test]
+fn the_running_programs_go_on_encrypting_while_the_next_agent_starts() {
+    only(V4, |rig| {
+        rig.plane.node_config.ways.sends_only_encrypted = true;
+        rig.plane.node_config.ways.takes_only_encrypted = true;
+        rig.plane.node_config.wireguard = Some(("lo".to_owned(), 4799));
+        rig.plane.write_node_config().unwrap();
+        let settings = |rig: &mut Rig| {
+            let host = rig.plane.maps().host.get(&0, 0).unwrap();
+            (host.ways, host.wireguard_link, host.tunnel_port)
+        };
+        let before = settings(rig);
+        assert!(before.0 != 0 && before.1 != 0);
+        let _next =
+            EbpfPlane::open_with(rig.plane.pins.parent().unwrap(), &[("flows", 4096)]).unwrap();
+        assert_eq!(settings(rig), before);
+    });
+}
