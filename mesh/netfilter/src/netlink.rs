@@ -20,7 +20,7 @@ const ADD_ELEMENT: u16 = SUBSYSTEM << 8 | 0xc;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 0xe;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 0xd;
 const GET_GENERATION: u16 = SUBSYSTEM << 8 | 16;
-const GET_OBJECT: u16 = SUBSYSTEM << 8 | 19;
+const GET_OBJECT: u16 = SUBSYSTEM << 8 | 0x13;
 
 /// The attribute of tables, rules and sets that has the table's name.
 const TABLE_NAME: u16 = 1;
