@@ -105,8 +105,8 @@ pub(super) async fn name_changes(
     Ok(())
 }
 
-/// Asks this node's agent for the changes that the Swarm does not know: those of bans, containers and stack files.
-pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
+/// Asks this node's agent for the changes that the Swarm does not know: those of bans, containers, stack files and Docker's rules.
+pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> Vec<String> {
     let client = client.clone().with_timeout(AGENT_TIMEOUT);
     let (entrances, services) = tokio::join!(
         client.get::<Vec<EntranceRow>>("/v1/entrances"),
@@ -119,6 +119,14 @@ pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
     let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
     let has = |row: &EntranceRow, name| row.restrictions.iter().any(|it| it.name == name);
     let mut lines = BTreeSet::new();
+    if has_ipvs {
+        // Docker has no rule for a service without tasks either, and adds it with the first task.
+        let running = services.iter().filter(|it| it.healthy > 0 && of_swarm.contains(&it.id));
+        lines.extend(ports_without_mesh(
+            &entrances,
+            &running.map(|it| (&it.id, &it.name)).collect(),
+        ));
+    }
     for row in &entrances {
         if has(row, "bans") {
             lines.insert("all bans and block lists end".to_owned());
@@ -141,6 +149,26 @@ pub(super) async fn changes_on_node(client: &Client) -> Vec<String> {
         .take(MAX_LINES)
         .chain(more.map(|more| format!("{more} more ports change")))
         .collect()
+}
+
+/// Names the ports of some services that Swarm's mesh would not take back. Docker 26 loses a port's rule if an update with
+/// `start-first` changes its target. `names` are those of the services, by their ids.
+fn ports_without_mesh(
+    entrances: &[EntranceRow],
+    names: &BTreeMap<&String, &String>,
+) -> Vec<String> {
+    let of_mesh = entrances.iter().filter(|it| it.carrier == "swarm_mesh");
+    let of_mesh: BTreeSet<&String> = of_mesh.map(|it| &it.port).collect();
+    let lost = entrances.iter().filter(|it| it.carrier == "ebpf" || it.carrier == "relay");
+    let lines = lost.filter(|it| !of_mesh.contains(&it.port)).filter_map(|row| {
+        let name = names.get(row.service_id.as_ref()?)?;
+        Some(format!(
+            "service {name}: {} closes, because Swarm's mesh has no rule for it; if Docker publishes the port, \
+             `docker service update --force --update-order stop-first {name}` restores the rule",
+            row.port
+        ))
+    });
+    lines.collect()
 }
 
 /// Reads the Swarm's services as the agents will, after a change that is still to come.
@@ -297,6 +325,27 @@ mod tests {
     fn the_way_back_names_the_restrictions_that_end() {
         let ends = "This restriction ends: service db: only 127.0.0.1/32 can reach 5432:80/tcp";
         assert!(way_back(&swarm().1).contains(&ends.to_owned()));
+    }
+
+    #[test]
+    fn a_removal_names_a_port_whose_rule_docker_has_lost() {
+        let row = |(port, carrier)| {
+            let row = json!({"port": port, "family": "IPv4", "owner": "service web", "service_id": "w", "carrier": carrier,
+                "is_fallback": false, "hides_clients": false, "restrictions": []});
+            serde_json::from_value(row).unwrap()
+        };
+        let rows = [
+            ("*:80/tcp", "ebpf"),
+            ("*:80/tcp", "swarm_mesh"),
+            ("*:81/tcp", "ebpf"),
+            ("*:82/tcp", "docker_nat"),
+        ];
+        let lines =
+            ports_without_mesh(&rows.map(row), &[(&"w".to_owned(), &"web".to_owned())].into());
+        assert!(
+            lines.len() == 1 && lines[0].starts_with("service web: *:81/tcp closes"),
+            "{lines:?}"
+        );
     }
 
     #[test]

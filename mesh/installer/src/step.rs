@@ -122,7 +122,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                 runtime.block_on(version::refuse_unsupported(&engine, &client))?;
             }
             let port_changes = if peers.is_empty() {
-                runtime.block_on(restrictions::changes_on_node(&client))
+                runtime.block_on(restrictions::changes_on_node(&client, (host.has_ipvs)()))
             } else {
                 Vec::new()
             };

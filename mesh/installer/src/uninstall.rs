@@ -79,7 +79,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
             });
         }
         say(
-            "Swarm's mesh and IPVS would get all ports and virtual addresses of the Swarm back, and tasks would see their addresses instead of the clients'.",
+            "Swarm's mesh and IPVS would get the ports and virtual addresses of the Swarm back, and tasks would see their addresses instead of the clients'.",
         );
         let networks = if encrypting.is_some() { ", also on Docker's networks" } else { "" };
         say(&format!(
