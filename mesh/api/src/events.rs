@@ -150,6 +150,7 @@ impl Events {
             });
             if let Some(known) = same {
                 known.clients = AffectedClients::sum(known.clients, report.clients);
+                known.lasted_ms = known.lasted_ms.or(report.lasted_ms);
                 known.seen_by.extend(report.seen_by);
             } else {
                 *place = all.events.len();

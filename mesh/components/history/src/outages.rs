@@ -31,6 +31,9 @@ struct Outage {
     /// True if the agent has found it at its start, when tasks may only be starting. Only its clients are recorded then.
     #[serde(default)]
     is_tentative: bool,
+    /// True if it began before the agent's start, at an unknown time.
+    #[serde(default)]
+    is_adopted: bool,
 }
 
 /// The numbers of held, failed and unanswered clients, by plane and port, and then by task. `None` stands for those that reached no task.
@@ -69,7 +72,7 @@ impl Outages {
                 events.push(outage.event(Kind::OutageEnded, &text, now));
                 continue;
             }
-            let lasted_ms = Some(now.saturating_sub(outage.began.time_ms));
+            let lasted_ms = (!outage.is_adopted).then(|| now.saturating_sub(outage.began.time_ms));
             events.push(Event { lasted_ms, ..outage.event(Kind::OutageEnded, text, now) });
         }
         let Some(before) = before else { return events };
@@ -110,7 +113,7 @@ impl Outages {
             {
                 let text = "has no healthy task when the agent starts".to_owned();
                 let began = Kind::OutageBegan.of_service(view, text, now);
-                let outage = Outage { is_tentative: true, ..Outage::new(began) };
+                let outage = Outage { is_tentative: true, is_adopted: true, ..Outage::new(began) };
                 events.extend(self.0.insert(id.clone(), outage).and_then(|it| it.toll()));
             }
         }
@@ -201,6 +204,7 @@ impl Outage {
             counters: Counters::new(),
             has_gap: false,
             is_tentative: false,
+            is_adopted: false,
         }
     }
 
@@ -289,7 +293,9 @@ mod tests {
         assert_eq!(short.confirm(&up), []);
         let toll = short.count(&PlanesStats::default(), 9000);
         assert_eq!(toll[0].clients.unwrap().failed, 50);
-        assert_eq!(adopted().confirm(&down)[0].text, "has no healthy task when the agent starts");
+        let mut long = adopted();
+        assert_eq!(long.confirm(&down)[0].text, "has no healthy task when the agent starts");
+        assert_eq!(long.follow(Some(&down), &up, 60_000)[0].line(), "has a healthy task again");
     }
 
     #[test]
