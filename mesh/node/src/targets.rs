@@ -50,10 +50,10 @@ impl Node {
         };
         let tcp =
             service.ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.count == 1);
+        let own = task.targets();
         let ports = tcp.take(MAX_PORTS).map(|port| {
-            let same =
-                |own: &&PublishedPort| PublishedPort { target: port.target, ..**own } == *port;
-            *task.ports.iter().find(same).filter(|own| !was_never_open(own)).unwrap_or(port)
+            let kept = service.port_in(own.as_ref(), port);
+            if was_never_open(&kept) { *port } else { kept }
         });
         Some(ports.collect())
     }
