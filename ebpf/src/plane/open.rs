@@ -117,8 +117,9 @@ impl EbpfPlane {
         }
         let mut maps = Maps::take(&mut object)?;
         let handover = if predecessor.pins().is_some() { HANDOVER_PREPARED } else { HANDOVER_DONE };
-        // The programs of an earlier agent read these settings too, for example to encrypt. They have an agent again.
-        let host = Host { netns, handover, lease: 0, ..host };
+        // The programs of an earlier agent read these settings too, for example to encrypt. Their lease stays as it is,
+        // because their backends are old until this agent serves.
+        let host = Host { netns, handover, ..host };
         maps.host.set(0, host, 0).doing("write the network namespace")?;
         // With this limit, `opening` has room for the flows that begin and end in 2 s.
         let calm = Pace {

@@ -133,3 +133,15 @@ fn the_running_programs_go_on_encrypting_while_the_next_agent_starts() {
         assert_eq!(settings(rig), before);
     });
 }
+
+/// The next agent may end or hang before it serves, and Swarm's mesh has to keep the ports then.
+#[test]
+fn a_lease_that_has_run_out_stays_so_while_the_next_agent_starts() {
+    only(V4, |rig| {
+        let root = rig.plane.pins.parent().unwrap().to_owned();
+        assert!(pins::end_lease(&root).unwrap());
+        let ended = rig.plane.maps().host.get(&0, 0).unwrap().lease;
+        let _next = EbpfPlane::open_with(&root, &[("flows", 4096)]).unwrap();
+        assert_eq!(rig.plane.maps().host.get(&0, 0).unwrap().lease, ended);
+    });
+}
