@@ -405,10 +405,13 @@ impl Worker {
         status.flaw = flaw.map(|failure| (setting, with_causes(&failure.error)));
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
-            if self.status.borrow().node_network.is_none() {
-                self.observe();
-            }
             self.guarded = self.interfaces();
+            // An observation would tell the fast path that packets have no stamps, and it would accept plain ones.
+            if self.status.borrow().node_network.is_none()
+                && let Ok(node) = self.overlay.node_network()
+            {
+                self.guarded = node.cards.into_keys().collect();
+            }
             status.no_stamps = self.stamps.follow(snapshot, &mut self.overlay, &self.guarded).err();
             if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;
