@@ -11,6 +11,7 @@ use portolan_api::{EntranceRow, ServiceRow};
 use portolan_command::client::Client;
 use portolan_docker::{DesiredState, LabelPolicy, Observed, observed::read_list, translate};
 use portolan_model::{PublishedPort, Restrictions, Service};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -22,6 +23,19 @@ use crate::{
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines in a node's answer, which has to fit into a line of its log.
 const MAX_LINES: usize = 60;
+/// The most ports without a rule of Swarm's mesh in that answer, for one service and in all.
+const MAX_PORTS_OF_SERVICE: usize = 16;
+const MAX_PORTS: usize = 256;
+
+/// The effects of a removal that only a node's agent knows.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeChanges {
+    /// Sentences about bans, containers and stack files.
+    lines: Vec<String>,
+    /// The ports of the Swarm's services that have no rule of Swarm's mesh, such as `*:80/tcp`.
+    ports_without_mesh: BTreeSet<String>,
+}
 
 /// What serves the ports until this version does.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -87,13 +101,16 @@ pub(super) async fn confirm(heading: &str, lines: Vec<String>, remedy: &str) -> 
 /// Prints the ports that will open or close without Portolan, and the rules that will end. `changes` are the results of [`changes_on_node`].
 pub(super) async fn name_changes(
     manager: &Manager,
-    changes: impl Iterator<Item = (&Node, &String)>,
+    changes: impl Iterator<Item = (&Node, &NodeChanges)>,
 ) -> Result<()> {
     let (observed, wanted) = services(manager, |_| {}).await?;
     let mut lines = changes_of_swarm(&observed, &wanted);
-    let mut of_nodes = BTreeMap::<&str, Vec<&Node>>::new();
-    for (node, line) in changes {
-        of_nodes.entry(line).or_default().push(node);
+    let mut of_nodes = BTreeMap::<String, Vec<&Node>>::new();
+    for (node, changes) in changes {
+        let lost = lost_rules(&observed, &changes.ports_without_mesh);
+        for line in changes.lines.iter().cloned().chain(lost) {
+            of_nodes.entry(line).or_default().push(node);
+        }
     }
     lines.extend(of_nodes.into_iter().map(|(line, nodes)| format!("{line} (on {})", names(nodes))));
     if !lines.is_empty() {
@@ -106,27 +123,20 @@ pub(super) async fn name_changes(
 }
 
 /// Asks this node's agent for the changes that the Swarm does not know: those of bans, containers, stack files and Docker's rules.
-pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> Vec<String> {
+pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChanges {
     let client = client.clone().with_timeout(AGENT_TIMEOUT);
     let (entrances, services) = tokio::join!(
         client.get::<Vec<EntranceRow>>("/v1/entrances"),
         client.get::<Vec<ServiceRow>>("/v1/services")
     );
     let (Ok(entrances), Ok(services)) = (entrances, services) else {
-        return vec!["the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer".to_owned()];
+        let line = "the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer";
+        return NodeChanges { lines: vec![line.to_owned()], ..NodeChanges::default() };
     };
     let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
     let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
     let has = |row: &EntranceRow, name| row.restrictions.iter().any(|it| it.name == name);
     let mut lines = BTreeSet::new();
-    if has_ipvs {
-        // Docker has no rule for a service without tasks either, and adds it with the first task.
-        let running = services.iter().filter(|it| it.healthy > 0 && of_swarm.contains(&it.id));
-        lines.extend(ports_without_mesh(
-            &entrances,
-            &running.map(|it| (&it.id, &it.name)).collect(),
-        ));
-    }
     for row in &entrances {
         if has(row, "bans") {
             lines.insert("all bans and block lists end".to_owned());
@@ -144,29 +154,45 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> Vec<Stri
         }
     }
     let more = lines.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
-    lines
-        .into_iter()
-        .take(MAX_LINES)
-        .chain(more.map(|more| format!("{more} more ports change")))
-        .collect()
+    let more = more.map(|more| format!("{more} more ports change"));
+    // Docker has no rule for a service without tasks either, and adds it with the first task.
+    let running =
+        services.iter().filter(|it| has_ipvs && it.healthy > 0 && of_swarm.contains(&it.id));
+    NodeChanges {
+        lines: lines.into_iter().take(MAX_LINES).chain(more).collect(),
+        ports_without_mesh: ports_without_mesh(&entrances, &running.map(|it| &it.id).collect()),
+    }
 }
 
-/// Names the ports of some services that Swarm's mesh would not take back. Docker 26 loses a port's rule if an update with
-/// `start-first` changes its target. `names` are those of the services, by their ids.
-fn ports_without_mesh(
-    entrances: &[EntranceRow],
-    names: &BTreeMap<&String, &String>,
-) -> Vec<String> {
+/// Returns the ports of the services with these ids that Portolan serves, and that have no rule of Swarm's mesh.
+fn ports_without_mesh(entrances: &[EntranceRow], ids: &BTreeSet<&String>) -> BTreeSet<String> {
     let of_mesh = entrances.iter().filter(|it| it.carrier == "swarm_mesh");
     let of_mesh: BTreeSet<&String> = of_mesh.map(|it| &it.port).collect();
-    let lost = entrances.iter().filter(|it| it.carrier == "ebpf" || it.carrier == "relay");
-    let lines = lost.filter(|it| !of_mesh.contains(&it.port)).filter_map(|row| {
-        let name = names.get(row.service_id.as_ref()?)?;
-        Some(format!(
-            "service {name}: {} closes, because Swarm's mesh has no rule for it; if Docker publishes the port, \
-             `docker service update --force --update-order stop-first {name}` restores the rule",
-            row.port
-        ))
+    let served = entrances.iter().filter(|it| it.carrier == "ebpf" || it.carrier == "relay");
+    let mut by_service = BTreeMap::<&String, BTreeSet<&String>>::new();
+    for row in served.filter(|it| !of_mesh.contains(&it.port)) {
+        if let Some(id) = row.service_id.as_ref().filter(|id| ids.contains(id)) {
+            by_service.entry(id).or_default().insert(&row.port);
+        }
+    }
+    let ports = by_service.into_values().flat_map(|it| it.into_iter().take(MAX_PORTS_OF_SERVICE));
+    ports.take(MAX_PORTS).cloned().collect()
+}
+
+/// Names the ports that Docker publishes although they have no rule of its mesh. Docker 26 loses a port's rule if an update
+/// with `start-first` changes its target.
+fn lost_rules(observed: &Observed, without_mesh: &BTreeSet<String>) -> Vec<String> {
+    let lines = observed.services.iter().filter_map(|service| {
+        let ports = service.assigned.iter().map(|it| format!("*:{}/{}", it.published, it.protocol));
+        let lost: Vec<String> = ports.filter(|port| without_mesh.contains(port)).collect();
+        let name = &service.name;
+        (!lost.is_empty()).then(|| {
+            format!(
+                "service {name}: {} may close, because the agent finds no rule of Swarm's mesh; \
+                 `docker service update --force --update-order stop-first {name}` restores a lost rule",
+                joined(&lost)
+            )
+        })
     });
     lines.collect()
 }
@@ -337,13 +363,15 @@ mod tests {
         let rows = [
             ("*:80/tcp", "ebpf"),
             ("*:80/tcp", "swarm_mesh"),
+            // Only a label publishes this port, so Docker has never had a rule for it.
             ("*:81/tcp", "ebpf"),
-            ("*:82/tcp", "docker_nat"),
+            ("*:90/tcp", "ebpf"),
+            ("*:5432/tcp", "docker_nat"),
         ];
-        let lines =
-            ports_without_mesh(&rows.map(row), &[(&"w".to_owned(), &"web".to_owned())].into());
+        let ports = ports_without_mesh(&rows.map(row), &[&"w".to_owned()].into());
+        let lines = lost_rules(&swarm().0, &ports);
         assert!(
-            lines.len() == 1 && lines[0].starts_with("service web: *:81/tcp closes"),
+            lines.len() == 1 && lines[0].starts_with("service private: *:90/tcp may close"),
             "{lines:?}"
         );
     }

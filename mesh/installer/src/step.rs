@@ -63,8 +63,8 @@ pub(super) struct Checked {
     pub(super) lacks_ipvs: bool,
     /// The reason why the node's kernel will run no fast path.
     pub(super) no_fast_path: Option<String>,
-    /// The ports of containers and stack files that will open or close without the agent. A removal asks for them.
-    pub(super) port_changes: Vec<String>,
+    /// The ports that will open or close without the agent. A removal asks for them.
+    pub(super) changes: restrictions::NodeChanges,
 }
 
 /// The answer of the step `report`.
@@ -121,10 +121,10 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             if !peers.is_empty() && !checked.has_other_agent {
                 runtime.block_on(version::refuse_unsupported(&engine, &client))?;
             }
-            let port_changes = if peers.is_empty() {
+            let changes = if peers.is_empty() {
                 runtime.block_on(restrictions::changes_on_node(&client, (host.has_ipvs)()))
             } else {
-                Vec::new()
+                restrictions::NodeChanges::default()
             };
             let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
             let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
@@ -137,7 +137,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                 encrypts_docker,
                 lacks_ipvs,
                 no_fast_path: kernel_lack(),
-                port_changes,
+                changes,
                 ..checked
             })?
         }

@@ -46,9 +46,9 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let encrypting = checked.iter().find(|(_, it)| it.as_ref().is_ok_and(|it| it.encrypts_docker));
     let encrypting = encrypting.map(|(node, _)| *node);
     if installed.is_some() {
-        let changes = checked.iter().flat_map(|(node, outcome)| {
-            outcome.iter().flat_map(|it| &it.port_changes).map(|line| (*node, line))
-        });
+        let changes = checked
+            .iter()
+            .flat_map(|(node, outcome)| outcome.iter().map(|it| (*node, &it.changes)));
         restrictions::name_changes(&manager, changes).await?;
     }
     warn_of_missing_ipvs(&checked);
