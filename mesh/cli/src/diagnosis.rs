@@ -38,7 +38,7 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
         let not_enforced = client.not_enforced.iter().take(SHOWN);
         if !client.bans.is_empty() {
             let scope = match client.not_enforced.len() {
-                0 => "banned from all published ports of the nodes whose agents run",
+                0 => "banned from all published ports on every node that has a running agent",
                 _ => "banned, but may still get in on this node",
             };
             let _ = writeln!(text, "client {what} is {scope}");
