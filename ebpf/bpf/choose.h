@@ -137,9 +137,11 @@ static __always_inline __u32 maglev_hash(const struct frontend *frontend, const 
 }
 
 /* Writes the backend with the fewest flows for its weight to `index`. Starts the search at slot `from`. Returns 0 if
- * there is none. */
-static __always_inline int pick_least(const struct frontend *frontend, __u32 from, __u64 now, __u32 *index)
+ * there is none. The function is global, so the kernel verifies its loop apart from that of `choose`. */
+__noinline int pick_least(const struct frontend *frontend, __u32 from, __u64 now, __u32 *index)
 {
+	if (!frontend || !index)
+		return 0;
 	__u32 least = 0, weight = 0;
 	for (__u32 i = 0; i < COMPARED; i++) {
 		if (i >= frontend->slots)
