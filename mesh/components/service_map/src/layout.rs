@@ -152,7 +152,7 @@ fn read(graph: &Graph<NodeLabel, EdgeLabel, GraphLabel>, calls: &CallGraph) -> O
         drawing.boxes.push((vertex.clone(), rect(vertex.id())?));
     }
     for stack in stacks {
-        drawing.stacks.push((stack.clone(), rect(stack_id(stack))?));
+        drawing.add_frame(stack, rect(stack_id(stack))?);
     }
     let is_in_column =
         |point: &&Point| drawing.boxes.iter().any(|(_, it)| (it.centre().x - point.x).abs() < 1.0);
@@ -195,6 +195,21 @@ fn stack_id(stack: &str) -> String {
     format!("stack {stack}")
 }
 
+impl Drawing {
+    /// Adds the frame of a stack if it covers exactly that stack's boxes, which the library misses in about one of a thousand
+    /// small maps. Otherwise the boxes lose their stack, so that the page shows their full names.
+    fn add_frame(&mut self, stack: &str, frame: Rect) {
+        let is_member = |vertex: &Vertex| vertex.stack.as_deref() == Some(stack);
+        if self.boxes.iter().all(|(vertex, rect)| frame.overlaps(*rect) == is_member(vertex)) {
+            self.stacks.push((stack.to_owned(), frame));
+            return;
+        }
+        for (vertex, _) in self.boxes.iter_mut().filter(|(vertex, _)| is_member(vertex)) {
+            vertex.stack = None;
+        }
+    }
+}
+
 impl Vertex {
     fn id(&self) -> String {
         format!("{} {}", if self.is_sink { "sink" } else { "box" }, self.name)
@@ -202,6 +217,13 @@ impl Vertex {
 }
 
 impl Rect {
+    fn overlaps(self, other: Self) -> bool {
+        self.x < other.x + other.width
+            && other.x < self.x + self.width
+            && self.y < other.y + other.height
+            && other.y < self.y + self.height
+    }
+
     fn centre(self) -> Point {
         Point { x: self.x + self.width / 2.0, y: self.y + self.height / 2.0 }
     }

@@ -27,7 +27,16 @@ proptest! {
     }
 }
 
-fn check(calls: &CallGraph) {
+#[test]
+fn only_a_frame_around_a_foreign_box_is_left_out() {
+    let callers = [8, 2, 2, 2, 17, 12, 16, 8, 9, 1, 18, 12];
+    let destinations = [3, 3, 16, 5, 14, 1, 17, 17, 3, 4, 2, 8];
+    let drawing = check(&graph(callers.into_iter().zip(destinations)));
+    let frames: Vec<_> = drawing.stacks.iter().map(|(name, _)| name).collect();
+    assert_eq!(frames, ["1", "2", "4"]);
+}
+
+fn check(calls: &CallGraph) -> Drawing {
     let drawing = draw(calls, Deadline(Instant::now() + Duration::from_mins(1))).unwrap();
     assert_eq!(drawing.edges.len(), calls.len());
     for (vertex, rect) in &drawing.boxes {
@@ -44,6 +53,7 @@ fn check(calls: &CallGraph) {
             drawing.stacks.iter().filter(|(_, it)| covers(it)).map(|(name, _)| name).collect();
         assert_eq!(frames, Vec::from_iter(&vertex.stack), "the frames around {vertex:?}");
     }
+    drawing
 }
 
 #[test]
