@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use portolan_e2e::{
     Cluster, PATIENCE,
     matrix::{Running, answers},
@@ -69,7 +69,8 @@ impl Callers {
             );
             wait_until(PATIENCE, format!("{} is served", friend.ip), || {
                 Ok((answered(friend, &addresses)? == 2 * addresses.len()).then_some(()))
-            })?;
+            })
+            .with_context(|| describe_calls(friend, &addresses))?;
         }
         Ok(Self(nodes))
     }
@@ -113,6 +114,16 @@ impl Callers {
                 .try_for_each(|it| it.map_err(|_| anyhow!("a thread has panicked"))?)
         })
     }
+}
+
+/// Describes each call, for the message of a failure. Rules never block a ping, so a task that answers none points to Docker's overlay.
+fn describe_calls(caller: &Running, addresses: &[IpAddr]) -> String {
+    let lines = addresses.iter().map(|ip| {
+        let calls = answered(caller, &[*ip]);
+        let ping = caller.netns.run(["ping", "-c1", "-W1", &ip.to_string()]).is_ok();
+        format!("{ip}: answered calls {calls:?}, answered ping {ping}")
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Calls some addresses at once by both protocols, and counts the answers.

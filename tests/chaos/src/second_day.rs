@@ -356,7 +356,7 @@ impl Swarm {
 
     /// Returns the containers and the end of the agents' logs, for the message of a failure.
     fn state(&self) -> String {
-        let line = "docker ps -a; docker logs --tail 40 $(docker ps -qf name=portolan_agent) 2>&1; $PORTOLAN status";
+        let line = "docker ps -a; docker logs --tail 40 $(docker ps -qf name=portolan_agent) 2>&1; $PORTOLAN status; $PORTOLAN map";
         let of = |node| self.engine(node).and_then(|it| installation::try_sh(it, line));
         let all = (0..NODES)
             .map(|node| of(node).map_or_else(|error| format!("{error:#}"), |it| it.stdout));
