@@ -179,7 +179,7 @@ pub(super) fn names_the_nodes_without_agents(shop: &mut Shop) -> Result<()> {
         shop.cluster.bpf_dir(1).display()
     );
     sh(shop.cluster.engine(1)?, &boot)?;
-    let problem = shop.cluster.wait_problem(0, "between n1 and n2: it has no agent")?;
+    let problem = shop.cluster.wait_problem(0, "networks passes between n1 and n2")?;
     shop.say(&problem);
     ensure!(shop.sql("client", "select 1").is_err(), "silence leads to clear text");
     let refusal = shop.cluster.try_cli(0, &["encryption", "off", "--docker"])?.stderr;
