@@ -21,11 +21,14 @@ const TABLES: [&str; 2] = ["ip portolan_swarm", "ip6 portolan_swarm"];
 pub(super) struct Tables {
     pub(super) table: Table,
     pub(super) problem: Option<String>,
+    /// The ports at which a listener counts as Docker's. Docker closes it with a service's last task, and opens it again
+    /// before the agent can see its rule, just when held clients are let in. So a port stays here while the relay serves it.
+    bound_by_docker: BTreeSet<Port>,
 }
 
 impl Tables {
     pub(super) const fn new() -> Self {
-        Self { table: Table::new(&TABLES), problem: None }
+        Self { table: Table::new(&TABLES), problem: None, bound_by_docker: BTreeSet::new() }
     }
 
     /// Leads to these sockets. Swarm's mesh serves the IPv4 clients of the ports in `dockers`. The agent's DNS server
@@ -36,12 +39,25 @@ impl Tables {
         dockers: &BTreeSet<Port>,
         resolvers: &BTreeSet<Ipv4Addr>,
     ) {
-        let loopback = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let tables = loopback.map(|ip| table(ip, detours, dockers, resolvers));
-        let done = self.table.replace(&tables.into_iter().flatten().collect::<String>());
+        let rules = self.next_rules(detours, dockers, resolvers);
+        let done = self.table.replace(&rules);
         self.problem = done.err().map(|error| {
             format!("cannot lead clients to the relay at the ports of Swarm's services: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
         });
+    }
+
+    /// Notes Docker's ports, and returns the text of both tables.
+    fn next_rules(
+        &mut self,
+        detours: &Detours,
+        dockers: &BTreeSet<Port>,
+        resolvers: &BTreeSet<Ipv4Addr>,
+    ) -> String {
+        self.bound_by_docker.extend(dockers);
+        self.bound_by_docker.retain(|port| detours.contains_key(port));
+        let v4 = table(Ipv4Addr::LOCALHOST.into(), detours, dockers, resolvers);
+        let v6 = table(Ipv6Addr::LOCALHOST.into(), detours, &self.bound_by_docker, resolvers);
+        v4.into_iter().chain(v6).collect()
     }
 }
 
@@ -67,7 +83,7 @@ fn table(
         let Some(published) = list(pairs.clone().map(|(published, _)| published)) else { continue };
         maps += &map(&format!("{protocol}_sockets"), "tcp dport : tcp dport", pairs.clone())?;
         let _ = writeln!(ports, "{protocol} dport {published} goto published");
-        // Before 29.8 Docker holds the port for IPv6 too, and accepts no connection. Other processes keep their clients.
+        // Before 29.8 Docker holds the port for IPv6 too, and accepts no connection. At other ports, a listener keeps its clients.
         let idle = pairs.clone().filter(|(published, _)| dockers.contains(&(protocol, *published)));
         let not_idle = list(idle.map(|(published, _)| published))
             .map(|idle| format!("{protocol} dport != {idle} "));
@@ -107,4 +123,25 @@ chain prerouting {{\ntype filter hook prerouting priority -90\ngoto ports\n}}
             bridged.unwrap_or_default()
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipv6_clients_pass_dockers_listener_also_between_two_tasks() {
+        let port = (Protocol::Tcp, 8080);
+        let served = Detours::from([(port, vec!["[::1]:40000".parse().unwrap()])]);
+        let mut tables = Tables::new();
+        let mut passes_listener = |detours: &Detours, dockers: &[Port]| {
+            let dockers = dockers.iter().copied().collect();
+            tables.next_rules(detours, &dockers, &BTreeSet::new()).contains("tcp dport != ")
+        };
+        assert!(!passes_listener(&served, &[]));
+        assert!(passes_listener(&served, &[port]));
+        assert!(passes_listener(&served, &[]), "Docker has removed its rule with the last task");
+        assert!(!passes_listener(&Detours::new(), &[]));
+        assert!(!passes_listener(&served, &[]), "the port belongs to a new service");
+    }
 }
