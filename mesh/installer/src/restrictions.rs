@@ -23,8 +23,7 @@ use crate::{
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most lines in a node's answer, which has to fit into a line of its log.
 const MAX_LINES: usize = 60;
-/// The most ports without a rule of Swarm's mesh in that answer, for one service and in all.
-const MAX_PORTS_OF_SERVICE: usize = 16;
+/// The most ports without a rule of Swarm's mesh in that answer.
 const MAX_PORTS: usize = 256;
 
 /// The effects of a removal that only a node's agent knows.
@@ -158,9 +157,16 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
     // Docker has no rule for a service without tasks either, and adds it with the first task.
     let running =
         services.iter().filter(|it| has_ipvs && it.healthy > 0 && of_swarm.contains(&it.id));
+    let ports = ports_without_mesh(&entrances, &running.map(|it| &it.id).collect());
+    let unchecked = (ports.len() > MAX_PORTS).then(|| {
+        format!(
+            "{} ports have no rule of Swarm's mesh, so more may close than are named here",
+            ports.len()
+        )
+    });
     NodeChanges {
-        lines: lines.into_iter().take(MAX_LINES).chain(more).collect(),
-        ports_without_mesh: ports_without_mesh(&entrances, &running.map(|it| &it.id).collect()),
+        lines: lines.into_iter().take(MAX_LINES).chain(more).chain(unchecked).collect(),
+        ports_without_mesh: ports.into_iter().take(MAX_PORTS).collect(),
     }
 }
 
@@ -169,14 +175,8 @@ fn ports_without_mesh(entrances: &[EntranceRow], ids: &BTreeSet<&String>) -> BTr
     let of_mesh = entrances.iter().filter(|it| it.carrier == "swarm_mesh");
     let of_mesh: BTreeSet<&String> = of_mesh.map(|it| &it.port).collect();
     let served = entrances.iter().filter(|it| it.carrier == "ebpf" || it.carrier == "relay");
-    let mut by_service = BTreeMap::<&String, BTreeSet<&String>>::new();
-    for row in served.filter(|it| !of_mesh.contains(&it.port)) {
-        if let Some(id) = row.service_id.as_ref().filter(|id| ids.contains(id)) {
-            by_service.entry(id).or_default().insert(&row.port);
-        }
-    }
-    let ports = by_service.into_values().flat_map(|it| it.into_iter().take(MAX_PORTS_OF_SERVICE));
-    ports.take(MAX_PORTS).cloned().collect()
+    let chosen = served.filter(|it| it.service_id.as_ref().is_some_and(|id| ids.contains(id)));
+    chosen.filter(|it| !of_mesh.contains(&it.port)).map(|it| it.port.clone()).collect()
 }
 
 /// Names the ports that Docker publishes although they have no rule of its mesh. Docker 26 loses a port's rule if an update
