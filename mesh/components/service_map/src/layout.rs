@@ -196,8 +196,8 @@ fn stack_id(stack: &str) -> String {
 }
 
 impl Drawing {
-    /// Adds the frame of a stack if it covers exactly that stack's boxes, which the library misses in about one of a thousand
-    /// small maps. Otherwise the boxes lose their stack, so that the page shows their full names.
+    /// Adds the frame of a stack if it covers exactly that stack's boxes. The library gets this wrong in about one of a thousand
+    /// small maps. The boxes then lose their stack, so that the page shows their full names.
     fn add_frame(&mut self, stack: &str, frame: Rect) {
         let is_member = |vertex: &Vertex| vertex.stack.as_deref() == Some(stack);
         if self.boxes.iter().all(|(vertex, rect)| frame.overlaps(*rect) == is_member(vertex)) {
