@@ -44,7 +44,8 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     own.cluster.wait_ready()?;
     for (swarm, sees_caller) in [(&own, true), (&other, false)] {
         for task in [&swarm.far, &swarm.near] {
-            swarm.call(task.vip).wait_until_seen(swarm.caller.address, sees_caller)?;
+            let seen = swarm.call(task.vip).wait_until_seen(swarm.caller.address, sees_caller);
+            seen.with_context(|| own.state())?;
         }
     }
     let mut rows = Ratios::new(&Measure::FORWARDED);
@@ -83,6 +84,13 @@ impl Swarm {
             _server: Server::start(cluster.node(ENTRY))?,
             cluster,
         })
+    }
+
+    /// Returns the view of the agents, for the message of a failure.
+    fn state(&self) -> String {
+        let commands: [&[&str]; 3] = [&["problems"], &["tasks"], &["explain", "far"]];
+        let run = |words| self.cluster.cli(ENTRY, words).unwrap_or_else(|it| format!("{it:#}"));
+        commands.map(run).join("\n")
     }
 
     fn call(&self, to: Ipv4Addr) -> Target<'_> {
