@@ -41,7 +41,7 @@ pub use crate::{
     floating::{AddressLink, Echo, Heard, Leases, Misfit, Neighbours, Station},
     host::{
         changes::{Changes, Looks},
-        docker_balancers::{IpvsTable, ipvs_tables, is_docker_balancer},
+        docker_balancers::{ipvs_tables, is_docker_balancer},
         docker_overlays::DockerLinks,
         docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
         node_address::outside_addresses,
@@ -51,6 +51,7 @@ pub use crate::{
     netlink::{
         NetlinkError,
         conntrack::{Tracker, forget_udp_flows},
+        ipvs::IpvsTable,
         sock_diag::{ConnectedUdp, TcpSocket, abort_connections},
     },
     overlay::{Overlay, leftovers::LeftLink},

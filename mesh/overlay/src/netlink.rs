@@ -6,6 +6,8 @@
 mod address;
 pub(crate) mod conntrack;
 pub(crate) mod docker;
+mod generic;
+pub(crate) mod ipvs;
 mod lease;
 mod link;
 mod namespace;

@@ -5,11 +5,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use netlink_packet_core::{NLA_F_NESTED, NlasIterator};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use portolan_model::Protocol;
 
-use crate::netlink::{ACK, DUMP, exchange};
+use super::raw::{ACK, DUMP, attribute, exchange, nested, value, whole};
 
 const NEW: u16 = 1 << 8;
 const LIST: u16 = 1 << 8 | 1;
@@ -115,17 +114,6 @@ fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | NLA_F_NESTED, &parts.concat())
-}
-
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = 4 + value.len();
-    let mut bytes = [&(length as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
-    bytes.resize(length.next_multiple_of(4), 0);
-    bytes
-}
-
 /// Makes connection tracking forget the UDP flows whose replies come from a socket for which `is_gone` is true. Otherwise
 /// a translated flow goes on to its old destination for as long as its client sends.
 ///
@@ -158,17 +146,4 @@ fn server(entry: &[u8]) -> Option<SocketAddr> {
     let port = u16::from_be_bytes(*value(ports, SOURCE_PORT)?.first_chunk()?);
     (value(ports, PROTOCOL)? == [libc::IPPROTO_UDP as u8])
         .then_some(SocketAddr::new(ip.ok()?, port))
-}
-
-/// Returns an attribute with its header and its padding.
-fn whole(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let found =
-        NlasIterator::new(attributes).map_while(Result::ok).find(|one| one.kind() == kind)?;
-    let length = usize::from(found.length()).next_multiple_of(4);
-    found.into_inner().get(..length)
-}
-
-fn value(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    let whole = whole(attributes, kind)?;
-    whole.get(4..usize::from(u16::from_ne_bytes(*whole.first_chunk()?)))
 }

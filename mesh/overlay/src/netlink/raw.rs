@@ -2,6 +2,7 @@
 
 use std::io;
 
+use netlink_packet_core::{NLA_F_NESTED, NlasIterator};
 use netlink_sys::Socket;
 
 use super::{DONE, ERROR, HEADER};
@@ -36,4 +37,28 @@ pub(crate) fn exchange(
             read(payload);
         }
     }
+}
+
+pub(super) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
+    attribute(kind | NLA_F_NESTED, &parts.concat())
+}
+
+pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = 4 + value.len();
+    let mut bytes = [&(length as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(length.next_multiple_of(4), 0);
+    bytes
+}
+
+/// Returns an attribute with its header and its padding.
+pub(super) fn whole(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let found =
+        NlasIterator::new(attributes).map_while(Result::ok).find(|one| one.kind() == kind)?;
+    let length = usize::from(found.length()).next_multiple_of(4);
+    found.into_inner().get(..length)
+}
+
+pub(super) fn value(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let whole = whole(attributes, kind)?;
+    whole.get(4..usize::from(u16::from_ne_bytes(*whole.first_chunk()?)))
 }

@@ -5,17 +5,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_REQUEST, ParseableParametrized};
-use netlink_packet_generic::{
-    GenlFamily, GenlMessage,
-    ctrl::{GenlCtrl, GenlCtrlCmd, nlas::GenlCtrlAttrs},
-};
+use netlink_packet_core::ParseableParametrized;
+use netlink_packet_generic::{GenlFamily, GenlMessage};
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as Allowed,
     WireguardAttribute as Attribute, WireguardCmd, WireguardMessage, WireguardPeer,
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
-use netlink_sys::protocols::NETLINK_GENERIC;
 
 use super::{Netlink, NetlinkError};
 
@@ -58,20 +54,7 @@ pub(crate) struct WireGuard {
 impl WireGuard {
     /// Opens a socket for the link with this index, in the namespace of the calling thread.
     pub(crate) fn open(link: u32) -> Result<Self, NetlinkError> {
-        let mut netlink = Netlink::open_for(NETLINK_GENERIC)?;
-        let name = GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned());
-        let question = GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: vec![name] };
-        netlink.send(GenlMessage::from_payload(question), NLM_F_REQUEST | NLM_F_ACK)?;
-        let mut family = None;
-        netlink.receive(|kind, payload| {
-            let answer = GenlMessage::<GenlCtrl>::parse_with_param(payload, kind);
-            for attribute in answer.into_iter().flat_map(|answer| answer.payload.nlas) {
-                if let GenlCtrlAttrs::FamilyId(id) = attribute {
-                    family = Some(id);
-                }
-            }
-        })?;
-        let family = family.ok_or_else(|| NetlinkError::Answer("it names no family".into()))?;
+        let (netlink, family) = Netlink::open_generic(WireguardMessage::family_name())?;
         Ok(Self { netlink, family, link })
     }
 
