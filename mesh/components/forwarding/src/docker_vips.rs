@@ -104,7 +104,7 @@ pub(crate) async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let is_needed = has_docker_vips(&snapshot);
         let before = std::mem::replace(&mut server.unleased, unleased(&snapshot));
-        let is_due = before.is_empty() != server.unleased.is_empty() || look_at <= Instant::now();
+        let is_due = before != server.unleased || look_at <= Instant::now();
         let looks = (searches || is_needed) && (server.seen.is_none() || is_due);
         if looks {
             pause =
@@ -174,7 +174,9 @@ struct Server {
     unleased: Vips,
     /// The tables of IPVS, or `None` if the kernel has no IPVS.
     ipvs: Option<Balancers>,
-    /// The time at which they were read.
+    /// The reason why one of the tables could not be read.
+    ipvs_failure: Option<String>,
+    /// The time at which the tables were read.
     read_at: Instant,
     /// True if the programs work beside IPVS, and follow those tables.
     has_lease: bool,
@@ -212,6 +214,7 @@ impl Server {
             redirects: Redirects::default(),
             unleased: Vips::new(),
             ipvs: None,
+            ipvs_failure: None,
             read_at: Instant::now(),
             has_lease: false,
         }
@@ -247,8 +250,19 @@ impl Server {
         };
         let balancers = containers.iter().filter(|(netns, _)| is_docker_balancer(netns));
         let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.as_path())));
-        let now: Balancers = ipvs_tables(balancers.collect()).into_iter().collect();
-        std::mem::replace(tables, now) == *tables
+        // Each service costs a request, so the networks that are left to IPVS are not read.
+        let balancers = balancers.filter(|(overlay, _)| {
+            self.choice != VipChoice::Auto || self.unleased.iter().any(|(it, _)| it == overlay)
+        });
+        let read = ipvs_tables(balancers.collect());
+        let failure = read.iter().find_map(|(_, table)| table.as_ref().err());
+        let failure = failure.map(|it| format!("cannot read a table of IPVS: {}", with_causes(it)));
+        if let (None, Some(reason)) = (&self.ipvs_failure, &failure) {
+            tracing::warn!(reason, "the agent does not know which tasks Docker uses on a network");
+        }
+        self.ipvs_failure = failure;
+        let now = read.into_iter().filter_map(|(overlay, table)| Some((overlay, table.ok()?)));
+        std::mem::replace(tables, now.collect()) == *tables
     }
 
     /// Renews the lease if the tables of IPVS are as before. Returns false if the programs need more than that.
@@ -277,7 +291,11 @@ impl Server {
                     Ok(()) if self.ipvs.is_some() => {
                         self.has_lease = true;
                         let served = self.programmed.iter().flat_map(|(vips, ..)| vips.keys());
-                        VipsStatus::Beside(served.copied().collect())
+                        // Services that list their callers are served even without the tables.
+                        let failure =
+                            self.ipvs_failure.clone().filter(|_| self.unleased.is_empty());
+                        failure
+                            .map_or_else(|| VipsStatus::Beside(served.copied().collect()), failed)
                     }
                     Ok(()) => VipsStatus::Served,
                     Err(reason) => failed(reason),

@@ -406,7 +406,7 @@ impl Worker {
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
             self.guarded = self.interfaces();
-            // Do not call `observe` here: it would tell the fast path that packets have no stamps, so plain ones would pass.
+            // Do not call `observe` here: it would tell the fast path that packets have no stamps, so unencrypted ones would pass.
             if self.status.borrow().node_network.is_none()
                 && let Ok(node) = self.overlay.node_network()
             {

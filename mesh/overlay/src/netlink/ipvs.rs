@@ -1,7 +1,7 @@
 //! Reads the table of IPVS by generic netlink. The layouts are from `linux/ip_vs.h`.
 //!
-//! `/proc/net/ip_vs` is no alternative. Its position also counts the services of other namespaces, so each further read(2)
-//! can skip services of this one.
+//! Do not use `/proc/net/ip_vs`: it skips services between two reads if other namespaces have services too. A dump skips an
+//! entry only if it fills several buffers and another entry is removed meanwhile, and the next dump is complete again.
 
 use std::{collections::BTreeSet, io, net::Ipv4Addr};
 

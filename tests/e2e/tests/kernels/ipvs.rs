@@ -28,8 +28,9 @@ fn each_balancer_lists_all_its_tasks_that_have_a_weight() -> Result<()> {
         netns.run(["sh", "-c", &format!("ipvsadm --restore <{}", file.display())])?;
     }
     for (network, netns) in &balancers {
-        let tables = ipvs_tables(vec![((), &netns.path())]);
-        let mut found: Vec<_> = tables.into_iter().flat_map(|((), table)| table).collect();
+        let mut tables = ipvs_tables(vec![((), &netns.path()), ((), &netns.dir().join("gone"))]);
+        ensure!(tables.len() == 1, "{tables:?}");
+        let mut found = tables.remove(0).1?;
         found.sort();
         let tasks = |mark| BTreeSet::from([1, 3].map(|it| Ipv4Addr::new(10, *network, mark, it)));
         let expected: Vec<_> = (1..=SERVICES).map(tasks).collect();

@@ -21,8 +21,9 @@ const TABLES: [&str; 2] = ["ip portolan_swarm", "ip6 portolan_swarm"];
 pub(super) struct Tables {
     pub(super) table: Table,
     pub(super) problem: Option<String>,
-    /// The ports at which a listener counts as Docker's. Docker closes it with a service's last task, and opens it again
-    /// before the agent can see its rule, just when held clients are let in. So a port stays here while the relay serves it.
+    /// The ports at which a listener counts as Docker's. Docker closes its listener with a service's last task. It opens the
+    /// next one before the agent can see Docker's rule for the port, just when the clients that have waited for a task are let
+    /// in. So a port stays here while the relay serves it.
     bound_by_docker: BTreeSet<Port>,
 }
 
