@@ -4,6 +4,7 @@
 //! `CHAOS_CHORES=Drain,Prune` selects some chores. The workers are restricted, unless `CHAOS_UNRESTRICTED` is set.
 
 use std::{
+    collections::BTreeSet,
     env, fs,
     net::IpAddr,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -314,10 +315,25 @@ impl Swarm {
         }
     }
 
+    /// Checks that the nodes run exactly the tasks that the manager wants. A node that has missed its heartbeats looks whole
+    /// until it learns that the Swarm has replaced its tasks.
+    fn runs_wanted_tasks(&self) -> Result<()> {
+        let line = "docker service ps -q --no-trunc -f desired-state=running portolan_agent $(docker stack services -q shop)";
+        let wanted = sh(self.engine(self.manager)?, line)?;
+        let names = (0..NODES)
+            .map(|node| self.cluster.docker(node, "ps --filter is-task=true --format {{.Names}}"));
+        let names = names.collect::<Result<Vec<_>>>()?.join("\n");
+        let running: BTreeSet<&str> =
+            names.lines().filter_map(|it| it.rsplit('.').next()).collect();
+        ensure!(running == wanted.lines().collect(), "wanted:\n{wanted}\nrunning:\n{names}");
+        Ok(())
+    }
+
     /// Waits until each agent knows all tasks and one signer, and has no problem.
     fn is_whole(&self) -> Result<()> {
         wait_until(RECOVERY, "the cluster is whole", || {
             std::thread::park_timeout(Duration::from_millis(500));
+            self.runs_wanted_tasks()?;
             for node in 0..NODES {
                 let engine = self.engine(node)?;
                 let (status, tasks) = (ask(engine, "status")?, ask(engine, "tasks")?);
