@@ -75,8 +75,13 @@ fn every_module_of_the_kernels_has_a_virtual_machine() -> Result<()> {
     ensure!(!modules.is_empty(), "no module found");
     let defaults =
         script.lines().find(|line| line.contains("|| set -- ")).context("no default machines")?;
+    let of_kernels = script
+        .lines()
+        .find(|line| line.contains("*) command="))
+        .context("no command for the kernels")?;
     for module in modules {
-        let is_default = defaults.split(' ').any(|machine| machine == module.replace('_', "-"));
+        let is_default = defaults.split(' ').any(|machine| machine == module.replace('_', "-"))
+            || of_kernels.contains(&format!("&& ${module}"));
         ensure!(
             is_default && script.contains(&format!("--include-ignored {module}::")),
             "tests/kernels/run has no machine for {module}"
