@@ -315,9 +315,9 @@ impl Swarm {
         }
     }
 
-    /// Checks that the nodes run exactly the tasks that the manager wants. A node that has missed its heartbeats looks whole
-    /// until it learns that the Swarm has replaced its tasks.
-    fn runs_wanted_tasks(&self) -> Result<()> {
+    /// Returns the tasks that the manager wants. Fails unless exactly these run, because a node that has missed its heartbeats
+    /// appears healthy until it learns that the Swarm has replaced its tasks.
+    fn wanted_tasks(&self) -> Result<BTreeSet<String>> {
         let line = "docker service ps -q --no-trunc -f desired-state=running portolan_agent $(docker stack services -q shop)";
         let wanted = sh(self.engine(self.manager)?, line)?;
         let names = (0..NODES)
@@ -326,14 +326,14 @@ impl Swarm {
         let running: BTreeSet<&str> =
             names.lines().filter_map(|it| it.rsplit('.').next()).collect();
         ensure!(running == wanted.lines().collect(), "wanted:\n{wanted}\nrunning:\n{names}");
-        Ok(())
+        Ok(running.into_iter().map(str::to_owned).collect())
     }
 
     /// Waits until each agent knows all tasks and one signer, and has no problem.
     fn is_whole(&self) -> Result<()> {
         wait_until(RECOVERY, "the cluster is whole", || {
             std::thread::park_timeout(Duration::from_millis(500));
-            self.runs_wanted_tasks()?;
+            let before = self.wanted_tasks()?;
             for node in 0..NODES {
                 let engine = self.engine(node)?;
                 let (status, tasks) = (ask(engine, "status")?, ask(engine, "tasks")?);
@@ -366,6 +366,7 @@ impl Swarm {
                     "{identity:#}"
                 );
             }
+            ensure!(self.wanted_tasks()? == before, "the tasks have changed");
             self.holder().map(|_| Some(()))
         })
     }

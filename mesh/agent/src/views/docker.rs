@@ -189,7 +189,7 @@ impl Facts {
             return None;
         }
         match &self.components.forwarding.docker_vips {
-            VipsStatus::Docker | VipsStatus::Beside(_) | VipsStatus::Failed(_) => None,
+            VipsStatus::Docker | VipsStatus::Beside { .. } | VipsStatus::Failed(_) => None,
             VipsStatus::Lost(reason) => {
                 Some(format!("containers on this node cannot reach it by name: {reason}"))
             }

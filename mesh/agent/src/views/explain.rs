@@ -234,7 +234,7 @@ impl Facts {
             _ => None,
         };
         let is_ours = |vip: &DockerAddress| match &self.components.forwarding.docker_vips {
-            VipsStatus::Beside(served) => {
+            VipsStatus::Beside { served, .. } => {
                 DockerOverlay::of_id(&vip.network).is_some_and(|on| served.contains(&(on, vip.ip)))
             }
             other => *other == VipsStatus::Served,

@@ -411,6 +411,22 @@ fn a_name_that_leads_nowhere_has_its_reason() {
 }
 
 #[test]
+fn an_unreadable_table_of_ipvs_is_a_problem() {
+    let mut facts = facts();
+    for failure in [None, Some("lb_n7q7irht4: Permission denied".to_owned())] {
+        let has_failed = failure.is_some();
+        facts.components.forwarding.docker_vips =
+            forwarding::VipsStatus::Beside { served: [].into(), failure };
+        let problems = facts.status().problems;
+        assert_eq!(
+            problems.iter().any(|it| it.contains("lb_n7q7irht4")),
+            has_failed,
+            "{problems:?}"
+        );
+    }
+}
+
+#[test]
 fn a_task_says_why_it_is_not_in_rotation() {
     let facts = facts();
     let rows = facts.tasks();

@@ -61,8 +61,13 @@ pub enum VipsStatus {
     Docker,
     /// This agent serves them.
     Served,
-    /// This agent serves these for TCP, and Docker serves the rest.
-    Beside(Vips),
+    /// This agent serves some for TCP, and Docker serves the rest.
+    Beside {
+        /// The addresses that this agent serves.
+        served: Vips,
+        /// The reason why a table of IPVS cannot be read.
+        failure: Option<String>,
+    },
     /// Docker serves them although this agent should, for this reason.
     Failed(String),
     /// Nobody serves them, for this reason.
@@ -250,19 +255,22 @@ impl Server {
         };
         let balancers = containers.iter().filter(|(netns, _)| is_docker_balancer(netns));
         let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.as_path())));
-        // Each service costs a request, so the networks that are left to IPVS are not read.
+        // Each service costs a netlink request, so the networks that are left to IPVS are not read.
         let balancers = balancers.filter(|(overlay, _)| {
             self.choice != VipChoice::Auto || self.unleased.iter().any(|(it, _)| it == overlay)
         });
-        let read = ipvs_tables(balancers.collect());
-        let failure = read.iter().find_map(|(_, table)| table.as_ref().err());
-        let failure = failure.map(|it| format!("cannot read a table of IPVS: {}", with_causes(it)));
-        if let (None, Some(reason)) = (&self.ipvs_failure, &failure) {
-            tracing::warn!(reason, "the agent does not know which tasks Docker uses on a network");
+        let (mut now, mut failure) = (Balancers::new(), None);
+        for ((overlay, netns), table) in ipvs_tables(balancers.map(|it| (it, it.1)).collect()) {
+            match table {
+                Ok(table) => drop(now.insert(overlay, table)),
+                Err(error) => {
+                    failure = Some(format!("{}: {}", netns.display(), with_causes(&error)));
+                }
+            }
         }
-        self.ipvs_failure = failure;
-        let now = read.into_iter().filter_map(|(overlay, table)| Some((overlay, table.ok()?)));
-        std::mem::replace(tables, now.collect()) == *tables
+        let is_same = *tables == now && self.ipvs_failure == failure;
+        (*tables, self.ipvs_failure) = (now, failure);
+        is_same
     }
 
     /// Renews the lease if the tables of IPVS are as before. Returns false if the programs need more than that.
@@ -291,11 +299,10 @@ impl Server {
                     Ok(()) if self.ipvs.is_some() => {
                         self.has_lease = true;
                         let served = self.programmed.iter().flat_map(|(vips, ..)| vips.keys());
-                        // Services that list their callers are served even without the tables.
-                        let failure =
-                            self.ipvs_failure.clone().filter(|_| self.unleased.is_empty());
-                        failure
-                            .map_or_else(|| VipsStatus::Beside(served.copied().collect()), failed)
+                        VipsStatus::Beside {
+                            served: served.copied().collect(),
+                            failure: self.ipvs_failure.clone(),
+                        }
                     }
                     Ok(()) => VipsStatus::Served,
                     Err(reason) => failed(reason),

@@ -50,6 +50,7 @@ impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let overlay = &self.status.overlay;
         let mut problems = Vec::from_iter(self.vip_problem());
+        problems.extend(self.ipvs_problem());
         problems.extend(overlay.failures.iter().map(OverlayFailure::problem));
         problems.extend(
             overlay.problems.iter().map(|reason| Problem::of_node(Code::OverlayFailed, reason)),
@@ -96,13 +97,26 @@ impl Report<'_> {
             VipsStatus::Unused
             | VipsStatus::Docker
             | VipsStatus::Served
-            | VipsStatus::Beside(_) => self.status.udp_failure.as_ref().map(|reason| {
+            | VipsStatus::Beside { .. } => self.status.udp_failure.as_ref().map(|reason| {
                 let observed = format!(
                     "connected UDP sockets may keep sending to tasks that have ended: {reason}"
                 );
                 Problem::new(Code::UdpSocketsNotMoved, "docker", observed)
             }),
         }
+    }
+
+    fn ipvs_problem(&self) -> Option<Problem> {
+        let VipsStatus::Beside { failure: Some(reason), .. } = &self.status.docker_vips else {
+            return None;
+        };
+        let observed = format!(
+            "the agent cannot read the IPVS table of a network, so it serves only the services with `from` there, and may choose tasks that are about to stop: {reason}"
+        );
+        Some(
+            Problem::new(Code::DockerVipsLeftToIpvs, "docker", observed)
+                .remedy("remove that cause"),
+        )
     }
 
     /// Returns all frontends of this node, in order.

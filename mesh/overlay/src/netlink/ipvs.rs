@@ -1,7 +1,7 @@
 //! Reads the table of IPVS by generic netlink. The layouts are from `linux/ip_vs.h`.
 //!
-//! Do not use `/proc/net/ip_vs`: it skips services between two reads if other namespaces have services too. A dump skips an
-//! entry only if it fills several buffers and another entry is removed meanwhile, and the next dump is complete again.
+//! Do not use `/proc/net/ip_vs`: it skips services between two reads if other namespaces have services too. Netlink skips an
+//! entry only if a dump spans several buffers and another entry is removed meanwhile. The next dump is complete again.
 
 use std::{collections::BTreeSet, io, net::Ipv4Addr};
 

@@ -21,7 +21,7 @@ const TABLES: [&str; 2] = ["ip portolan_swarm", "ip6 portolan_swarm"];
 pub(super) struct Tables {
     pub(super) table: Table,
     pub(super) problem: Option<String>,
-    /// The ports at which a listener counts as Docker's. Docker closes its listener with a service's last task. It opens the
+    /// The ports at which a listener counts as Docker's. Docker closes its listener when a service's last task ends. It opens the
     /// next one before the agent can see Docker's rule for the port, just when the clients that have waited for a task are let
     /// in. So a port stays here while the relay serves it.
     bound_by_docker: BTreeSet<Port>,
