@@ -111,7 +111,7 @@ impl Report<'_> {
             return None;
         };
         let observed = format!(
-            "the agent cannot read the IPVS table of a network, so it serves only the services with `from` there, and may choose tasks that are about to stop: {reason}"
+            "the agent cannot read the IPVS table of a network, so services that set `from` may get connections at stopping tasks, and IPVS serves the network's other services: {reason}"
         );
         Some(
             Problem::new(Code::DockerVipsLeftToIpvs, "docker", observed)
