@@ -4,14 +4,21 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     path::Path,
+    time::Duration,
 };
 
 use anyhow::{Result, bail};
+use portolan_command::table::count;
 use portolan_docker::{Control, EngineError};
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 
 use crate::{json::text, lines::say, spec::SERVICE};
+
+/// The longest wait for nodes in the state `unknown`. Swarm marks them as down after six heartbeats, by default 30 s.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(35);
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The engine of a Swarm's manager.
 #[derive(Debug, Clone)]
@@ -105,10 +112,24 @@ impl Manager {
         }
     }
 
-    /// Returns the nodes, by name.
+    /// Returns the nodes, by name. After an election or a restart of the only manager, nodes are `unknown` until they
+    /// reconnect, so this first waits for them.
     pub(super) async fn nodes(&self) -> Result<Vec<Node>> {
-        let listed: Vec<Value> = self.engine.get("/nodes").await?;
-        Ok(Node::parse_all(&listed))
+        let (begin, mut has_told) = (Instant::now(), false);
+        loop {
+            let listed: Vec<Value> = self.engine.get("/nodes").await?;
+            let unknown = listed.iter().filter(|it| text(it, "/Status/State") == "unknown").count();
+            if unknown == 0 || begin.elapsed() > RECONNECT_TIMEOUT {
+                return Ok(Node::parse_all(&listed));
+            }
+            if !std::mem::replace(&mut has_told, true) {
+                say(&format!(
+                    "Waiting for {} to connect to the Swarm's leader",
+                    count(unknown, "node")
+                ));
+            }
+            sleep(RECONNECT_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns the agents' service, if it exists.

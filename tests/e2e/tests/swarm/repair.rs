@@ -110,9 +110,22 @@ fn the_only_manager_of_restricted_workers_gets_its_settings_back_after_a_repair(
         0,
         "service create -d --name web -p 8080:80 --constraint node.hostname==n2 web:blue",
     )?;
-    while_stopped(&mut cluster, 0, "rm -r $volume/*")?;
+    // n3 can connect to the restarted manager only after the repair has printed its first line.
+    let delay = format!(
+        "nft 'add table ip late; add chain ip late in {{ type filter hook input priority 0; }}; \
+         add rule ip late in ip saddr {} tcp dport 2377 reject with tcp reset'",
+        cluster.node(2).ipv4()
+    );
+    while_stopped(&mut cluster, 0, &format!("rm -r $volume/*; {delay}"))?;
     wait_problem(&cluster, 0, "run `portolan swarm install`")?;
-    sh(cluster.engine(0)?, INSTALL)?;
+    let printed = sh(
+        cluster.engine(0)?,
+        &format!(
+            "({INSTALL}; echo exit $?) 2>&1 | (read -r first; nft delete table ip late; echo \"$first\"; cat)"
+        ),
+    )?;
+    let expected = ["Waiting for", "runs on 3 of 3 nodes", "exit 0"];
+    ensure!(expected.iter().all(|it| printed.contains(it)), "{printed}");
     wait_until(PATIENCE, "all nodes have the settings, and no problem", || {
         for node in 0..3 {
             let engine = cluster.engine(node)?;
