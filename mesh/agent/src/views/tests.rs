@@ -417,9 +417,9 @@ fn an_unreadable_table_of_ipvs_is_a_problem() {
         let has_failed = failure.is_some();
         facts.components.forwarding.docker_vips =
             forwarding::VipsStatus::Beside { served: [].into(), failure };
-        let problems = facts.status().problems;
+        let problems = facts.problems();
         assert_eq!(
-            problems.iter().any(|it| it.contains("lb_n7q7irht4")),
+            problems.iter().any(|it| it.to_string().contains("lb_n7q7irht4")),
             has_failed,
             "{problems:?}"
         );
