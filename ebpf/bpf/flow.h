@@ -71,13 +71,13 @@ static __always_inline struct flow *find_for_reply(const struct tuple *key, cons
 }
 
 /* Makes room in `opening` for a FLOODED entry by removing the oldest one. Floods thus leave half of the map to other
- * frontends. If two CPUs take the same place in the ring, one entry stays until the kernel evicts it. */
+ * frontends. Each CPU needs its own place in the ring, or it would remove the entry that another has just added. */
 static __always_inline void recycle(const struct tuple *key, __u64 created)
 {
 	__u32 first = 0, *next = bpf_map_lookup_elem(&flood_cursor, &first);
 	if (!next)
 		return;
-	__u32 place = (*next)++;
+	__u32 place = next_turn(next);
 	struct flood_entry *oldest = bpf_map_lookup_elem(&flood_ring, &place);
 	if (!oldest) {
 		*next = 0;

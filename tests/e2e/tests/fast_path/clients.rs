@@ -60,8 +60,13 @@ fn a_thousand_clients_through_every_node_at_once_are_seen_as_themselves() -> Res
 /// Returns the task of each flow. Fails if a datagram was lost, or if a task did not see its client's own address.
 fn asked_once(asked: &[Asked]) -> Result<BTreeMap<(SocketAddr, SocketAddr), String>> {
     checked_by_label(asked)?;
-    let lost = asked.iter().filter(|one| one.repeats > 0).count();
-    ensure!(lost == 0, "{lost} datagrams were lost");
+    let lost: Vec<_> = asked.iter().enumerate().filter(|(_, one)| one.repeats > 0).collect();
+    ensure!(
+        lost.is_empty(),
+        "{} datagrams were lost, such as {:?}",
+        lost.len(),
+        &lost[..lost.len().min(12)]
+    );
     let task = |asked: &Asked| asked.answer.lines().next().unwrap_or_default().to_owned();
     Ok(asked.iter().map(|one| ((one.client, one.to), task(one))).collect())
 }
@@ -118,7 +123,9 @@ fn a_hundred_thousand_flows_through_one_node_each_keep_their_task() -> Result<()
     let sockets = clients(&many.cluster, 1000, 9)?;
     let sockets: Vec<_> = sockets.into_iter().take(8400).collect();
     let sockets = UdpClients::bind(&many.cluster.client, &sockets)?;
-    let ask = || asked_once(&sockets.ask(&many.targets).with_context(|| many.counted())?);
+    let ask = || {
+        sockets.ask(&many.targets).and_then(|it| asked_once(&it)).with_context(|| many.counted())
+    };
     let first = ask()?;
     ensure!(first.len() == 100_800, "{} flows", first.len());
     // The fast path still knows all flows: no new flow has replaced an older one.
