@@ -60,13 +60,8 @@ fn a_thousand_clients_through_every_node_at_once_are_seen_as_themselves() -> Res
 /// Returns the task of each flow. Fails if a datagram was lost, or if a task did not see its client's own address.
 fn asked_once(asked: &[Asked]) -> Result<BTreeMap<(SocketAddr, SocketAddr), String>> {
     checked_by_label(asked)?;
-    let lost: Vec<_> = asked.iter().enumerate().filter(|(_, one)| one.repeats > 0).collect();
-    ensure!(
-        lost.is_empty(),
-        "{} datagrams were lost, such as {:?}",
-        lost.len(),
-        &lost[..lost.len().min(12)]
-    );
+    let lost: Vec<_> = asked.iter().filter(|one| one.repeats > 0).collect();
+    ensure!(lost.is_empty(), "{} datagrams were lost, such as {:?}", lost.len(), lost.first());
     let task = |asked: &Asked| asked.answer.lines().next().unwrap_or_default().to_owned();
     Ok(asked.iter().map(|one| ((one.client, one.to), task(one))).collect())
 }
