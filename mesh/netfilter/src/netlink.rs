@@ -48,8 +48,8 @@ const FAMILIES: [(&str, u8); 6] =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Instance {
     /// A number that differs each time that the table is created.
-    handle: u64,
-    has_rules: bool,
+    pub(crate) handle: u64,
+    pub(crate) has_rules: bool,
 }
 
 thread_local! {

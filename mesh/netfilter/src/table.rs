@@ -51,6 +51,7 @@ impl Table {
         if self.definition.as_deref() == Some(definition) && !self.is_lost() {
             return Ok(());
         }
+        let before = netlink::generation().ok();
         if definition.is_empty() {
             for name in self.names.iter().filter(|name| may_exist(name)) {
                 netlink::delete(name).map_err(|error| {
@@ -63,7 +64,7 @@ impl Table {
         }
         (self.definition, self.is_lost, self.is_harmless) =
             (Some(definition.to_owned()), false, true);
-        self.remember(!definition.is_empty());
+        self.remember(!definition.is_empty(), before);
         Ok(())
     }
 
@@ -74,9 +75,10 @@ impl Table {
     /// The tables stay as they were.
     pub fn change(&mut self, script: &str) -> Result<(), Error> {
         self.is_lost();
+        let before = netlink::generation().ok();
         nft::apply(script)?;
         self.definition = None;
-        self.remember(true);
+        self.remember(true, before);
         Ok(())
     }
 
@@ -145,11 +147,14 @@ impl Table {
         Ok(sums)
     }
 
-    fn remember(&mut self, must_exist: bool) {
+    /// Notes the result of a change. `before` is the generation of nftables before it.
+    fn remember(&mut self, must_exist: bool, before: Option<u32>) {
         (self.written, self.compared) = (self.instances(), None);
-        // Another program may have been faster.
+        let transactions = before
+            .zip(netlink::generation().ok())
+            .map_or(1, |(before, now)| now.wrapping_sub(before));
         self.is_lost |=
-            must_exist && self.written.as_ref().is_some_and(|all| all.iter().all(Option::is_none));
+            must_exist && self.written.as_ref().is_some_and(|all| is_undone(all, transactions));
     }
 
     fn instances(&self) -> Option<Vec<Option<Instance>>> {
@@ -157,8 +162,28 @@ impl Table {
     }
 }
 
+/// Returns true if another program may have removed or flushed tables between a change and the reading of its result.
+/// `transactions` includes that change. If it was the only one, a table without rules is what the script has asked for.
+fn is_undone(tables: &[Option<Instance>], transactions: u32) -> bool {
+    tables.iter().flatten().all(|table| !table.has_rules && transactions > 1)
+}
+
 /// Returns false if the kernel lacks the table, or all of nftables.
 fn may_exist(table: &str) -> bool {
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     netlink::instance(table).map_or_else(is_refused, |instance| instance.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flush_right_after_a_change_is_not_taken_for_its_result() {
+        let table = |has_rules| [Some(Instance { handle: 1, has_rules })];
+        assert!(is_undone(&table(false), 2));
+        assert!(is_undone(&[None], 1));
+        assert!(!is_undone(&table(false), 1));
+        assert!(!is_undone(&table(true), 2));
+    }
 }
