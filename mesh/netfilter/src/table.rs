@@ -27,6 +27,8 @@ pub struct Table {
     is_lost: bool,
     /// True once the tables are known to have no harmful set.
     is_harmless: bool,
+    /// See [`Self::often_empty`].
+    is_often_empty: bool,
 }
 
 impl Table {
@@ -39,7 +41,15 @@ impl Table {
             compared: None,
             is_lost: false,
             is_harmless: false,
+            is_often_empty: false,
         }
+    }
+
+    /// Marks a table that often has no rules. Otherwise such a table counts as flushed if another transaction overlaps its change.
+    #[must_use]
+    pub const fn often_empty(mut self) -> Self {
+        self.is_often_empty = true;
+        self
     }
 
     /// Replaces the tables in one transaction by those that a script creates. Does nothing if they are the result of the
@@ -150,11 +160,13 @@ impl Table {
     /// Notes the result of a change. `before` is the generation of nftables before it.
     fn remember(&mut self, must_exist: bool, before: Option<u32>) {
         (self.written, self.compared) = (self.instances(), None);
+        // Without a generation, the change counts as the only transaction.
+        let before = before.filter(|_| !self.is_often_empty);
         let transactions = before
             .zip(netlink::generation().ok())
             .map_or(1, |(before, now)| now.wrapping_sub(before));
         self.is_lost |=
-            must_exist && self.written.as_ref().is_some_and(|all| is_undone(all, transactions));
+            must_exist && self.written.as_ref().is_some_and(|all| may_be_undone(all, transactions));
     }
 
     fn instances(&self) -> Option<Vec<Option<Instance>>> {
@@ -163,8 +175,8 @@ impl Table {
 }
 
 /// Returns true if another program may have removed or flushed tables between a change and the reading of its result.
-/// `transactions` includes that change. If it was the only one, a table without rules is what the script has asked for.
-fn is_undone(tables: &[Option<Instance>], transactions: u32) -> bool {
+/// `transactions` counts those of nftables in that time. If ours was the only one, a table without rules is what the script has asked for.
+fn may_be_undone(tables: &[Option<Instance>], transactions: u32) -> bool {
     tables.iter().flatten().all(|table| !table.has_rules && transactions > 1)
 }
 
@@ -181,9 +193,9 @@ mod tests {
     #[test]
     fn a_flush_right_after_a_change_is_not_taken_for_its_result() {
         let table = |has_rules| [Some(Instance { handle: 1, has_rules })];
-        assert!(is_undone(&table(false), 2));
-        assert!(is_undone(&[None], 1));
-        assert!(!is_undone(&table(false), 1));
-        assert!(!is_undone(&table(true), 2));
+        assert!(may_be_undone(&table(false), 2));
+        assert!(may_be_undone(&[None], 1));
+        assert!(!may_be_undone(&table(false), 1));
+        assert!(!may_be_undone(&table(true), 2));
     }
 }

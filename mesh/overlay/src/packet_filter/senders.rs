@@ -40,7 +40,7 @@ pub(super) struct SenderFilter {
 impl SenderFilter {
     pub(super) const fn new() -> Self {
         Self {
-            table: Table::new(&[TABLE]),
+            table: Table::new(&[TABLE]).often_empty(),
             senders: Senders::new(),
             is_complete: false,
             refused: None,
