@@ -117,12 +117,13 @@ test-namespaces: root ## Test all features on this kernel, in network namespaces
 
 # The release of Debian with the newest Docker.
 DOCKER_SUITE ?= forky
-# The Docker that tests use: `installed`, or `newest` for that of DOCKER_SUITE.
+# The Docker that tests use: `installed`, `newest` for that of DOCKER_SUITE, or a folder with Docker's programs.
 TEST_DOCKER ?= installed
-FETCH_DOCKER = tests/fetch-docker $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
+# Prints the directories to put before the PATH, or nothing for the installed Docker.
+DOCKER_PATH = tests/docker-path '$(TEST_DOCKER)' $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
 
 .PHONY: test-docker test-swarm
-test-docker: ## Test Docker, a Swarm and Podman; TEST_DOCKER=newest takes Debian's newest Docker
+test-docker: ## Test Docker, a Swarm and Podman; TEST_DOCKER=newest or =FOLDER takes another Docker
 test-swarm: ## Test `swarm install` on unusual Swarms, and its repairs
 test-docker test-swarm: root
 	@.ci/deps build demo test
@@ -150,7 +151,8 @@ test-browser: root ## Test the status page in Chromium, on a cluster with 50 ser
 .PHONY: test-kernels
 test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machines; KERNELS='6.1 7' selects some
 	@.ci/deps build demo test kernels
-	@tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
+	@PORTOLAN_DOCKER_PATH=$$($(DOCKER_PATH)) || exit; export PORTOLAN_DOCKER_PATH; \
+	    tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
 
 .PHONY: demo-arm64
 demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulated machine
@@ -241,7 +243,7 @@ lint: ## Check format, clippy, docs and scripts
 	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
 	    tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
-	    tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	    tests/docker-path tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	.ci/format-c
 	$(CARGO) fmt --all --check
 	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs
@@ -260,11 +262,7 @@ NO_FAST_PATH := $(shell uname -r | awk -F. '$$1 * 1000 + $$2 < 5015 { print "--p
 .PHONY: nextest
 nextest: build
 	@[ -z '$(NO_FAST_PATH)' ] || echo "Linux $$(uname -r) has no fast path: the tests that need it are left out." >&2
-	@case '$(TEST_DOCKER)' in \
-	    installed) ;; \
-	    newest) .ci/deps debian && docker=$$($(FETCH_DOCKER)) && PATH=$$docker:$$PATH || exit ;; \
-	    *) echo 'TEST_DOCKER is $(TEST_DOCKER): use installed or newest' >&2; exit 2 ;; \
-	esac; \
+	@docker=$$($(DOCKER_PATH)) || exit; PATH=$${docker:+$$docker:}$$PATH; \
 	$(CARGO) nextest --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-nextest --version $(NEXTEST_VERSION) || exit; \
 	set -x; NEXTEST_TEST_THREADS=$(TESTS_AT_ONCE) exec $(CARGO) nextest run --locked $(NO_FAST_PATH) $(TESTS) $(ONLY)
 
