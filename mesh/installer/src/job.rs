@@ -1,19 +1,20 @@
 //! Runs a step on every node, as a global job of the Swarm, and collects the answers from the tasks' logs.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::{
     json::text,
-    lines::last_line,
-    manager::{Manager, Node, Task},
+    manager::{Manager, Node, Task, TaskStatus},
     spec::{DRY_RUN, JOB_LABEL, Spec},
 };
+
+pub(super) use crate::no_answer::NoAnswer;
 
 /// The time between two questions about something that is awaited.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,53 +23,15 @@ pub(super) const ANSWER: &str = "answer: ";
 /// The time after the first task within which Swarm has created all others.
 const SCHEDULING_WINDOW: Duration = Duration::from_secs(3);
 
-/// Words of Docker's errors, each with its remedy.
-const REMEDIES: [(&str, &str); 2] = [
-    ("is not a shared", "run `mount --make-rshared /` on that node, now and at each boot"),
-    (
-        "when user namespaces are enabled",
-        "with `userns-remap` the agent cannot be a service, so install the package on all nodes instead (docs/install.md)",
-    ),
-];
-
 /// The answer of a node, or the reason why there is none.
 pub(super) type Outcome<T> = Result<T, NoAnswer>;
-
-/// The reason why a node has not done a step.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NoAnswer {
-    /// The service's constraints exclude the node.
-    Unscheduled,
-    /// The node does not have the image, and cannot pull it.
-    NoImage,
-    /// The image is older than the command `portolan swarm`.
-    OldImage,
-    /// The container did not start, or the step failed.
-    Failed(String),
-    /// The time is up. The task was in this state.
-    Late(String),
-}
-
-impl fmt::Display for NoAnswer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unscheduled => f.write_str("the constraints of the service exclude the node"),
-            Self::NoImage => f.write_str("the node does not have the image, and cannot pull it"),
-            Self::OldImage => f.write_str("the image is too old for `portolan swarm`"),
-            Self::Failed(reason) => f.write_str(reason),
-            Self::Late(state) => {
-                write!(f, "no answer in time ({state}); --timeout gives more time")
-            }
-        }
-    }
-}
 
 /// A running job.
 pub(super) struct Job<'a> {
     manager: &'a Manager,
     id: String,
     /// The nodes that have not answered yet, by id, with the last known states of their tasks.
-    awaited: BTreeMap<String, String>,
+    awaited: BTreeMap<String, Option<TaskStatus>>,
     timeout: Duration,
     /// The further time of a step that runs.
     allowance: Duration,
@@ -91,7 +54,7 @@ impl<'a> Job<'a> {
         Ok(Self {
             manager,
             id: text(&created, "/ID").to_owned(),
-            awaited: nodes.iter().map(|node| (node.id.clone(), "no task".to_owned())).collect(),
+            awaited: nodes.iter().map(|node| (node.id.clone(), None)).collect(),
             timeout,
             allowance: Duration::ZERO,
             is_running: false,
@@ -139,8 +102,7 @@ impl<'a> Job<'a> {
         tasks.retain(|task| self.awaits(&task.node));
         for task in &tasks {
             self.is_running |= task.status.state == "running";
-            let state = format!("its task is {} {}", task.status.state, task.status.err);
-            self.awaited.insert(task.node.clone(), state.trim_end().to_owned());
+            self.awaited.insert(task.node.clone(), Some(task.status.clone()));
         }
         let read = tasks.iter().map(async |task| {
             outcome(self.manager, task, self.lingers)
@@ -150,11 +112,11 @@ impl<'a> Job<'a> {
         let mut news: BTreeMap<_, _> = join_all(read).await.into_iter().flatten().collect();
         let is_scheduled = self.scheduled_at.is_some_and(|at| at.elapsed() > SCHEDULING_WINDOW);
         let gives_up = is_late && news.is_empty();
-        for (node, state) in &self.awaited {
+        for (node, status) in &self.awaited {
             if is_scheduled && !tasks.iter().any(|task| task.node == *node) {
                 news.insert(node.clone(), Err(NoAnswer::Unscheduled));
             } else if gives_up {
-                news.insert(node.clone(), Err(NoAnswer::Late(state.clone())));
+                news.insert(node.clone(), Err(NoAnswer::of_late(status.as_ref())));
             }
         }
         for node in news.keys() {
@@ -177,13 +139,35 @@ pub(super) async fn run<'n, T: DeserializeOwned>(
     nodes: &[&'n Node],
     timeout: Duration,
 ) -> Result<Vec<(&'n Node, Outcome<T>)>> {
-    let mut job = Job::start(manager, &spec.job(step, options), nodes, timeout).await?;
+    let mut outcomes = finish(manager, &spec.job(step, options), nodes, timeout).await?;
+    // Docker rejects a task for its image, and also for a mount or a setting. A job with nothing but the image tells which.
+    let mut rejected = nodes.to_vec();
+    rejected.retain(|node| matches!(outcomes.get(&node.id), Some(Err(NoAnswer::Rejected(_)))));
+    if !rejected.is_empty() {
+        let bare = finish::<IgnoredAny>(manager, &spec.bare_job(), &rejected, timeout).await?;
+        for (node, outcome) in bare {
+            if let Err(NoAnswer::Rejected(error)) = outcome {
+                outcomes.insert(node, Err(NoAnswer::NoImage(error)));
+            }
+        }
+    }
+    Ok(nodes.iter().filter_map(|node| Some((*node, outcomes.remove(&node.id)?))).collect())
+}
+
+/// Runs a job to its end, and returns the outcomes by the ids of their nodes.
+async fn finish<T: DeserializeOwned>(
+    manager: &Manager,
+    spec: &Value,
+    nodes: &[&Node],
+    timeout: Duration,
+) -> Result<BTreeMap<String, Outcome<T>>> {
+    let mut job = Job::start(manager, spec, nodes, timeout).await?;
     let mut outcomes = BTreeMap::new();
     while !job.is_done() {
         outcomes.extend(job.poll().await?);
     }
     job.remove().await?;
-    Ok(nodes.iter().filter_map(|node| Some((*node, outcomes.remove(&node.id)?))).collect())
+    Ok(outcomes)
 }
 
 /// Removes the jobs of all commands. A dry run must not disturb another command, and removes only its like.
@@ -197,22 +181,15 @@ pub(super) async fn remove_all(manager: &Manager, is_dry_run: bool) -> Result<()
 
 /// Says why a task has failed or was rejected.
 pub(super) async fn failure(manager: &Manager, task: &Task) -> NoAnswer {
-    let error = &task.status.err;
-    if error.contains("No such image") {
-        return NoAnswer::NoImage;
+    NoAnswer::of_failed(&task.status, &log_of_failed(manager, task).await)
+}
+
+/// Returns what the program of a failed task has printed. Without the log, the task's error still says that it has failed.
+async fn log_of_failed(manager: &Manager, task: &Task) -> String {
+    if task.status.exit_code().is_none() {
+        return String::new();
     }
-    if !error.contains("non-zero exit") {
-        let remedy = REMEDIES
-            .iter()
-            .find(|(words, _)| error.contains(words))
-            .map_or_else(String::new, |(_, it)| format!("; {it}"));
-        return NoAnswer::Failed(format!("Docker cannot start the container: {error}{remedy}"));
-    }
-    let log = manager.engine.task_log(&task.id).await.unwrap_or_default();
-    if log.contains("unrecognized subcommand") {
-        return NoAnswer::OldImage;
-    }
-    NoAnswer::Failed(last_line(&log).unwrap_or(error).to_owned())
+    manager.engine.task_log(&task.id).await.unwrap_or_default()
 }
 
 /// Returns the outcome of a task, or `None` if it is not known yet.
@@ -227,7 +204,10 @@ async fn outcome<T: DeserializeOwned>(
             let answer = log.lines().find_map(|line| line.strip_prefix(ANSWER))?;
             serde_json::from_str(answer).ok().map(Ok)
         }
-        "failed" | "rejected" => Some(Err(failure(manager, task).await)),
+        state if state == "failed" || state == "rejected" || task.status.is_stuck() => {
+            let log = log_of_failed(manager, task).await;
+            Some(Err(NoAnswer::of_failed_step(&task.status, &log)))
+        }
         "shutdown" | "orphaned" => {
             Some(Err(NoAnswer::Failed("the node went down or was drained meanwhile".to_owned())))
         }

@@ -15,6 +15,7 @@ mod job;
 mod json;
 mod lines;
 mod manager;
+mod no_answer;
 mod port_test;
 mod ports;
 mod preflight;

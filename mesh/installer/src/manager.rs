@@ -78,6 +78,26 @@ pub(super) struct Task {
 pub(super) struct TaskStatus {
     pub(super) state: String,
     pub(super) err: String,
+    container_status: Option<ContainerStatus>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct ContainerStatus {
+    exit_code: i64,
+}
+
+impl TaskStatus {
+    /// Returns true if Docker could not create the container, and keeps the task in the state `preparing`. From 29.7 on,
+    /// it does so for ever if the node lacks the image and the pull has failed in the network.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.state == "preparing" && !self.err.is_empty()
+    }
+
+    /// Returns the exit code of a container that has failed. Docker also sets one if it cannot start the program.
+    pub(super) fn exit_code(&self) -> Option<i64> {
+        Some(self.container_status.as_ref()?.exit_code).filter(|code| *code > 0)
+    }
 }
 
 impl Manager {
@@ -130,6 +150,12 @@ impl Manager {
             }
             sleep(RECONNECT_POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the id of this engine's node.
+    pub(super) async fn own_id(&self) -> Result<String> {
+        let info: Value = self.engine.get("/info").await?;
+        Ok(text(&info, "/Swarm/NodeID").to_owned())
     }
 
     /// Returns the agents' service, if it exists.

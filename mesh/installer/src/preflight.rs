@@ -50,20 +50,25 @@ pub(super) async fn check<'a>(
     let options: Vec<String> =
         identify.chain(["--peers".to_owned()]).chain(addresses(active.iter().copied())).collect();
     let timeout = args.target.timeout;
-    let check = || job::run::<Checked>(manager, spec, ("check", &options), &active, timeout);
 
-    let mut outcomes = check().await?;
-    let lacking = lacking_image(&outcomes, image);
-    if let Some(user) = args.ssh.as_deref().filter(|_| image.build.is_some() && !image.is_own)
-        && !lacking.is_empty()
-        && refuse_other_agents(&outcomes).is_ok()
-    {
-        ensure!(
-            ssh::copy(manager, &image.name, &lacking, user, timeout).await?,
-            "cannot copy the image to all nodes; `ssh ADDRESS docker version` has to work without a question, or name another user with --ssh USER; {UNCHANGED}"
-        );
-        outcomes = check().await?;
+    // The copy comes first, because a node that lacks the image may keep the check waiting until the timeout.
+    let mut unreached = Vec::new();
+    if let Some(user) = args.ssh.as_deref().filter(|_| image.build.is_some() && !image.is_own) {
+        let own = manager.own_id().await?;
+        let mut others = active.clone();
+        others.retain(|node| node.id != own && image.runs_on(&node.architecture));
+        unreached = ssh::copy(manager, image, &others, user, timeout).await?;
     }
+    let outcomes =
+        job::run::<Checked>(manager, spec, ("check", &options), &active, timeout).await?;
+    // A node may have the image although ssh has failed.
+    let lacking = lacking_image(&outcomes, image);
+    unreached.retain(|node| lacking.iter().any(|(other, _)| other.id == node.id));
+    ensure!(
+        unreached.is_empty(),
+        "cannot copy the image to {}; `ssh ADDRESS docker version` has to work without a question, or name another user with --ssh USER, or bring the image there with `docker save` and `docker load`; {UNCHANGED}",
+        names(unreached)
+    );
     Ok(outcomes)
 }
 
@@ -136,42 +141,57 @@ fn refuse_twins(nodes: &[&Node]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the nodes that could run the image, but have none or another one of that name.
-fn lacking_image<'a>(outcomes: &[(&'a Node, Outcome<Checked>)], image: &Image) -> Vec<&'a Node> {
-    let lacking = outcomes.iter().filter(|(node, outcome)| {
-        image.runs_on(&node.architecture)
-            && match outcome {
-                Ok(checked) => checked.build != image.build,
-                Err(NoAnswer::NoImage) => true,
-                // The manager's copy may be a newer one.
-                Err(NoAnswer::OldImage) => {
-                    image.build.is_some() && outcomes.iter().any(|(_, other)| other.is_ok())
-                }
-                Err(_) => false,
+/// Returns the nodes that could run the image, but have none or another one of that name. Each comes with the evidence.
+fn lacking_image<'a>(
+    outcomes: &[(&'a Node, Outcome<Checked>)],
+    image: &Image,
+) -> Vec<(&'a Node, String)> {
+    let is_local = image.build.is_some();
+    let has_run_elsewhere = outcomes.iter().any(|(_, outcome)| outcome.is_ok());
+    let lacking = outcomes.iter().filter_map(|(node, outcome)| {
+        let evidence = match outcome {
+            Ok(checked) if checked.build != image.build => {
+                "it has another image of that name".into()
             }
+            Err(NoAnswer::NoImage(error)) => format!("its Docker says: {error}"),
+            // No registry has this image, so the pull cannot succeed.
+            Err(NoAnswer::Pulling) if is_local => "its Docker still waits for a registry".into(),
+            // The manager's copy may be a newer one.
+            Err(NoAnswer::OldImage) if is_local && has_run_elsewhere => {
+                "it has an older image of that name".into()
+            }
+            _ => return None,
+        };
+        image.runs_on(&node.architecture).then_some((*node, evidence))
     });
-    lacking.map(|(node, _)| *node).collect()
+    lacking.collect()
 }
 
-fn refuse_missing_image(lacking: &[&Node], image: &Image, args: &InstallArgs) -> Result<()> {
+fn refuse_missing_image(
+    lacking: &[(&Node, String)],
+    image: &Image,
+    args: &InstallArgs,
+) -> Result<()> {
     if lacking.is_empty() {
         return Ok(());
     }
-    let (name, nodes) = (&image.name, names(lacking.iter().copied()));
+    let name = &image.name;
+    let nodes = names(lacking.iter().map(|(node, _)| *node));
     if image.build.is_none() {
-        for node in lacking {
-            node.say(&format!("cannot pull {name}"));
+        for (node, evidence) in lacking {
+            node.say(&format!("cannot pull {name}; {evidence}"));
         }
         bail!(
             "{nodes} cannot pull the image; `docker pull {name}` there shows why, and a private registry needs --with-registry-auth; {UNCHANGED}"
         );
     }
-    for node in lacking {
+    for (node, evidence) in lacking {
         let command = ssh::command(name, node, args.ssh.as_deref().unwrap_or_default());
         node.say(&format!("lacks this node's {name}; run here: {command}"));
+        node.say(evidence);
     }
     let registry = image.registry_error.as_ref().map(|error| format!(" (it says: {error})"));
-    let automatic = if image.is_own { "" } else { "add --ssh, or " };
+    let automatic = if image.is_own || args.ssh.is_some() { "" } else { "add --ssh, or " };
     bail!(
         "no registry has the image{}, and it is missing on {nodes}; {automatic}run the commands above and try again; {UNCHANGED}",
         registry.unwrap_or_default()
@@ -232,7 +252,7 @@ fn sort<'a>(
             Err(reason) => {
                 node.say(&format!("cannot run Portolan: {reason}"));
                 plan.faulty.push(node);
-                silent.extend(matches!(reason, NoAnswer::Late(_)).then_some(node));
+                silent.extend(reason.is_late().then_some(node));
             }
         }
         plan.excluded.push(node);
@@ -281,9 +301,12 @@ mod tests {
             Node::parse_all(&[node("a", "x86_64"), node("b", "aarch64"), node("c", "x86_64")]);
         let image = Image { architectures: vec!["amd64".into()], ..Image::default() };
         let outcomes = |last: NoAnswer| {
-            nodes.iter().zip([Ok(Checked::default()), Err(NoAnswer::NoImage), Err(last)]).collect()
+            nodes
+                .iter()
+                .zip([Ok(Checked::default()), Err(NoAnswer::NoImage(String::new())), Err(last)])
+                .collect()
         };
-        let rejected: Vec<_> = outcomes(NoAnswer::Failed("no such mount".into()));
+        let rejected: Vec<_> = outcomes(NoAnswer::Rejected("no such mount".into()));
         assert!(lacking_image(&rejected, &image).is_empty());
         let plan = sort(rejected.clone(), &image, &BTreeMap::new()).unwrap();
         assert_eq!((names(plan.excluded), names(plan.faulty)), ("b, c".into(), "c".into()));
@@ -294,5 +317,16 @@ mod tests {
         let silent = outcomes(NoAnswer::Late(String::new()));
         let error = sort(silent, &image, &BTreeMap::new()).unwrap_err().to_string();
         assert!(error.starts_with("no answer from c;"), "{error}");
+    }
+
+    #[test]
+    fn a_pull_that_does_not_end_means_a_missing_image_unless_a_registry_has_it() {
+        let nodes = Node::parse_all(&[json!({"ID": "a"})]);
+        let outcomes = vec![(&nodes[0], Err(NoAnswer::Pulling))];
+        let local = Image { build: Some("00".into()), ..Image::default() };
+        assert_eq!(lacking_image(&outcomes, &local).len(), 1);
+        assert!(lacking_image(&outcomes, &Image::default()).is_empty());
+        let error = sort(outcomes, &Image::default(), &BTreeMap::new()).unwrap_err().to_string();
+        assert!(error.starts_with("no answer from a;"), "{error}");
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::Result;
 
 use crate::{
-    job::{self, Job, NoAnswer},
+    job::{self, Job},
     manager::{Manager, Node, Service, Task, addresses},
     spec::{SERVICE, Spec},
     step::Report,
@@ -49,7 +49,9 @@ pub(super) async fn follow(
                     node.say(&ready(&report));
                     reports.insert(id, report);
                 }
-                Err(NoAnswer::Late(_)) => node.say(&late(current(node).last().copied(), timeout)),
+                Err(reason) if reason.is_late() => {
+                    node.say(&late(current(node).last().copied(), timeout))
+                }
                 Err(reason) => node.say(&format!("failed: {reason}")),
             }
         }

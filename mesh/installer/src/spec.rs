@@ -233,6 +233,19 @@ impl Spec {
         job.0
     }
 
+    /// Returns a job whose container needs nothing but the image. Without the engine's socket, its step fails at once.
+    pub(super) fn bare_job(&self) -> Value {
+        let mut job = Self(self.job("check", &[]));
+        job.set(
+            CONTAINER,
+            Some(json!({"Image": self.image(), "Args": ["swarm", "node", "check"]})),
+        );
+        job.set("/TaskTemplate/Networks", None);
+        // See `let_jobs_linger`.
+        job.set("/Mode", Some(json!({"Global": {}})));
+        job.0
+    }
+
     /// Returns the command that does the work of the job `clean` on one node.
     pub(super) fn clean_command(&self) -> String {
         let job = self.job("clean", &[]);

@@ -13,7 +13,7 @@ use crate::{
     args::UninstallArgs,
     credentials, encryption,
     image::Image,
-    job::{self, NoAnswer, Outcome},
+    job::{self, Outcome},
     json::{items, text},
     lines::say,
     manager::{Manager, Node, Obstacle, names},
@@ -118,10 +118,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     }
     for (node, reason) in unable {
         // No agent can have run where the image does not.
-        if !has_agent(node)
-            && !able.iter().any(|it| it.id == node.id)
-            && !matches!(reason, NoAnswer::Late(_))
-        {
+        if !has_agent(node) && !able.iter().any(|it| it.id == node.id) && !reason.is_late() {
             node.say(&format!("skipped, and had no agent: {reason}"));
         } else {
             node.say(&format!("not cleaned: {reason}"));
