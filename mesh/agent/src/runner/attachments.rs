@@ -19,6 +19,9 @@ use super::Runner;
 
 /// The wait before another attempt after a failed attachment.
 const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The number of failed attachments of a container from which on the log warns. A container that ends loses its namespace
+/// before the engine reports that, under load by seconds.
+const FAILURES_UNTIL_WARNING: u32 = 10;
 
 /// The attached tasks with their places and endpoints. `None` marks what is left of a task that has been removed.
 type Attached = BTreeMap<TaskId, Option<(TaskLocator, Vec<AttachEndpoint>)>>;
@@ -36,6 +39,8 @@ pub(super) struct Attachments {
     busy: BTreeSet<TaskId>,
     /// The tasks whose last attachment has failed.
     failed: BTreeSet<TaskId>,
+    /// The number of attachments of each task that have failed in a row.
+    failure_counts: BTreeMap<TaskId, u32>,
 }
 
 /// The progress of the runner with new containers.
@@ -132,8 +137,9 @@ impl Runner {
     }
 
     pub(super) fn publish_arrivals(&mut self) {
-        let Attachments { busy, failed, .. } = &mut self.attachments;
+        let Attachments { busy, failed, failure_counts, .. } = &mut self.attachments;
         let tasks = &self.node.state().tasks;
+        failure_counts.retain(|id, _| tasks.contains_key(id));
         failed.retain(|id| tasks.contains_key(id) && !self.node.is_attached(id));
         let attaching = busy
             .difference(failed)
@@ -167,6 +173,7 @@ impl Runner {
             Done::Attached(place, Ok(())) => {
                 self.attachments.attached.insert(id.clone(), Some(place));
                 self.attachments.incomplete.remove(&id);
+                self.attachments.failure_counts.remove(&id);
                 self.attachments.inherited.remove(&id);
                 self.node.set_attached(&id, AttachState::Attached);
                 Ok(())
@@ -177,7 +184,7 @@ impl Runner {
                     || self.only_adds_networks(&id, &place) =>
             {
                 let before = self.attachments.incomplete.insert(id.clone(), error.clone());
-                if before.as_ref() != Some(&error) {
+                if self.count_failure(&id, before.as_ref() != Some(&error)) {
                     tracing::warn!(task = %id, error, "cannot attach the task to all of its networks; trying again");
                 }
                 Err(error)
@@ -188,7 +195,7 @@ impl Runner {
                 let pending = AttachState::Pending(error.clone());
                 let news = self.node.set_attached(&id, pending);
                 // A waiting user gets the error, and the task is removed.
-                if news && !self.waiting.contains_key(&id) {
+                if self.count_failure(&id, news) && !self.waiting.contains_key(&id) {
                     tracing::warn!(task = %id, error, "cannot attach the task; trying again");
                 }
                 Err(error)
@@ -217,6 +224,17 @@ impl Runner {
             }
             self.answer(reply, result.map(|()| id).map_err(|error| vec![error]));
         }
+    }
+
+    /// Counts a failed attachment, and returns true if the log should warn of it. `is_news` is false for a repeated error.
+    fn count_failure(&mut self, id: &TaskId, is_news: bool) -> bool {
+        let count = self.attachments.failure_counts.entry(id.clone()).or_default();
+        *count = count.saturating_add(1);
+        let task = self.node.state().tasks.get(id);
+        if task.is_some_and(|task| task.docker.is_none()) {
+            return is_news;
+        }
+        *count == FAILURES_UNTIL_WARNING || *count > FAILURES_UNTIL_WARNING && is_news
     }
 
     /// Returns true if the task is already attached at this place, and all its present endpoints are among the wanted
