@@ -75,12 +75,16 @@ static __always_inline void note_direct(struct bpf_sock_addr *ctx, __be32 ip)
 	bpf_map_update_elem(&udp_vips, &talk, &ip, BPF_ANY);
 }
 
-static __always_inline void count_without_task(struct bpf_sock_addr *ctx, __be32 ip)
+/* Adds a connection to the counters in a map whose key is a `struct vip_call`. */
+static __always_inline void count_call(void *counters, struct bpf_sock_addr *ctx, __be32 ip)
 {
 	struct vip_call call = {.netns = bpf_get_netns_cookie(ctx), .ip = ip, .port = ntohs(ctx->user_port)};
-	__u64 none = 0;
-	bpf_map_update_elem(&without_task, &call, &none, BPF_NOEXIST);
-	__u64 *count = bpf_map_lookup_elem(&without_task, &call);
+	__u64 *count = bpf_map_lookup_elem(counters, &call);
+	if (!count) {
+		__u64 none = 0;
+		bpf_map_update_elem(counters, &call, &none, BPF_NOEXIST);
+		count = bpf_map_lookup_elem(counters, &call);
+	}
 	if (count)
 		atomic_add(count, 1);
 }
@@ -94,15 +98,18 @@ static __always_inline __be32 connect(struct bpf_sock_addr *ctx, __be32 ip)
 	struct overlay_ip at = {};
 	struct vip *vip = dialled_vip(ctx, ip, &at);
 	if (!vip) {
+		/* `dialled_vip` sets the network only for a container on one of Docker's overlay networks. */
 		if (udp)
 			note_direct(ctx, ip);
+		else if (at.overlay)
+			count_call(&not_by_vip, ctx, ip);
 		return 0;
 	}
 	__be32 task = take_turn(vip);
 	if (!task) {
 		if (udp)
 			return 0;
-		count_without_task(ctx, ip);
+		count_call(&without_task, ctx, ip);
 		/* The service has no task. The VIP would not answer for seconds. Nobody can listen on port 0 of the
 		 * container itself, so the process learns at once that the connection is refused. */
 		ctx->user_port = 0;

@@ -33,6 +33,17 @@ pub struct Call {
     pub is_incoming: bool,
 }
 
+impl From<layout::VipCall> for Call {
+    fn from(call: layout::VipCall) -> Self {
+        Self {
+            netns: call.netns,
+            peer: Some(call.ip.into()),
+            port: call.port as u16,
+            is_incoming: false,
+        }
+    }
+}
+
 /// The counters of a [`Call`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CallCounts {
@@ -40,6 +51,8 @@ pub struct CallCounts {
     pub connections: u64,
     /// The outgoing ones that ended before that.
     pub failures: u64,
+    /// The outgoing ones for which a container on Docker's overlay networks has dialled this address, and not a VIP.
+    pub not_by_vip: u64,
     /// The bytes that closed connections have sent and received, and the segments that they have sent again.
     pub volume: [u64; 3],
     /// The sum of their round-trip times in microseconds, and their number.
@@ -97,18 +110,26 @@ impl Calls {
                 is_incoming: key.is_incoming != 0,
             };
             let (volume, rtt) = ([it.sent, it.received, it.retransmissions], [it.rtt_us, it.rtts]);
-            (call, CallCounts { connections: it.connections, failures: it.failures, volume, rtt })
+            (
+                call,
+                CallCounts {
+                    connections: it.connections,
+                    failures: it.failures,
+                    not_by_vip: 0,
+                    volume,
+                    rtt,
+                },
+            )
         });
         let mut all: BTreeMap<Call, CallCounts> = entries.collect();
         if let Some(refused) = DockerVips::without_task(&self.root)? {
             for (key, count) in maps::read_live(&refused, "the refused calls")? {
-                let call = Call {
-                    netns: key.netns,
-                    peer: Some(key.ip.into()),
-                    port: key.port as u16,
-                    is_incoming: false,
-                };
-                all.entry(call).or_default().failures += count;
+                all.entry(Call::from(key)).or_default().failures += count;
+            }
+        }
+        if let Some(direct) = DockerVips::not_by_vip(&self.root)? {
+            for (key, count) in maps::read_live(&direct, "the calls that avoid VIPs")? {
+                all.entry(Call::from(key)).and_modify(|counts| counts.not_by_vip = count);
             }
         }
         Ok(all)
@@ -116,14 +137,13 @@ impl Calls {
 
     /// Removes the counters of a call, if the kernel still has them.
     pub fn forget(&mut self, call: &Call) {
-        if let (Some(IpAddr::V4(ip)), Ok(Some(mut refused))) =
-            (call.peer, DockerVips::without_task(&self.root))
-        {
-            let _ = refused.remove(&layout::VipCall {
-                netns: call.netns,
-                ip: ip.octets(),
-                port: call.port.into(),
-            });
+        if let Some(IpAddr::V4(ip)) = call.peer {
+            let key =
+                layout::VipCall { netns: call.netns, ip: ip.octets(), port: call.port.into() };
+            let opened = [DockerVips::without_task(&self.root), DockerVips::not_by_vip(&self.root)];
+            for mut counters in opened.into_iter().flatten().flatten() {
+                let _ = counters.remove(&key);
+            }
         }
         let _ = self.calls.remove(&layout::Call {
             netns: call.netns,

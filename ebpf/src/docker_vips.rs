@@ -171,7 +171,16 @@ impl DockerVips {
 
     /// Opens the counters of connections to VIPs without tasks, if the programs are pinned below a directory.
     pub(crate) fn without_task(pins: &Path) -> Result<Option<Hash<VipCall, u64>>, OpError> {
-        match MapData::from_pin(pins.join(Self::DIR).join("without_task")) {
+        Self::counters(pins, "without_task")
+    }
+
+    /// Opens the counters of the containers' connections to other addresses than VIPs, in the same way.
+    pub(crate) fn not_by_vip(pins: &Path) -> Result<Option<Hash<VipCall, u64>>, OpError> {
+        Self::counters(pins, "not_by_vip")
+    }
+
+    fn counters(pins: &Path, name: &str) -> Result<Option<Hash<VipCall, u64>>, OpError> {
+        match MapData::from_pin(pins.join(Self::DIR).join(name)) {
             Err(MapError::SyscallError(call))
                 if call.io_error.kind() == io::ErrorKind::NotFound =>
             {
@@ -180,7 +189,7 @@ impl DockerVips {
             opened => opened
                 .and_then(|map| Map::LruHashMap(map).try_into())
                 .map(Some)
-                .doing("open the counters of refused calls"),
+                .doing(format_args!("open the counters {name}")),
         }
     }
 

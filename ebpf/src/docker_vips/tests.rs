@@ -123,6 +123,18 @@ fn a_service_without_tasks_refuses_connections_at_once() {
 }
 
 #[test]
+fn only_the_calls_that_avoid_the_vip_count_as_such() {
+    in_container(&TASKS[..1], |vips| {
+        let _task = listen(TASKS[0], 80);
+        let _open = [VIP, TASKS[0], VIP, VIP, TASKS[0]].map(|to| dial(to).unwrap());
+        let counted = DockerVips::not_by_vip(vips.pins.parent().unwrap()).unwrap().unwrap();
+        let counted: Vec<_> =
+            counted.iter().flatten().map(|(call, n)| (call.ip, call.port, n)).collect();
+        assert_eq!(counted, [(TASKS[0].octets(), 80, 2)]);
+    });
+}
+
+#[test]
 fn containers_on_other_networks_get_nothing() {
     in_container(&TASKS, |vips| {
         let _tasks = TASKS.map(|task| listen(task, 80));

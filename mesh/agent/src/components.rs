@@ -81,9 +81,9 @@ pub(crate) struct Statuses {
     clients: clients::Status,
     docker_overlays: DockerOverlays,
     policy: Arc<policy::Status>,
-    refusing_unknown: BTreeSet<String>,
+    service_map: service_map::Findings,
     history: Option<Problem>,
-    audit: Option<Problem>,
+    audit: Vec<Problem>,
 }
 
 /// The counters of components, which only a scrape reads.
@@ -140,9 +140,9 @@ impl Components {
             clients: self.clients.status(),
             docker_overlays: self.encryption.docker_overlays.borrow().clone(),
             policy: self.policy.status.borrow().clone(),
-            refusing_unknown: self.service_map.refusing_unknown(),
+            service_map: self.service_map.findings(),
             history: self.history.problem(),
-            audit: self.audit.failure(),
+            audit: self.audit.problems(),
         }
     }
 
@@ -232,12 +232,18 @@ impl Statuses {
     pub(crate) fn cluster_problems(&self, cx: &Context, without_agent: &[String]) -> Vec<Problem> {
         [
             audit::problems(cx),
-            Vec::from_iter(self.audit.clone()),
+            self.audit.clone(),
             self.entrances(cx).problems(),
             self.clients.problems(),
             self.encryption(cx).problems(),
             floating::Report { cx }.problems().collect(),
-            policy::problems(&cx.snapshot, &self.policy, without_agent, &self.refusing_unknown),
+            policy::problems(
+                &cx.snapshot,
+                &self.policy,
+                without_agent,
+                &self.service_map.refusing_unknown,
+            ),
+            self.service_map.of_canaries.clone(),
         ]
         .concat()
     }

@@ -13,7 +13,7 @@ pub struct EntranceRow {
     pub owner: String,
     /// The ID of the service, if there is one.
     pub service_id: Option<String>,
-    /// `ebpf`, `relay`, `swarm_mesh`, `docker_nat` or `docker_proxy`.
+    /// `ebpf`, `relay`, `swarm_mesh`, `docker_nat`, `docker_proxy` or `docker_route`.
     pub carrier: String,
     /// True if it gets clients only while the fast path is down.
     pub is_fallback: bool,

@@ -51,6 +51,7 @@ fn cells(row: &EntranceRow) -> [String; 4] {
         "swarm_mesh" => "Swarm's mesh",
         "docker_nat" => "Docker's NAT",
         "docker_proxy" => "docker-proxy",
+        "docker_route" => "direct route",
         other => other,
     };
     let [enforced, others] = [true, false].map(|is_enforced| {

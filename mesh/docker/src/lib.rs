@@ -18,6 +18,7 @@ mod engine;
 mod images;
 pub mod observed;
 mod signal;
+mod traefik;
 mod translate;
 mod watch;
 

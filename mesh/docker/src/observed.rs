@@ -14,7 +14,7 @@ use std::{
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
-use portolan_model::{MacAddress, PortBinding, PublishedPort};
+use portolan_model::{MacAddress, PortBinding, Protocol, PublishedPort};
 
 pub(crate) use read::Listed;
 pub use read::{Readable, read, read_list};
@@ -173,6 +173,8 @@ pub struct SwarmTask {
     pub created_ms: u64,
     /// The reason why the task has failed, was rejected, or finds no node.
     pub error: Option<String>,
+    /// True if the task has failed with an exit code. Docker also sets one if it cannot start the program.
+    pub has_crashed: bool,
     /// The image, such as `nginx:alpine@sha256:...`. Empty if the engine does not report it.
     pub image: String,
 }
@@ -314,13 +316,38 @@ pub struct Container {
     pub runtime: String,
     /// The host ports that the engine or Nomad maps to the container.
     pub published: Vec<PublishedPort>,
-    /// The node's side of these ports, at each of its addresses.
-    pub bindings: Vec<PortBinding>,
+    /// The ways in which the engine publishes the container's ports.
+    pub bindings: Vec<Binding>,
+    /// True if the engine is Podman.
+    pub of_podman: bool,
     /// The container's networks.
     pub networks: Vec<ContainerNetwork>,
     /// True if the container has received its stop signal and has not ended yet. The engine does
     /// not report this, but its events show it.
     pub stopping: bool,
+}
+
+/// One way in which the engine publishes a port of a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Binding {
+    /// A port of the node leads to the container's port.
+    OnNode {
+        /// The node's side.
+        binding: PortBinding,
+        /// The container's port.
+        target: u16,
+    },
+    /// The port is open at the container's own address, because its network has the gateway mode `routed`.
+    Routed {
+        /// TCP or UDP.
+        protocol: Protocol,
+        /// The container's port.
+        target: u16,
+        /// True for IPv6, and false for IPv4.
+        is_ipv6: bool,
+    },
+    /// Any other way. Has the container's port as the engine writes it.
+    Unknown(String),
 }
 
 /// A labelled container's place in its pod.

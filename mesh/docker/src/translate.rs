@@ -1,5 +1,6 @@
 //! Converts the engine's state to the services, networks and tasks that Portolan must serve.
 
+mod bindings;
 mod containers;
 mod labels;
 mod network;
@@ -24,6 +25,7 @@ use portolan_provider::Diagnostic;
 
 use crate::observed::{Container, Kind, Observed};
 pub use containers::NamedContainer;
+pub(crate) use labels::image_labels_setting;
 pub use labels::{LabelPolicy, LabelSource};
 use network::Networks;
 pub(crate) use network::is_ours as is_our_driver;

@@ -239,6 +239,7 @@ impl Catalog {
             || tasks.enumerate().any(|(earlier, (node, task))| {
                 earlier > 0
                     || self.verdicts.workers.contains_key(&node)
+                    || self.verdicts.lowered_weights.contains_key(&node)
                     || workers::trespasses(node, task, holder)
             })
     }

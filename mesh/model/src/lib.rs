@@ -64,7 +64,7 @@ pub use record::{
     NodeSlices, NodeState, Record, RecordKey, Slice, Task, TaskState,
 };
 pub use remedy::{Deployment, Remedy};
-pub use restrictions::{PortBinding, Restrictions};
+pub use restrictions::{DirectPort, PortBinding, PortBindings, Restrictions};
 pub use roles::{Roles, Verdict, Verdicts};
 pub use rules::{
     Beyond, CompiledPolicy, Directory, Grant, NOT_INTERNET, NetworkContext, Peer, Ports, Rule,

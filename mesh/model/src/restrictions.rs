@@ -32,6 +32,44 @@ pub struct PortBinding {
     pub has_listener: bool,
 }
 
+/// A published port at the container's own address, to which clients may have a route. Agents store this form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct DirectPort {
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// The port of the container.
+    pub port: u16,
+    /// The container's address on a bridge.
+    pub address: IpAddr,
+    /// True if the network's options let such clients in. Otherwise that depends on the engine's version and settings.
+    pub is_open: bool,
+}
+
+/// All ways in which an engine publishes the ports of one container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortBindings {
+    /// The ports of the node.
+    pub on_node: Vec<PortBinding>,
+    /// The same ports at the container's addresses, and those of networks without NAT.
+    pub direct: Vec<DirectPort>,
+    /// The container's ports that are published in a way that Portolan cannot filter, such as `5000/sctp`.
+    pub unknown: Vec<String>,
+}
+
+impl PortBindings {
+    /// Returns true if the container publishes nothing.
+    pub const fn is_empty(&self) -> bool {
+        self.on_node.is_empty() && self.direct.is_empty() && self.unknown.is_empty()
+    }
+
+    /// Adds the bindings of a container in the same network namespace.
+    pub fn extend(&mut self, other: Self) {
+        self.on_node.extend(other.on_node);
+        self.direct.extend(other.direct);
+        self.unknown.extend(other.unknown);
+    }
+}
+
 impl Restrictions {
     /// Returns the value of `allow` that lets nobody in. An empty list allows everybody, also to agents of 0.4. This
     /// list has only the broadcast address, which no kernel accepts as a source.

@@ -65,6 +65,9 @@ pub struct Verdicts {
     pub restriction: u64,
     /// The workers of which some tasks may not count.
     pub workers: BTreeMap<NodeId, Verdict>,
+    /// The tasks whose weight no manager can confirm, by worker. Each has the weight with which it counts.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lowered_weights: BTreeMap<NodeId, BTreeMap<TaskId, u16>>,
 }
 
 /// The tasks of one worker that count.

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use portolan_docker::{EngineState, EngineView, swarm_tasks};
+use portolan_docker::{EngineState, EngineView, LabelPolicy, swarm_tasks};
 use portolan_gossip::{MemberState, View};
 use portolan_model::{NodeId, Snapshot, TaskId, TaskView};
 use tokio::sync::watch;
@@ -28,7 +28,8 @@ pub(crate) async fn follow(mut sources: Sources, ended: watch::Sender<Vec<TaskId
         if !tasks.is_empty() {
             // The watcher reports an engine that fails.
             let ids: Vec<TaskId> = tasks.iter().map(|(id, _)| id.clone()).collect();
-            let listed = swarm_tasks(&sources.socket, &ids).await.ok();
+            // The policy only changes the weights, which do not matter here.
+            let listed = swarm_tasks(&sources.socket, &ids, &LabelPolicy::default()).await.ok();
             let over = tasks.into_iter().filter(|(id, is_node_ready)| {
                 listed
                     .as_ref()

@@ -142,6 +142,10 @@ impl Facts {
                 self.cx.snapshot.tasks_of(id).map(|it| self.cx.snapshot.task_name(&it.task));
             let mut subjects: BTreeSet<String> = tasks.map(|task| format!("task {task}")).collect();
             subjects.insert(format!("service {name}"));
+            // The table of a service's canaries shows their shares, so their problems belong beside it.
+            let canaries = view.links.canaries.iter();
+            let canaries = canaries.filter_map(|(id, _)| self.cx.snapshot.services.get(id));
+            subjects.extend(canaries.map(|canary| format!("service {}", canary.service.name)));
             subjects.extend(self.probes().failing_subjects(id));
             // These name the reason why a task's node gets no clients from this one.
             let nodes = self.cx.snapshot.tasks_of(id).map(|task| task.node);

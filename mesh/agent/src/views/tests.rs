@@ -322,6 +322,7 @@ fn a_manager_knows_the_role_and_availability_of_each_node_and_all_images() {
         desired: Progress::Running,
         created_ms: 0,
         error: None,
+        has_crashed: false,
         image: "nginx:alpine@sha256:5c2b".to_owned(),
     };
     let facts = facts_in_swarm(Observed {

@@ -127,7 +127,13 @@ impl Audit {
     fn publish_results(&self, round: &mut Round, is_manager: bool) {
         let restriction = round.restriction;
         let workers = round.workers.iter().filter_map(|(node, it)| Some((*node, it.verdict()?)));
-        publish(&self.verdicts, Verdicts { restriction, workers: workers.collect() });
+        let lowered = round.workers.iter().map(|(node, worker)| (*node, worker.lowered_weights()));
+        let verdicts = Verdicts {
+            restriction,
+            workers: workers.collect(),
+            lowered_weights: lowered.filter(|(_, tasks)| !tasks.is_empty()).collect(),
+        };
+        publish(&self.verdicts, verdicts);
         let summaries = round.workers.iter_mut().filter(|_| is_manager).map(|(node, worker)| {
             let summary = Summary {
                 restriction,
@@ -147,9 +153,16 @@ impl Audit {
 
 impl Round {
     fn new(restriction: u64, stored: &Verdicts) -> Self {
-        let stored = stored.workers.iter().filter(|_| stored.restriction == restriction);
-        let workers =
-            stored.map(|(node, it)| (*node, Worker::new(*node, Some(it.clone())))).collect();
+        let mut workers = BTreeMap::new();
+        if stored.restriction == restriction {
+            for (node, verdict) in &stored.workers {
+                workers.insert(*node, Worker::new(*node, Some(verdict.clone())));
+            }
+            for (node, lowered) in &stored.lowered_weights {
+                let worker = workers.entry(*node).or_insert_with(|| Worker::new(*node, None));
+                worker.adopt_weights(lowered.clone());
+            }
+        }
         let now = Instant::now();
         Self {
             restriction,

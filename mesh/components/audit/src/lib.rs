@@ -81,7 +81,12 @@ impl Audit {
             self.inputs.config.docker.socket().filter(|_| request.tasks.len() <= MAX_ASKED);
         let socket =
             socket.ok_or_else(|| format!("{name} cannot ask a Swarm about these tasks"))?;
-        match timeout(ENGINE_TIMEOUT, swarm_tasks(socket, &request.tasks)).await {
+        match timeout(
+            ENGINE_TIMEOUT,
+            swarm_tasks(socket, &request.tasks, &self.inputs.config.labels),
+        )
+        .await
+        {
             Ok(listed) => {
                 listed.map_err(|error| format!("the engine of {name}: {}", with_causes(&error)))
             }
@@ -89,8 +94,26 @@ impl Audit {
         }
     }
 
+    /// Returns the problems that the check has found or has.
+    pub fn problems(&self) -> Vec<Problem> {
+        let snapshot = self.inputs.snapshot();
+        let verdicts = self.verdicts.borrow();
+        let lowered = verdicts.lowered_weights.values().flatten().filter_map(|(id, weight)| {
+            let view = snapshot.tasks.get(id)?;
+            let observed = format!(
+                "it counts with the weight {weight}, because no manager can confirm the greater one that the restricted worker {} reports; that may come from its image",
+                snapshot.node_name(&view.node)
+            );
+            let subject = format!("task {}", snapshot.task_name(&view.task));
+            Some(Problem::new(Code::WeightUnconfirmed, subject, observed))
+        });
+        // The verdicts of an ended restriction stay until the next one.
+        let is_current = snapshot.roles.restriction == Some(verdicts.restriction);
+        lowered.filter(|_| is_current).chain(self.failure()).collect()
+    }
+
     /// Returns the problem of a check that has failed for some time.
-    pub fn failure(&self) -> Option<Problem> {
+    fn failure(&self) -> Option<Problem> {
         let (_, reason) =
             self.failure.borrow().clone().filter(|(since, _)| since.elapsed() >= REPORT_DELAY)?;
         let observed =

@@ -94,6 +94,7 @@ impl Check {
             has_ended: false,
             is_given_up: false,
             max_weight: 1,
+            has_own_weight: true,
         };
         self.swarm.insert(id.parse().unwrap(), task);
     }
@@ -158,6 +159,30 @@ fn an_invented_task_counts_until_the_answer_and_no_later_one_does() {
         restarted.publish(&[web("right"), web("fake3")]);
         assert_eq!(restarted.counting(), ["right"]);
     }
+}
+
+#[test]
+fn a_weight_that_may_come_from_the_image_is_lowered_without_blame() {
+    let id: TaskId = "right".parse().unwrap();
+    let [mut manager, mut other] = [Check::started(), Check::started()];
+    for check in [&mut manager, &mut other] {
+        check.swarm.get_mut(&id).unwrap().has_own_weight = false;
+        check.publish(&[task("right", "web", 9)]);
+    }
+    manager.ask();
+    assert_eq!((manager.counting(), manager.worker.is_distrusted()), (vec!["right"], false));
+    let lowered = BTreeMap::from([(id.clone(), 1)]);
+    assert_eq!(manager.worker.lowered_weights(), lowered);
+    assert_ne!(other.worker.hash(true), manager.worker.hash(false), "the other node has to ask");
+    other.ask();
+    assert_eq!(other.worker.hash(true), manager.worker.hash(false));
+
+    manager.publish(&[]);
+    manager.publish(&[task("right", "web", 8)]);
+    assert_eq!(manager.worker.lowered_weights(), lowered, "before the next answer");
+    manager.swarm.get_mut(&id).unwrap().max_weight = u16::MAX;
+    manager.ask();
+    assert_eq!(manager.worker.lowered_weights(), BTreeMap::new());
 }
 
 #[test]

@@ -22,7 +22,7 @@ const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_SET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of doubtful acts from which a worker is distrusted. An honest one may commit some, around a crash.
 const MAX_STRIKES: u32 = 3;
-/// The number of remembered ids of void tasks.
+/// The number of remembered ids of void tasks, and of tasks with a lowered weight.
 const MAX_VOIDED: usize = 10_000;
 
 /// A task that a worker publishes for a service.
@@ -65,6 +65,8 @@ pub(crate) struct Worker {
     claims: BTreeMap<TaskId, Claim>,
     /// The tasks that have been void.
     voided: BTreeSet<TaskId>,
+    /// The greatest weights of tasks that have had more. They outlast a claim, so that publishing it anew gains nothing.
+    max_weights: BTreeMap<TaskId, u16>,
     strikes: u32,
     /// The number of tasks that were withdrawn before anybody checked them.
     evasions: u32,
@@ -87,11 +89,17 @@ impl Worker {
             swarm_id: None,
             claims: BTreeMap::new(),
             voided: BTreeSet::new(),
+            max_weights: BTreeMap::new(),
             evasions: 0,
             disagreement: None,
             hashes: [None; 2],
             is_open: false,
         }
+    }
+
+    /// Takes the weights that the last agent has lowered.
+    pub(crate) fn adopt_weights(&mut self, lowered: BTreeMap<TaskId, u16>) {
+        self.max_weights = lowered;
     }
 
     pub(crate) const fn is_distrusted(&self) -> bool {
@@ -213,6 +221,10 @@ impl Worker {
                     ] {
                         hash.update(part);
                     }
+                    // A node that has not lowered the weight yet must differ from the manager, and ask it.
+                    if let Some(most) = self.max_weights.get(id).filter(|most| *most < weight) {
+                        hash.update(most.to_be_bytes());
+                    }
                 }
             }
             hash.finalize().into()
@@ -280,13 +292,18 @@ impl Worker {
         let mut strikes = 0;
         for id in asked {
             let Some(claim) = self.claims.get_mut(id).filter(|it| it.is_asked()) else { continue };
-            let fits = |it: &SwarmTask| {
-                it.service == claim.service.as_str() && claim.weight <= it.max_weight
+            // A greater weight is a lie only if the task's own label rules it out. Otherwise it may come from the image.
+            let fits = |task: &SwarmTask| {
+                task.service == claim.service.as_str()
+                    && (claim.weight <= task.max_weight || !task.has_own_weight)
             };
             let has_served = claim.is_inherited || claim.status != Status::Unchecked;
             let may_serve = |it: &SwarmTask| !it.has_ended && (has_served || !it.is_given_up);
             claim.status = match listed.get(id).filter(|it| fits(it)) {
                 Some(task) if is_own(&task.node) && may_serve(task) => {
+                    if claim.weight > task.max_weight || self.max_weights.contains_key(id) {
+                        self.max_weights.insert(id.clone(), task.max_weight);
+                    }
                     Status::Confirmed { is_due: false }
                 }
                 // A worker that has joined the Swarm again is admitted under its new id a moment later.
@@ -311,6 +328,9 @@ impl Worker {
         while self.voided.len() > MAX_VOIDED {
             self.voided.pop_first();
         }
+        if self.max_weights.len() > MAX_VOIDED {
+            self.max_weights.retain(|id, _| self.claims.contains_key(id));
+        }
         self.strikes = self.strikes.saturating_add(strikes);
         self.hashes = [None; 2];
     }
@@ -320,6 +340,16 @@ impl Worker {
         let lingers =
             || self.claims.values().any(|it| matches!(it.status, Status::Unknown(Some(_))));
         self.disagreement.is_some() || self.is_open && !self.is_distrusted() && lingers()
+    }
+
+    /// Returns the tasks that count with less weight than they are published with, each with that lower weight.
+    pub(crate) fn lowered_weights(&self) -> BTreeMap<TaskId, u16> {
+        let mut lowered = self.max_weights.clone();
+        if self.records.is_some() {
+            lowered
+                .retain(|id, most| self.claims.get(id).is_some_and(|claim| claim.weight > *most));
+        }
+        lowered
     }
 
     /// Returns the tasks that count, or `None` if all do.

@@ -150,12 +150,16 @@ impl Clients {
     }
 
     fn scope(&self) -> Option<Scope> {
-        let ports = self.entrances.status.borrow().as_ref()?.proxied_ports();
+        let entrances = self.entrances.status.borrow().clone()?;
         let overlay = self.forwarding.overlay.status();
         let overlay = overlay.borrow();
         let bridges =
             overlay.node_network.as_ref()?.cards.iter().filter(|(_, it)| it.has_containers);
-        Some(Scope { bridges: bridges.map(|(name, _)| name.clone()).collect(), ports })
+        Some(Scope {
+            bridges: bridges.map(|(name, _)| name.clone()).collect(),
+            ports: entrances.proxied_ports(),
+            direct: entrances.direct_ports(),
+        })
     }
 }
 

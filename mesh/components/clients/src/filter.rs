@@ -22,7 +22,8 @@ const SETS: [(&str, &str, bool); 4] = [
     ("hosts_ip6", "ip6", true),
 ];
 /// The chains that depend on the scope, each before those that it leads to.
-const CHAINS: [&str; 3] = ["forward", "input", "proxied"];
+const FORWARD_CHAINS: [&str; 2] = ["forward", "published"];
+const PROXY_CHAINS: [&str; 2] = ["input", "proxied"];
 
 /// The traffic to which a table applies.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -31,6 +32,8 @@ pub(crate) struct Scope {
     pub bridges: BTreeSet<String>,
     /// The ports at which a proxy of the engine accepts clients.
     pub ports: Vec<PortMatch>,
+    /// The published ports at the containers' own addresses.
+    pub direct: Vec<PortMatch>,
 }
 
 /// The clients that a table refuses.
@@ -129,8 +132,8 @@ impl Filter {
             }
         }
         if old.1 != new.1 {
-            for chain in CHAINS.into_iter().filter(|it| *it == "forward" || !old.1.ports.is_empty())
-            {
+            let of_proxy = PROXY_CHAINS.into_iter().filter(|_| !old.1.ports.is_empty());
+            for chain in FORWARD_CHAINS.into_iter().chain(of_proxy) {
                 let _ =
                     writeln!(script, "flush chain {table} {chain}\ndelete chain {table} {chain}");
             }
@@ -162,25 +165,35 @@ impl Scope {
         self.bridges.is_empty() && self.ports.is_empty()
     }
 
-    /// Returns the definitions of [`CHAINS`]. Without a proxy the hook `input` is left out, because it costs every packet.
+    /// Returns the definitions of the chains that depend on the scope. Without a proxy the hook `input` is left out, because it costs every packet.
     fn chains(&self) -> String {
         // `nft` has no way to write these characters in a name.
         let bridges = self.bridges.iter().filter(|name| !name.contains(['"', '*', '\\']));
-        let bridges = list(bridges.map(|name| format!("\"{name}\"")));
+        let bridges: Vec<String> = bridges.map(|name| format!("\"{name}\"")).collect();
+        let mut published = "ct status dnat goto refuse\n".to_owned();
+        // The containers on one bridge are not each other's clients.
+        for bridge in &bridges {
+            let _ = writeln!(published, "iifname {bridge} oifname {bridge} accept");
+        }
+        for ports in &self.direct {
+            let _ = writeln!(published, "{} goto refuse", ports.connections());
+        }
+        let bridges = list(bridges);
         let mut forward = String::new();
         let mut input = String::new();
         for (set, ip, _) in SETS {
             if let Some(bridges) = &bridges {
                 let _ = writeln!(
                     forward,
-                    "ct status dnat ct direction original oifname {bridges} {ip} saddr @{set} goto refuse\n\
-                     ct status dnat ct direction reply iifname {bridges} {ip} daddr @{set} goto refuse"
+                    "ct direction original oifname {bridges} {ip} saddr @{set} goto published\n\
+                     ct direction reply iifname {bridges} {ip} daddr @{set} goto published"
                 );
             }
             let _ = writeln!(input, "{ip} saddr @{set} goto proxied");
         }
-        let mut chains =
-            format!("chain forward {{\ntype filter hook forward priority -10\n{forward}}}\n");
+        let mut chains = format!(
+            "chain published {{\n{published}}}\nchain forward {{\ntype filter hook forward priority -10\n{forward}}}\n"
+        );
         if !self.ports.is_empty() {
             let proxied: Vec<String> =
                 self.ports.iter().map(|it| format!("{it} goto refuse")).collect();

@@ -3,10 +3,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::Duration,
 };
 
-use portolan_model::{PortBinding, Restrictions, Service, ServiceId, Snapshot, TaskId};
+use portolan_model::{
+    DirectPort, PortBinding, Restrictions, Scope, Service, ServiceId, Snapshot, TaskId,
+};
 use sandboxes::{Inventory, NetnsError, Sandbox};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -29,6 +32,11 @@ pub(crate) struct ContainerPorts {
 pub(crate) struct Published {
     pub owner: Owner,
     pub bindings: BTreeSet<PortBinding>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub direct: BTreeSet<DirectPort>,
+    /// The ports that no filter covers, while the container runs.
+    #[serde(skip)]
+    pub unknown: Vec<String>,
     /// The time since which the engine has not listed the container.
     #[serde(skip)]
     pub ended: Option<Instant>,
@@ -40,14 +48,22 @@ impl ContainerPorts {
         let publishing = inventory.all.iter().filter(|it| !it.bindings.is_empty());
         let running: BTreeMap<TaskId, Published> = publishing
             .map(|sandbox| {
-                let owner = self.owner(sandbox, snapshot);
-                let bindings = sandbox.bindings.iter().copied().collect();
-                (sandbox.id.clone(), Published { owner, bindings, ended: None })
+                let published = Published {
+                    owner: self.owner(sandbox, snapshot),
+                    bindings: sandbox.bindings.on_node.iter().copied().collect(),
+                    direct: sandbox.bindings.direct.iter().copied().collect(),
+                    unknown: sandbox.bindings.unknown.clone(),
+                    ended: None,
+                };
+                (sandbox.id.clone(), published)
             })
             .collect();
         let bindings = running.values().flat_map(|it| &it.bindings);
         let taken: BTreeSet<_> = bindings.map(|it| (it.protocol, it.port)).collect();
-        self.containers.retain(|_, it| {
+        let holders = address_holders(inventory);
+        self.containers.retain(|id, it| {
+            // Docker soon gives the address of an ended container to another.
+            it.direct.retain(|port| holders.get(&port.address).is_none_or(|holder| *holder == id));
             it.bindings.retain(|binding| !taken.contains(&(binding.protocol, binding.port)));
             let declared = it.owner.service.as_ref().and_then(|id| snapshot.declaration(id));
             if let Some(view) =
@@ -57,13 +73,23 @@ impl ContainerPorts {
             }
             let is_gone = inventory.is_complete && inventory.is_current;
             let is_over = is_gone && *it.ended.get_or_insert(now) + LINGER_PERIOD <= now;
-            !it.bindings.is_empty() && !is_over
+            if is_gone {
+                it.unknown.clear();
+            }
+            let is_empty = it.bindings.is_empty() && it.direct.is_empty() && it.unknown.is_empty();
+            !is_empty && !is_over
         });
         self.containers.extend(running);
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {
         self.containers.values()
+    }
+
+    /// Returns the ports that are published in a way that no filter covers, each with its owner.
+    pub(crate) fn unknown(&self) -> Vec<(Owner, String)> {
+        let all = self.iter().filter(|container| !container.unknown.is_empty());
+        all.map(|container| (container.owner.clone(), container.unknown.join(", "))).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -82,6 +108,15 @@ impl ContainerPorts {
         let last = known.find(|it| owner.is_unknown && it.service == owner.service);
         last.cloned().unwrap_or(owner)
     }
+}
+
+/// Returns the sandbox that has each address on the node's bridges.
+fn address_holders(inventory: &Inventory) -> BTreeMap<IpAddr, &TaskId> {
+    let all = inventory.all.iter().flat_map(|sandbox| {
+        let local = sandbox.network.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
+        local.map(|subnet| (subnet.address.ip(), &sandbox.id))
+    });
+    all.collect()
 }
 
 /// Returns the owners of the restricted containers that use the host's network.

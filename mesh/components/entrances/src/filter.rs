@@ -42,6 +42,8 @@ enum Action {
     Allow(Vec<IpNetwork>),
     /// The same, but only if Docker leads them to a container. Until then, the port may be another program's.
     AllowForwarded(Vec<IpNetwork>),
+    /// The same for a container's own address. The containers on its bridge are no clients.
+    AllowRouted(Vec<IpNetwork>),
     /// Keep all clients from the listeners on the node.
     CloseListener(Closure),
     /// Keep all clients from Swarm's mesh.
@@ -154,12 +156,15 @@ impl Rules {
 
     /// Returns the definition of the table. It has only the hooks that it needs, because each costs every packet.
     pub(crate) fn script(&self) -> String {
-        let [mut prerouting, mut forward, mut input] = [const { String::new() }; 3];
+        let [mut prerouting, mut routed, mut forward, mut input] = [const { String::new() }; 4];
         // Writing to a string does not fail.
         for ((action, destination), ports) in &self.groups {
             let at = PortMatch { destination: *destination, ports: ports.clone() };
             let _ = match action {
                 Action::Allow(allow) => writeln!(prerouting, "{at} {}", at.drop_others(allow)),
+                Action::AllowRouted(allow) => {
+                    writeln!(routed, "{at} fib daddr . iif oif missing {}", at.drop_others(allow))
+                }
                 Action::AllowForwarded(allow) => writeln!(
                     forward,
                     "oifname {{ docker0, docker_gwbridge }} {} {}",
@@ -197,6 +202,12 @@ impl Rules {
                 prerouting,
             ),
             (
+                "routed",
+                "prerouting priority mangle".to_owned(),
+                format!("{EXEMPT}\nct state established,related accept\n"),
+                routed,
+            ),
+            (
                 "forwarded",
                 "forward priority -10".to_owned(),
                 "ct state != new accept\nct status & dnat == 0 accept\n".to_owned(),
@@ -228,9 +239,12 @@ fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
     let asked = &entrance.owner.restrictions;
     let mut all = Vec::new();
     if !asked.allow.is_empty() && !entrance.carrier.is_plane() {
-        let is_awaited = (entrance.carrier, entrance.role) == (Carrier::DockerNat, Role::Possible);
         let allow = asked.allow.clone();
-        all.push(if is_awaited { Action::AllowForwarded(allow) } else { Action::Allow(allow) });
+        all.push(match (entrance.carrier, entrance.role) {
+            (Carrier::DockerRoute, _) => Action::AllowRouted(allow),
+            (Carrier::DockerNat, Role::Possible) => Action::AllowForwarded(allow),
+            _ => Action::Allow(allow),
+        });
     }
     if asked.requires_client_address && entrance.carrier.hides_clients() {
         // The relay refuses such clients too, but only this rule can let them wait.
@@ -261,6 +275,15 @@ impl PortMatch {
             groups.entry(Destination::of(entrance)).or_default().insert(entrance.port);
         }
         groups.into_iter().map(|(destination, ports)| Self { destination, ports }).collect()
+    }
+
+    /// Returns the condition for the packets of a connection to these ports, in both directions.
+    pub fn connections(&self) -> String {
+        let ip = header(self.destination.family);
+        match self.destination.address {
+            Some(address) => format!("{} ct original {ip} daddr {address}", self.before_nat()),
+            None => self.before_nat(),
+        }
     }
 
     /// Returns the condition for a packet whose destination Docker has replaced. It ignores the address.

@@ -58,6 +58,8 @@ pub struct Status {
     list: Vec<Entrance>,
     /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them apart.
     on_host_network: Vec<Owner>,
+    /// The ports that the engine publishes in a way that no filter covers, with their owners.
+    unknown_ports: Vec<(Owner, String)>,
     filter: FilterState,
     /// True if the list is empty only because the agent has not made one yet.
     is_pending: bool,
@@ -105,6 +107,11 @@ impl Status {
     pub fn proxied_ports(&self) -> Vec<PortMatch> {
         let has_proxy = |it: &&Entrance| matches!(it.carrier, Carrier::DockerProxy);
         PortMatch::of(self.list.iter().filter(has_proxy))
+    }
+
+    /// Returns the published ports at the containers' own addresses.
+    pub fn direct_ports(&self) -> Vec<PortMatch> {
+        PortMatch::of(self.list.iter().filter(|entrance| entrance.carrier == Carrier::DockerRoute))
     }
 }
 
@@ -156,8 +163,13 @@ impl Follower {
             return;
         }
         let on_host_network = containers::on_host_network(&inventory, &snapshot);
-        let status =
-            Status { list, on_host_network, filter: self.filter.state.clone(), is_pending: false };
+        let status = Status {
+            list,
+            on_host_network,
+            unknown_ports: self.containers.unknown(),
+            filter: self.filter.state.clone(),
+            is_pending: false,
+        };
         publish(&self.status, Some(Arc::new(status)));
     }
 

@@ -40,6 +40,8 @@ pub(crate) enum Carrier {
     DockerNat,
     /// `docker-proxy`, or the forwarder of a rootless engine.
     DockerProxy,
+    /// The node's route to the container's own address.
+    DockerRoute,
 }
 
 /// The share of a port's clients that an entrance gets.
@@ -51,7 +53,7 @@ pub(crate) enum Role {
     Partial,
     /// It gets the clients while the fast path is down.
     Fallback,
-    /// It may open before the agent notices. The packet filter covers it, and no report shows it.
+    /// It may be open, or may open before the agent notices. The packet filter covers it, and no report shows it.
     Possible,
     /// The relay cannot serve the port, which may belong to another process.
     Failed,
@@ -174,6 +176,16 @@ fn add_container(
             }
         }
     }
+    all.extend(container.direct.iter().map(|direct| Entrance {
+        family: Family::of(direct.address),
+        protocol: direct.protocol,
+        address: Some(direct.address),
+        port: direct.port,
+        carrier: Carrier::DockerRoute,
+        role: if direct.is_open && !has_ended { Role::Main } else { Role::Possible },
+        is_frontend: false,
+        owner: Arc::clone(&owner),
+    }));
 }
 
 /// Adds the ports of a Swarm's service that are left to Docker, unless they are `frontends`. A port in host mode that a
@@ -239,7 +251,7 @@ impl Carrier {
     /// Returns true if the task sees a private address in place of the client's.
     pub(crate) const fn hides_clients(self) -> bool {
         match self {
-            Self::FastPath | Self::DockerNat => false,
+            Self::FastPath | Self::DockerNat | Self::DockerRoute => false,
             Self::Relay { has_proxy_protocol } => !has_proxy_protocol,
             Self::SwarmMesh | Self::DockerProxy => true,
         }
@@ -258,6 +270,7 @@ impl Carrier {
             Self::SwarmMesh => ("swarm_mesh", "Swarm's mesh"),
             Self::DockerNat => ("docker_nat", "Docker's NAT rule"),
             Self::DockerProxy => ("docker_proxy", "docker-proxy"),
+            Self::DockerRoute => ("docker_route", "the route to the container"),
         }
     }
 }

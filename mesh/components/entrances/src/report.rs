@@ -19,6 +19,7 @@ use crate::{
 
 /// The number of ports that a problem names.
 const NAMED_PORTS: usize = 4;
+const UNKNOWN_BINDING: &str = "the engine publishes it in a way that Portolan cannot filter";
 
 /// The rows and problems of the entrances at one moment.
 #[derive(Clone, Copy)]
@@ -206,6 +207,19 @@ impl Report<'_> {
                 .remedy("give it a network of its own, or close these ports in the node's firewall")
         });
         let mut all: Vec<Problem> = on_host.collect();
+
+        for (owner, ports) in &self.status.unknown_ports {
+            let what = match (owner.restrictions.is_none(), self.bans.has_bans) {
+                (true, false) => continue,
+                (true, true) => "bans",
+                (false, false) => "its restrictions",
+                (false, true) => "bans and its restrictions",
+            };
+            let observed = format!("{what} may not hold at its port {ports}: {UNKNOWN_BINDING}");
+            all.push(problem(&owner.name, observed).remedy(
+                "restrict that port in Docker's chain DOCKER-USER, or in a firewall before the node",
+            ));
+        }
 
         let node = self.forwarding.status.overlay.node_network.as_ref();
         let has_containers = node.is_some_and(|it| !it.containers.is_empty());

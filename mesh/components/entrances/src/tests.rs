@@ -4,8 +4,8 @@ use base::Context;
 use portolan_api::Code;
 use portolan_firewall::Family;
 use portolan_model::{
-    ClientLimits, PortBinding, Protocol, PublishMode, PublishedPort, Restrictions, Rules as Policy,
-    Service, ServiceView,
+    ClientLimits, DirectPort, PortBinding, Protocol, PublishMode, PublishedPort, Restrictions,
+    Rules as Policy, Scope, Service, ServiceView, Subnet,
 };
 use portolan_plane::{FakePlane, PlaneKind, Planes, Server};
 use sandboxes::{NetnsError, Sandbox};
@@ -67,7 +67,7 @@ impl Node {
         let mut task = portolan_fixtures::sandbox("db", 2, None);
         task.record.as_mut().unwrap().service = Some("db".parse().unwrap());
         task.swarm_rules = Some(Policy::default());
-        task.bindings = Vec::from(["0.0.0.0", "::"].map(|ip| PortBinding {
+        task.bindings.on_node = Vec::from(["0.0.0.0", "::"].map(|ip| PortBinding {
             protocol: Protocol::Tcp,
             port: 5432,
             address: ip.parse().ok(),
@@ -96,6 +96,7 @@ impl Node {
             is_pending: false,
             list: list::entrances(&planes, &self.cx.snapshot, &self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
+            unknown_ports: self.containers.unknown(),
             filter: self.filter.clone(),
         };
         (forwarding::Status { planes: Some(planes), ..forwarding::Status::default() }, status)
@@ -175,6 +176,57 @@ fn an_allow_list_covers_a_port_in_host_mode_before_during_and_after_its_task() {
     assert_eq!(node.closed_to(STRANGER), [""; 0], "the port is gone");
     node.now += LINGER_PERIOD;
     assert_eq!(node.script(), "");
+}
+
+#[test]
+fn an_allow_list_covers_the_own_address_of_a_container_until_another_has_it() {
+    let mut node = Node::new();
+    node.declare_db();
+    node.start_db();
+    let direct = |address: &str, is_open| DirectPort {
+        protocol: Protocol::Tcp,
+        port: 5432,
+        address: address.parse().unwrap(),
+        is_open,
+    };
+    node.sandboxes[0].bindings.on_node.clear();
+    node.sandboxes[0].bindings.direct = vec![direct("172.18.0.2", false), direct("fd83::2", true)];
+    let covered = |node: &mut Node| {
+        let script = node.script();
+        ["ip daddr 172.18.0.2 tcp dport { 5432 }", "ip6 daddr fd83::2 tcp dport { 5432 }"]
+            .map(|rule| script.contains(rule))
+    };
+    assert_eq!(covered(&mut node), [true, true]);
+    assert_eq!(node.closed_to(STRANGER_V6), ["[fd83::2]:5432/tcp of db"]);
+    assert_eq!(node.closed_to(STRANGER), [""; 0], "Docker may keep that way closed");
+
+    node.containers = serde_json::from_value(serde_json::json!(node.containers)).unwrap();
+    let mut next = portolan_fixtures::sandbox("next", 3, None);
+    next.network.subnets = vec![Subnet {
+        scope: Scope::Node,
+        address: "172.18.0.2/16".parse().unwrap(),
+        gateway: None,
+        is_ingress: false,
+    }];
+    node.sandboxes = vec![next];
+    assert_eq!(covered(&mut node), [false, true]);
+}
+
+#[test]
+fn a_binding_that_no_filter_covers_is_reported() {
+    let mut node = Node::new();
+    node.declare_db();
+    node.start_db();
+    node.sandboxes[0].bindings.on_node.clear();
+    node.sandboxes[0].bindings.unknown = vec!["5000/sctp".to_owned()];
+    let problems = node.problems(Code::RestrictionNotEnforced);
+    assert!(
+        problems[0].starts_with("service db: its restrictions may not hold at its port 5000/sctp")
+    );
+    let client = node.report(|report| report.client(STRANGER.parse().unwrap(), Vec::new()));
+    assert!(client.not_enforced[0].starts_with("port 5000/sctp of service db: allow not enforced"));
+    node.sandboxes.clear();
+    assert_eq!(node.problems(Code::RestrictionNotEnforced), [""; 0]);
 }
 
 #[test]

@@ -1,9 +1,6 @@
 //! Says if a restriction holds at an entrance. docs/restrictions.md has the same as a table.
 
-use crate::{
-    filter::FilterState,
-    list::{Carrier, Entrance},
-};
+use crate::{filter::FilterState, list::Entrance};
 
 /// A way to keep clients out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +78,7 @@ pub(crate) fn judge(
         },
         _ if carrier.is_plane() => Verdict::Enforced(name),
         Restriction::Limits => Verdict::NotEnforced(format!("{name} applies no limits")),
-        Restriction::ClientAddress if carrier == Carrier::DockerNat => Verdict::Enforced(name),
+        Restriction::ClientAddress if !carrier.hides_clients() => Verdict::Enforced(name),
         Restriction::Allow | Restriction::ClientAddress => by_filter(),
     }
 }

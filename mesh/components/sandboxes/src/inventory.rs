@@ -10,7 +10,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_docker::{EngineLink, EngineView, NamedContainer, NetnsLocation};
 use portolan_model::{
-    Container, NetworkContext, PortBinding, Restrictions, Rules, Scope, Snapshot, Subnet, TaskId,
+    Container, NetworkContext, PortBindings, Restrictions, Rules, Scope, Snapshot, Subnet, TaskId,
     Workload,
 };
 use portolan_overlay::NetnsRef;
@@ -59,7 +59,7 @@ pub struct Sandbox {
     /// See [`NamedContainer::swarm_rules`].
     pub swarm_rules: Option<Rules>,
     /// The ports that the engine publishes for the sandbox.
-    pub bindings: Vec<PortBinding>,
+    pub bindings: PortBindings,
     /// See [`NamedContainer::restrictions`].
     pub restrictions: Restrictions,
 }
@@ -195,7 +195,7 @@ fn read(
             netns,
             network: NetworkContext::default(),
             swarm_rules: None,
-            bindings: Vec::new(),
+            bindings: PortBindings::default(),
             restrictions: Restrictions::default(),
         });
     }

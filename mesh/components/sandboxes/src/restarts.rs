@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, fs, path::Path};
 
 use ipnetwork::IpNetwork;
 use portolan_docker::{NamedContainer, NetnsLocation};
-use portolan_model::{Container, NetworkContext, Restrictions, Subnet, TaskId};
+use portolan_model::{Container, NetworkContext, PortBindings, Restrictions, Subnet, TaskId};
 use portolan_overlay::{NetnsRef, processes};
 
 use crate::netns::{Netns, enter};
@@ -99,7 +99,7 @@ fn restarted(
         network,
         is_placeholder: false,
         swarm_rules: None,
-        bindings: Vec::new(),
+        bindings: PortBindings::default(),
         restrictions: Restrictions::default(),
     }
 }

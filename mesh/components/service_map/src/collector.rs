@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use portolan_api::NodeMap;
+use portolan_api::{NodeMap, Problem};
 use portolan_model::{Rules, Snapshot, TaskId};
 use sandboxes::{NetnsError, Sandbox};
 use tokio::time::Instant;
@@ -125,6 +125,11 @@ impl Collector {
 
     pub(crate) fn refusing_unknown(&self, now: Instant) -> BTreeSet<String> {
         self.tally.refusing_unknown(now)
+    }
+
+    /// Returns the problems of the canaries whose primaries this node's containers call directly.
+    pub(crate) fn canary_problems(&self, snapshot: &Snapshot) -> Vec<Problem> {
+        self.tally.direct_calls.problems(snapshot)
     }
 
     /// Reads the counters first, so that a connection which closes meanwhile is not counted twice.

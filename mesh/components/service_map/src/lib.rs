@@ -5,6 +5,7 @@
 //! the map, and `layout.rs` draws it.
 
 mod collector;
+mod direct_calls;
 mod kernel;
 mod layout;
 mod metrics;
@@ -18,7 +19,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use base::{Inputs, LinkChanges, Tasks, now_ms, publish};
 use peers::{Peers, Request};
-use portolan_api::{ClusterMap, NodeMap};
+use portolan_api::{ClusterMap, NodeMap, Problem};
 use sandboxes::Sandboxes;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -55,7 +56,16 @@ pub struct ServiceMap {
     node: String,
     peers: Peers,
     queries: mpsc::Sender<oneshot::Sender<NodeMap>>,
-    refusing_unknown: watch::Receiver<BTreeSet<String>>,
+    findings: watch::Receiver<Findings>,
+}
+
+/// The faults that this node's part of the map shows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Findings {
+    /// The services whose rules have lately refused an address that no agent reports.
+    pub refusing_unknown: BTreeSet<String>,
+    /// The problems of canaries whose primaries are called at their tasks' own addresses.
+    pub of_canaries: Vec<Problem>,
 }
 
 impl ServiceMap {
@@ -68,9 +78,9 @@ impl ServiceMap {
         tasks: &mut Tasks,
     ) -> Self {
         let (queries, inbox) = mpsc::channel(16);
-        let (sender, refusing_unknown) = watch::channel(BTreeSet::new());
+        let (sender, findings) = watch::channel(Findings::default());
         tasks.add_endless(TASK, follow(inputs.clone(), sandboxes.clone(), policies, inbox, sender));
-        Self { node: inputs.config.name.clone(), peers: peers.clone(), queries, refusing_unknown }
+        Self { node: inputs.config.name.clone(), peers: peers.clone(), queries, findings }
     }
 
     /// Returns this node's part of the map.
@@ -91,9 +101,9 @@ impl ServiceMap {
         ClusterMap::merge([(self.node.clone(), Ok(own))].into_iter().chain(others))
     }
 
-    /// Returns the services whose rules have lately refused an address that no agent reports.
-    pub fn refusing_unknown(&self) -> BTreeSet<String> {
-        self.refusing_unknown.borrow().clone()
+    /// Returns the latest findings.
+    pub fn findings(&self) -> Findings {
+        self.findings.borrow().clone()
     }
 }
 
@@ -102,7 +112,7 @@ async fn follow(
     sandboxes: Sandboxes,
     policies: watch::Receiver<Arc<policy::Status>>,
     mut queries: mpsc::Receiver<oneshot::Sender<NodeMap>>,
-    refusing_unknown: watch::Sender<BTreeSet<String>>,
+    findings: watch::Sender<Findings>,
 ) {
     let mut kernel = Ebpf::new(inputs.config.bpf_dir.clone());
     let mut inventories = sandboxes.inventory.clone();
@@ -142,7 +152,11 @@ async fn follow(
         };
         let now = Instant::now();
         block_in_place(|| collector.step(&mut kernel, &node, query.is_some(), now));
-        publish(&refusing_unknown, collector.refusing_unknown(now));
+        let found = Findings {
+            refusing_unknown: collector.refusing_unknown(now),
+            of_canaries: collector.canary_problems(&node.snapshot),
+        };
+        publish(&findings, found);
         if let Some(reply) = query {
             // The other side may have stopped waiting.
             drop(reply.send(collector.map(now)));

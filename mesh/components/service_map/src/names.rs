@@ -6,8 +6,8 @@ use imbl::ordmap::DiffItem;
 use portolan_api::MapRow;
 use portolan_ebpf::Call;
 use portolan_model::{
-    Directory, NetworkContext, Protocol, Rules, Scope, Side, Snapshot, Target, TaskId, Workload,
-    is_internet,
+    Directory, NetworkContext, Protocol, Rules, Scope, ServiceId, Side, Snapshot, Target, TaskId,
+    Workload, is_internet,
 };
 use portolan_overlay::Refused;
 use sandboxes::Sandbox;
@@ -30,6 +30,16 @@ pub(super) struct Pair {
     pub peer_started_ms: Option<u64>,
     /// The side of the other end.
     pub side: Side,
+    /// Set if the call has reached the address of another service's task.
+    pub task: Option<CalledTask>,
+}
+
+/// The task whose address an outgoing connection has reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CalledTask {
+    pub service: ServiceId,
+    /// True on Docker's overlay networks, where Portolan may have put the address in the place of a VIP.
+    pub may_replace_vip: bool,
 }
 
 impl Pair {
@@ -152,7 +162,11 @@ impl Names {
             (Side::From, Some(_)) => Named::Not,
             (Side::To, Some(other)) => {
                 let pair = view.pair_with(side, &holders, port);
-                Named::Pair(Pair { refused_by_relay: view.by_relay(other, call), ..pair })
+                Named::Pair(Pair {
+                    refused_by_relay: view.by_relay(other, call),
+                    task: view.called_task(other, call),
+                    ..pair
+                })
             }
             (_, None) => match view.stranger(side, call.peer, port) {
                 // A balancer's caller has counted the call.
@@ -210,6 +224,7 @@ impl Names {
             refused_by_relay: None,
             peer_started_ms: first_start(&holders),
             side: Side::To,
+            task: None,
         })
     }
 
@@ -277,7 +292,16 @@ impl View<'_> {
     fn pair(&self, side: Side, other: &str, port: Target) -> Pair {
         let (own, other) = (self.local.workload.name().to_owned(), other.to_owned());
         let (from, to) = if side == Side::From { (other, own) } else { (own, other) };
-        Pair { from, to, port, outside: None, refused_by_relay: None, peer_started_ms: None, side }
+        Pair {
+            from,
+            to,
+            port,
+            outside: None,
+            refused_by_relay: None,
+            peer_started_ms: None,
+            side,
+            task: None,
+        }
     }
 
     /// Names an end that no record has. `None` is the internet.
@@ -304,6 +328,16 @@ impl View<'_> {
             }
             _ => Named::Pair(Pair { outside: (!is_free).then_some(rule), ..outside }),
         }
+    }
+
+    /// Returns [`Pair::task`] for an outgoing call.
+    fn called_task(&self, to: &Workload, call: &Call) -> Option<CalledTask> {
+        if to.place.is_none() || to.service == self.local.workload.service {
+            return None;
+        }
+        let (scope, _) = to.addresses.iter().find(|(_, ip)| Some(*ip) == call.peer)?;
+        let may_replace_vip = matches!(scope, Scope::Docker(_));
+        Some(CalledTask { service: to.service.clone()?, may_replace_vip })
     }
 
     /// Returns [`Pair::refused_by_relay`] for an outgoing call.

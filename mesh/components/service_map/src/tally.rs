@@ -11,7 +11,10 @@ use portolan_model::{Protocol, Target, TaskId, is_internet};
 use portolan_overlay::{Refused, TcpSocket};
 use tokio::time::Instant;
 
-use crate::names::{Named, Names, Pair};
+use crate::{
+    direct_calls::DirectCalls,
+    names::{Named, Names, Pair},
+};
 
 /// The number of rows. It also bounds the series of the metrics.
 pub(super) const MAX_ROWS: usize = 1000;
@@ -113,6 +116,7 @@ pub(super) struct Tally {
     rows: Rows,
     calls: BTreeMap<Call, Taken>,
     refusals: BTreeMap<(TaskId, Refused), (u64, Naming)>,
+    pub direct_calls: DirectCalls,
 }
 
 impl Tally {
@@ -158,6 +162,7 @@ impl Tally {
                 let news = taken.advance(counts, sockets);
                 if let Some(pair) = pair.filter(|_| news != CallCounts::default()) {
                     self.rows.of(&pair, now).add(&pair, call.is_incoming, &news);
+                    self.direct_calls.note(&pair, call.port, &news, &taken.counts, now);
                 }
             }
         }
@@ -166,6 +171,7 @@ impl Tally {
             .retain(|key, _| reading.refused.contains_key(key) || reading.unread.contains(&key.0));
         self.take_refusals(reading.refused, names, (now, reading.now_ms));
         names.forget_departed();
+        self.direct_calls.expire(now);
         for row in self.rows.0.values_mut() {
             let [sum, count] = std::mem::take(&mut row.rtt);
             row.shown.rtt_us = sum.checked_div(count).or(row.shown.rtt_us);
@@ -228,6 +234,7 @@ impl Taken {
         let rise = |now: u64, taken: &mut u64| now.saturating_sub(std::mem::replace(taken, now));
         news.connections = rise(counts.connections, &mut self.counts.connections);
         news.failures = rise(counts.failures, &mut self.counts.failures);
+        news.not_by_vip = rise(counts.not_by_vip, &mut self.counts.not_by_vip);
         for ((new, now), taken) in news.rtt.iter_mut().zip(counts.rtt).zip(&mut self.counts.rtt) {
             *new = rise(now, taken);
         }

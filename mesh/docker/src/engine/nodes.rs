@@ -8,9 +8,9 @@ use std::{
     path::Path,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{Client, EngineError};
+use super::{Client, EngineError, http};
 
 /// A connection to the engine of a manager.
 #[derive(Debug)]
@@ -54,41 +54,41 @@ impl NodeLookup {
             return Ok(None);
         }
         let path = format!("/nodes/{id}");
-        interpret(id, &path, self.client.get(&path).await)
+        match self.client.get(&path).await {
+            Err(error @ EngineError::Refused { status: 404, .. }) => {
+                // A proxy in front of the socket also answers 404, to paths that it does not know. So the list has to agree.
+                let filters = http::escape(&json!({"id": [id]}).to_string());
+                let listed = self.client.get(&format!("/nodes?filters={filters}")).await?;
+                if lacks(&listed, id) { Ok(None) } else { Err(error) }
+            }
+            answer => interpret(id, &path, &answer?),
+        }
     }
 }
 
-fn interpret(
-    id: &str,
-    path: &str,
-    answer: Result<Value, EngineError>,
-) -> Result<Option<ListedNode>, EngineError> {
-    let node = match answer {
-        // A proxy in front of the socket answers 404 to paths that it does not know, in other words.
-        Err(EngineError::Refused { status: 404, message, .. })
-            if message.contains(&format!("node {id} not found")) =>
-        {
-            return Ok(None);
-        }
-        answer => answer?,
-    };
-    match text(&node, "/ID") {
+/// Returns true if an answer is a list of nodes, and none has this id.
+fn lacks(listed: &Value, id: &str) -> bool {
+    listed.as_array().is_some_and(|nodes| nodes.iter().all(|node| text(node, "/ID") != id))
+}
+
+fn interpret(id: &str, path: &str, node: &Value) -> Result<Option<ListedNode>, EngineError> {
+    match text(node, "/ID") {
         "" => return Err(broken(path, "it has no id")),
         // The engine has no node with this id, and has found one by its host name or the beginning of its id.
         other if other != id => return Ok(None),
         _ => {}
     }
-    let is_manager = match text(&node, "/Spec/Role") {
+    let is_manager = match text(node, "/Spec/Role") {
         "manager" => true,
         "worker" => false,
         _ => return Err(broken(path, "it has no role")),
     };
-    let of_manager = text(&node, "/ManagerStatus/Addr").parse().map(|at: SocketAddr| at.ip());
-    let addresses = of_manager.into_iter().chain(text(&node, "/Status/Addr").parse());
+    let of_manager = text(node, "/ManagerStatus/Addr").parse().map(|at: SocketAddr| at.ip());
+    let addresses = of_manager.into_iter().chain(text(node, "/Status/Addr").parse());
     Ok(Some(ListedNode {
-        name: text(&node, "/Description/Hostname").to_owned(),
+        name: text(node, "/Description/Hostname").to_owned(),
         is_manager,
-        is_ready: text(&node, "/Status/State") == "ready",
+        is_ready: text(node, "/Status/State") == "ready",
         addresses: addresses.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).collect(),
     }))
 }
@@ -103,28 +103,21 @@ fn broken(path: &str, reason: &str) -> EngineError {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn only_the_swarms_own_word_says_that_a_node_is_gone() {
-        let refused = |status, message: &str| {
-            let (path, message) = (String::new(), message.to_owned());
-            interpret("abc", "", Err(EngineError::Refused { path, status, message }))
-        };
-        assert_eq!(refused(404, "node abc not found").unwrap(), None);
-        assert!(refused(404, "page not found").is_err());
-        assert!(refused(503, "The swarm does not have a leader.").is_err());
-        assert!(interpret("abc", "", Ok(json!({}))).is_err());
-        assert!(interpret("abc", "", Ok(json!({"ID": "abc"}))).is_err());
+        assert!(lacks(&json!([]), "abc") && lacks(&json!([{"ID": "abcd"}]), "abc"));
+        assert!(!lacks(&json!([{"ID": "abc"}]), "abc") && !lacks(&json!({}), "abc"));
+        assert!(interpret("abc", "", &json!({})).is_err());
+        assert!(interpret("abc", "", &json!({"ID": "abc"})).is_err());
 
         let node = json!({"ID": "abc", "Spec": {"Role": "manager"},
             "Status": {"State": "ready", "Addr": "0.0.0.0"}, "ManagerStatus": {"Addr": "10.0.0.1:2377"}});
         let addresses = vec![IpAddr::from([10, 0, 0, 1])];
         let expected =
             ListedNode { name: String::new(), is_manager: true, is_ready: true, addresses };
-        assert_eq!(interpret("abc", "", Ok(node.clone())).unwrap(), Some(expected));
-        assert_eq!(interpret("ab", "", Ok(node)).unwrap(), None);
+        assert_eq!(interpret("abc", "", &node).unwrap(), Some(expected));
+        assert_eq!(interpret("ab", "", &node).unwrap(), None);
     }
 }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    Container as Record, NetworkContext, PortBinding, Restrictions, Rules, Scope, Service, Side,
+    Container as Record, NetworkContext, PortBindings, Restrictions, Rules, Scope, Service, Side,
     Subnet, is_workload_name,
 };
 use portolan_provider::{Labels, is_rule_label};
 
-use super::{Finding, NetnsLocation, network::Networks, plain, service::STACK_LABEL, task};
+use super::{
+    Finding, NetnsLocation, bindings, network::Networks, plain, service::STACK_LABEL, task,
+};
 use crate::observed::{Container, ContainerState, Observed};
 
 /// Parts of the names of runtimes whose containers have a kernel of their own.
@@ -28,7 +30,7 @@ pub struct NamedContainer {
     /// Set for a task of a Swarm: the rules in the container's own labels, which count while its service is unknown.
     pub swarm_rules: Option<Rules>,
     /// The ports that the engine publishes for the container.
-    pub bindings: Vec<PortBinding>,
+    pub bindings: PortBindings,
     /// The restrictions in the container's own labels, which count while no node declares its service.
     pub restrictions: Restrictions,
 }
@@ -121,7 +123,7 @@ pub(super) fn named(
         place: task::place(container)?,
         network: NetworkContext { subnets, published: container.published.clone() },
         swarm_rules,
-        bindings: container.bindings.clone(),
+        bindings: bindings::of(container, &observed.networks),
         restrictions: own_restrictions(container).unwrap_or_default(),
         is_placeholder: container.name.starts_with("nomad_init_")
             || container.name.ends_with("-infra"),

@@ -50,7 +50,7 @@ pub(super) fn judge(
     // Refusing the image's labels is always allowed.
     let may_accept = container.of_swarm || !policy.ignores(IMAGE_LABELS);
     let answer = image_labels_accepted(container).filter(|accepts| !accepts || may_accept);
-    let with_image = answer.unwrap_or(policy.source == LabelSource::Images);
+    let with_image = policy.takes_image_labels(answer);
     // Keep the Swarm's labels. They are only read if the Swarm started the container.
     let counts = |name: &str, text: &str| {
         // `off` leaves the rules, and the labels by which other programs name the container.
@@ -125,6 +125,11 @@ pub(super) fn is_unproven(container: &Container, policy: &LabelPolicy) -> bool {
 }
 
 impl LabelPolicy {
+    /// Returns true if the labels of an image count for a container with this [`image_labels_setting`].
+    pub(crate) fn takes_image_labels(&self, setting: Option<bool>) -> bool {
+        setting.unwrap_or(self.source == LabelSource::Images)
+    }
+
     /// Returns true if the operator does not allow a label.
     fn ignores(&self, name: &str) -> bool {
         let name = name.strip_prefix(LABEL_PREFIX).and_then(|name| name.split('.').next());
@@ -162,9 +167,15 @@ fn is_own(container: &Container, name: &str, text: &str) -> bool {
 
 /// Returns the container's own setting for the labels of its image. `None` if there is none.
 fn image_labels_accepted(container: &Container) -> Option<bool> {
-    let mut labels = container.labels.iter();
-    let (_, text) =
-        labels.find(|(name, text)| is_image_labels(name) && is_own(container, name, text))?;
+    let labels = container.labels.iter().map(|(name, text)| (name.as_str(), text.as_str()));
+    image_labels_setting(labels.filter(|(name, text)| is_own(container, name, text)))
+}
+
+/// Returns the value of `portolan.image_labels` among the labels that were set on a container itself.
+pub(crate) fn image_labels_setting<'a>(
+    mut own: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Option<bool> {
+    let (_, text) = own.find(|(name, _)| is_image_labels(name))?;
     text.trim().parse().ok()
 }
 

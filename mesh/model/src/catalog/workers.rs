@@ -74,6 +74,12 @@ impl<'a> Filter<'a> {
                 }
                 _ => true,
             });
+            for (id, most) in self.verdicts.lowered_weights.get(node).into_iter().flatten() {
+                let record = owner.to_mut().records.get_mut(&RecordKey::Task(id.clone()));
+                if let Some(Held::Task(task)) = record {
+                    Arc::make_mut(task).weight = task.weight.min(*most);
+                }
+            }
         }
         outcome.has_twins = self.separate_twins(&mut owners);
         (outcome.incumbents, outcome.lost_claims) = (contests.valid, contests.lost);

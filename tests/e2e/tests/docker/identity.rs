@@ -129,6 +129,8 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
     let refused = cluster.try_cli(2, &["task", "add", "web", "--address", "10.77.0.13"])?;
     ensure!(refused.stderr.contains("needs a manager"), "{}", refused.stderr);
 
+    weights_from_images_are_no_lies(&mut cluster)?;
+
     cluster.steal(2)?;
     cluster.wait_served("web", 1)?;
     cluster.cli(2, &["task", "add", "web", "--address", "10.77.0.13"])?;
@@ -154,4 +156,31 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
     cluster.docker(0, "node rm --force n3")?;
     cluster.docker(0, "service rm real")?;
     (0..2).try_for_each(|node| cluster.wait_no_problem(node))
+}
+
+/// Checks the two ways in which a worker takes a weight from an image. The manager knows only of the first.
+fn weights_from_images_are_no_lies(cluster: &mut Cluster) -> Result<()> {
+    let image = r#"{"Cmd":["httpd","-f"],"Labels":{"portolan.weight":"3"}}"#;
+    cluster.load_programs(&[], &[("weighted:1", image)])?;
+    cluster.stop_agent(2, PATIENCE)?;
+    cluster.start_agent_with(2, &["--labels", "images"])?;
+    cluster.wait_ready()?;
+    let create = "service create -d --constraint node.hostname==n3";
+    let accepts = "--container-label portolan.image-labels=true";
+    cluster.docker(0, &format!("{create} --name known -p 8084:80 {accepts} weighted:1"))?;
+    cluster.docker(0, &format!("{create} --name unknown -p 8085:80 weighted:1"))?;
+    for node in 0..2 {
+        cluster.wait_for(node, "the weights", &["tasks"], |tasks| {
+            let weight = |name: &str| {
+                Some(rows(tasks).find(|task| task["service"] == name)?["weight"].clone())
+            };
+            weight("known") == Some(3.into()) && weight("unknown") == Some(1.into())
+        })?;
+        let findings = cluster.findings(node)?.join("\n");
+        ensure!(findings.matches("weight_unconfirmed").count() == 1, "{findings}");
+        ensure!(!findings.contains("worker_distrusted"), "{findings}");
+    }
+    cluster.wait_served("unknown", 1)?;
+    cluster.docker(0, "service rm known unknown")?;
+    cluster.wait_for(0, "one task", &["tasks"], |tasks| rows(tasks).count() == 1).map(drop)
 }

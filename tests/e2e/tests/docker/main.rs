@@ -8,6 +8,7 @@ mod allow_list;
 mod answered;
 mod bans;
 mod dns;
+mod gateway_modes;
 mod global_service;
 mod identity;
 mod labels;

@@ -78,6 +78,18 @@ pub(crate) fn a_canary_gets_its_share_at_the_port_and_by_name(cluster: &mut Clus
         })
     };
     has_green(10)?;
+    // Asking for the map makes each node read its counters.
+    let warning = || {
+        cluster.cli(0, &["map"])?;
+        let explained = cluster.cli(0, &["explain", "old"])?;
+        anyhow::Ok(explained.contains("no share of the calls from caller to port 80"))
+    };
+    wait_until(DOCKER, "the map has the calls by name", || {
+        Ok(cluster.json(0, &["map"])?.to_string().contains(r#""to":"new""#).then_some(()))
+    })?;
+    ensure!(!warning()?, "calls by name count as direct");
+    cluster.docker(1, "exec caller wget -qO- http://tasks.old/page")?;
+    wait_until(DOCKER, "a direct call is reported", || Ok(warning()?.then_some(())))?;
     let tasks = cluster.docker(0, "service ps -q new")?;
     cluster.docker(0, "service update -d --label-add portolan.share=100% new")?;
     has_green(40)?;

@@ -6,7 +6,7 @@ use portolan_api::{BanRow, ExplainedClient};
 use portolan_firewall::Family;
 use portolan_plane::Way;
 
-use super::Report;
+use super::{Report, UNKNOWN_BINDING};
 use crate::{
     list::{Carrier, Entrance, Role},
     verdict::{Restriction, Verdict},
@@ -47,6 +47,18 @@ impl Report<'_> {
             } else if entrance.carrier.hides_clients() {
                 client.hidden.push(frontend.to_string());
             }
+        }
+        for (owner, ports) in &self.status.unknown_ports {
+            let restriction = if !client.bans.is_empty() {
+                Restriction::Ban
+            } else if !owner.restrictions.allows(ip) {
+                Restriction::Allow
+            } else {
+                continue;
+            };
+            let name = restriction.name();
+            let port = format!("port {ports} of {}", owner.name);
+            client.not_enforced.push(format!("{port}: {name} not enforced: {UNKNOWN_BINDING}"));
         }
         client
     }

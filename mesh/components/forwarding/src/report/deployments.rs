@@ -51,6 +51,16 @@ impl Report<'_> {
                 "put both services on the same networks, with the same `endpoint_mode`",
             ));
         }
+        // Only a manager sees the labels of other programs.
+        let mut of_swarm = self.cx.known().into_iter().flat_map(|known| &known.observed.services);
+        if of_swarm
+            .any(|service| service.id == primary.id.as_str() && service.has_traefik_on_tasks())
+        {
+            gaps.push((
+                "Traefik's requests, which go to the tasks' own addresses".to_owned(),
+                "give that service the label `traefik.swarm.lbswarm=true`, and let Traefik keep no idle connections (docs/deployments.md#a-canary-behind-a-proxy)",
+            ));
+        }
         let is_without_task = self.cx.snapshot.tasks_of(&primary.id).next().is_none();
         if !primary.docker_vips.is_empty() && is_without_task {
             gaps.push((

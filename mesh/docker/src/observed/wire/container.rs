@@ -8,7 +8,9 @@ use portolan_provider::LABEL_PREFIX;
 use serde::Deserialize;
 
 use super::amount;
-use crate::observed::{Container, ContainerNetwork, ContainerState, Health, Pod, time::unix_ms};
+use crate::observed::{
+    Binding, Container, ContainerNetwork, ContainerState, Health, Pod, time::unix_ms,
+};
 
 /// An entry of the list of containers.
 #[derive(Deserialize, Default)]
@@ -95,7 +97,7 @@ struct HostConfig {
 #[serde(default, rename_all = "PascalCase")]
 pub(in crate::observed) struct NetworkSettings {
     sandbox_key: PathBuf,
-    ports: BTreeMap<String, Vec<Binding>>,
+    ports: BTreeMap<String, Vec<HostSide>>,
     pub(in crate::observed) networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -136,7 +138,7 @@ impl EndpointSettings {
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
-struct Binding {
+struct HostSide {
     host_ip: String,
     host_port: String,
 }
@@ -151,7 +153,7 @@ fn target(port: &str) -> Option<(u16, Protocol)> {
 }
 
 /// Returns the ports that have bindings on the node.
-fn published(ports: &BTreeMap<String, Vec<Binding>>) -> Vec<PublishedPort> {
+fn published(ports: &BTreeMap<String, Vec<HostSide>>) -> Vec<PublishedPort> {
     let bound = ports.iter().filter_map(|(port, bindings)| {
         let (target, protocol) = target(port)?;
         Some(PublishedPort::new(bindings.first()?.host_port.parse().unwrap_or(0), target, protocol))
@@ -160,19 +162,28 @@ fn published(ports: &BTreeMap<String, Vec<Binding>>) -> Vec<PublishedPort> {
 }
 
 /// Returns all bindings. Docker lists one for each IP version, while Podman writes `0.0.0.0` for both.
-fn bindings(ports: &BTreeMap<String, Vec<Binding>>, of_podman: bool) -> Vec<PortBinding> {
-    let all = ports.iter().flat_map(|(port, bindings)| {
-        bindings.iter().filter_map(move |binding| {
-            let address = binding.host_ip.parse::<IpAddr>().ok();
-            Some(PortBinding {
-                protocol: target(port)?.1,
-                port: binding.host_port.parse().ok()?,
-                address: address.filter(|ip| !(of_podman && ip.is_ipv4() && ip.is_unspecified())),
-                has_listener: true,
-            })
+fn bindings(ports: &BTreeMap<String, Vec<HostSide>>, of_podman: bool) -> Vec<Binding> {
+    let all = ports.iter().flat_map(|(port, sides)| {
+        sides.iter().map(move |side| {
+            binding(port, side, of_podman).unwrap_or_else(|| Binding::Unknown(port.clone()))
         })
     });
     all.collect()
+}
+
+fn binding(port: &str, side: &HostSide, of_podman: bool) -> Option<Binding> {
+    let (target, protocol) = target(port)?;
+    let address = side.host_ip.parse::<IpAddr>().ok();
+    if side.host_port.is_empty() {
+        return Some(Binding::Routed { protocol, target, is_ipv6: address?.is_ipv6() });
+    }
+    let binding = PortBinding {
+        protocol,
+        port: side.host_port.parse().ok()?,
+        address: address.filter(|ip| !(of_podman && ip.is_ipv4() && ip.is_unspecified())),
+        has_listener: true,
+    };
+    Some(Binding::OnNode { binding, target })
 }
 
 /// Returns the ports that Nomad maps by CNI, of which the engine knows nothing.
@@ -194,11 +205,14 @@ impl From<Inspected> for Container {
             && container.config.labels.contains_key(crate::NOMAD_LABEL)
         {
             published.extend(nomad_ports(&container.config.env));
-            bindings.extend(nomad_ports(&container.config.env).map(|port| PortBinding {
-                protocol: port.protocol,
-                port: port.published,
-                address: None,
-                has_listener: false,
+            bindings.extend(nomad_ports(&container.config.env).map(|port| Binding::OnNode {
+                binding: PortBinding {
+                    protocol: port.protocol,
+                    port: port.published,
+                    address: None,
+                    has_listener: false,
+                },
+                target: port.target,
             }));
         }
         let state = container.state;
@@ -232,6 +246,7 @@ impl From<Inspected> for Container {
             runtime: container.host_config.runtime,
             published,
             bindings,
+            of_podman: container.of_podman,
             networks: container
                 .network_settings
                 .networks

@@ -179,6 +179,13 @@ pub(in crate::observed) struct Task {
 struct TaskStatus {
     state: String,
     err: String,
+    container_status: ContainerStatus,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct ContainerStatus {
+    exit_code: i64,
 }
 
 impl From<Task> for SwarmTask {
@@ -191,6 +198,9 @@ impl From<Task> for SwarmTask {
             state: progress(&task.status.state),
             desired: progress(&task.desired_state),
             created_ms: unix_ms(&task.created_at).unwrap_or_default(),
+            // A task that Swarm has stopped is `shutdown`, whatever its exit code.
+            has_crashed: task.status.state == "failed"
+                && task.status.container_status.exit_code > 0,
             error: Some(task.status.err).filter(|error| !error.is_empty()),
             image: task.spec.container_spec.image,
         }

@@ -124,11 +124,9 @@ fn has_crashed_twice<'a>(tasks: impl Iterator<Item = &'a SwarmTask>) -> bool {
     let (Some(newest), Some(last)) = (all.first(), ended.next()) else { return false };
     let before =
         ended.find(|it| it.slot == last.slot && (it.slot.is_some() || it.node == last.node));
-    let has_exited =
-        |task: &SwarmTask| task.error.as_ref().is_some_and(|it| it.contains("non-zero exit"));
     newest.id != last.id
         && before.is_some_and(|it| {
-            has_exited(it) && has_exited(last) && newest.created_ms - it.created_ms < LOOP_MS
+            it.has_crashed && last.has_crashed && newest.created_ms - it.created_ms < LOOP_MS
         })
 }
 
@@ -148,7 +146,8 @@ mod tests {
     fn task(second: u32, state: &str, error: &str) -> SwarmTask {
         read(json!({
             "ID": second.to_string(), "ServiceID": "web", "DesiredState": "running",
-            "CreatedAt": format!("2026-01-01T00:00:{second:02}Z"), "Status": {"State": state, "Err": error},
+            "CreatedAt": format!("2026-01-01T00:00:{second:02}Z"), 
+            "Status": {"State": state, "Err": error, "ContainerStatus": {"ExitCode": u8::from(state == "failed")}},
         }))
         .unwrap()
     }

@@ -1,0 +1,81 @@
+//! Finds the addresses at which clients reach the published ports of a container.
+//!
+//! Docker's bridge networks have a gateway mode for each IP version. With `nat`, a port of the node leads to the container.
+//! With `routed`, clients dial the container's own address. With `nat-unprotected` both ways are open, and `isolated`
+//! publishes nothing. Even with `nat`, the direct way is open before Docker 28, on the network's trusted interfaces, and
+//! with the daemon's `allow-direct-routing`, which its API does not show.
+
+use std::net::IpAddr;
+
+use portolan_model::{DirectPort, PortBindings};
+
+use crate::observed::{Binding, Container, DockerNetwork};
+
+const OPTION_PREFIX: &str = "com.docker.network.bridge.";
+/// The most characters of a port that is only shown.
+const MAX_SHOWN: usize = 32;
+
+/// Returns the bindings of a container. None that the engine lists is dropped.
+pub(super) fn of(container: &Container, networks: &[DockerNetwork]) -> PortBindings {
+    let addresses = bridge_addresses(container, networks);
+    let mut all = PortBindings::default();
+    for binding in &container.bindings {
+        match *binding {
+            Binding::OnNode { binding, target } => {
+                all.on_node.push(binding);
+                // Podman lets the containers of different networks call each other at their own addresses.
+                let direct = addresses.iter().filter(|_| !container.of_podman);
+                all.direct.extend(direct.map(|&(address, is_open)| DirectPort {
+                    protocol: binding.protocol,
+                    port: target,
+                    address,
+                    is_open,
+                }));
+            }
+            Binding::Routed { protocol, target, is_ipv6 } => {
+                let known = all.direct.len();
+                let routed = addresses.iter().filter(|(address, _)| address.is_ipv6() == is_ipv6);
+                all.direct.extend(routed.map(|&(address, _)| DirectPort {
+                    protocol,
+                    port: target,
+                    address,
+                    is_open: true,
+                }));
+                // The engine does not list the address of a Swarm's task on `docker_gwbridge`.
+                if all.direct.len() == known {
+                    all.unknown.push(format!("{target}/{protocol}"));
+                }
+            }
+            Binding::Unknown(ref port) => {
+                all.unknown.push(port.escape_default().take(MAX_SHOWN).collect());
+            }
+        }
+    }
+    // Of two entries for one port, the open one stays.
+    all.direct.sort_by_key(|port| (port.address, port.protocol, port.port, !port.is_open));
+    all.direct.dedup_by_key(|port| (port.address, port.protocol, port.port));
+    all.unknown.dedup();
+    all
+}
+
+/// Returns the container's addresses on bridges, each with true if the network's options let outside clients reach it.
+fn bridge_addresses(container: &Container, networks: &[DockerNetwork]) -> Vec<(IpAddr, bool)> {
+    let mut all = Vec::new();
+    for endpoint in &container.networks {
+        let network = networks.iter().find(|network| network.id == endpoint.id);
+        if let Some(network) = network.filter(|network| network.driver == "bridge") {
+            let addresses = endpoint.subnets.iter().map(|(subnet, _)| subnet.ip());
+            all.extend(addresses.map(|address| (address, is_open(network, address))));
+        }
+    }
+    all
+}
+
+fn is_open(network: &DockerNetwork, address: IpAddr) -> bool {
+    let option =
+        |name| network.options.get(&format!("{OPTION_PREFIX}{name}")).map_or("", String::as_str);
+    let mode = option(if address.is_ipv6() { "gateway_mode_ipv6" } else { "gateway_mode_ipv4" });
+    // A mode that is unknown here counts as open.
+    let is_protected = ["", "nat", "isolated"].contains(&mode);
+    !network.internal && (!is_protected || !option("trusted_host_interfaces").is_empty())
+}
