@@ -10,6 +10,7 @@
  * All helpers exist since Linux 5.10, and no atomic operation returns a value (Linux 5.12). The fast path needs newer
  * kernels, but these programs run without it. */
 #include "docker_vips.h"
+#include "internet.h"
 
 /* After this pause, a socket's datagrams to a VIP may go to another task. */
 #define UDP_IDLE 30000000000ull
@@ -101,7 +102,7 @@ static __always_inline __be32 connect(struct bpf_sock_addr *ctx, __be32 ip)
 		/* `dialled_vip` sets the network only for a container on one of Docker's overlay networks. */
 		if (udp)
 			note_direct(ctx, ip);
-		else if (at.overlay)
+		else if (at.overlay && !is_internet4(ip))
 			count_call(&not_by_vip, ctx, ip);
 		return 0;
 	}

@@ -4,6 +4,7 @@
  * The program counts in every namespace except the node's, because a container connects before the agent knows of it. Linux 5.15
  * is the first that tells such a program its namespace. */
 #include "map.h"
+#include "internet.h"
 
 struct bpf_sock_ops {
 	__u32 op, args[4], family;
@@ -27,9 +28,7 @@ static __always_inline int is_internet(const struct address *peer)
 {
 	if (peer->word[0] || peer->word[1] || peer->word[2] != MAPPED)
 		return ntohl(peer->word[0]) >> 29 == 1;
-	__u32 ip = ntohl(peer->word[3]), first = ip >> 24;
-	return first && first != 10 && first != 127 && first < 224 && ip >> 22 != 0x191 && ip >> 16 != 0xa9fe &&
-	       ip >> 20 != 0xac1 && ip >> 16 != 0xc0a8 && ip != 0xa83f8110;
+	return is_internet4(peer->word[3]);
 }
 
 /* Describes a socket as an outgoing one. Returns 0 if it does not count. */

@@ -3,25 +3,28 @@
 use crate::observed::SwarmService;
 
 impl SwarmService {
-    /// Returns true if the service has labels for Traefik that make it call the tasks' own addresses.
-    pub fn has_traefik_on_tasks(&self) -> bool {
-        let mut has_labels = false;
-        for (name, text) in &self.labels {
-            // Traefik ignores the case of names.
-            let name = name.to_ascii_lowercase();
-            let Some(name) = name.strip_prefix("traefik.") else { continue };
-            let avoids_tasks = match name {
-                "enable" => !is_true(text),
-                // The second name is that of Traefik 2.
-                "swarm.lbswarm" | "docker.lbswarm" => is_true(text) && !self.dnsrr,
-                _ => name.ends_with(".loadbalancer.server.url"),
-            };
-            if avoids_tasks {
-                return false;
-            }
-            has_labels = true;
+    /// Returns what the service lacks, if it has labels for Traefik that make it call the tasks' own addresses.
+    pub fn lack_for_traefik(&self) -> Option<&'static str> {
+        // Traefik ignores the case of names.
+        let labels = self.labels.iter().filter_map(|(name, text)| {
+            Some((name.to_ascii_lowercase().strip_prefix("traefik.")?.to_owned(), text))
+        });
+        let labels: Vec<(String, &String)> = labels.collect();
+        let avoids_tasks = |(name, text): &(String, &String)| match name.as_str() {
+            "enable" => !is_true(text),
+            "swarm.lbswarm" | "docker.lbswarm" => is_true(text) && !self.dnsrr,
+            _ => name.ends_with(".loadbalancer.server.url"),
+        };
+        if labels.is_empty() || labels.iter().any(avoids_tasks) {
+            None
+        } else if self.dnsrr {
+            Some("`endpoint_mode: vip` and Traefik's label `lbswarm`")
+        } else if labels.iter().any(|(name, _)| name.starts_with("docker.")) {
+            // Traefik drops a service that has labels of both kinds.
+            Some("the label `traefik.docker.lbswarm=true`")
+        } else {
+            Some("the label `traefik.swarm.lbswarm=true`")
         }
-        has_labels
     }
 }
 
@@ -39,19 +42,21 @@ mod tests {
 
     #[test]
     fn traefik_calls_tasks_unless_a_label_says_otherwise() {
-        for (label, text, calls_tasks) in [
-            ("traefik.enable", "true", true),
-            ("traefik.swarm.lbswarm", "false", true),
-            ("traefik.enable", "false", false),
-            ("traefik.swarm.lbswarm", "true", false),
-            ("traefik.docker.LBSwarm", "1", false),
-            ("traefik.http.services.a.loadbalancer.server.url", "http://a", false),
+        let lacks = |name| Some(format!("the label `traefik.{name}.lbswarm=true`"));
+        for (label, text, expected) in [
+            ("traefik.enable", "true", lacks("swarm")),
+            ("traefik.swarm.lbswarm", "false", lacks("swarm")),
+            ("traefik.docker.network", "back", lacks("docker")),
+            ("traefik.enable", "false", None),
+            ("traefik.swarm.lbswarm", "true", None),
+            ("traefik.docker.LBSwarm", "1", None),
+            ("traefik.http.services.a.loadbalancer.server.url", "http://a", None),
         ] {
             let labels = json!({"traefik.http.routers.a.rule": "Host(`a`)", label: text});
             let service: SwarmService =
                 read(json!({"ID": "a", "Spec": {"Labels": labels}})).unwrap();
-            assert_eq!(service.has_traefik_on_tasks(), calls_tasks, "{labels}");
+            assert_eq!(service.lack_for_traefik(), expected.as_deref(), "{labels}");
         }
-        assert!(!read::<SwarmService>(json!({"ID": "a"})).unwrap().has_traefik_on_tasks());
+        assert_eq!(read::<SwarmService>(json!({"ID": "a"})).unwrap().lack_for_traefik(), None);
     }
 }

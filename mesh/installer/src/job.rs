@@ -146,9 +146,13 @@ pub(super) async fn run<'n, T: DeserializeOwned>(
     if !rejected.is_empty() {
         let bare = finish::<IgnoredAny>(manager, &spec.bare_job(), &rejected, timeout).await?;
         for (node, outcome) in bare {
-            if let Err(NoAnswer::Rejected(error)) = outcome {
-                outcomes.insert(node, Err(NoAnswer::NoImage(error)));
-            }
+            let reason = match outcome {
+                Err(NoAnswer::Rejected(error)) => NoAnswer::NoImage(error),
+                // The cause of the rejection is still unknown.
+                Err(reason) if reason.is_late() => reason,
+                _ => continue,
+            };
+            outcomes.insert(node, Err(reason));
         }
     }
     Ok(nodes.iter().filter_map(|node| Some((*node, outcomes.remove(&node.id)?))).collect())

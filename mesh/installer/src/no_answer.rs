@@ -66,6 +66,16 @@ impl NoAnswer {
         }
     }
 
+    /// Corrects the reason of a node that is known to have the image.
+    pub(super) fn with_image(self) -> Self {
+        match self {
+            // Docker rejects every container, for example on a full disk.
+            Self::NoImage(error) => Self::Rejected(error),
+            Self::Pulling => Self::Late("its Docker still waits for a registry".to_owned()),
+            other => other,
+        }
+    }
+
     /// Returns true if more time might have brought an answer.
     pub(super) const fn is_late(&self) -> bool {
         matches!(self, Self::Late(_) | Self::Pulling)
@@ -83,7 +93,7 @@ impl fmt::Display for NoAnswer {
             Self::OldImage => f.write_str("the image is too old for `portolan swarm`"),
             Self::Failed(reason) => f.write_str(reason),
             Self::Pulling => f.write_str(
-                "no answer in time (Docker still tries to pull the image); give the node the image with `docker load`, or more time with --timeout",
+                "no answer in time (Docker still tries to pull the image); use `docker load` if the node lacks the image, and otherwise a longer --timeout",
             ),
             Self::Late(state) => {
                 write!(f, "no answer in time ({state}); --timeout gives more time")

@@ -51,16 +51,28 @@ pub(super) async fn check<'a>(
         identify.chain(["--peers".to_owned()]).chain(addresses(active.iter().copied())).collect();
     let timeout = args.target.timeout;
 
-    // The copy comes first, because a node that lacks the image may keep the check waiting until the timeout.
+    // The nodes that have this build for certain, and those that ssh has not reached.
+    let mut holders = Vec::new();
     let mut unreached = Vec::new();
-    if let Some(user) = args.ssh.as_deref().filter(|_| image.build.is_some() && !image.is_own) {
+    if image.build.is_some() {
         let own = manager.own_id().await?;
         let mut others = active.clone();
         others.retain(|node| node.id != own && image.runs_on(&node.architecture));
-        unreached = ssh::copy(manager, image, &others, user, timeout).await?;
+        holders.push(own);
+        // The copy comes first, because a node that lacks the image may keep the check waiting until the timeout.
+        if let Some(user) = args.ssh.as_deref().filter(|_| !image.is_own) {
+            unreached = ssh::copy(manager, image, &others, user, timeout).await?;
+            others.retain(|node| unreached.iter().all(|other| other.id != node.id));
+            holders.extend(others.iter().map(|node| node.id.clone()));
+        }
     }
     let outcomes =
         job::run::<Checked>(manager, spec, ("check", &options), &active, timeout).await?;
+    let outcomes = outcomes.into_iter().map(|(node, outcome)| {
+        let has_image = holders.contains(&node.id);
+        (node, if has_image { outcome.map_err(NoAnswer::with_image) } else { outcome })
+    });
+    let outcomes: Outcomes<'a> = outcomes.collect();
     // A node may have the image although ssh has failed.
     let lacking = lacking_image(&outcomes, image);
     unreached.retain(|node| lacking.iter().any(|(other, _)| other.id == node.id));
@@ -155,7 +167,7 @@ fn lacking_image<'a>(
             }
             Err(NoAnswer::NoImage(error)) => format!("its Docker says: {error}"),
             // No registry has this image, so the pull cannot succeed.
-            Err(NoAnswer::Pulling) if is_local => "its Docker still waits for a registry".into(),
+            Err(NoAnswer::Pulling) if is_local => "its Docker still waits for a registry; if it has the image, --timeout gives more time".into(),
             // The manager's copy may be a newer one.
             Err(NoAnswer::OldImage) if is_local && has_run_elsewhere => {
                 "it has an older image of that name".into()
@@ -326,6 +338,9 @@ mod tests {
         let local = Image { build: Some("00".into()), ..Image::default() };
         assert_eq!(lacking_image(&outcomes, &local).len(), 1);
         assert!(lacking_image(&outcomes, &Image::default()).is_empty());
+        for reason in [NoAnswer::Pulling, NoAnswer::NoImage("no space left".into())] {
+            assert!(lacking_image(&[(&nodes[0], Err(reason.with_image()))], &local).is_empty());
+        }
         let error = sort(outcomes, &Image::default(), &BTreeMap::new()).unwrap_err().to_string();
         assert!(error.starts_with("no answer from a;"), "{error}");
     }

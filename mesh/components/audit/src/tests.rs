@@ -180,6 +180,8 @@ fn a_weight_that_may_come_from_the_image_is_lowered_without_blame() {
     manager.publish(&[]);
     manager.publish(&[task("right", "web", 8)]);
     assert_eq!(manager.worker.lowered_weights(), lowered, "before the next answer");
+    other.publish(&[task("next", "web", 9)]);
+    assert_eq!(other.worker.lowered_weights(), [("next".parse().unwrap(), 1)].into());
     manager.swarm.get_mut(&id).unwrap().max_weight = u16::MAX;
     manager.ask();
     assert_eq!(manager.worker.lowered_weights(), BTreeMap::new());

@@ -349,6 +349,14 @@ impl Worker {
             lowered
                 .retain(|id, most| self.claims.get(id).is_some_and(|claim| claim.weight > *most));
         }
+        // Otherwise a worker could end its task, and draw the clients again with each successor until that is checked.
+        if self.is_open && self.max_weights.values().any(|most| *most < u16::MAX) {
+            let unchecked =
+                self.claims.iter().filter(|(_, claim)| claim.status == Status::Unchecked);
+            for (id, _) in unchecked.filter(|(_, claim)| claim.weight > 1) {
+                lowered.entry(id.clone()).or_insert(1);
+            }
+        }
         lowered
     }
 

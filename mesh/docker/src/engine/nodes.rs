@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_swarms_own_word_says_that_a_node_is_gone() {
+    fn an_answer_counts_only_if_it_is_about_the_node() {
         assert!(lacks(&json!([]), "abc") && lacks(&json!([{"ID": "abcd"}]), "abc"));
         assert!(!lacks(&json!([{"ID": "abc"}]), "abc") && !lacks(&json!({}), "abc"));
         assert!(interpret("abc", "", &json!({})).is_err());

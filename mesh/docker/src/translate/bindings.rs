@@ -34,7 +34,9 @@ pub(super) fn of(container: &Container, networks: &[DockerNetwork]) -> PortBindi
             }
             Binding::Routed { protocol, target, is_ipv6 } => {
                 let known = all.direct.len();
-                let routed = addresses.iter().filter(|(address, _)| address.is_ipv6() == is_ipv6);
+                let routed = addresses
+                    .iter()
+                    .filter(|(address, is_open)| *is_open && address.is_ipv6() == is_ipv6);
                 all.direct.extend(routed.map(|&(address, _)| DirectPort {
                     protocol,
                     port: target,
@@ -51,9 +53,8 @@ pub(super) fn of(container: &Container, networks: &[DockerNetwork]) -> PortBindi
             }
         }
     }
-    // Of two entries for one port, the open one stays.
-    all.direct.sort_by_key(|port| (port.address, port.protocol, port.port, !port.is_open));
-    all.direct.dedup_by_key(|port| (port.address, port.protocol, port.port));
+    all.direct.sort();
+    all.direct.dedup();
     all.unknown.dedup();
     all
 }

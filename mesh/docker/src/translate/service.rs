@@ -142,7 +142,8 @@ fn ports(
             Err(error) => {
                 let error = error.to_string();
                 let (message, remedy) = error.rsplit_once("; ").unwrap_or((&error, "remove it"));
-                complain("ports", &format!("{text}: {message}"), remedy);
+                let effect = "so bans and restrictions may not hold at this port";
+                complain("ports", &format!("{text}: {message}, {effect}"), remedy);
             }
         }
     }

@@ -11,4 +11,5 @@ mod away;
 mod changes;
 mod fake;
 mod labels;
+mod nodes;
 mod slow;

@@ -170,7 +170,7 @@ fn a_protocol_that_is_not_supported_is_told_and_the_other_ports_are_served() {
     assert!(services(&wanted).contains("ranged 9000-9003:90-93/tcp Vip"));
     assert!(
         diagnostics(&wanted).contains(
-            &"service ranged: ports: 9100:94/sctp: sctp is not supported; publish tcp or udp"
+            &"service ranged: ports: 9100:94/sctp: sctp is not supported, so bans and restrictions may not hold at this port; publish tcp or udp"
                 .to_owned()
         )
     );

@@ -20,7 +20,7 @@ impl Report<'_> {
                     "the clients that enter at {}, whose agents know no canaries",
                     older.join(", ")
                 );
-                gaps.push((gap, "upgrade these agents"));
+                gaps.push((gap, "upgrade these agents".to_owned()));
             }
             all.extend(gaps.into_iter().map(|(gap, remedy)| {
                 let observed =
@@ -37,7 +37,7 @@ impl Report<'_> {
     }
 
     /// Returns the connections of a primary that do not reach a canary from this node, each with a remedy.
-    fn gaps(&self, canary: &Service, primary: &Service) -> Vec<(String, &'static str)> {
+    fn gaps(&self, canary: &Service, primary: &Service) -> Vec<(String, String)> {
         let mut gaps = Vec::new();
         let is_shared =
             primary.networks.iter().all(|it| canary.networks.iter().any(|own| own.name == it.name))
@@ -49,16 +49,6 @@ impl Report<'_> {
             gaps.push((
                 "the calls by name on a network where it has no virtual address".to_owned(),
                 "put both services on the same networks, with the same `endpoint_mode`",
-            ));
-        }
-        // Only a manager sees the labels of other programs.
-        let mut of_swarm = self.cx.known().into_iter().flat_map(|known| &known.observed.services);
-        if of_swarm
-            .any(|service| service.id == primary.id.as_str() && service.has_traefik_on_tasks())
-        {
-            gaps.push((
-                "Traefik's requests, which go to the tasks' own addresses".to_owned(),
-                "give that service the label `traefik.swarm.lbswarm=true`, and let Traefik keep no idle connections (docs/deployments.md#a-canary-behind-a-proxy)",
             ));
         }
         let is_without_task = self.cx.snapshot.tasks_of(&primary.id).next().is_none();
@@ -93,6 +83,19 @@ impl Report<'_> {
                 "set `docker_vips = \"always\"` (docs/between-services.md)",
             ));
         }
-        gaps
+        let gaps = gaps.into_iter().map(|(gap, remedy)| (gap, remedy.to_owned()));
+        gaps.chain(self.gap_of_traefik(primary)).collect()
+    }
+
+    /// Returns the gap that a primary's labels for Traefik cause. Only a manager sees them.
+    fn gap_of_traefik(&self, primary: &Service) -> Option<(String, String)> {
+        let mut of_swarm = self.cx.known()?.observed.services.iter();
+        let lack =
+            of_swarm.find(|service| service.id == primary.id.as_str())?.lack_for_traefik()?;
+        let remedy = format!(
+            "give {} {lack}, and let Traefik keep no idle connections (docs/deployments.md#a-canary-behind-a-proxy)",
+            primary.name
+        );
+        Some(("Traefik's requests, which go to the tasks' own addresses".to_owned(), remedy))
     }
 }
