@@ -1,13 +1,15 @@
 //! The state directories that released versions wrote. `stored/RELEASE` has one of each, and the services that the
 //! release listed with it. From 5d6d6446 on, it also has the identities, and the state of a second member. From
-//! 3b041830 on, it has bans and remembered rules.
+//! 3b041830 on, it has bans and remembered rules. From 129f0d4d on, it has a journal of bans, block lists, an exemption,
+//! a canary, the ports of a container, events, a cordon, and restricted workers.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, rows};
+use portolan_e2e::{Cluster, Options, PATIENCE, rows};
+use portolan_testbed::wait_until;
 use serde_json::Value;
 
 /// Returns true if `new` has everything that `old` has.
@@ -31,6 +33,7 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
         ("5d6d6446", true),
         ("c872df73", true),
         ("3b041830", true),
+        ("129f0d4d", true),
     ] {
         let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored").join(release);
         let states = &["state", "state-of-n2"][..=usize::from(has_identities)];
@@ -50,6 +53,13 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
         }
         let state = cluster.file(0, "state");
         cluster.wait_ready()?;
+        if stored.join("lists.json").exists() {
+            // This comes first, because a node forgets the ports of a missing container after a minute.
+            keeps_the_ports_of_its_container(&cluster)?;
+            keeps_its_lists_and_exemptions(&cluster, &stored)?;
+            keeps_its_cordon_and_restriction(&cluster)?;
+            keeps_its_events(&cluster, &stored)?;
+        }
         if has_identities {
             keeps_its_identities(&cluster, &stored)?;
         }
@@ -67,12 +77,16 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
         }
         // This answers once the agent has saved its state.
         cluster.cli(0, &["node", "activate"])?;
-        let (before, now) =
-            (read(&stored.join("state/node.json"))?, read(&state.join("node.json"))?);
+        let mut before = read(&stored.join("state/node.json"))?;
+        let now = read(&state.join("node.json"))?;
+        // The container is gone, and its task and its service with it.
+        if let Some(tasks) = before["tasks"].as_object_mut() {
+            tasks.retain(|_, task| task["docker"].is_null());
+        }
         for part in ["networks", "slices", "tasks"] {
             ensure!(contains(&now[part], &before[part]), "{release}: {part}: {:#}", now[part]);
         }
-        for service in ["shop_web", "shop_db"] {
+        for service in ["shop_web", "shop_web_next", "shop_db"] {
             ensure!(
                 contains(&now["services"][service], &before["services"][service]),
                 "{release}: {now:#}"
@@ -91,10 +105,17 @@ fn keeps_its_identities(cluster: &Cluster, stored: &Path) -> Result<()> {
             .all(|part| contains(&now[part], &before[part]))
     })?;
     ensure!(cluster.wait_holder([10, 77, 0, 200].into())? == 1, "the floating address has moved");
-    cluster.cli(1, &["node", "demote", "n1"])?;
-    cluster.wait_for(0, "the signature of n2", &["identity"], |now| {
-        now["nodes"][0]["signer"] == false
-    })?;
+    if before["nodes"][1]["signer"] == true {
+        cluster.cli(1, &["node", "demote", "n1"])?;
+        cluster.wait_for(0, "the signature of n2", &["identity"], |now| {
+            now["nodes"][0]["signer"] == false
+        })?;
+    } else {
+        cluster.cli(0, &["node", "promote", "n2"])?;
+        cluster.wait_for(1, "the signature of n1", &["identity"], |now| {
+            now["nodes"][1]["signer"] == true
+        })?;
+    }
     let (before, now) = (stored.join("state"), cluster.file(0, "state"));
     let key =
         |state: &Path| anyhow::Ok(read(&state.join("identity.json"))?["membership"]["key"].clone());
@@ -115,5 +136,64 @@ fn keeps_its_bans_and_rules(cluster: &Cluster, stored: &Path) -> Result<()> {
         before["services"]["shop_db"]["rules"].is_object() && contains(&now, &before),
         "{now:#}"
     );
+    Ok(())
+}
+
+/// Checks that the allow list of a container's port holds, although no engine lists the container.
+fn keeps_the_ports_of_its_container(cluster: &Cluster) -> Result<()> {
+    wait_until(PATIENCE, "the filter has the stored port", || {
+        let table =
+            cluster.node(0).output("nft list table inet portolan_docker".split(' '))?.stdout;
+        ensure!(table.contains("8200") && table.contains("192.0.2.0/24"), "{table}");
+        Ok(Some(()))
+    })
+}
+
+fn keeps_its_lists_and_exemptions(cluster: &Cluster, stored: &Path) -> Result<()> {
+    let exemptions = read(&stored.join("exemptions.json"))?;
+    let lists = read(&stored.join("lists.json"))?;
+    let without_age = |lists: &Value| -> Vec<[Value; 3]> {
+        let fields = ["name", "entries", "node"];
+        rows(lists).map(|list| fields.map(|field| list[field].clone())).collect()
+    };
+    let entries: f64 = rows(&lists).filter_map(|list| list["entries"].as_f64()).sum();
+    for node in 0..2 {
+        let now = cluster.json(node, &["bans", "--exempt"])?;
+        ensure!(contains(&now, &exemptions), "{now:#}");
+        let now = cluster.json(node, &["bans", "--lists"])?;
+        ensure!(without_age(&now) == without_age(&lists), "{now:#}");
+        // The ledger only names a list. Its entries come from a file of their own.
+        wait_until(PATIENCE, "the entries of the lists are applied", || {
+            let applied = cluster.metric(node, "portolan_block_list_entries", &[])?;
+            Ok(applied.total_cmp(&entries).is_eq().then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
+fn keeps_its_cordon_and_restriction(cluster: &Cluster) -> Result<()> {
+    for node in 0..2 {
+        cluster.wait_for(node, "only n1 is cordoned", &["nodes"], |nodes| {
+            nodes[0]["cordoned"] == true && nodes[1]["cordoned"] == false
+        })?;
+        let identities = cluster.json(node, &["identity"])?;
+        ensure!(identities["restricts_workers"] == true, "{identities:#}");
+    }
+    let output = cluster.try_cli(1, &["ban", "192.0.2.128/25"])?;
+    ensure!(!output.status.success() && output.stderr.contains("manager"), "{output:?}");
+    Ok(())
+}
+
+/// Checks that the nodes tell each event that the release has listed, with the same witnesses.
+fn keeps_its_events(cluster: &Cluster, stored: &Path) -> Result<()> {
+    let before = read(&stored.join("events.json"))?;
+    let now = cluster.json(0, &["events", "--since", "2020-01-01T00:00:00Z"])?;
+    ensure!(
+        rows(&before["events"]).count() > 0 && rows(&now["unanswered"]).count() == 0,
+        "{now:#}"
+    );
+    for event in rows(&before["events"]) {
+        ensure!(rows(&now["events"]).any(|told| contains(told, event)), "{event} is lost: {now:#}");
+    }
     Ok(())
 }
