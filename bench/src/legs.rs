@@ -17,7 +17,7 @@ use crate::{
     pairs::{Pairs, Ratio, median},
     server::Server,
     services::number_after,
-    table::{Ratios, cell, origin, print_block, table},
+    table::{Ratios, cell, origin, print_block, table, version},
 };
 
 /// The ports whose task runs on the other node, and on the entry node.
@@ -44,7 +44,8 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     let previous = env::var("PORTOLAN_PREVIOUS")
         .context("PORTOLAN_PREVIOUS has to name the earlier program")?;
     let both = [Contender::start(&binary()?)?, Contender::start(previous.as_ref())?];
-    times(Pairs { turns: pairs.turns.div_ceil(8), ..pairs }, &both)?;
+    let release = version(previous.as_ref())?;
+    times(Pairs { turns: pairs.turns.div_ceil(8), ..pairs }, &both, &release)?;
     let [new, old] = &both;
     let mut rows = Ratios::new(&MEASURES);
     rows.add("no bans", pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?);
@@ -64,10 +65,10 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     new.cluster.cli(ENTRY, &["ban", "--list", "full", "-f", &list.display().to_string()])?;
     let full = pairs.compare(&MEASURES, new.at(FAR_PORT), old.at(FAR_PORT))?;
     rows.add("the same, and a block list of 200,000", full);
-    rows.print("bans", "share of the rate of 0.4")
+    rows.print("bans", &format!("share of the rate of {release}"))
 }
 
-fn times(pairs: Pairs, [new, old]: &[Contender; 2]) -> Result<()> {
+fn times(pairs: Pairs, [new, old]: &[Contender; 2], release: &str) -> Result<()> {
     let _enabled = enable_stats(Stats::RunTime)?;
     let mut rows = Vec::new();
     for (name, port, node, program) in LEGS {
@@ -89,8 +90,8 @@ fn times(pairs: Pairs, [new, old]: &[Contender; 2]) -> Result<()> {
         }
         rows.push(row);
     }
-    let head =
-        ["part of the path", "requests", "relative to 0.4", "connections", "relative to 0.4"];
+    let relative = format!("relative to {release}");
+    let head = ["part of the path", "requests", &relative, "connections", &relative];
     print_block("legs", &format!("{}\n{}\n", table(&head, rows), origin()?));
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! The tables of the results, in Markdown.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use portolan_testbed::binary;
 
 use crate::{
@@ -79,8 +79,7 @@ pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) 
 
 /// Returns a sentence that names the program, the kernel and the CPU.
 pub(crate) fn origin() -> Result<String> {
-    let version = String::from_utf8(Command::new(binary()?).arg("--version").output()?.stdout)?;
-    let version = version.split_whitespace().nth(1).unwrap_or_default();
+    let version = version(&binary()?)?;
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let kernel: Vec<&str> = kernel.split('.').take(2).collect();
     let cpus = fs::read_to_string("/proc/cpuinfo")?;
@@ -90,6 +89,13 @@ pub(crate) fn origin() -> Result<String> {
         kernel.join("."),
         cpu.map_or("unknown CPU", |it| it.1)
     ))
+}
+
+/// Returns the version that a `portolan` prints, such as `0.5.0`.
+pub(crate) fn version(program: &Path) -> Result<String> {
+    let printed = String::from_utf8(Command::new(program).arg("--version").output()?.stdout)?;
+    let version = printed.split_whitespace().nth(1);
+    version.map(str::to_owned).with_context(|| format!("{} prints no version", program.display()))
 }
 
 /// Prints lines between the marks by which `bench/run` finds their place in the docs.

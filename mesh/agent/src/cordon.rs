@@ -2,7 +2,7 @@
 
 use peers::Request;
 use portolan_api::SetCordon;
-use portolan_model::{Capability, HostServices, NodeId, NodeState, Snapshot};
+use portolan_model::{HostServices, NodeId, Snapshot};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -49,9 +49,6 @@ pub(crate) async fn set(
     };
     if id != snapshot.me {
         snapshot.needs_signer(OTHER_NODE)?;
-    }
-    if !node.has(Capability::Deployments) {
-        return Err(format!("the agent of {} is too old for this; upgrade it", node.name));
     }
     if snapshot.is_drained(&id)
         && !shared.view().members.get(&id).is_some_and(|it| it.state.is_active())
@@ -134,16 +131,14 @@ fn port_left_behind(snapshot: &Snapshot, node: NodeId) -> Option<String> {
     })
 }
 
-/// Returns true if a node other than `except` says that it is ready. An older agent cannot say so, and counts while it is up.
+/// Returns true if a node other than `except` says that it is ready.
 async fn has_other_ready(shared: &Shared, snapshot: &Snapshot, except: NodeId) -> bool {
     let view = shared.view();
-    let others = snapshot.nodes.iter().filter(|(id, _)| **id != except && !snapshot.is_drained(id));
-    let asked = others.map(async |(id, node)| match view.members.get(id) {
+    let others = snapshot.nodes.keys().filter(|id| **id != except && !snapshot.is_drained(id));
+    let asked = others.map(async |id| match view.members.get(id) {
         _ if *id == snapshot.me => readiness::obstacles(shared).is_empty(),
-        Some(member) if node.has(Capability::Deployments) => {
-            shared.peers.ask(member, &ReadyRequest).await == Ok(true)
-        }
-        member => node.state != NodeState::Leaving && member.is_some_and(|it| it.state.is_active()),
+        Some(member) => shared.peers.ask(member, &ReadyRequest).await == Ok(true),
+        None => false,
     });
     peers::fan_out(asked).await.contains(&true)
 }

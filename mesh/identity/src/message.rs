@@ -38,7 +38,7 @@ impl Stage {
 
 /// The last command about the powers of workers. Of two, the greater one counts.
 ///
-/// It is no statement, because agents of 0.4 could not read a roster with it. A node takes it only from a signer.
+/// It is no statement of the roster. A node takes it only from a signer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Restriction {
     /// The time of the command in Unix milliseconds, and more than that of any earlier one.
@@ -131,7 +131,7 @@ pub enum Reply {
     Exchange(Exchange),
     /// The sender is a member, or is about to become a signer. Contains the whole log.
     Admitted(Vec<Statement>),
-    /// The same in a cluster that restricts its workers. An agent of 0.4 cannot read this, and so stays out.
+    /// The same in a cluster that restricts its workers.
     AdmittedWithRestriction(Vec<Statement>, Restriction),
     /// The sender's key was removed. Another key may be admitted.
     Removed,

@@ -19,9 +19,7 @@ use crate::{
     port_test, ports,
     preflight::{self, Plan},
     preview::Preview,
-    repair,
-    restrictions::{self, Before},
-    rollout, selection,
+    repair, restrictions, rollout, selection,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
     version,
@@ -58,27 +56,11 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         given_back.push(format!("IPVS is not loaded on {lacking}, so the ports that are left to Swarm's mesh do not answer there"));
     }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
-    let is_old_image = outcomes
-        .iter()
-        .any(|(_, it)| it.as_ref().is_ok_and(|it| version::is_before_0_5(&it.version)));
-    ensure!(
-        !is_old_image || args.only.is_empty() && !args.restrict_workers,
-        "the version in {} knows neither --only nor --restrict-workers; leave them out",
-        image.name
-    );
-    // A service that was deployed by hand does not tell its version.
-    let has_old_agents = old.as_ref().is_some_and(|old| version::is_before_0_5(old.version()));
-    let goes_back = is_old_image && old.is_some() && !has_old_agents;
-    let before = if old.is_some() { Before::OlderAgents } else { Before::Docker };
     if args.target.dry_run {
-        let restrictions = match (goes_back, is_old_image) {
-            (true, _) => restrictions::way_back(&swarm.1),
-            (false, true) => Vec::new(),
-            (false, false) => restrictions::closures(&swarm.1, before)
-                .into_iter()
-                .map(|it| format!("This restriction would hold: {it}"))
-                .collect(),
-        };
+        let restrictions = restrictions::closures(&swarm.1)
+            .into_iter()
+            .map(|line| format!("This restriction would hold: {line}"))
+            .collect();
         let spec =
             &wanted_spec(old.as_ref(), args, &image, plan.as_ref().unwrap_or(&Plan::default()))?;
         let (installed, nodes, running, outcomes, swarm) =
@@ -101,7 +83,6 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
             swarm,
             given_back,
             restrictions,
-            is_old_image,
         }
         .show(verdict);
     }
@@ -112,17 +93,15 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         "name more services",
     )
     .await?;
-    // Agents from 0.5 on enforce the same restrictions.
     let may_enforce_more = match &old {
         None => true,
-        Some(_) if is_old_image => false,
+        // A service that was deployed by hand does not tell its version.
         Some(old) if old.version().is_empty() => old.image() != spec.image(),
-        Some(_) => has_old_agents,
+        // The check of the nodes lets an unsupported service pass if none of its agents runs.
+        Some(old) => version::is_unsupported(old.version()),
     };
-    if goes_back {
-        restrictions::confirm_way_back(&swarm.1).await?;
-    } else if may_enforce_more {
-        restrictions::confirm_closures(&swarm.1, before).await?;
+    if may_enforce_more {
+        restrictions::confirm_closures(&swarm.1).await?;
     }
 
     let service = deploy(&manager, args, &image, &plan).await?;
@@ -183,7 +162,6 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if (args.restrict_workers || is_restricted) && is_missing {
         identities::restrict(&manager, &deployed, &fit, args.target.timeout).await?;
     } else if !is_restricted
-        && !is_old_image
         && deployed.wants_identities()
         && fit.iter().any(|node| !node.is_manager)
     {
@@ -196,7 +174,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         attempt != Some(Attempt::Unfinished),
         "{runs}, but the switch to encryption has not finished; run the command again, or with --no-encryption to stay in clear text"
     );
-    if let Some(line) = selection::describe(deployed.selection()).filter(|_| !is_old_image) {
+    if let Some(line) = selection::describe(deployed.selection()) {
         say(&line);
     }
     let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };

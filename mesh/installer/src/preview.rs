@@ -30,10 +30,8 @@ pub(super) struct Preview<'a> {
     pub(super) swarm: &'a (Observed, DesiredState),
     /// The services that `--only` would give back to Docker.
     pub(super) given_back: Vec<String>,
-    /// The restrictions that would begin or end.
+    /// The restrictions that would hold.
     pub(super) restrictions: Vec<String>,
-    /// True if the image has version 0.4, which does not know `--only`.
-    pub(super) is_old_image: bool,
 }
 
 impl Preview<'_> {
@@ -191,9 +189,7 @@ impl Preview<'_> {
 
     fn notes(&self) -> Vec<String> {
         let (_, wanted) = self.swarm;
-        let mut notes = Vec::from_iter(selection::describe(
-            self.spec.selection().filter(|_| !self.is_old_image),
-        ));
+        let mut notes = Vec::from_iter(selection::describe(self.spec.selection()));
         notes.extend(self.given_back.iter().cloned());
         let published = wanted.services.iter().filter(|it| !it.service.ports.is_empty());
         let published: Vec<&str> = published.map(|it| it.service.name.as_str()).collect();

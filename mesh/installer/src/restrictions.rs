@@ -36,42 +36,14 @@ pub(super) struct NodeChanges {
     ports_without_mesh: BTreeSet<String>,
 }
 
-/// What serves the ports until this version does.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Before {
-    /// Docker alone, which enforces no label.
-    Docker,
-    /// Agents of 0.4, which enforce rules, limits, and the allow lists of the ports that they serve.
-    OlderAgents,
-}
-
 /// Prints the services that this version closes to some clients. In a terminal, it asks before it goes on.
-pub(super) async fn confirm_closures(wanted: &DesiredState, before: Before) -> Result<()> {
+pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
     confirm(
         "This version enforces restrictions that may close ports which are open now:",
-        closures(wanted, before),
+        closures(wanted),
         "correct or remove these labels",
     )
     .await
-}
-
-/// Prints what ends with the return to 0.4. In a terminal, it asks before it goes on.
-pub(super) async fn confirm_way_back(wanted: &DesiredState) -> Result<()> {
-    let remedy = "protect these ports in another way";
-    confirm("Going back to version 0.4 has these effects:", way_back(wanted), remedy).await
-}
-
-/// Returns what ends with the return to 0.4.
-pub(super) fn way_back(wanted: &DesiredState) -> Vec<String> {
-    let opened = closures(wanted, Before::OlderAgents)
-        .into_iter()
-        .map(|it| format!("This restriction ends: {it}"));
-    let general = [
-        "`portolan.allow` ends for the ports of `docker run -p`; `docker ps -f label=portolan.allow` lists them on each node",
-        "Holds, canaries, cordons, exemptions, --only and the restriction of workers end",
-        "Any block list would stay, and 0.4 cannot lift it; first take the steps under \"Go back to 0.4\" in CHANGELOG.md",
-    ];
-    opened.chain(general.map(str::to_owned)).collect()
 }
 
 /// Prints some lines, if there are any. In a terminal, it asks before it goes on.
@@ -220,16 +192,14 @@ pub(super) async fn services(
     Ok((observed, wanted))
 }
 
-/// Returns the restrictions that this version enforces, and that did not hold before.
-pub(super) fn closures(wanted: &DesiredState, before: Before) -> Vec<String> {
+/// Returns the restrictions that the agents enforce, and Docker alone does not.
+pub(super) fn closures(wanted: &DesiredState) -> Vec<String> {
     let misread = wanted.diagnostics.iter().filter(|it| it.diagnostic.shuts_out);
     let mut lines: Vec<String> = misread.map(|it| it.diagnostic.to_string()).collect();
     for service in declared(wanted) {
         let (name, asked) = (&service.name, service.restrictions());
-        let is_first = before == Before::Docker;
-        let own_ports = service.ports.iter().filter(|_| is_first);
         let ports: BTreeSet<&PublishedPort> =
-            own_ports.chain(dockers_ports(wanted, service)).collect();
+            service.ports.iter().chain(dockers_ports(wanted, service)).collect();
         let ports = Vec::from_iter(ports);
         if !asked.allow.is_empty() && !ports.is_empty() {
             let clients = match &asked.allow {
@@ -238,10 +208,10 @@ pub(super) fn closures(wanted: &DesiredState, before: Before) -> Vec<String> {
             };
             lines.push(format!("service {name}: {clients} can reach {}", joined(&ports)));
         }
-        if is_first && !service.limits.is_none() && !service.ports.is_empty() {
+        if !service.limits.is_none() && !service.ports.is_empty() {
             lines.push(format!("service {name}: clients above its limits are refused"));
         }
-        if is_first && service.rules.as_ref().is_some_and(|rules| !rules.audit) {
+        if service.rules.as_ref().is_some_and(|rules| !rules.audit) {
             lines.push(format!("service {name}: calls that its rules do not allow are refused"));
         }
         if asked.requires_client_address {
@@ -332,25 +302,19 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_names_the_services_that_it_closes() {
-        let lines = closures(&swarm().1, Before::OlderAgents);
+    fn an_installation_names_the_services_that_it_closes() {
+        let lines = closures(&swarm().1);
         assert!(
             lines[0].starts_with("service typo: ") && lines[0].contains("every client"),
             "{lines:?}"
         );
-        assert_eq!(lines[1..], ["service db: only 127.0.0.1/32 can reach 5432:80/tcp"]);
-    }
-
-    #[test]
-    fn a_first_installation_also_names_the_allow_lists_of_ingress_ports() {
-        let right = "service right: only 192.0.2.0/24 can reach 8080:80/tcp";
-        assert!(closures(&swarm().1, Before::Docker).contains(&right.to_owned()));
-    }
-
-    #[test]
-    fn the_way_back_names_the_restrictions_that_end() {
-        let ends = "This restriction ends: service db: only 127.0.0.1/32 can reach 5432:80/tcp";
-        assert!(way_back(&swarm().1).contains(&ends.to_owned()));
+        for line in [
+            "service db: only 127.0.0.1/32 can reach 5432:80/tcp",
+            "service right: only 192.0.2.0/24 can reach 8080:80/tcp",
+            "service private: calls that its rules do not allow are refused",
+        ] {
+            assert!(lines.contains(&line.to_owned()), "{lines:?}");
+        }
     }
 
     #[test]

@@ -12,19 +12,13 @@ use serde_json::Value;
 use crate::{clean::agents, spec::Spec};
 
 /// The oldest version with which this one works in one cluster.
-const OLDEST_SUPPORTED: [u64; 2] = [0, 4];
+const OLDEST_SUPPORTED: [u64; 2] = [0, 5];
 /// The wait for the node's agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the numbers with which a version begins.
 pub(super) fn numbers(version: &str) -> Vec<u64> {
     version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
-}
-
-/// Returns true if a version is known, and lacks the restrictions and the options that came with 0.5.
-pub(super) fn is_before_0_5(version: &str) -> bool {
-    let numbers = numbers(version);
-    !numbers.is_empty() && numbers < vec![0, 5]
 }
 
 /// Returns true if a version is known, and older than the oldest supported one.
@@ -66,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_running_members_before_0_4_stop_an_upgrade() {
+    fn only_running_members_before_0_5_stop_an_upgrade() {
         for (version, membership, is_refused) in [
-            ("0.3.0", "alive", true),
+            ("0.4.0", "alive", true),
             ("0.1.0", "suspect", true),
-            ("0.2.0", "down", false),
-            ("0.4.0", "alive", false),
+            ("0.4.0", "down", false),
+            ("0.5.0", "alive", false),
             ("0.10.1-rc1", "alive", false),
             ("", "alive", false),
         ] {

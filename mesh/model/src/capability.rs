@@ -4,8 +4,8 @@ use crate::Node;
 
 /// Something that other nodes may rely on only if an agent lists it in its record.
 ///
-/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 8,
-/// but agents of 0.4 still look for them.
+/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 12,
+/// but agents of 0.5 still look for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     /// With direct server return, the node sends the replies of a flow that has passed a gate back through it.
@@ -67,8 +67,8 @@ impl Node {
         self.capabilities.as_ref().is_some_and(|listed| listed.contains(&(capability as u32)))
     }
 
-    /// Returns false for an agent that is older than 0.4. This version does not work with those.
+    /// Returns false for an agent that is older than 0.5. This version does not work with those.
     pub fn is_supported(&self) -> bool {
-        self.has(Capability::PacedTests)
+        self.has(Capability::Roles)
     }
 }

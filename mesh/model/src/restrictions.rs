@@ -71,7 +71,7 @@ impl PortBindings {
 }
 
 impl Restrictions {
-    /// Returns the value of `allow` that lets nobody in. An empty list allows everybody, also to agents of 0.4. This
+    /// Returns the value of `allow` that lets nobody in. An empty list allows everybody. This
     /// list has only the broadcast address, which no kernel accepts as a source.
     pub fn nobody() -> Vec<IpNetwork> {
         vec![IpAddr::V4(Ipv4Addr::BROADCAST).into()]

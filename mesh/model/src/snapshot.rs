@@ -13,9 +13,8 @@ use ipnetwork::Ipv4Network;
 use serde::Serialize;
 
 use crate::{
-    AddressView, CanaryLinks, Capability, Container, Endpoint, Network, NetworkName, Node, NodeId,
-    Placement, Protocol, PublishedPort, Roles, Service, ServiceId, Slice, Standing, Task, TaskId,
-    TaskState,
+    AddressView, CanaryLinks, Container, Endpoint, Network, NetworkName, Node, NodeId, Placement,
+    Protocol, PublishedPort, Roles, Service, ServiceId, Slice, Standing, Task, TaskId, TaskState,
 };
 
 /// A reason why an object cannot be served as declared, as a message for its user.
@@ -269,14 +268,10 @@ impl Snapshot {
         tasks.any(|it| it.state == TaskState::Healthy && it.task.weight > 0 && listens(&it.task))
     }
 
-    /// Returns true if a service should have a healthy task. A Swarm's service without ports may be a job that has finished, and
-    /// managers of 0.4 do not say which services are scaled to 0.
+    /// Returns true if a service should have a healthy task. A Swarm's service without ports may be a job that has finished.
     pub fn expects_task(&self, view: &ServiceView) -> bool {
-        let tells_scale = |id| self.node(id).is_some_and(|it| it.has(Capability::Deployments));
-        let is_wanted = view.service.is_of_swarm()
-            && !view.ports.is_empty()
-            && !view.declared_by.is_empty()
-            && view.declared_by.iter().all(tells_scale);
+        let is_wanted =
+            view.service.is_of_swarm() && !view.ports.is_empty() && !view.declared_by.is_empty();
         !view.service.is_scaled_to_zero && (is_wanted || !view.tasks.is_empty())
     }
 

@@ -1,7 +1,7 @@
 //! The target ports of a Swarm's tasks. Swarm replaces the tasks of a service whose ports change, and each keeps the targets
 //! with which it was started. Docker does not tell these, so the node remembers them.
 
-use portolan_model::{Capability, Labelled, Protocol, PublishedPort, TaskState};
+use portolan_model::{Labelled, Protocol, PublishedPort, TaskState};
 
 use crate::{Node, state::LocalTask};
 
@@ -22,11 +22,8 @@ impl Node {
         if !self.settled {
             return;
         }
-        // Agents of 0.4 dial the service's targets, so the probes have to tell them which tasks listen there.
-        let is_understood =
-            self.snapshot.all_nodes().all(|(_, it)| it.has(Capability::Deployments));
         let changed = self.state.tasks.values().filter_map(|task| {
-            let ports = if is_understood { self.next_ports(task)? } else { Vec::new() };
+            let ports = self.next_ports(task)?;
             (ports != task.ports).then(|| (task.id.clone(), ports))
         });
         for (id, ports) in changed.collect::<Vec<_>>() {

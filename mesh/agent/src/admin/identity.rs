@@ -17,7 +17,6 @@ use portolan_identity::{
     Role, RosterError,
     repair::{Repair, Survey},
 };
-use portolan_model::Capability;
 
 use super::refusal::{Answer, Body, Refusal, ask};
 use crate::{runner::Command, shared::Shared, views::Facts};
@@ -76,14 +75,10 @@ async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
         let error = "this node has not heard from its cluster yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
     }
-    let old = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Roles));
-    let mut lines: Vec<String> = old
-        .map(|(_, it)| {
-            format!(
-                "node {}: its agent of version {} would not obey; upgrade it",
-                it.name, it.version
-            )
-        })
+    // Such an agent would go on believing all workers.
+    let unsupported = snapshot.all_nodes().filter(|(_, node)| !node.is_supported());
+    let mut lines: Vec<String> = unsupported
+        .map(|(_, node)| format!("node {}: its version is older than 0.5; upgrade it", node.name))
         .collect();
     let mut voided = ask(shared, Command::ListVoided).await?.unwrap_or_default();
     voided.extend(shared.components.clients.beyond_workers());

@@ -136,11 +136,11 @@ fn a_node_has_the_capabilities_that_it_lists() {
     assert_eq!(received(&unlisted), [false; 3]);
     assert!(own.is_supported() && !unlisted.is_supported());
     assert!(
-        Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8]),
-        "agents of 0.4 read these"
+        Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]),
+        "agents of 0.5 read these"
     );
-    let of_0_3 = Node { capabilities: Some((0..=5).collect()), ..unlisted.clone() };
-    assert!(!of_0_3.is_supported());
+    let of_0_4 = Node { capabilities: Some((0..=8).collect()), ..unlisted.clone() };
+    assert!(!of_0_4.is_supported());
     assert_eq!(received(&own), [true; 3]);
     assert_eq!(received(&later), [false, true, false]);
 }

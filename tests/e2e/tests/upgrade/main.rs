@@ -1,4 +1,6 @@
-//! Two versions of the agent in one cluster, as during an upgrade.
+//! Two versions of the agent in one cluster, as during an upgrade. Both may have the same version number.
+
+mod features;
 
 use std::{
     env,
@@ -15,7 +17,7 @@ use portolan_e2e::{
     matrix::Running,
     stream::{PacedStream, connect, echo, echo_server},
 };
-use portolan_testbed::{Load, LoadOptions, Protocol, binary, output_within, wait_until};
+use portolan_testbed::{Engine, Load, LoadOptions, Protocol, binary, output_within, wait_until};
 use serde_json::Value;
 
 /// The container of a node's agent, for the shell.
@@ -55,7 +57,7 @@ fn nodes_are_upgraded_one_by_one_under_load() -> Result<()> {
         replace_agent(&mut cluster, node, &binary()?)?;
         if node == 0 {
             both_versions_answer_each_other(&cluster)?;
-            both_versions_share_bans(&cluster)?;
+            features::both_versions_share_bans(&cluster)?;
         }
     }
     cluster.wait_for(2, "the ban", &["bans"], |bans| bans[0]["range"] == "192.0.2.7/32")?;
@@ -95,7 +97,7 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
     let create = "service create -d -q --no-resolve-image";
     cluster.docker(0, &format!("{create} --name web --replicas 2 -p 8080:80 web:blue"))?;
     cluster.docker(0, &format!("{create} --name echo -p 9000:90 web:blue nc -ll -p 90 -e cat"))?;
-    sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install"))?;
+    sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install --restrict-workers"))?;
 
     // The installation puts its own program on the manager.
     let ask = |command: &str| -> Result<Value> {
@@ -122,31 +124,42 @@ fn the_service_of_a_swarm_is_upgraded_under_load() -> Result<()> {
     let (identities, encryption) = (ask("identity")?, ask("encryption")?);
     ensure!(identities["nodes"].as_array().is_some_and(|nodes| nodes.len() == 2), "{identities}");
 
-    let printed = sh(manager, &format!("{DOCKER_RUN} {IMAGE} swarm install"))?;
-    ensure!(
-        printed.contains("Updating the service") && printed.contains("runs on 2 of 2 nodes"),
-        "{printed}"
-    );
-    ensure!(printed.lines().filter(|line| line.ends_with(", fast path")).count() == 2, "{printed}");
-    for engine in engines {
-        let image = sh(engine, &format!("docker inspect -f '{{{{.Config.Image}}}}' {AGENT}"))?;
-        ensure!(image.trim() == IMAGE, "{image}");
+    // Each installer also deploys the image of the other version.
+    for (installer, image) in [(IMAGE, IMAGE), (IMAGE, OLD), (OLD, IMAGE)] {
+        replace_service(engines, installer, image)
+            .with_context(|| format!("the installer of {installer} deploys {image}"))?;
     }
-    sh(
-        manager,
-        &format!(
-            "cmp /proc/$(docker inspect -f '{{{{.State.Pid}}}}' {AGENT})/root/bin/portolan /usr/local/bin/portolan"
-        ),
-    )?;
     let now = ask("identity")?;
     let keys = |list: &Value| [0, 1].map(|node| list["nodes"][node]["key"].clone());
     ensure!(now["cluster"] == identities["cluster"] && keys(&now) == keys(&identities), "{now}");
-    ensure!(ask("encryption")?["state"] == encryption["state"], "{printed}");
+    ensure!(now["restricts_workers"] == true, "{now}");
+    ensure!(ask("encryption")?["state"] == encryption["state"]);
     for stream in streams {
         stream.goes_on(20)?;
         stream.stop()?;
     }
     loads.into_iter().try_for_each(|load| load.stop()?.without_failures().map(drop))
+}
+
+/// Runs the installer of one image, and checks that both nodes and the manager's program then come from `image`.
+fn replace_service(engines: [&Engine; 2], installer: &str, image: &str) -> Result<()> {
+    let [manager, _] = engines;
+    let option = if installer == image { String::new() } else { format!("--image {image}") };
+    let printed = sh(manager, &format!("{DOCKER_RUN} {installer} swarm install {option}"))?;
+    ensure!(
+        printed.contains("Updating the service") && printed.contains("runs on 2 of 2 nodes"),
+        "{printed}"
+    );
+    ensure!(printed.lines().filter(|line| line.ends_with(", fast path")).count() == 2, "{printed}");
+    let problems = installation::try_sh(manager, "/usr/local/bin/portolan problems --format json")?;
+    let found = problems.stdout;
+    ensure!(found.contains("answered") && !found.contains("worker_distrusted"), "{found}");
+    for engine in engines {
+        let running = sh(engine, &format!("docker inspect -f '{{{{.Config.Image}}}}' {AGENT}"))?;
+        ensure!(running.trim() == image, "{running}");
+    }
+    let pid = format!("$(docker inspect -f '{{{{.State.Pid}}}}' {AGENT})");
+    sh(manager, &format!("cmp /proc/{pid}/root/bin/portolan /usr/local/bin/portolan")).map(drop)
 }
 
 #[test]
@@ -274,61 +287,4 @@ fn a_worker_tells_the_end_of_rules_from_the_end_of_a_service_under_an_earlier_ma
     opened.wait_table(false)?;
     ensure!(removed.has_table()?);
     Ok(())
-}
-
-/// Only n1 has the new version. Leaves one ban.
-fn both_versions_share_bans(cluster: &Cluster) -> Result<()> {
-    for (node, line) in [
-        (0, "ban 192.0.2.7 192.0.2.8"),
-        (1, "ban 192.0.2.9"),
-        (1, "unban 192.0.2.8"),
-        (0, "unban 192.0.2.9"),
-    ] {
-        let changed = cluster.try_cli(node, &line.split(' ').collect::<Vec<_>>())?.success()?;
-        ensure!(changed.stderr.is_empty(), "{changed:?}");
-    }
-    for node in 0..3 {
-        cluster.wait_for(node, "one ban", &["bans"], |bans| {
-            bans[0].is_object() && bans[1].is_null()
-        })?;
-    }
-    let exempted = cluster.try_cli(0, &["ban", "--exempt", "192.0.2.1"])?.success()?;
-    ensure!(exempted.stderr.contains("member n2: its agent knows neither"), "{exempted:?}");
-    wait_until(PATIENCE, "the older agents are reported", || {
-        Ok(cluster.findings(0)?.iter().any(|it| it.contains("nor exemptions")).then_some(()))
-    })?;
-    cluster.cli(0, &["unban", "--exempt", "192.0.2.1"]).map(drop)
-}
-
-#[test]
-#[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
-fn workers_are_restricted_only_without_earlier_agents() -> Result<()> {
-    let previous = path_in("PORTOLAN_PREVIOUS")?;
-    let mut cluster = Cluster::prepare("limit", Options::nodes(2))?;
-    cluster.install(0, &binary()?)?;
-    cluster.install(1, &previous)?;
-    (0..2).try_for_each(|node| cluster.start_agent(node))?;
-    cluster.wait_ready()?;
-    cluster.cli(0, &["identity", "on"])?;
-    let refused = cluster.try_cli(0, &["identity", "restrict", "on"])?;
-    ensure!(refused.stderr.contains("node n2: its agent of version 0.4"), "{}", refused.stderr);
-
-    let start = |cluster: &mut Cluster, node, program: &Path| {
-        cluster.kill_agent(node)?;
-        cluster.install(node, program)?;
-        cluster.start_agent(node)?;
-        cluster.wait_ready()
-    };
-    start(&mut cluster, 1, &binary()?)?;
-    wait_until(PATIENCE, "the restriction", || {
-        cluster.cli(0, &["identity", "restrict", "on"]).map(Some)
-    })?;
-    start(&mut cluster, 1, &previous)?;
-    cluster.wait_problem(0, "does not know that workers are restricted")?;
-    // The state of a signer that has restricted its workers opens in the earlier version.
-    start(&mut cluster, 0, &previous)?;
-    cluster.apply(1, &stack("web", 8080))?;
-    cluster
-        .wait_for(0, "the worker's service", &["services"], |it| it[0]["name"] == "web")
-        .map(drop)
 }
