@@ -5,7 +5,7 @@ use portolan_e2e::{Cluster, Options};
 
 #[test]
 fn a_cluster_in_clear_text_remembers_that_encryption_is_turned_off() -> Result<()> {
-    let mut cluster = Cluster::start("off", Options::nodes(2))?;
+    let mut cluster = Cluster::start("off", Options::nodes(3))?;
     ensure!(cluster.json(0, &["encryption"])?["turned_off"] == false);
     ensure!(cluster.json(1, &["encryption", "off"])?["turned_off"] == true);
     let is_off =
@@ -20,6 +20,7 @@ fn a_cluster_in_clear_text_remembers_that_encryption_is_turned_off() -> Result<(
         if has_wireguard.success() { "overlay: on" } else { "this kernel has no WireGuard" };
     let printed = output.stdout + &output.stderr;
     ensure!(printed.contains(expected), "{printed}");
+    ensure!(has_wireguard.success() || printed.matches(expected).count() == 3, "{printed}");
     ensure!(output.status.code() == Some(i32::from(!has_wireguard.success())), "{printed}");
     ensure!(cluster.json(0, &["encryption"])?["turned_off"] == false);
     Ok(())

@@ -12,6 +12,8 @@ pub(super) const PREPARATION_TIMEOUT: Duration = Duration::from_mins(3);
 /// The same for packets, once all nodes are prepared. A first handshake may fail, the kernel repeats it after 5 s, and a
 /// node may try two endpoints.
 const PACKET_TIMEOUT: Duration = Duration::from_secs(20);
+/// The wait for the nodes that still prepare, once one has found that it cannot encrypt. They may have the same cause.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The rounds without progress after which packets count as lost. Each sends them once, and slow nodes take long for one.
 const ROUNDS: u32 = 15;
 /// The longest trial. The commands wait longer.
@@ -47,14 +49,20 @@ impl Progress {
         let stalled = now.saturating_sub(self.best_at);
         let are_lost = preparing == 0 && stalled >= PACKET_TIMEOUT && self.rounds_since >= ROUNDS;
         let limit = if is_hurried { PACKET_TIMEOUT } else { TRIAL_TIMEOUT };
-        if !(state.1 == 0 || is_final || are_lost || stalled >= PREPARATION_TIMEOUT || now >= limit)
+        let is_hopeless = is_final && (preparing == 0 || stalled >= VERDICT_TIMEOUT);
+        if !(state.1 == 0
+            || is_hopeless
+            || are_lost
+            || stalled >= PREPARATION_TIMEOUT
+            || now >= limit)
         {
             return None;
         }
         // The other nodes only miss the ones that do not take part.
-        let causes = outcomes.iter().filter(|(_, outcome)| {
-            if is_final { outcome.is_final } else { outcome.is_preparing || preparing == 0 }
-        });
+        let are_all_taking_part = !is_final && preparing == 0;
+        let causes = outcomes
+            .iter()
+            .filter(|(_, outcome)| outcome.is_final || outcome.is_preparing || are_all_taking_part);
         let lines = causes.clone().flat_map(|(name, outcome)| {
             outcome.problems.iter().map(move |problem| format!("node {name}: {problem}"))
         });
@@ -73,6 +81,10 @@ mod tests {
 
     fn slow() -> Outcome {
         Outcome::preparing("not ready".to_owned())
+    }
+
+    fn unable() -> Outcome {
+        Outcome { problems: vec!["no WireGuard".to_owned()], is_final: true, ..Outcome::default() }
     }
 
     /// Runs a trial of n1 and n2 whose rounds take `step` seconds. Returns its length in seconds, and its obstacles.
@@ -125,8 +137,26 @@ mod tests {
         let (after, closed) =
             run(1, false, |_| [missing(1), Outcome { is_closed: true, ..missing(1) }]);
         assert_eq!((after, closed.are_lasting), (20, true));
-        let unable = run(1, false, |_| [slow(), Outcome { is_final: true, ..missing(1) }]);
-        let only = Obstacles { lines: vec!["node n2: no packet".to_owned()], are_lasting: true };
-        assert_eq!(unable, (0, only));
+    }
+
+    #[test]
+    fn all_nodes_that_cannot_encrypt_are_named_although_one_finds_out_later() {
+        let end = run(1, false, |second| [if second < 3 { slow() } else { unable() }, unable()]);
+        let lines = ["node n1: no WireGuard", "node n2: no WireGuard"].map(str::to_owned).into();
+        assert_eq!(end, (3, Obstacles { lines, are_lasting: true }));
+    }
+
+    #[test]
+    fn a_node_that_only_misses_an_unable_one_is_neither_awaited_nor_named() {
+        let lines = vec!["node n2: no WireGuard".to_owned()];
+        let end = run(1, false, |_| [missing(1), unable()]);
+        assert_eq!(end, (0, Obstacles { lines, are_lasting: true }));
+    }
+
+    #[test]
+    fn a_node_that_does_not_find_out_is_named_beside_an_unable_one() {
+        let lines = ["node n1: not ready", "node n2: no WireGuard"].map(str::to_owned).into();
+        let end = run(1, false, |_| [slow(), unable()]);
+        assert_eq!(end, (20, Obstacles { lines, are_lasting: true }));
     }
 }
