@@ -57,7 +57,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
     if args.target.dry_run {
-        let restrictions = restrictions::closures(&swarm.1)
+        let restrictions = restrictions::closures(&swarm.0, &swarm.1)
             .into_iter()
             .map(|line| format!("This restriction would hold: {line}"))
             .collect();
@@ -101,7 +101,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         Some(old) => version::is_unsupported(old.version()),
     };
     if may_enforce_more {
-        restrictions::confirm_closures(&swarm.1).await?;
+        restrictions::confirm_closures(&swarm.0, &swarm.1).await?;
     }
 
     let service = deploy(&manager, args, &image, &plan).await?;

@@ -16,6 +16,7 @@ mod json;
 mod lines;
 mod manager;
 mod no_answer;
+mod port_names;
 mod port_test;
 mod ports;
 mod preflight;

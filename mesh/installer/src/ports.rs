@@ -11,8 +11,12 @@ use crate::{
     json::{items, text},
     lines::{printable, say},
     manager::{Manager, Node, Obstacle, names},
+    port_names,
     step::Report,
 };
+
+/// The server of a port in host mode.
+const IN_HOST_MODE: &str = "Docker on the nodes of its tasks (host mode)";
 
 /// Prints the table.
 pub(super) async fn show(
@@ -32,14 +36,26 @@ fn table(services: &[Value], nodes: &[Node], reports: &BTreeMap<String, Report>)
     for row in reports.values().flat_map(|report| &report.ports) {
         ports.extend(port_of(row).map(|(port, protocol)| ((port, protocol, &*row.service), "")));
     }
+    let mut random_ports = Vec::new();
     for service in services {
+        let name = text(service, "/Spec/Name");
         for port in items(service, "/Endpoint/Ports") {
-            let Some(number) = port.get("PublishedPort").and_then(Value::as_u64) else { continue };
-            let key = (number, text(port, "/Protocol"), text(service, "/Spec/Name"));
-            ports.insert(key, text(port, "/PublishMode"));
+            let number =
+                |field| port.get(field).and_then(Value::as_u64).filter(|number| *number > 0);
+            let protocol = text(port, "/Protocol");
+            let mode = text(port, "/PublishMode");
+            if let Some(published) = number("PublishedPort") {
+                ports.insert((published, protocol, name), mode);
+            } else if let Some(target) = number("TargetPort").filter(|_| mode == "host") {
+                random_ports.push([
+                    port_names::random(target, protocol),
+                    name.to_owned(),
+                    IN_HOST_MODE.to_owned(),
+                ]);
+            }
         }
     }
-    if ports.is_empty() {
+    if ports.is_empty() && random_ports.is_empty() {
         return "No service publishes a port yet".to_owned();
     }
     let living = nodes.iter().filter(|node| node.obstacle != Some(Obstacle::Down));
@@ -66,12 +82,15 @@ fn table(services: &[Value], nodes: &[Node], reports: &BTreeMap<String, Report>)
             }
         });
         let served = match mode {
-            "host" => "Docker on the nodes of its tasks (host mode)".to_owned(),
+            "host" => IN_HOST_MODE.to_owned(),
             _ => served.collect::<Vec<_>>().join("; "),
         };
         table.row(
             [format!("{port}/{protocol}"), service.to_owned(), served].map(|it| printable(&it)),
         );
+    }
+    for row in random_ports {
+        table.row(row.map(|cell| printable(&cell)));
     }
     table.render()
 }
@@ -116,6 +135,18 @@ mod tests {
             "PORT       SERVICE   SERVED BY\n\
              80/tcp     web       Swarm's mesh or an earlier agent on c; the fast path on a; the relay on b\n\
              5432/tcp   db        Docker on the nodes of its tasks (host mode)\n"
+        );
+    }
+
+    #[test]
+    fn a_port_in_host_mode_without_a_number_is_listed() {
+        let ports = json!([{"TargetPort": 5432, "Protocol": "tcp", "PublishMode": "host"}]);
+        let service = json!({"Spec": {"Name": "db"}, "Endpoint": {"Ports": ports}});
+        assert_eq!(
+            table(&[service], &[], &BTreeMap::new()).lines().nth(1),
+            Some(
+                "a random port for 5432/tcp   db        Docker on the nodes of its tasks (host mode)"
+            )
         );
     }
 }

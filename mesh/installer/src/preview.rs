@@ -12,10 +12,13 @@ use crate::{
     job::{NoAnswer, Outcome},
     lines::{printable, say},
     manager::{Node, Obstacle, Task, names},
-    selection,
+    port_names, selection,
     spec::Spec,
     step::Checked,
 };
+
+/// The server of a port in host mode, and the address that its tasks see.
+const IN_HOST_MODE: [&str; 2] = ["Docker (host mode)", "the same as now"];
 
 /// What is known before an installation.
 pub(super) struct Preview<'a> {
@@ -87,12 +90,23 @@ impl Preview<'_> {
         for swarm in &observed.services {
             let served =
                 wanted.services.iter().map(|it| &it.service).find(|it| it.id.as_str() == swarm.id);
+            if let Some(service) = served {
+                for port in service.ports.iter().filter(|port| port.published == 0) {
+                    let [server, seen] = self.servers(service, false);
+                    row([port_names::of(port), swarm.name.clone(), server, seen]);
+                }
+            }
+            for port in port_names::random_host_ports(swarm) {
+                let [server, seen] = IN_HOST_MODE.map(str::to_owned);
+                row([port, swarm.name.clone(), server, seen]);
+            }
             let ours = served
                 .iter()
-                .flat_map(|it| &it.ports)
+                .flat_map(|service| &service.ports)
+                .filter(|port| port.published > 0)
                 .flat_map(|port| port.pairs().map(|it| (it.0, port.protocol.to_string())));
             let mut ports: BTreeMap<(u16, String), bool> = ours.map(|it| (it, true)).collect();
-            for port in &swarm.assigned {
+            for port in swarm.assigned.iter().filter(|port| port.published > 0) {
                 ports.entry((port.published, port.protocol.clone())).or_insert(false);
             }
             for ((number, protocol), is_ours) in ports {
@@ -102,9 +116,7 @@ impl Preview<'_> {
                     .find(|it| it.published == number && it.protocol == protocol);
                 let [server, seen] = match served.filter(|_| is_ours) {
                     Some(service) => self.servers(service, dockers.is_some()),
-                    None if dockers.is_some_and(|it| it.host) => {
-                        ["Docker (host mode)", "the same as now"].map(str::to_owned)
-                    }
+                    None if dockers.is_some_and(|it| it.host) => IN_HOST_MODE.map(str::to_owned),
                     None => self.by_node(|checked| {
                         if checked.is_some_and(|it| it.lacks_ipvs) {
                             ["Swarm's mesh (which lacks IPVS)", "no client"]
@@ -220,5 +232,61 @@ impl Preview<'_> {
             port("WIREGUARD_PORT", "7949")
         ));
         notes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::{Args, Command, FromArgMatches};
+    use portolan_docker::{LabelPolicy, observed::read_list, translate};
+    use serde_json::json;
+
+    use super::*;
+    use crate::image::Image;
+
+    #[test]
+    fn a_port_without_a_number_is_named_by_its_target() {
+        let in_host_mode =
+            |target: u16| json!({"TargetPort": target, "Protocol": "tcp", "PublishMode": "host"});
+        let endpoint = json!({"Ports": [in_host_mode(5432), in_host_mode(5433)]});
+        let listed = json!([
+            {"ID": "db", "Spec": {"Name": "db", "EndpointSpec": endpoint}, "Endpoint": endpoint},
+            {"ID": "web", "Spec": {"Name": "web", "Labels": {"portolan.publish": "80,81,8080:82"}}},
+        ]);
+        let observed = Observed { services: read_list(listed).unwrap().0, ..Observed::default() };
+        let wanted = translate(&observed, &LabelPolicy::default());
+        let matches =
+            InstallArgs::augment_args(Command::new("install")).get_matches_from(["install"]);
+        let nodes = Node::parse_all(&[json!({"ID": "a", "Status": {"State": "ready"}})]);
+        let preview = Preview {
+            args: &InstallArgs::from_arg_matches(&matches).unwrap(),
+            installed: None,
+            spec: &Spec::new(None, &Image::default()).unwrap(),
+            nodes: &nodes,
+            running: &BTreeMap::new(),
+            outcomes: &[(&nodes[0], Ok(Checked::default()))],
+            swarm: &(observed, wanted),
+            given_back: Vec::new(),
+            restrictions: Vec::new(),
+        };
+        let table = preview.ports();
+        let rows = table.lines().skip(1).map(|line| {
+            let cells = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty());
+            cells.take(3).collect::<Vec<_>>().join(" | ")
+        });
+        assert_eq!(
+            rows.collect::<BTreeSet<_>>(),
+            [
+                "8080/tcp | web | the fast path on all nodes",
+                "a random port for 80/tcp | web | the fast path on all nodes",
+                "a random port for 81/tcp | web | the fast path on all nodes",
+                "a random port for 5432/tcp | db | Docker (host mode)",
+                "a random port for 5433/tcp | db | Docker (host mode)",
+            ]
+            .map(str::to_owned)
+            .into()
+        );
     }
 }

@@ -17,6 +17,7 @@ use serde_json::Value;
 use crate::{
     lines::say,
     manager::{Manager, Node, names},
+    port_names,
 };
 
 /// The wait for the node's agent.
@@ -37,10 +38,10 @@ pub(super) struct NodeChanges {
 }
 
 /// Prints the services that this version closes to some clients. In a terminal, it asks before it goes on.
-pub(super) async fn confirm_closures(wanted: &DesiredState) -> Result<()> {
+pub(super) async fn confirm_closures(observed: &Observed, wanted: &DesiredState) -> Result<()> {
     confirm(
         "This version enforces restrictions that may close ports which are open now:",
-        closures(wanted),
+        closures(observed, wanted),
         "correct or remove these labels",
     )
     .await
@@ -193,14 +194,15 @@ pub(super) async fn services(
 }
 
 /// Returns the restrictions that the agents enforce, and Docker alone does not.
-pub(super) fn closures(wanted: &DesiredState) -> Vec<String> {
+pub(super) fn closures(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
     let misread = wanted.diagnostics.iter().filter(|it| it.diagnostic.shuts_out);
     let mut lines: Vec<String> = misread.map(|it| it.diagnostic.to_string()).collect();
     for service in declared(wanted) {
         let (name, asked) = (&service.name, service.restrictions());
-        let ports: BTreeSet<&PublishedPort> =
-            service.ports.iter().chain(dockers_ports(wanted, service)).collect();
-        let ports = Vec::from_iter(ports);
+        let swarm = observed.services.iter().find(|swarm| swarm.id == service.id.as_str());
+        let mut ports: Vec<String> =
+            all_ports(wanted, service).into_iter().map(port_names::of).collect();
+        ports.extend(swarm.into_iter().flat_map(port_names::random_host_ports));
         if !asked.allow.is_empty() && !ports.is_empty() {
             let clients = match &asked.allow {
                 allow if *allow == Restrictions::nobody() => "no client".to_owned(),
@@ -233,15 +235,18 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
             .assigned
             .iter()
             .chain(&swarm.ports)
+            .filter(|port| port.published > 0)
             .map(|it| (it.published, it.protocol.as_str()))
             .collect();
         let is_dockers = |port: &PublishedPort| {
             by_docker.contains(&(port.published, &port.protocol.to_string()))
         };
-        let ports: BTreeSet<&PublishedPort> =
-            service.ports.iter().chain(dockers_ports(wanted, service)).collect();
-        for port in ports {
-            let change = if !is_dockers(port) {
+        let declared = all_ports(wanted, service)
+            .into_iter()
+            .map(|port| (port_names::of(port), is_dockers(port)));
+        let random = port_names::random_host_ports(swarm).map(|name| (name, true));
+        for (port, stays_open) in declared.chain(random) {
+            let change = if !stays_open {
                 "closes, because only Portolan publishes it"
             } else if !service.allow.is_empty() {
                 "opens to all clients, because Docker ignores Portolan's labels"
@@ -261,13 +266,11 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
     lines
 }
 
-/// Returns all ports that Docker serves for a service. Its record lists only the first ones, so some come twice.
-fn dockers_ports<'a>(
-    wanted: &'a DesiredState,
-    service: &'a Service,
-) -> impl Iterator<Item = &'a PublishedPort> {
-    let served = wanted.services.iter().filter(|it| it.service.id == service.id);
-    service.docker_ports.iter().chain(served.flat_map(|it| &it.left_to_docker))
+/// Returns a service's ports, with all that Docker serves. Its record lists only the first of those.
+fn all_ports<'a>(wanted: &'a DesiredState, service: &'a Service) -> BTreeSet<&'a PublishedPort> {
+    let served = wanted.services.iter().filter(|desired| desired.service.id == service.id);
+    let left_to_docker = served.flat_map(|desired| &desired.left_to_docker);
+    service.ports.iter().chain(&service.docker_ports).chain(left_to_docker).collect()
 }
 
 fn declared(wanted: &DesiredState) -> impl Iterator<Item = &Service> {
@@ -303,7 +306,8 @@ mod tests {
 
     #[test]
     fn an_installation_names_the_services_that_it_closes() {
-        let lines = closures(&swarm().1);
+        let (observed, wanted) = swarm();
+        let lines = closures(&observed, &wanted);
         assert!(
             lines[0].starts_with("service typo: ") && lines[0].contains("every client"),
             "{lines:?}"
@@ -315,6 +319,30 @@ mod tests {
         ] {
             assert!(lines.contains(&line.to_owned()), "{lines:?}");
         }
+    }
+
+    #[test]
+    fn a_port_without_a_number_is_named_by_its_target() {
+        let ports =
+            json!({"Ports": [{"TargetPort": 5432, "Protocol": "tcp", "PublishMode": "host"}]});
+        let labels = json!({"portolan.allow": "192.0.2.0/24", "portolan.publish": "80"});
+        let spec = json!({"Name": "db", "Labels": labels, "EndpointSpec": ports});
+        let listed = json!([{"ID": "db", "Spec": spec, "Endpoint": ports}]);
+        let observed = Observed { services: read_list(listed).unwrap().0, ..Observed::default() };
+        let wanted = translate(&observed, &LabelPolicy::default());
+        assert_eq!(
+            closures(&observed, &wanted),
+            [
+                "service db: only 192.0.2.0/24 can reach a random port for 80/tcp, a random port for 5432/tcp"
+            ]
+        );
+        assert_eq!(
+            changes_of_swarm(&observed, &wanted),
+            [
+                "service db: a random port for 80/tcp closes, because only Portolan publishes it",
+                "service db: a random port for 5432/tcp opens to all clients, because Docker ignores Portolan's labels",
+            ]
+        );
     }
 
     #[test]
