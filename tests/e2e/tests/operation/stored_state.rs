@@ -156,17 +156,20 @@ fn keeps_its_lists_and_exemptions(cluster: &Cluster, stored: &Path) -> Result<()
         let fields = ["name", "entries", "node"];
         rows(lists).map(|list| fields.map(|field| list[field].clone())).collect()
     };
-    let entries: f64 = rows(&lists).filter_map(|list| list["entries"].as_f64()).sum();
     for node in 0..2 {
         let now = cluster.json(node, &["bans", "--exempt"])?;
         ensure!(contains(&now, &exemptions), "{now:#}");
         let now = cluster.json(node, &["bans", "--lists"])?;
         ensure!(without_age(&now) == without_age(&lists), "{now:#}");
         // The ledger only names a list. Its entries come from a file of their own.
-        wait_until(PATIENCE, "the entries of the lists are applied", || {
-            let applied = cluster.metric(node, "portolan_block_list_entries", &[])?;
-            Ok(applied.total_cmp(&entries).is_eq().then_some(()))
-        })?;
+        for (client, list) in
+            [("198.51.100.130", "drop"), ("2001:db8:bad::1", "drop"), ("192.0.2.99", "tor")]
+        {
+            wait_until(PATIENCE, format!("{client} is on the list {list}"), || {
+                let explained = cluster.try_cli(node, &["explain", client])?.stdout;
+                Ok(explained.contains(&format!("on the block list {list}")).then_some(()))
+            })?;
+        }
     }
     Ok(())
 }

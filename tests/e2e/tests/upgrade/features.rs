@@ -118,15 +118,16 @@ fn shares_lists_and_exemptions(
     let file = cluster.file(commanding, "list.txt");
     fs::write(&file, "192.0.2.0/24\n198.51.100.7\n")?;
     cluster.cli(commanding, &["ban", "--list", "drop", "-f", &file.to_string_lossy()])?;
-    let wait_entries = |expected: u32| {
-        wait_until(PATIENCE, format!("the block lists have {expected} entries"), || {
-            let entries = cluster.metric(following, "portolan_block_list_entries", &[])?;
-            Ok((entries.total_cmp(&expected.into()).is_eq()).then_some(()))
+    let wait_listed = |expected: bool| {
+        wait_until(PATIENCE, format!("an address is on the list: {expected}"), || {
+            let explained = cluster.try_cli(following, &["explain", "198.51.100.7"])?.stdout;
+            let is_listed = explained.contains("on the block list drop");
+            Ok((!explained.is_empty() && is_listed == expected).then_some(()))
         })
     };
-    wait_entries(2)?;
+    wait_listed(true)?;
     confirmed(cluster, following, &["unban", "--list", "drop"])?;
-    wait_entries(0)?;
+    wait_listed(false)?;
 
     confirmed(cluster, commanding, &["ban", &client])?;
     wait_let_in(false)?;
