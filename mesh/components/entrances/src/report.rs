@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forwarding::trace::is_asked;
 use portolan_api::{Code, EntranceRow, HiddenClients, Problem, RestrictionRow, TraceFrontend};
 use portolan_firewall::Family;
-use portolan_model::{Capability, ServiceId};
+use portolan_model::ServiceId;
 use portolan_plane::{BackendState, Frontend, FrontendStatus};
 
 use crate::{
@@ -231,30 +231,14 @@ impl Report<'_> {
             );
         }
 
-        let views = || cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
-        let mut restricted = views().filter(|it| !it.service.restrictions().is_none());
+        let views = cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
+        let mut restricted = views.filter(|it| !it.service.restrictions().is_none());
         if self.status.is_pending && restricted.any(|it| it.service.is_of_swarm()) {
             let observed = "the agent is still starting, so the services' restrictions may not hold at the ports that Docker serves";
             all.push(problem(Problem::THIS_NODE, observed.to_owned()).remedy(
                 "if this lasts, check that Docker and `nft list tables` answer on this node",
             ));
         }
-
-        let older = cx.snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Entrances));
-        let older: Vec<&str> = older.map(|(_, node)| node.name.as_str()).collect();
-        if older.is_empty() {
-            return all;
-        }
-        let affected = views().map(|view| &view.service).filter(|it| {
-            it.requires_client_address || !it.allow.is_empty() && !it.docker_ports.is_empty()
-        });
-        all.extend(affected.map(|service| {
-            let observed = format!(
-                "the agents on {} know neither `client_address` nor allow lists for ports that are left to Docker",
-                older.join(", ")
-            );
-            problem(&format!("service {}", service.name), observed).remedy("upgrade these agents")
-        }));
         all
     }
 }

@@ -115,7 +115,7 @@ impl Node {
 
     fn problems(&mut self, code: Code) -> Vec<String> {
         let all = self.report(|it| it.problems());
-        let own = all.iter().filter(|it| it.is(code) && !it.observed.starts_with("the agents on"));
+        let own = all.iter().filter(|it| it.is(code));
         own.map(|it| format!("{}: {}", it.subject, it.observed)).collect()
     }
 

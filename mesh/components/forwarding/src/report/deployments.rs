@@ -1,7 +1,7 @@
 //! The places at which a canary does not get its share.
 
 use portolan_api::{Code, Problem};
-use portolan_model::{Capability, Service};
+use portolan_model::Service;
 
 use super::Report;
 use crate::VipsStatus;
@@ -9,19 +9,10 @@ use crate::VipsStatus;
 impl Report<'_> {
     pub(super) fn canary_problems(&self) -> Vec<Problem> {
         let snapshot = &self.cx.snapshot;
-        let older = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::Deployments));
-        let older: Vec<&str> = older.map(|(_, node)| node.name.as_str()).collect();
         let mut all = Vec::new();
         for view in snapshot.services.values() {
             let Some(primary) = &view.links.primary else { continue };
-            let mut gaps = self.gaps(&view.service, primary);
-            if !older.is_empty() {
-                let gap = format!(
-                    "the clients that enter at {}, whose agents know no canaries",
-                    older.join(", ")
-                );
-                gaps.push((gap, "upgrade these agents".to_owned()));
-            }
+            let gaps = self.gaps(&view.service, primary);
             all.extend(gaps.into_iter().map(|(gap, remedy)| {
                 let observed =
                     format!("as a canary of {}, it gets no share of {gap}", primary.name);
