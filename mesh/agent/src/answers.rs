@@ -1,7 +1,7 @@
 //! Answers the requests of other agents.
 
 use audit::TasksRequest;
-use clients::{BansRequest, BlockListRequest, LedgerRequest, TopRequest};
+use clients::{BlockListRequest, LedgerRequest, TopRequest};
 use encryption::TrialRequest;
 use floating::AddressRequest;
 use history::EventsRequest;
@@ -46,7 +46,6 @@ enum Question {
     Address(AddressRequest),
     Ports(PortsRequest),
     Dial(DialRequest),
-    Bans(BansRequest),
     Ledger(LedgerRequest),
     BlockList(BlockListRequest),
     Top(TopRequest),
@@ -105,9 +104,6 @@ async fn answer(shared: &Shared, sender: Option<NodeId>, question: &[u8]) -> Opt
             problems.sort_by_key(|problem| problem.severity);
             problems.truncate(MAX_PROBLEMS);
             request.respond(&problems)
-        }
-        Question::Bans(request) => {
-            request.respond(&clients.answer_previous(sender, &request).await)
         }
         Question::Ledger(request) => request.respond(&clients.answer(sender, &request).await),
         Question::BlockList(request) => request.respond(&clients.list_page(&request)),

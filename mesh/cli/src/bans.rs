@@ -182,11 +182,13 @@ pub(crate) async fn list(client: &Client, args: BansArgs) -> Result<(), Failure>
     let rows: Vec<BanRow> = client.get("/v1/bans").await?;
     let mut more = String::new();
     if matches!(format, Format::Table) {
-        // An agent of 0.4 has neither route.
-        let lists = lists.await.ok().filter(|it| !it.is_empty()).map(|it| lists_table(&it));
-        let exemptions = exemptions.await.ok().filter(|it| !it.is_empty());
-        for part in lists.into_iter().chain(exemptions.map(|it| exemptions_table(&it))) {
-            more = format!("{more}\n{part}");
+        let lists = lists.await?;
+        if !lists.is_empty() {
+            more = format!("\n{}", lists_table(&lists));
+        }
+        let exemptions = exemptions.await?;
+        if !exemptions.is_empty() {
+            more = format!("{more}\n{}", exemptions_table(&exemptions));
         }
     }
     show(format, &rows, |rows| table(rows) + &more)

@@ -33,7 +33,8 @@ const RENAMED: &[(&str, &[(&str, &str)])] = &[(
 )];
 
 /// The types that served only to ask agents of releases that are now unsupported.
-const RETIRED: &[&str] = &[" ListedServices", " ServicesRequest"];
+const RETIRED: &[&str] =
+    &[" ListedServices", " ServicesRequest", " BansRequest", " BansResponse", " Question::Bans"];
 
 #[test]
 fn the_surface_of_each_release_still_exists() -> Result<()> {

@@ -9,19 +9,12 @@ use portolan_model::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use crate::{
-    Clients,
-    ledger::{BanEntry, Delta},
-    monotonic_ms,
-};
+use crate::{Clients, ledger::Delta, monotonic_ms};
 
 /// The time for which a request waits for the kernel and the disk. A request between nodes ends after 3 s.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The time for which a command repeats that request while a node loads a block list. The command ends after 30 s.
 const LIST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The most entries in a message to an agent of 0.4, and the most messages of an exchange in each direction.
-const MAX_BATCH: usize = 1000;
-const MAX_ROUNDS: usize = 256;
 
 /// Gives a node a part of the ledger.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,31 +53,9 @@ struct Unconfirmed {
     is_pending: bool,
 }
 
-/// Gives a node bans and tombstones, in the form of 0.4.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct BansRequest {
-    entries: Vec<BanEntry>,
-    /// The sender's hashes, if it wants the entries that differ. Otherwise the response waits for the kernel and the disk.
-    hashes: Option<Vec<u64>>,
-}
-
-/// The response to a [`BansRequest`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct BansResponse {
-    entries: Vec<BanEntry>,
-    hashes: Vec<u64>,
-    /// The reason why the node's kernel or disk lacks the bans.
-    failure: Option<String>,
-}
-
 impl Request for LedgerRequest {
     const NAME: &'static str = "ledger";
     type Response = LedgerResponse;
-}
-
-impl Request for BansRequest {
-    const NAME: &'static str = "bans";
-    type Response = BansResponse;
 }
 
 impl Clients {
@@ -104,23 +75,6 @@ impl Clients {
             }
         }
         response
-    }
-
-    /// Answers an agent of 0.4.
-    pub async fn answer_previous(
-        &self,
-        sender: Option<NodeId>,
-        request: &BansRequest,
-    ) -> BansResponse {
-        self.merge(sender, request.entries.clone().into());
-        let Some(theirs) = &request.hashes else {
-            let failure = self.confirm(false).await.err().map(|it| it.reason);
-            return BansResponse { failure, ..BansResponse::default() };
-        };
-        let ledger = self.ledger();
-        let mut entries = ledger.differing_for_previous(theirs, monotonic_ms());
-        entries.truncate(MAX_BATCH);
-        BansResponse { entries, hashes: ledger.hashes_for_previous(), failure: None }
     }
 
     /// Fetches the buckets that differ from a member's, and then sends those that still differ. Each pass visits a bucket once,
@@ -148,30 +102,6 @@ impl Clients {
         Ok(())
     }
 
-    pub(crate) async fn exchange_with_previous(&self, member: &Member) -> Result<(), String> {
-        let mut before = None;
-        for _ in 0..MAX_ROUNDS {
-            let own = self.ledger().hashes_for_previous();
-            let request = BansRequest { entries: Vec::new(), hashes: Some(own) };
-            let theirs = self.peers.ask(member, &request).await?;
-            let received = theirs.entries.len();
-            self.merge(Some(NodeId::of_name(&member.name)), theirs.entries.into());
-            let mut entries = self.ledger().differing_for_previous(&theirs.hashes, monotonic_ms());
-            // The same hashes would bring the same entries again.
-            let hashes = Some((request.hashes, theirs.hashes));
-            let is_last = received.max(entries.len()) < MAX_BATCH || hashes == before;
-            before = hashes;
-            entries.truncate(MAX_BATCH);
-            if !entries.is_empty() {
-                self.peers.ask(member, &BansRequest { entries, hashes: None }).await?;
-            }
-            if is_last {
-                break;
-            }
-        }
-        Ok(())
-    }
-
     /// Sends a change of this node to all members, and notes which of them have it in their kernels and on their disks.
     pub(crate) async fn spread(&self, delta: Delta, changed: BansChanged) -> BansChanged {
         self.spread_within(Duration::MAX, delta, changed).await
@@ -187,16 +117,9 @@ impl Clients {
         if delta.is_empty() {
             return changed;
         }
-        let previous = self.previous_agents();
         let (active, down) = self.members();
         let others = active.iter().map(async |member| {
-            let told = async {
-                if previous.contains(&member.name) {
-                    self.tell_previous(member, &delta).await
-                } else {
-                    self.tell(Some(member), &delta).await
-                }
-            };
+            let told = self.tell(Some(member), &delta);
             let is_late = |_| Err(format!("member {} has not answered yet", member.name));
             (member.name.clone(), timeout(limit, told).await.unwrap_or_else(is_late))
         });
@@ -232,16 +155,6 @@ impl Clients {
                 return Err(format!("member {name}: {reason}"));
             }
         }
-    }
-
-    async fn tell_previous(&self, member: &Member, delta: &Delta) -> Result<(), String> {
-        let failure = if delta.entries.is_empty() {
-            Some("its agent knows neither block lists nor exemptions; upgrade it".to_owned())
-        } else {
-            let request = BansRequest { entries: delta.entries.clone(), hashes: None };
-            self.peers.ask(member, &request).await?.failure
-        };
-        failure.map_or(Ok(()), |reason| Err(format!("member {}: {reason}", member.name)))
     }
 
     /// Waits until the kernel and the disk have the present ledger.

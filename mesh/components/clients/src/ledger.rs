@@ -5,7 +5,6 @@
 //! clocks.
 
 mod compare;
-mod previous;
 mod tombstones;
 mod workers;
 
@@ -35,7 +34,7 @@ const BUCKETS: usize = 256;
 /// A part of a ledger, as nodes exchange and store it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Delta {
-    /// The bans and the single tombstones. Agents of 0.4 read only these.
+    /// The bans and the single tombstones.
     pub entries: Vec<BanEntry>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<BanSetting>,
@@ -56,7 +55,7 @@ pub(crate) struct BanEntry {
     /// exact time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_estimate: bool,
-    /// 0 from an agent of 0.4.
+    /// 0 for an entry that 0.4 has stored.
     #[serde(default)]
     pub stamp: u64,
 }
@@ -103,8 +102,6 @@ pub(crate) struct Ledger {
     bans: OrdMap<u64, Held>,
     settings: OrdMap<u64, Arc<BanSetting>>,
     ended: Tombstones,
-    /// The lifted bans with their ends, while the cluster has an agent of 0.4.
-    lifted: Option<OrdMap<u64, Option<i64>>>,
     /// The greatest stamp so far.
     clock: u64,
     /// The series and the number of this agent's next entry.
@@ -142,21 +139,15 @@ impl Ledger {
     pub(crate) fn absorb(&mut self, Delta { entries, settings, mut ended }: Delta, now: u64) {
         let stamps = entries.iter().map(|it| it.stamp).chain(settings.iter().map(|it| it.stamp));
         self.clock = stamps.chain(ended.iter().map(|it| it.stamp)).fold(self.clock, u64::max);
-        let stamp_of_previous = self.next_stamp();
         let mut has_changed = false;
         for BanEntry { id, left_ms, ban, is_estimate, stamp } in entries {
             let end = left_ms.map(|left| left.saturating_add_unsigned(now));
             let is_estimate = is_estimate && end.is_some();
             let Some(ban) = ban else {
-                // The tombstone of a ban that was in force until now is the newest, also if an agent of 0.4 has made it.
-                let is_fresh = stamp == 0 && self.bans.contains_key(&id);
-                ended.push(Series::of(id, if is_fresh { stamp_of_previous } else { stamp }, false));
-                has_changed |= self.keep_for_previous(id, end, now);
+                ended.push(Series::of(id, stamp, false));
                 continue;
             };
-            if self.ended.contains(id, false) {
-                has_changed |= self.keep_for_previous(id, end, now);
-            } else if !self.ended.contains(id, is_estimate)
+            if !self.ended.contains(id, is_estimate)
                 && self.bans.get(&id).is_none_or(|known| known.is_estimate && !is_estimate)
             {
                 self.bans.insert(id, Held { ban: Arc::new(ban), end, is_estimate, stamp });
@@ -169,7 +160,6 @@ impl Ledger {
                 has_changed = true;
             }
         }
-        self.clock = ended.iter().map(|it| it.stamp).fold(self.clock, u64::max);
         has_changed |= self.ended.merge(ended);
         self.revision += u64::from(has_changed);
     }
@@ -191,21 +181,15 @@ impl Ledger {
         for id in self.settings.clone().keys().filter(|id| self.ended.contains(**id, false)) {
             self.settings.remove(id);
         }
-        if let Some(lifted) = &mut self.lifted {
-            for (id, _) in lifted.clone().iter().filter(|(_, end)| is_over(**end)) {
-                lifted.remove(id);
-            }
-        }
         self.ended.merge(over);
         self.ended.trim();
         self.revision += u64::from(self.len() != before);
     }
 
-    /// Returns the next time at which [`Self::expire`] changes the bans or the digest.
+    /// Returns the next time at which [`Self::expire`] changes the bans.
     pub(crate) fn next_end(&self) -> u64 {
-        let lifted = self.lifted.iter().flatten().map(|(_, end)| *end);
-        let ends = self.bans.values().map(|held| held.end).chain(lifted);
-        ends.flatten().min().map_or(NEVER, |end| end.max(0).cast_unsigned())
+        let ends = self.bans.values().filter_map(|held| held.end);
+        ends.min().map_or(NEVER, |end| end.max(0).cast_unsigned())
     }
 
     /// Returns the bans in force, each with its end.
@@ -288,7 +272,7 @@ impl Ledger {
     }
 
     fn len(&self) -> usize {
-        self.bans.len() + self.settings.len() + self.lifted.as_ref().map_or(0, OrdMap::len)
+        self.bans.len() + self.settings.len()
     }
 
     const fn next_stamp(&self) -> u64 {

@@ -45,7 +45,7 @@ use ledger::Ledger;
 use lists::Contents;
 use witnesses::Witnesses;
 
-pub use exchange::{BansRequest, LedgerRequest};
+pub use exchange::LedgerRequest;
 pub use ledger::Digest;
 pub use lists::BlockListRequest;
 pub use report::{METRICS, Status};

@@ -179,9 +179,7 @@ impl Clients {
         if let Some(content) = self.contents.borrow().find(&version.hash) {
             return Ok(content);
         }
-        let previous = self.previous_agents();
         let (mut sources, _) = self.members();
-        sources.retain(|it| !previous.contains(&it.name));
         sources.sort_by_key(|it| it.name != version.node);
         let mut reason = None;
         for member in &sources {

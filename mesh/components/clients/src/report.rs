@@ -27,8 +27,6 @@ pub struct Status {
     pub(crate) lost: Option<String>,
     /// The members that keep having other bans, each with the reason.
     pub(crate) differing: Vec<(String, &'static str)>,
-    /// The nodes whose agents know neither block lists nor exemptions.
-    pub(crate) previous_agents: Vec<String>,
 }
 
 /// The size of a ledger.
@@ -36,7 +34,6 @@ pub struct Status {
 pub(crate) struct Counts {
     bans: usize,
     list_entries: usize,
-    exemptions: usize,
 }
 
 /// The last revision of the ledger that was passed to the kernel or the disk, and the result.
@@ -51,7 +48,6 @@ impl Counts {
         Self {
             bans: ledger.bans().len(),
             list_entries: ledger.lists().values().map(|it| it.entries).sum(),
-            exemptions: ledger.exemptions().count(),
         }
     }
 
@@ -87,12 +83,6 @@ impl Status {
         let of_member =
             |name: &str, text| Problem::new(Code::BansDiffer, format!("member {name}"), text);
         all.extend(self.differing.iter().map(|(name, fault)| of_member(name, *fault)));
-        if self.counts.list_entries + self.counts.exemptions > 0 {
-            all.extend(self.previous_agents.iter().map(|name| {
-                of_member(name, "its agent applies neither block lists nor exemptions")
-                    .remedy("upgrade that agent")
-            }));
-        }
         if self.counts.bans >= MAX_BANS {
             let text =
                 format!("the cluster has {} bans, so new ones are refused", self.counts.bans);

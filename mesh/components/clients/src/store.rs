@@ -61,20 +61,6 @@ pub(crate) struct Store {
     written: Option<(Ledger, u64)>,
 }
 
-/// Moves a store's journal into the whole copy when the agent ends, because an agent of 0.4 reads only that. It has the boot.
-struct Compacting(Store, Option<u32>);
-
-impl Drop for Compacting {
-    fn drop(&mut self) {
-        let Self(store, boot) = self;
-        let has_journal = fs::metadata(store.dir.join(JOURNAL)).is_ok_and(|it| it.len() > 0);
-        if let Some((ledger, _)) = store.written.as_ref().filter(|_| has_journal) {
-            // After a failure the journal is still there.
-            drop(store.replace(ledger, Clocks::read(*boot)));
-        }
-    }
-}
-
 impl Clocks {
     pub(crate) fn read(boot: Option<u32>) -> Self {
         Self { boot, monotonic_ms: monotonic_ms(), unix_ms: base::now_ms() }
@@ -85,11 +71,11 @@ impl Clients {
     /// Writes each change of the ledger.
     pub(crate) async fn save(self, boot: Option<u32>) {
         let mut changes = self.ledger.subscribe();
-        let mut store = Compacting(Store::new(&self.inputs.config.state_dir), boot);
+        let mut store = Store::new(&self.inputs.config.state_dir);
         loop {
             let ledger = changes.borrow_and_update().clone();
             let begun = Instant::now();
-            let write = || store.0.write(&ledger, Clocks::read(boot));
+            let write = || store.write(&ledger, Clocks::read(boot));
             let failure = if ledger.revision == 0 { None } else { block_in_place(write).err() };
             let wait = if failure.is_some() { RETRY_DELAY } else { Duration::MAX };
             self.status.send_modify(|it| {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use base::publish;
 use peers::fan_out;
 use portolan_gossip::{Member, View};
-use portolan_model::{Capability, NodeId};
+use portolan_model::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::{Clients, ledger::Digest};
@@ -25,13 +25,11 @@ const REPORTED_FAILURES: u32 = 3;
 /// The same for exchanges after which both digests stay as they were. They take about 25 s.
 const REPORTED_REPEATS: u32 = 5;
 
-/// This node's digest and a member's, in the form that the member knows.
+/// This node's digest and a member's.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Comparison {
-    own: u64,
-    theirs: u64,
-    /// True if the member has an agent of 0.4.
-    is_previous: bool,
+    own: Digest,
+    theirs: Digest,
 }
 
 /// A member whose digest differs.
@@ -57,15 +55,13 @@ impl Clients {
                 roles = Arc::clone(&view.admitted.roles);
                 self.change(|ledger, now| ledger.limit_workers(&roles, now));
             }
-            let previous = self.previous_agents();
-            self.change(|ledger, _| ledger.serve_previous(!previous.is_empty()));
             let ledger = changes.borrow_and_update().clone();
             hashed.take_if(|(revision, _)| *revision != ledger.revision);
             let (_, own) = *hashed.get_or_insert_with(|| (ledger.revision, ledger.digest()));
             publish(&self.digest, own);
 
             let comparisons = self.compare(&view, own);
-            let is_in_step = comparisons.values().any(|it| it.own == it.theirs && it.own != 0);
+            let is_in_step = comparisons.values().any(|it| it.own == it.theirs && !own.is_empty());
             let differing = comparisons.into_iter().filter(|(_, it)| it.own != it.theirs);
             differences = differing
                 .map(|(id, comparison)| {
@@ -79,7 +75,6 @@ impl Clients {
             });
             self.status.send_modify(|it| {
                 it.differing = faults.collect();
-                it.previous_agents = previous;
                 it.lost.take_if(|_| is_in_step);
             });
             sleep(COMPARE_INTERVAL).await;
@@ -93,26 +88,16 @@ impl Clients {
         }
     }
 
-    /// Returns the names of the nodes whose agents know neither block lists nor exemptions.
-    pub(crate) fn previous_agents(&self) -> Vec<String> {
-        let snapshot = self.inputs.snapshot();
-        let nodes = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::BlockLists));
-        nodes.map(|(_, node)| node.name.clone()).collect()
-    }
-
-    /// Returns the digests of the other living members that know bans.
+    /// Returns the digests of the other living members whose agents are supported.
     fn compare(&self, view: &View, own: Digest) -> BTreeMap<NodeId, Comparison> {
         let snapshot = self.inputs.snapshot();
         let others =
             snapshot.nodes.iter().filter(|(id, node)| **id != view.me && node.is_supported());
-        let comparisons = others.filter_map(|(id, node)| {
+        let comparisons = others.filter_map(|(id, _)| {
             view.members.get(id).filter(|member| member.state.is_active())?;
             let record = view.owners.get(id)?.records.get(DIGEST_KEY);
             let theirs = record.map(|it| Digest::decode(it)).unwrap_or_default();
-            let is_previous = !node.has(Capability::BlockLists);
-            let [own, theirs] =
-                [own, theirs].map(|it| if is_previous { it.previous } else { it.current });
-            Some((*id, Comparison { own, theirs, is_previous }))
+            Some((*id, Comparison { own, theirs }))
         });
         comparisons.collect()
     }
@@ -129,12 +114,7 @@ impl Clients {
     }
 
     async fn attempt(&self, member: &Member, difference: &mut Difference) {
-        let exchanged = if difference.comparison.is_previous {
-            self.exchange_with_previous(member).await
-        } else {
-            self.exchange(member).await
-        };
-        match exchanged {
+        match self.exchange(member).await {
             Ok(()) => {
                 difference.failures = 0;
                 difference.repeats += 1;
@@ -182,10 +162,11 @@ mod tests {
 
     #[test]
     fn a_member_is_reported_while_exchanges_change_nothing() {
-        let stuck = Comparison { own: 1, theirs: 2, is_previous: false };
+        let digest = |byte| Digest::decode(&[byte; 16]);
+        let stuck = Comparison { own: digest(1), theirs: digest(2) };
         let known = || Difference { repeats: REPORTED_REPEATS, ..Difference::after(None, stuck) };
         assert!(Difference::after(Some(known()), stuck).fault().is_some());
-        let moved = Comparison { theirs: 3, ..stuck };
+        let moved = Comparison { theirs: digest(3), ..stuck };
         assert!(Difference::after(Some(known()), moved).fault().is_none());
     }
 }

@@ -11,7 +11,7 @@ use portolan_model::Roles;
 use crate::{
     commands::{add, check, lift},
     exempt::Spared,
-    ledger::{BanEntry, Ledger},
+    ledger::{BanEntry, Digest, Ledger},
     store::{self, Clocks, Store},
 };
 
@@ -103,17 +103,12 @@ fn a_late_clock_revives_no_ban_although_all_nodes_have_booted() {
 }
 
 #[test]
-fn an_agent_of_0_4_gets_a_tombstone_for_each_lifted_ban_that_it_has() {
-    let mut ledger = banned(None);
-    let theirs = ledger.differing_for_previous(&[], 0);
-    let id = theirs[0].id;
-    assert_eq!(ledger.digest().previous, id);
-    assert_eq!(unban(&mut ledger, "n1", None), 1);
-    let mut ledger = restarted(&ledger, 1, 0, 100);
-    ledger.serve_previous(true);
-    ledger.merge(theirs.into(), 0);
-    assert_eq!(ledger.differing_for_previous(&[], 0), [BanEntry { id, ..BanEntry::default() }]);
-    assert_eq!((left(&ledger, 0), ledger.digest().previous), (vec![], id.rotate_left(17)));
+fn the_record_has_the_digest_where_0_5_has_it() {
+    let ledger = banned(None);
+    let hash = ledger.hashes().into_iter().fold(0, |all, hash| all ^ hash).to_be_bytes();
+    assert_eq!(ledger.digest().encode().unwrap()[8..], hash);
+    assert_eq!(Digest::decode(&[[7; 8], hash].concat()), ledger.digest());
+    assert_eq!(Ledger::default().digest().encode(), None);
 }
 
 #[test]
@@ -212,8 +207,8 @@ fn the_first_format_opens_and_a_damaged_file_is_kept() {
     };
     let mut ledger = load(text).unwrap();
     // The tombstone still keeps its ban out.
-    let revived = BanEntry { id: 7, ..ledger.differing_for_previous(&[], 0).remove(0) };
+    let revived = BanEntry { id: 7, ..ledger.select(|_| true, 0).entries.remove(0) };
     ledger.merge(vec![revived].into(), 0);
-    assert_eq!((left(&ledger, 0), ledger.digest().previous), (vec![Some(9)], 8));
+    assert_eq!(left(&ledger, 0), [Some(9)]);
     assert!(load(&text[..90]).is_err() && dir.path().join("bans.json.damaged").exists());
 }

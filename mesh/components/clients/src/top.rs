@@ -60,7 +60,7 @@ impl TopRequest {
             && self.port.is_none_or(|port| is_asked(port, frontend))
     }
 
-    /// Returns the row to which a client belongs, or `None` if it is of no interest. Agents of 0.4 answer with all single clients.
+    /// Returns the row to which a client belongs, or `None` if it is of no interest.
     fn row_of(&self, client: &str) -> Option<String> {
         let client: IpNetwork = client.parse().ok()?;
         if self.clients.is_some_and(|it| !it.contains(client.ip()) && !client.contains(it.ip())) {

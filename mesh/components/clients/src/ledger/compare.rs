@@ -7,25 +7,26 @@ use super::{BUCKETS, Delta, Ledger, bucket, tombstones::scramble};
 /// The number of entries and spans from which a message takes no further bucket, so that it passes a slow link in time.
 const MAX_BATCH: usize = 1000;
 
-/// The hashes of a whole ledger. Both are 0 for an empty one.
+/// The hash of a whole ledger. It is 0 for an empty one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Digest {
-    /// The hash that agents of 0.4 compare.
-    pub(crate) previous: u64,
-    pub(crate) current: u64,
-}
+pub struct Digest(u64);
 
 impl Digest {
     /// Returns the value of the node's record, or `None` if the node needs no record.
+    ///
+    /// The record's first word is unused. Agents of 0.5 expect the hash in the second one.
     pub fn encode(self) -> Option<Vec<u8>> {
-        (self != Self::default())
-            .then(|| [self.previous, self.current].map(u64::to_be_bytes).concat())
+        (!self.is_empty()).then(|| [0, self.0].map(u64::to_be_bytes).concat())
     }
 
-    /// Reads a node's record. An agent of 0.4 writes only the first hash.
+    /// Reads a node's record.
     pub(crate) fn decode(record: &[u8]) -> Self {
-        let mut words = record.as_chunks().0.iter().copied().map(u64::from_be_bytes);
-        Self { previous: words.next().unwrap_or(0), current: words.next().unwrap_or(0) }
+        let second = record.as_chunks().0.get(1);
+        Self(second.copied().map_or(0, u64::from_be_bytes))
+    }
+
+    pub(crate) const fn is_empty(self) -> bool {
+        self.0 == 0
     }
 }
 
@@ -46,8 +47,7 @@ impl Ledger {
     }
 
     pub(crate) fn digest(&self) -> Digest {
-        let fold = |hashes: Vec<u64>| hashes.into_iter().fold(0, |all, hash| all ^ hash);
-        Digest { previous: fold(self.hashes_for_previous()), current: fold(self.hashes()) }
+        Digest(self.hashes().into_iter().fold(0, |all, hash| all ^ hash))
     }
 
     /// Returns the contents of some buckets from `first` on whose hashes differ from another node's. Also returns the bucket

@@ -1,8 +1,8 @@
 //! The ids of a ledger's entries, and the record of those that have ended.
 //!
 //! An agent numbers its entries consecutively, in a series that it draws at its start. So the ended ids of a series form a few
-//! spans, however many there are. An id is the series and the number in a scrambled form, because agents of 0.4 hash ids by
-//! XOR. Each of their random ids is a series of its own.
+//! spans, however many there are. An id is the series and the number in a scrambled form. The random ids that 0.4 has
+//! stored are each a series of their own.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
