@@ -170,7 +170,12 @@ fn parse_time(text: &str, now: &ZonedDateTime) -> Option<i64> {
     if text.bytes().all(|it| it.is_ascii_digit() || it == b'.') {
         return Some((text.parse::<f64>().ok().filter(|it| *it < 1e11)? * 1000.0) as i64);
     }
-    // The library would also read 03:12:04 as a duration.
+    if let Some(ago_ns) = portolan_provider::parse_nanoseconds(text) {
+        let ago_ms = i64::try_from(ago_ns / 1_000_000).ok()?;
+        let time = Timestamp::from_millisecond(now_ms.checked_sub(ago_ms)?.max(0)).ok()?;
+        return Some(time.as_millisecond());
+    }
+    // The library adds days and weeks. It would also read 03:12:04 as a duration.
     if let Some(ago) = text.parse::<jiff::Span>().ok().filter(|_| !text.contains(':')) {
         return Some(now.checked_sub(ago).ok()?.timestamp().as_millisecond().max(0));
     }
@@ -206,6 +211,10 @@ mod tests {
         for (text, minutes) in [
             ("1h30m", 90),
             ("1.5h", 90),
+            ("1.5h30m", 120),
+            (".5h", 30),
+            ("30m1h", 90),
+            ("-.5h", -30),
             ("2d", 2880),
             ("2026-01-31T07:00:00.000000001Z", 60),
             ("2026-01-31T07:00+02:00", 180),

@@ -1,4 +1,4 @@
-//! Durations in the format of Compose: `10s`, `1m30s`, `500ms`, `1.5h`.
+//! Durations in the format of Docker and Compose, which is that of Go's `time.ParseDuration`: `10s`, `1m30s`, `500ms`, `1.5h`.
 
 /// The reason why a text is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,9 @@ pub enum DurationError {
 
 /// The maximum, 1000 hours. It is a round number below 49 days, which is the maximum that fits into
 /// 32 bits of milliseconds.
-const MAX_US: u64 = 1000 * 3_600_000_000;
+const MAX_US: i128 = 1000 * 3_600_000_000;
+/// The digits of a fraction that count. Further ones are less than a nanosecond in every unit.
+const MAX_FRACTION_DIGITS: usize = 18;
 
 /// Parses a duration and returns it in milliseconds. `0` needs no unit.
 ///
@@ -33,52 +35,59 @@ pub fn parse_duration(text: &str) -> Result<u32, DurationError> {
     if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) {
         return Err(DurationError::NoUnit(quoted(), text.to_owned()));
     }
-    let form = || DurationError::Form(quoted());
-    let mut rest = text;
-    let mut total_us: u64 = 0;
-    while !rest.is_empty() {
-        let digits_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(form)?;
-        let (number, after) = rest.split_at(digits_end);
-        let unit_end = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit_end);
-        let unit_us = match unit {
-            "us" => 1,
-            "ms" => 1000,
-            "s" => 1_000_000,
-            "m" => 60_000_000,
-            "h" => 3_600_000_000,
-            _ => return Err(form()),
-        };
-        let part = scaled(number, unit_us).ok_or_else(form)?;
-        total_us = total_us.saturating_add(part);
-        rest = after;
-    }
-    if text.is_empty() {
-        return Err(form());
-    }
+    let nanoseconds = parse_nanoseconds(text).filter(|nanoseconds| *nanoseconds >= 0);
+    let total_us = nanoseconds.ok_or_else(|| DurationError::Form(quoted()))? / 1000;
     if total_us > MAX_US {
         return Err(DurationError::TooLong(quoted()));
     }
-    if !total_us.is_multiple_of(1000) {
+    if total_us % 1000 != 0 {
         return Err(DurationError::TooFine(quoted()));
     }
     u32::try_from(total_us / 1000).map_err(|_| DurationError::TooLong(quoted()))
 }
 
-/// Returns `number * unit` for a decimal fraction, exact to the microsecond. It saturates, because
-/// the caller rejects such long durations anyway.
-fn scaled(number: &str, unit_us: u64) -> Option<u64> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let whole: u64 = match whole.parse() {
-        Ok(whole) => whole,
-        Err(e) if *e.kind() == std::num::IntErrorKind::PosOverflow => u64::MAX,
-        Err(_) => return None,
+/// Parses a sign and a sequence of numbers with units, as Go does, and returns nanoseconds. The result saturates.
+pub fn parse_nanoseconds(text: &str) -> Option<i128> {
+    let is_of_number = |character: char| character.is_ascii_digit() || character == '.';
+    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if rest == "0" {
+        return Some(0);
+    }
+    let mut total: i128 = 0;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|character| !is_of_number(character))?);
+        let (unit, after) = after.split_at(after.find(is_of_number).unwrap_or(after.len()));
+        let unit_ns = match unit {
+            "ns" => 1,
+            // The micro sign, and the Greek letter.
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
+            _ => return None,
+        };
+        total = total.saturating_add(scaled(number, unit_ns)?);
+        rest = after;
+        if rest.is_empty() {
+            return Some(if text.starts_with('-') { -total } else { total });
+        }
+    }
+}
+
+/// Returns `number * unit` for a decimal number, which may lack the digits before or after its point.
+fn scaled(number: &str, unit: i128) -> Option<i128> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
+        return None;
+    }
+    let fraction = fraction.get(..MAX_FRACTION_DIGITS).unwrap_or(fraction);
+    let value = |digits: &str| {
+        let digits = digits.bytes().map(|digit| i128::from(digit - b'0'));
+        digits.fold(0_i128, |value, digit| value.saturating_mul(10).saturating_add(digit))
     };
-    let scale = 10_u64.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    let fraction: u64 = fraction.parse().ok()?;
-    let part =
-        u64::try_from(u128::from(fraction) * u128::from(unit_us) / u128::from(scale)).ok()?;
-    Some(whole.saturating_mul(unit_us).saturating_add(part))
+    let scale = 10_i128.pow(u32::try_from(fraction.len()).ok()?);
+    Some(value(whole).saturating_mul(unit).saturating_add(value(fraction) * unit / scale))
 }
 
 /// Parses the time for which clients wait for a task, into milliseconds.
@@ -109,9 +118,25 @@ mod tests {
             ("1h5m30s20ms", 3_930_020),
             ("1.5s", 1500),
             ("2000us", 2),
+            ("2000\u{b5}s3000\u{3bc}s", 5),
+            ("3000000ns", 3),
+            (".5h", 1_800_000),
+            ("5.s", 5000),
+            ("+1.5h30m", 7_200_000),
+            ("30m1h30m", 7_200_000),
+            ("0.500000000000000000000000000000000000000000s", 500),
             ("1000h", 3_600_000_000),
         ] {
             assert_eq!(parse_duration(text), Ok(ms), "{text}");
+        }
+    }
+
+    #[test]
+    fn texts_that_go_refuses_are_no_durations() {
+        for text in
+            ["", "-", "3", "s", ".", ".s", "-.s", "+-1s", "1h-5m", "1h 5m", "1h5", "1.2.3s", "1H"]
+        {
+            assert_eq!(parse_nanoseconds(text), None, "{text}");
         }
     }
 

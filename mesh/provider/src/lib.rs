@@ -23,7 +23,7 @@ mod subnet;
 mod yaml;
 
 pub use diagnostic::Diagnostic;
-pub use duration::{DurationError, parse_duration, parse_hold};
+pub use duration::{DurationError, parse_duration, parse_hold, parse_nanoseconds};
 pub use file_labels::FileLabels;
 pub use labels::{LABEL_PREFIX, Labels, check_alias, is_rule_label, label_names};
 pub use port::{PortError, parse_port};
