@@ -20,6 +20,10 @@ use serde_json::Value;
 const MAX_BYTES: u64 = 64 << 20;
 /// The number of characters of a wrong line that an error shows.
 const SHOWN: usize = 60;
+const REMEDY: &str =
+    "begin each line with an address or a range such as 198.51.100.0/24, or with # for a comment";
+const RANGE_REMEDY: &str =
+    "write one address on each line, and a range with its prefix length, such as 198.51.100.0/24";
 
 /// Returns the different ranges in a file, or in standard input for `-`.
 pub(super) fn read(file: &Path) -> Result<Vec<IpNetwork>, Failure> {
@@ -59,58 +63,128 @@ fn decode(bytes: &[u8]) -> String {
 
 /// Returns the ranges in a text. An error follows the file's name and a colon.
 fn parse(text: &str) -> Result<Vec<IpNetwork>, String> {
-    let mut ranges = BTreeSet::new();
+    let mut reader = Reader::default();
+    // A header without entries is more likely the message of a server.
+    let mut lone_header = None;
     let lines = text.lines().enumerate();
     for (index, line) in lines.flat_map(|(index, line)| line.split('\r').map(move |it| (index, it)))
     {
         // Each of several files that `cat` has joined may have a byte order mark.
         let line = line.trim_start_matches('\u{feff}').trim();
-        let range = entry(line).map_err(|remedy| {
+        let fault = |remedy: &str| {
             let shown: String = line.chars().take(SHOWN).collect();
             format!("{}: cannot read '{}'; {remedy}", index + 1, shown.escape_debug())
-        })?;
-        ranges.extend(range);
-        if ranges.len() > MAX_LIST_ENTRIES {
+        };
+        reader.read(line).map_err(fault)?;
+        if reader.header.is_some() && lone_header.is_none() {
+            lone_header = Some(fault(REMEDY));
+        }
+        if reader.ranges.len() > MAX_LIST_ENTRIES {
             return Err(format!(
                 " it has more than the {MAX_LIST_ENTRIES} entries that a cluster holds; give a shorter list"
             ));
         }
     }
-    if ranges.is_empty() {
-        return Err(" it has no address; check its download, or remove the list with `portolan unban --list`".to_owned());
+    if reader.ranges.is_empty() {
+        return Err(lone_header.unwrap_or_else(|| " it has no address; check its download, or remove the list with `portolan unban --list`".to_owned()));
     }
-    Ok(ranges.into_iter().collect())
+    if reader.spamhaus_records > reader.announced_records {
+        return Err(" it lacks the line with \"type\":\"metadata\" that ends each list of Spamhaus, so its download has broken off; download it again".to_owned());
+    }
+    Ok(reader.ranges.into_iter().collect())
 }
 
-/// Returns the range on a line, or `None` for a comment. The error is a remedy.
-fn entry(line: &str) -> Result<Option<IpNetwork>, &'static str> {
-    const REMEDY: &str = "begin each line with an address or a range such as 198.51.100.0/24, or with # for a comment";
-    if line.starts_with('{') {
-        // Spamhaus writes one JSON object on each line, and one about the list itself.
-        let object: Value = serde_json::from_str(line).map_err(|_| REMEDY)?;
-        return match object.get("cidr").and_then(Value::as_str) {
-            Some(cidr) => range(cidr).map(Some).ok_or(REMEDY),
-            None if object.get("type").is_some_and(|it| it == "metadata") => Ok(None),
-            None => Err(REMEDY),
+/// The contents of a file's lines so far.
+#[derive(Default)]
+struct Reader {
+    ranges: BTreeSet<IpNetwork>,
+    header: Option<Header>,
+    /// The entries in Spamhaus's JSON.
+    spamhaus_records: u64,
+    /// The number of such entries according to the metadata. It is greater if somebody has removed entries.
+    announced_records: u64,
+}
+
+/// The first line of a CSV file, with the names of its columns.
+#[derive(Clone, Copy)]
+struct Header {
+    /// True if semicolons separate the columns, and do not begin a comment.
+    has_semicolons: bool,
+}
+
+impl Reader {
+    /// Takes the next line. The error is a remedy.
+    fn read(&mut self, line: &str) -> Result<(), &'static str> {
+        if line.starts_with('{') {
+            return self.read_json(line);
+        }
+        let has_semicolons = self.header.is_some_and(|header| header.has_semicolons);
+        let comment_marks: &[char] =
+            if has_semicolons && !line.starts_with(';') { &['#'] } else { &['#', ';'] };
+        let mut cells = columns(line.split(comment_marks).next().unwrap_or_default());
+        let Some(first) = cells.next() else { return Ok(()) };
+        if self.ranges.is_empty() && self.header.is_none() && is_name(first) {
+            self.header = Some(Header::parse(line)?);
+            return Ok(());
+        }
+        if ["0.0.0.0", "127.0.0.1"].contains(&first) && cells.clone().any(|cell| cell.contains('.'))
+        {
+            return Err("this is a hosts file, which blocks names; give a list of addresses");
+        }
+        // Taking only the first address of `FIRST - LAST` would let the others in.
+        let second = cells.find(|cell| *cell != "-");
+        if second.is_some_and(|cell| range(cell.trim_start_matches(['-', '/'])).is_some()) {
+            return Err(RANGE_REMEDY);
+        }
+        self.ranges.insert(range(first).ok_or(REMEDY)?);
+        Ok(())
+    }
+
+    /// Takes a line of Spamhaus, which writes one object for each entry, and a last one about the list itself.
+    fn read_json(&mut self, line: &str) -> Result<(), &'static str> {
+        let object: Value = serde_json::from_str(line)
+            .map_err(|_| "this is no whole JSON object; check the file's download")?;
+        if let Some(cidr) = object.get("cidr").and_then(Value::as_str) {
+            self.ranges.insert(range(cidr).ok_or(REMEDY)?);
+            self.spamhaus_records += u64::from(object.get("sblid").is_some());
+        } else if object.get("type").is_some_and(|kind| kind == "metadata") {
+            // Metadata without a number covers any number of entries.
+            let records = object.get("records").and_then(Value::as_u64).unwrap_or(u64::MAX);
+            self.announced_records = self.announced_records.saturating_add(records);
+        } else {
+            return Err(REMEDY);
+        }
+        Ok(())
+    }
+}
+
+impl Header {
+    /// Parses a line that begins with a name. The error is a remedy.
+    fn parse(line: &str) -> Result<Self, &'static str> {
+        if columns(line).any(|cell| range(cell).is_some()) {
+            return Err(REMEDY);
+        }
+        // Without its length, each range would count as one address.
+        let is_length = |name: &str| {
+            let name = name.to_ascii_lowercase();
+            ["cidr", "prefix", "mask"].iter().any(|word| name.contains(word))
         };
+        if line.split([',', ';', '\t']).skip(1).any(is_length) {
+            return Err(RANGE_REMEDY);
+        }
+        Ok(Self { has_semicolons: line.contains(';') })
     }
-    let data = line.split(['#', ';']).next().unwrap_or_default();
-    let mut columns =
-        data.split(|it: char| it.is_whitespace() || it == ',').filter(|it| !it.is_empty());
-    let Some(first) = columns.next() else { return Ok(None) };
-    if ["0.0.0.0", "127.0.0.1"].contains(&first) && columns.clone().any(|it| it.contains('.')) {
-        return Err("this is a hosts file, which blocks names; give a list of addresses");
-    }
-    // Taking only the first address of `FIRST - LAST` would let the others in.
-    if columns
-        .find(|it| *it != "-")
-        .is_some_and(|it| range(it.trim_start_matches(['-', '/'])).is_some())
-    {
-        return Err(
-            "write one address on each line, and a range with its prefix length, such as 198.51.100.0/24",
-        );
-    }
-    range(first).map(Some).ok_or(REMEDY)
+}
+
+/// Returns the columns that are not empty, without the quotes of CSV.
+fn columns(line: &str) -> impl Iterator<Item = &str> + Clone {
+    let cells = line.split(|character: char| character.is_whitespace() || ",;".contains(character));
+    cells.map(|cell| cell.trim_matches('"')).filter(|cell| !cell.is_empty())
+}
+
+/// Returns true if a word may name a column. A mistyped address has a dot or a colon.
+fn is_name(word: &str) -> bool {
+    word.starts_with(char::is_alphabetic) && !word.contains(['.', ':'])
 }
 
 /// Parses an address or a range. Like `ipset`, it ignores the bits behind a range's prefix.
@@ -143,9 +217,28 @@ mod tests {
             b"# IP\tlists\n198.51.100.7\t9\r::ffff:192.0.2.0/120,3\n",
             b"{\"cidr\":\"192.0.2.0/24\",\"rir\":\"x\"}\n{\"cidr\":\"198.51.100.7/32\"}\n{\"type\":\"metadata\"}\n",
             &utf16,
+            b"ip,count\n192.0.2.0/24,3\n198.51.100.7,1\n",
+            b"\xef\xbb\xbf# Exported\r\n\"IP address\";\"Seen\"\r\n\"192.0.2.0/24\";\"3\"\r\n; old\r\n198.51.100.7;1\r\n",
+            b"cidr\n192.0.2.0/24\n198.51.100.7\n",
         ] {
             assert_eq!(read(text).as_deref(), Ok("192.0.2.0/24 198.51.100.7/32"), "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_list_of_spamhaus_is_refused_wherever_its_download_breaks_off() {
+        let entry = |cidr| format!("{{\"cidr\":\"{cidr}\",\"sblid\":\"SBL1\",\"rir\":\"arin\"}}\n");
+        let end = r#"{"type":"metadata","timestamp":1,"records":2}"#;
+        let first = entry("192.0.2.0/24");
+        let whole = format!("{first}{}{end}", entry("198.51.100.0/24"));
+        for length in 0..whole.len() {
+            assert!(parse(&whole[..length]).is_err(), "{}", &whole[..length]);
+        }
+        assert_eq!(parse(&whole).unwrap().len(), 2);
+        // Lists that `cat` has joined, and one from which `grep` has removed an entry.
+        assert!(parse(&format!("{whole}\n{whole}")).is_ok());
+        assert!(parse(&format!("{first}{whole}")).is_err_and(|fault| fault.contains("broken off")));
+        assert!(parse(&format!("{first}{end}")).is_ok());
     }
 
     #[test]
@@ -159,6 +252,13 @@ mod tests {
             ("192.0.2.1 - 192.0.2.9", "prefix length"),
             ("192.0.2.0 255.255.255.0", "prefix length"),
             ("{\"error\":\"too many requests\"}", "cannot read"),
+            ("Too Many Requests\n", "1: cannot read 'Too Many Requests'"),
+            ("ip\nip\n192.0.2.1", "2: cannot read"),
+            ("192.0.2.1\nip,count", "2: cannot read"),
+            ("fe80::g\n192.0.2.1", "1: cannot read"),
+            ("deny 192.0.2.1\n192.0.2.2", "1: cannot read"),
+            ("first;last\n192.0.2.1;192.0.2.9", "prefix length"),
+            ("network,prefix_length\n192.0.2.0,24", "prefix length"),
         ] {
             assert!(read(text.as_bytes()).is_err_and(|it| it.contains(fault)), "{text}");
         }
