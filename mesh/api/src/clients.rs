@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::Unanswered;
 
 /// The most entries of all block lists together.
-pub const MAX_LIST_ENTRIES: usize = 200_000;
+pub const MAX_LIST_ENTRIES: usize = 300_000;
 
 /// The traffic of published ports, at one node or at all.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ use crate::{
     views::{Facts, Subject},
 };
 
-/// The longest request with a block list, in bytes. A full list of IPv6 addresses has 9 MB.
+/// The longest request with a block list, in bytes. A full list of IPv6 addresses has 14 MB.
 const MAX_LIST_BODY: usize = 16 << 20;
 
 pub(super) fn routes() -> Router<Shared> {

@@ -264,6 +264,6 @@ mod tests {
         }
         let many =
             (0..=MAX_LIST_ENTRIES as u32).map(|it| IpAddr::from(it.to_be_bytes()).to_string());
-        assert!(parse(&many.collect::<Vec<_>>().join("\n")).is_err_and(|it| it.contains("200000")));
+        assert!(parse(&many.collect::<Vec<_>>().join("\n")).is_err_and(|it| it.contains("300000")));
     }
 }

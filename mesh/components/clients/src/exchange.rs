@@ -9,7 +9,7 @@ use portolan_model::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use crate::{Clients, ledger::Delta, monotonic_ms};
+use crate::{Clients, ledger::Delta, lists::ListCapacity, monotonic_ms};
 
 /// The time for which a request waits for the kernel and the disk. A request between nodes ends after 3 s.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -43,6 +43,8 @@ pub struct LedgerResponse {
     /// The bucket at which the differences go on.
     next: Option<usize>,
     failure: Option<Unconfirmed>,
+    #[serde(default)]
+    list_capacity: ListCapacity,
 }
 
 /// The reason why a node's kernel or disk lacks a change.
@@ -62,7 +64,8 @@ impl Clients {
     /// Answers another node.
     pub async fn answer(&self, sender: Option<NodeId>, request: &LedgerRequest) -> LedgerResponse {
         self.merge(sender, request.delta.clone());
-        let mut response = LedgerResponse::default();
+        let mut response =
+            LedgerResponse { list_capacity: ListCapacity::OWN, ..LedgerResponse::default() };
         let ledger = self.ledger();
         match &request.reply {
             Reply::Hashes => response.hashes = ledger.hashes(),
@@ -75,6 +78,17 @@ impl Clients {
             }
         }
         response
+    }
+
+    /// Returns the member that holds the fewest entries of block lists, if it holds fewer than this node.
+    ///
+    /// A member that does not answer must not stop the renewal of lists. It reports a list that it cannot apply when it is back.
+    pub(crate) async fn smallest_member(&self) -> Option<(ListCapacity, String)> {
+        let request = LedgerRequest { delta: Delta::default(), reply: Reply::Hashes };
+        let answers = self.ask_all(&request).await.into_iter();
+        let capacities =
+            answers.filter_map(|(name, answer)| Some((answer.ok()?.list_capacity, name)));
+        capacities.min().filter(|(capacity, _)| *capacity < ListCapacity::OWN)
     }
 
     /// Fetches the buckets that differ from a member's, and then sends those that still differ. Each pass visits a bucket once,

@@ -33,8 +33,10 @@ const DIR: &str = "lists";
 pub(crate) const MAX_NAME: usize = 64;
 /// The bytes in one response, which has to pass a slow link in 3 s.
 const PAGE: usize = 128 << 10;
-/// The longest text of a list. No line is longer than an IPv6 range with eight full groups.
-const MAX_TEXT: usize = MAX_LIST_ENTRIES * 44;
+/// The bytes of the longest line, which has an IPv6 range with eight full groups.
+const MAX_LINE: usize = 44;
+/// The longest text of a list.
+const MAX_TEXT: usize = MAX_LIST_ENTRIES * MAX_LINE;
 /// The wait after a list could not be fetched or saved.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
@@ -64,6 +66,23 @@ pub(crate) struct Contents {
 pub struct BlockListRequest {
     hash: String,
     offset: usize,
+    #[serde(default)]
+    capacity: ListCapacity,
+}
+
+/// The most entries that an agent holds in all block lists together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct ListCapacity(pub usize);
+
+impl ListCapacity {
+    pub(crate) const OWN: Self = Self(MAX_LIST_ENTRIES);
+}
+
+impl Default for ListCapacity {
+    /// Returns the capacity of 0.5, whose messages do not name it. No supported agent has less.
+    fn default() -> Self {
+        Self(200_000)
+    }
 }
 
 impl Request for BlockListRequest {
@@ -86,6 +105,16 @@ impl Content {
         let addresses = text.lines().map(str::parse::<IpNetwork>).collect::<Result<_, _>>();
         let addresses = addresses.map_err(|error| error.to_string())?;
         Ok(Self { hash: hash(&text), addresses, text })
+    }
+
+    /// Returns a part of the text. An agent gets none of a text that is too long for it, because it would fetch and discard that
+    /// every few seconds.
+    pub(crate) fn page(&self, request: &BlockListRequest) -> Option<&str> {
+        if self.text.len() > request.capacity.0.saturating_mul(MAX_LINE) {
+            return None;
+        }
+        let rest = self.text.get(request.offset..)?;
+        Some(rest.get(..PAGE).unwrap_or(rest))
     }
 
     /// Returns the narrowest entry that has a client.
@@ -117,8 +146,7 @@ impl Clients {
     /// Answers another node.
     pub fn list_page(&self, request: &BlockListRequest) -> Option<String> {
         let content = self.contents.borrow().find(&request.hash)?;
-        let rest = content.text.get(request.offset..)?;
-        Some(rest.get(..PAGE).unwrap_or(rest).to_owned())
+        content.page(request).map(str::to_owned)
     }
 
     /// Gets and saves the contents of the ledger's lists, and removes the others.
@@ -200,7 +228,11 @@ impl Clients {
     async fn fetch(&self, member: &Member, wanted: &str) -> Result<Option<Content>, String> {
         let mut text = String::new();
         while text.len() <= MAX_TEXT {
-            let request = BlockListRequest { hash: wanted.to_owned(), offset: text.len() };
+            let request = BlockListRequest {
+                hash: wanted.to_owned(),
+                offset: text.len(),
+                capacity: ListCapacity::OWN,
+            };
             match self.peers.ask(member, &request).await? {
                 None => return Ok(None),
                 Some(page) if page.is_empty() => break,

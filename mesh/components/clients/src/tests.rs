@@ -3,15 +3,16 @@
 mod histories;
 mod workers;
 
-use std::{fs, path::Path};
+use std::{fs, net::IpAddr, path::Path};
 
-use portolan_api::{AddBans, LiftBans, ReplaceBlockList};
+use portolan_api::{AddBans, LiftBans, MAX_LIST_ENTRIES, ReplaceBlockList};
 use portolan_model::Roles;
 
 use crate::{
     commands::{add, check, lift},
     exempt::Spared,
     ledger::{BanEntry, Digest, Ledger},
+    lists::{BlockListRequest, Content},
     store::{self, Clocks, Store},
 };
 
@@ -117,7 +118,7 @@ fn a_change_writes_only_itself_and_a_torn_line_loses_nothing_else() {
     let now = Clocks { boot: Some(1), ..Clocks::default() };
     let mut store = Store::new(dir.path());
     let mut ledger = banned(None);
-    let ranges = (1..5000_u32).map(|ip| std::net::IpAddr::from(ip.to_be_bytes()).into()).collect();
+    let ranges = (1..5000_u32).map(|ip| IpAddr::from(ip.to_be_bytes()).into()).collect();
     add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, ("n1", &Roles::default()), 0)
         .unwrap();
     store.write(&ledger, now).unwrap();
@@ -148,8 +149,7 @@ fn a_jail_replaces_and_lifts_only_its_own_ban() {
 #[test]
 fn a_full_list_refuses_new_bans_and_renews_old_ones() {
     let mut ledger = banned(None);
-    let ranges =
-        (1..10_000_u32).map(|ip| std::net::IpAddr::from(ip.to_be_bytes()).into()).collect();
+    let ranges = (1..10_000_u32).map(|ip| IpAddr::from(ip.to_be_bytes()).into()).collect();
     add(&mut ledger, &AddBans { ranges, ..AddBans::default() }, ("n1", &Roles::default()), 0)
         .unwrap();
     assert!(
@@ -194,6 +194,24 @@ fn a_list_with_much_of_the_internet_needs_force() {
     for wide in [&["0.0.0.0/3", "64.0.0.0/3", "128.0.0.0/8"][..], &["2000::/3"]] {
         assert!(!is_accepted(wide, false) && is_accepted(wide, true), "{wide:?}");
     }
+}
+
+#[test]
+fn only_an_agent_that_holds_a_list_gets_its_text() {
+    let full = |entries: usize| {
+        let first = 0x2001_0db8_1111_1111_1111_1110_1111_1111;
+        let hosts = (0..entries as u128).map(|host| first + ((host % 1000) << 32) + host / 1000);
+        Content::of(&hosts.map(|host| IpAddr::from(host.to_be_bytes()).into()).collect())
+    };
+    let request = |more: &str| -> BlockListRequest {
+        serde_json::from_str(&format!(r#"{{"hash":"","offset":0{more}}}"#)).unwrap()
+    };
+    let of_0_5 = request("");
+    let of_this_version = request(&format!(r#","capacity":{MAX_LIST_ENTRIES}"#));
+    let longest = full(MAX_LIST_ENTRIES);
+    assert!(longest.page(&of_this_version).is_some());
+    assert!(longest.page(&of_0_5).is_none());
+    assert!(full(1000).page(&of_0_5).is_some());
 }
 
 #[test]

@@ -63,16 +63,21 @@ fn a_list_skips_the_nodes_networks_and_an_exemption_beats_it(plane: Plane) -> Re
 fn a_full_list_reaches_a_node_that_was_away_and_a_refused_one_changes_nothing() -> Result<()> {
     let (mut cluster, _task) = start(2, Plane::Ebpf)?;
     let to = cluster.node(1).at(9000);
-    let others = (1..200_000).map(|at| Ipv4Addr::from_bits(0xc612_0000 + 2 * at));
-    let lines: Vec<String> =
-        others.chain([cluster.client.ipv4()]).map(|ip| format!("{ip}\t3")).collect();
+    let client = cluster.client.ipv4();
+    let full = |first: u32| {
+        let others = (1..300_000).map(|at| Ipv4Addr::from_bits(first + 2 * at));
+        others.chain([client]).map(|ip| format!("{ip}\t3")).collect::<Vec<_>>().join("\n")
+    };
     cluster.kill_agent(1)?;
-    let list = file(&cluster, &lines.join("\n"))?;
+    // The fast path has no room for both versions at a time.
+    cluster.cli(0, &["ban", "--list", "ipsum", "-f", &file(&cluster, &full(0xc640_0000))?])?;
+    let list = file(&cluster, &full(0xc612_0000))?;
     let added =
         cluster.try_cli(0, &["ban", "--list", "ipsum", "-f", &list, "--force"])?.success()?;
     ensure!(added.stderr.contains("not confirmed: member n2"), "{added:?}");
+    ensure!(added.stdout.contains("300000 entries; 1 of 2 nodes confirmed"), "{added:?}");
     for (name, text, fault) in
-        [("more", "192.0.2.1", "holds 200000"), ("ipsum", "<html>", "list.txt:1")]
+        [("more", "192.0.2.1", "holds 300000"), ("ipsum", "<html>", "list.txt:1")]
     {
         let refused = cluster.try_cli(0, &["ban", "--list", name, "-f", &file(&cluster, text)?])?;
         ensure!(refused.stderr.contains(fault), "{refused:?}");
