@@ -93,7 +93,8 @@ async fn list(State(shared): State<Shared>) -> Json<Vec<BanRow>> {
 }
 
 async fn ban(State(shared): State<Shared>, Body(request): Body<AddBans>) -> Answer<BansChanged> {
-    let changed = shared.components.clients.ban(&request).await.map_err(Refusal::bad_input)?;
+    let changed = shared.components.clients.ban(&request).await;
+    let changed = changed.map_err(|refusal| Refusal::bad_input(refusal.to_string()))?;
     Ok(if request.jail.is_some() { Json(changed) } else { record(&shared, "banned", changed) })
 }
 

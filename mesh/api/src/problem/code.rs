@@ -151,6 +151,7 @@ codes! {
     BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
     BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten the bantime of fail2ban, or move lasting bans to a block list (docs/clients.md)";
+    BanRefused = "ban_refused", Warning, Subject, "the agent's log names the clients; remove the cause or add them to the jail's `ignoreip`, and run `fail2ban-client unban ADDRESS` (docs/clients.md)";
     BansDiffer = "bans_differ", Warning, Text, "compare `portolan bans` on the nodes, and run `portolan netcheck`";
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
     RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/restrictions.md)";

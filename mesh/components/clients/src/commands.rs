@@ -8,7 +8,7 @@ use portolan_model::{NodeId, Roles};
 use portolan_plane::Clients as Addresses;
 
 use crate::{
-    Clients,
+    BanRefusal, Clients,
     exempt::Spared,
     form::{check_form, check_text},
     ledger::{Delta, Ledger, MAX_BANS, MAX_WORKER_BANS, is_single_client},
@@ -23,12 +23,20 @@ pub(crate) type Change = (Delta, Vec<BanRow>);
 
 impl Clients {
     /// Bans clients on all nodes.
-    pub async fn ban(&self, request: &AddBans) -> Result<BansChanged, String> {
+    pub async fn ban(&self, request: &AddBans) -> Result<BansChanged, BanRefusal> {
         let spared = self.spared(&self.ledger());
-        check(request, &spared, &self.swarm_subnets())?;
         let author = (self.inputs.config.name.as_str(), &*self.roles());
-        let change = self.change(|ledger, now| add(ledger, request, author, now));
-        let (delta, bans) = change.transpose()?.unwrap_or_default();
+        let change = check(request, &spared, &self.swarm_subnets()).and_then(|()| {
+            self.change(|ledger, now| add(ledger, request, author, now)).transpose()
+        });
+        let (delta, bans) = match change {
+            Ok(change) => change.unwrap_or_default(),
+            Err(refusal) => {
+                self.report_refusal(request, &refusal);
+                return Err(refusal);
+            }
+        };
+        self.forget_refusals(&request.ranges, request.jail.as_deref());
         if let Some(jail) = &request.jail {
             tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
         }
@@ -47,6 +55,7 @@ impl Clients {
         let author = (self.inputs.config.name.as_str(), &*self.roles());
         let change = self.change(|ledger, now| lift(ledger, request, author, now));
         let (delta, bans) = change.transpose()?.unwrap_or_default();
+        self.forget_refusals(&request.ranges, request.jail.as_deref());
         if let Some(jail) = &request.jail {
             tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
         }
@@ -61,6 +70,18 @@ impl Clients {
         let warnings = warnings.collect();
         let changed = BansChanged { bans, remaining, warnings, ..BansChanged::default() };
         Ok(self.spread_within(wait_for_members(request.jail.is_some()), delta, changed).await)
+    }
+
+    fn report_refusal(&self, request: &AddBans, refusal: &BanRefusal) {
+        if let Some(jail) = &request.jail {
+            let first = request.ranges.first().copied().map(range_text);
+            tracing::warn!(jail, ?first, %refusal, "refused a jail's ban");
+        }
+        self.status.send_modify(|status| status.refusals.add(request, refusal, monotonic_ms()));
+    }
+
+    fn forget_refusals(&self, ranges: &[IpNetwork], jail: Option<&str>) {
+        self.status.send_modify(|status| status.refusals.remove(ranges, jail));
     }
 
     /// Names the networks of nodes and the exemptions that some ranges reach into. A single address is meant as it is.
@@ -96,11 +117,22 @@ const fn wait_for_members(is_of_jail: bool) -> Duration {
     if is_of_jail { Duration::from_millis(200) } else { Duration::MAX }
 }
 
-pub(crate) fn check(request: &AddBans, spared: &Spared, swarm: &Addresses) -> Result<(), String> {
+pub(crate) fn check(
+    request: &AddBans,
+    spared: &Spared,
+    swarm: &Addresses,
+) -> Result<(), BanRefusal> {
     if request.ranges.is_empty() || request.for_s == Some(0) {
-        return Err("the ban has no address or no duration; give both".to_owned());
+        return Err(BanRefusal::Request(
+            "the ban has no address or no duration; give both".to_owned(),
+        ));
     }
-    request.jail.iter().chain([&request.reason]).try_for_each(|text| check_text(text))?;
+    request
+        .jail
+        .iter()
+        .chain([&request.reason])
+        .try_for_each(|text| check_text(text))
+        .map_err(BanRefusal::Request)?;
     request.ranges.iter().try_for_each(|range| {
         check_form(*range)?;
         let is_within = |all: &Addresses| Addresses::from(*range).less(all).is_empty();
@@ -117,7 +149,7 @@ pub(crate) fn check(request: &AddBans, spared: &Spared, swarm: &Addresses) -> Re
         } else {
             return Ok(());
         };
-        Err(format!("{} {fault}", range_text(*range)))
+        Err(BanRefusal::Range { range: *range, fault })
     })
 }
 
@@ -131,7 +163,7 @@ pub(crate) fn add(
     request: &AddBans,
     (node, roles): (&str, &Roles),
     now: u64,
-) -> Result<Change, String> {
+) -> Result<Change, BanRefusal> {
     let ranges: BTreeSet<IpNetwork> = request.ranges.iter().copied().collect();
     let (me, is_restricted) = (NodeId::of_name(node), !roles.trusts(NodeId::of_name(node)));
     let is_same = |ban: &Ban| {
@@ -141,22 +173,22 @@ pub(crate) fn add(
     };
     let mut entries = ledger.lift_bans(now, is_same);
     if is_restricted {
-        if let Some(wide) = ranges.iter().find(|it| !is_single_client(**it)) {
-            return Err(roles.refusal(&format!("banning the range {wide}")));
+        if !ranges.iter().copied().all(is_single_client) {
+            return Err(BanRefusal::Request(roles.refusal("banning a range")));
         }
         let own = ledger.bans().filter(|(ban, _)| ban.node == node).count();
         if own - entries.len() + ranges.len() > MAX_WORKER_BANS {
-            return Err(roles.refusal(&format!(
+            return Err(BanRefusal::Request(roles.refusal(&format!(
                 "keeping more than {MAX_WORKER_BANS} bans of this node in force"
-            )));
+            ))));
         }
     }
     let before = ledger.bans().len();
     let after = before - entries.len() + ranges.len();
     if after > MAX_BANS.max(before) {
-        return Err(format!(
+        return Err(BanRefusal::Request(format!(
             "this would make {after} bans, and a cluster holds {MAX_BANS}; lift some with `portolan unban`, or use a block list: `portolan ban --list`"
-        ));
+        )));
     }
     for range in &ranges {
         let ban = Ban {

@@ -5,6 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use ipnetwork::IpNetwork;
+use portolan_model::Node;
 use portolan_plane::{BanList, Clients as Addresses};
 use tokio::{task::block_in_place, time::sleep};
 
@@ -15,7 +17,7 @@ use crate::{
     ledger::{Ledger, OwnRanges},
     lists::Contents,
     monotonic_ms,
-    report::{Counts, Progress},
+    report::{Counts, Progress, WorkerStatus},
     rest_after,
 };
 
@@ -61,6 +63,7 @@ impl Clients {
             let ledger = changes.borrow_and_update().clone();
             let list = block_in_place(|| self.update_planes(&mut compiler, &ledger, &held));
             let counts = Counts::of(&ledger);
+            let worker = self.worker_status(&ledger, &held);
             let filtered = self.filter(&mut filter, Banned::ByBans(list));
             let is_starting = filtered.is_none()
                 || planes.borrow_and_update().as_ref().is_none_or(|it| it.fast.loading);
@@ -71,6 +74,7 @@ impl Clients {
                 let revision = if is_starting { it.enforced.revision } else { ledger.revision };
                 it.enforced.advance(Progress { revision, failure });
                 it.counts = counts;
+                it.worker = worker;
             });
             self.in_planes
                 .send_modify(|it| it.revision = if is_starting { 0 } else { held.revision });
@@ -141,6 +145,29 @@ impl Clients {
         self.in_planes.send_modify(|it| it.list = Arc::clone(&list));
         self.forwarding.plane.set_bans(Arc::clone(&list));
         list
+    }
+
+    /// Returns `None` unless this node is a restricted worker.
+    fn worker_status(&self, ledger: &Ledger, contents: &Contents) -> Option<WorkerStatus> {
+        let snapshot = self.inputs.snapshot();
+        if self.roles().trusts(snapshot.me) {
+            return None;
+        }
+        let node = snapshot.nodes.get(&snapshot.me)?;
+        let unspared = node.addresses.iter().skip(Node::MAX_WORKER_ADDRESSES).map(IpNetwork::ip);
+        let mut unspared = unspared.filter(|ip| *ip != node.underlay && Some(*ip) != node.local);
+        let banned_address = unspared.find(|ip| {
+            let is_banned = ledger.bans().any(|(ban, _)| ban.range.contains(*ip));
+            let is_listed = ledger.lists().into_iter().any(|(name, version)| {
+                let is_skipped = || !version.is_forced && self.is_in_trusted_network(*ip);
+                contents.held.get(name).is_some_and(|list| list.addresses.contains(*ip))
+                    && !is_skipped()
+            });
+            (is_banned || is_listed)
+                && !ledger.exemptions().any(|exempt| exempt.range.contains(*ip))
+        });
+        let bans = ledger.bans().filter(|(ban, _)| ban.node == node.name).count();
+        Some(WorkerStatus { bans, banned_address })
     }
 
     /// Updates a table. Returns `None` until the node's links and ports are known, and the table of an earlier agent stays.

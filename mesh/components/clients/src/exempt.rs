@@ -8,6 +8,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
+use portolan_model::Node;
 use portolan_plane::Clients as Addresses;
 
 use crate::{
@@ -48,8 +49,7 @@ impl Clients {
         for (id, node) in snapshot.all_nodes() {
             hosts.extend(node.own_addresses());
             if *id == snapshot.me || snapshot.roles.trusts(*id) {
-                networks.extend(&node.addresses);
-                networks.extend(node.ranges.iter().copied().map(IpNetwork::V4));
+                networks.extend(networks_of(node));
             }
         }
         hosts.extend(snapshot.floating().map(|(ip, ..)| ip));
@@ -74,6 +74,13 @@ impl Clients {
         }
     }
 
+    /// Returns true if an address is in a network that block lists skip on all nodes. A restricted worker's do not count.
+    pub(crate) fn is_in_trusted_network(&self, ip: IpAddr) -> bool {
+        let snapshot = self.inputs.snapshot();
+        let mut trusted = snapshot.all_nodes().filter(|(id, _)| snapshot.roles.trusts(**id));
+        trusted.any(|(_, node)| networks_of(node).any(|network| network.contains(ip)))
+    }
+
     /// Returns the subnets of the Swarm's networks. A client outside may have such an address too.
     pub(crate) fn swarm_subnets(&self) -> Addresses {
         let cx = self.inputs.context();
@@ -84,4 +91,9 @@ impl Clients {
             .filter(|it| it.swarm);
         networks.filter_map(|network| network.subnet).map(IpNetwork::V4).collect()
     }
+}
+
+/// Returns the networks of a node's links, and the private ranges to which its routes lead.
+fn networks_of(node: &Node) -> impl Iterator<Item = IpNetwork> {
+    node.addresses.iter().copied().chain(node.ranges.iter().copied().map(IpNetwork::V4))
 }

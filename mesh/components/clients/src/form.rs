@@ -1,7 +1,8 @@
 //! The checks of the form of ranges and texts, for commands and for what other nodes send.
 
 use ipnetwork::IpNetwork;
-use portolan_api::range_text;
+
+use crate::BanRefusal;
 
 /// The longest reason and the longest name of a jail, in bytes.
 const MAX_TEXT: usize = 200;
@@ -15,12 +16,10 @@ pub(crate) fn check_text(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-pub(crate) fn check_form(range: IpNetwork) -> Result<(), String> {
+pub(crate) fn check_form(range: IpNetwork) -> Result<(), BanRefusal> {
     if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
-        return Err(format!(
-            "{} is not a range in its usual form; write its first address, and IPv4 as IPv4",
-            range_text(range)
-        ));
+        let fault = "is not a range in its usual form; write its first address, and IPv4 as IPv4";
+        return Err(BanRefusal::Range { range, fault });
     }
     Ok(())
 }

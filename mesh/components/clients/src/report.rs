@@ -1,10 +1,16 @@
 //! The problems and metrics of bans.
 
-use base::metrics::Exposition;
+use std::net::IpAddr;
+
+use base::{metrics::Exposition, monotonic_ms};
 use entrances::BanStatus;
 use portolan_api::{Code, Problem};
+use portolan_model::Node;
 
-use crate::ledger::{Ledger, MAX_BANS};
+use crate::{
+    ledger::{Ledger, MAX_BANS, MAX_WORKER_BANS},
+    refusals::JailRefusals,
+};
 
 base::define_metrics! {
     BANS = Gauge "portolan_bans" []
@@ -27,6 +33,18 @@ pub struct Status {
     pub(crate) lost: Option<String>,
     /// The members that keep having other bans, each with the reason.
     pub(crate) differing: Vec<(String, &'static str)>,
+    pub(crate) refusals: JailRefusals,
+    /// `None` unless this node is a restricted worker.
+    pub(crate) worker: Option<WorkerStatus>,
+}
+
+/// A restricted worker's use of its limits.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WorkerStatus {
+    /// The number of its own bans.
+    pub bans: usize,
+    /// The first of its addresses that the other nodes ban, because they spare only a few.
+    pub banned_address: Option<IpAddr>,
 }
 
 /// The size of a ledger.
@@ -53,6 +71,26 @@ impl Counts {
 
     pub(crate) const fn bans_anybody(self) -> bool {
         self.bans > 0 || self.list_entries > 0
+    }
+}
+
+impl WorkerStatus {
+    fn problems(&self) -> impl Iterator<Item = Problem> {
+        let full = (self.bans >= MAX_WORKER_BANS).then(|| {
+            let observed = format!(
+                "this node has the {MAX_WORKER_BANS} bans that a restricted worker may have, so its new ones are refused"
+            );
+            Problem::of_node(Code::BansFull, observed)
+        });
+        let banned = self.banned_address.map(|address| {
+            let observed = format!(
+                "the other nodes ban this node's address {address}, because they spare only {} addresses of a restricted worker",
+                Node::MAX_WORKER_ADDRESSES
+            );
+            Problem::of_node(Code::BansDiffer, observed)
+                .remedy(format!("run `portolan ban --exempt {address}` on a manager"))
+        });
+        full.into_iter().chain(banned)
     }
 }
 
@@ -88,6 +126,8 @@ impl Status {
                 format!("the cluster has {} bans, so new ones are refused", self.counts.bans);
             all.push(Problem::of_node(Code::BansFull, &text));
         }
+        all.extend(self.worker.iter().flat_map(WorkerStatus::problems));
+        all.extend(self.refusals.problems(monotonic_ms()));
         all
     }
 

@@ -137,7 +137,7 @@ pub(crate) fn prepare(
         );
     }
     for range in &ranges {
-        check_form(*range)?;
+        check_form(*range).map_err(|refusal| refusal.to_string())?;
         if !request.force && has_much_of_the_internet(*range) {
             return Err(format!(
                 "an entry means {range}, which is a large part of the internet; correct it, or add --force"
@@ -221,7 +221,7 @@ pub(crate) fn exempt(
         return Err("the exemption has no address; give one".to_owned());
     }
     for range in &ranges {
-        check_form(*range)?;
+        check_form(*range).map_err(|refusal| refusal.to_string())?;
         if !request.force && is_wider(*range, WIDEST_EXEMPTION) {
             return Err(format!("{range} is a very wide range; add --force to exempt it"));
         }

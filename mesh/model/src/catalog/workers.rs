@@ -19,9 +19,6 @@ use crate::{
     TaskId, Verdicts, claims,
 };
 
-/// The number of addresses of a worker's links that count on other nodes. No ban affects them.
-const MAX_WORKER_ADDRESSES: usize = 8;
-
 /// What the last pass has found, apart from the records.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outcome {
@@ -152,7 +149,7 @@ impl<'a> Filter<'a> {
     fn node_record(&self, record: &Node) -> Node {
         let mut node = Node { max_records: None, ..record.clone() };
         // Block lists would skip the networks of these addresses.
-        let addresses = record.addresses.iter().take(MAX_WORKER_ADDRESSES);
+        let addresses = record.addresses.iter().take(Node::MAX_WORKER_ADDRESSES);
         node.addresses = addresses.map(|it| it.ip().into()).collect();
         let settings = |it: Encryption| (it.setting, it.docker.map(|docker| docker.setting));
         let agrees = |other: &Owner| {

@@ -96,6 +96,9 @@ impl Node {
     /// The maximum length of [`Self::addresses`].
     pub const MAX_ADDRESSES: usize = 32;
 
+    /// The number of a restricted worker's [`Self::addresses`] that count on other nodes. No ban affects them.
+    pub const MAX_WORKER_ADDRESSES: usize = 8;
+
     /// The maximum length of [`Self::unserved`].
     pub const MAX_UNSERVED: usize = 32;
 

@@ -48,13 +48,14 @@ fn a_worker_bans_single_clients_and_lifts_only_its_own_bans() {
         add(&mut ledger, &ban(range, None, None), ("w", &roles), 0).unwrap();
     }
     lift(&mut ledger, &unban("192.0.2.1"), ("w", &roles), 0).unwrap();
-    let refusals = [
-        lift(&mut ledger, &unban("192.0.2.1"), ("w", &roles), 0),
-        add(&mut ledger, &ban("192.0.2.0/31", None, None), ("w", &roles), 0),
-        add(&mut ledger, &ban("2001:db8::/63", None, None), ("w", &roles), 0),
-        add(&mut ledger, &many(0, 1000), ("w", &roles), 0),
-    ];
-    assert!(refusals.into_iter().all(|it| it.unwrap_err().contains("needs a manager")));
+    let lifted = lift(&mut ledger, &unban("192.0.2.1"), ("w", &roles), 0);
+    assert!(lifted.unwrap_err().contains("needs a manager"));
+    for request in
+        [ban("192.0.2.0/31", None, None), ban("2001:db8::/63", None, None), many(0, 1000)]
+    {
+        let refusal = add(&mut ledger, &request, ("w", &roles), 0).unwrap_err();
+        assert!(refusal.to_string().contains("needs a manager"), "{refusal}");
+    }
     assert_eq!(banned(&ledger), ["192.0.2.1/32 m", "2001:db8::/64 w"]);
     add(&mut ledger, &many(0, 999), ("w", &roles), 0).unwrap();
 }

@@ -87,6 +87,45 @@ fn a_restricted_worker_is_refused_and_serves_on_without_signers() -> Result<()> 
     cluster.cli(2, &["rm", "web"]).map(drop)
 }
 
+/// Waits until the findings of n2 about bans are exactly some that begin with these words.
+fn wait_ban_findings(cluster: &Cluster, expected: &[&str]) -> Result<()> {
+    wait_until(PATIENCE, format!("n2 reports {expected:?}"), || {
+        let mut found = cluster.findings(1)?;
+        found.retain(|finding| finding.starts_with("ban"));
+        let is_expected = found.iter().zip(expected).all(|(line, words)| line.starts_with(words));
+        ensure!(is_expected && found.len() == expected.len(), "{found:?}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+fn a_worker_reports_its_limits_and_the_refused_ban_of_a_jail() -> Result<()> {
+    let cluster = founded("id-full", 2, 2)?;
+    cluster.cli(0, &["identity", "restrict", "on"])?;
+    let clients: Vec<String> =
+        (0..1000).map(|number| format!("198.18.{}.{}", number / 250, number % 250)).collect();
+    let ban_all = ["ban"].into_iter().chain(clients.iter().map(String::as_str));
+    cluster.cli(1, &ban_all.collect::<Vec<_>>())?;
+    wait_ban_findings(&cluster, &["bans_full"])?;
+
+    let one_more = ["ban", "--jail", "web", "192.0.2.1"];
+    refuses(&cluster, 1, &one_more, NEEDS_MANAGER)?;
+    wait_ban_findings(&cluster, &["bans_full", "ban_refused jail web"])?;
+    cluster.cli(1, &["unban", "198.18.0.1", "198.18.0.2"])?;
+    wait_ban_findings(&cluster, &["ban_refused jail web"])?;
+    cluster.cli(1, &one_more)?;
+    wait_ban_findings(&cluster, &[])?;
+
+    cluster.cli(0, &["ban", "203.0.113.0/24"])?;
+    for host in 1..10 {
+        let address = format!("203.0.113.{host}/32");
+        cluster.node(1).run(["ip", "address", "add", &address, "dev", "eth0"])?;
+    }
+    wait_ban_findings(&cluster, &["bans_differ this node: the other nodes ban"])?;
+    cluster.cli(0, &["ban", "--exempt", "203.0.113.0/28"])?;
+    wait_ban_findings(&cluster, &[])
+}
+
 #[test]
 fn a_worker_that_ignores_the_restriction_changes_nothing_elsewhere() -> Result<()> {
     let mut cluster = founded("id-thief", 3, 3)?;
