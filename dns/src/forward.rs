@@ -44,6 +44,8 @@ const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_millis(750);
 /// The maximum length of a cached answer, in bytes. With it, the number of entries limits the
 /// memory.
 const MAX_KEPT: usize = 4096;
+/// The time for which a query beyond the limit is reported.
+const OVERLOAD_WINDOW: Duration = Duration::from_mins(1);
 
 /// Forwards queries to the node's resolvers.
 pub(crate) struct Forwarder {
@@ -51,6 +53,8 @@ pub(crate) struct Forwarder {
     resolvers: ArcSwapOption<Resolvers>,
     /// The queries in progress, by client. One container must not keep the others from asking.
     under_way: Arc<Shares<IpAddr>>,
+    /// The last time at which a query found no room among those.
+    overloaded_at: Mutex<Option<Instant>>,
     timeout: Duration,
     cache_entries: usize,
 }
@@ -76,9 +80,16 @@ impl Forwarder {
             source: Source::new(config.upstreams.clone()),
             resolvers: ArcSwapOption::empty(),
             under_way: Shares::new(config.max_forwards, 1),
+            overloaded_at: Mutex::default(),
             timeout: config.forward_timeout,
             cache_entries: config.cache_entries,
         }
+    }
+
+    /// Returns true if a query has failed in the last minute, because too many were in progress.
+    pub(crate) fn was_overloaded(&self) -> bool {
+        let overloaded_at = self.overloaded_at.lock().unwrap_or_else(PoisonError::into_inner);
+        overloaded_at.is_some_and(|time| time.elapsed() < OVERLOAD_WINDOW)
     }
 
     /// Reads the list of upstreams again, and removes the server's own listeners.
@@ -179,7 +190,11 @@ impl Forwarder {
             count(&counters.cache_hits);
             return Some(kept);
         }
-        let _share = self.under_way.take(source(request.src().ip()))?;
+        let Some(_share) = self.under_way.take(source(request.src().ip())) else {
+            *self.overloaded_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(Instant::now());
+            return None;
+        };
         let asked = resolvers.ask(request, query, self.timeout / ATTEMPTS);
         let (answer, keep) = timeout(self.timeout, asked).await.ok()??;
         if plain && keep {

@@ -185,6 +185,11 @@ impl DnsServer {
         self.problems.list()
     }
 
+    /// Returns true if a query for an outside name has failed in the last minute, because too many were in progress.
+    pub fn was_overloaded(&self) -> bool {
+        self.forwarder.was_overloaded()
+    }
+
     /// Calls [`Self::update`] on another thread, so that it does not delay answers. With ten
     /// thousand tasks it takes a tenth of a second.
     async fn update_aside(self: &Arc<Self>, snapshot: Arc<Snapshot>) -> Result<(), DnsError> {

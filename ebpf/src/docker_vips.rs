@@ -25,7 +25,7 @@ use rustix::{
 use crate::{
     DOCKER_VIPS, EbpfError,
     error::Doing,
-    layout::{Container, MAX_TASKS, OverlayIp, Talk, Vip, VipCall, array},
+    layout::{Container, MAX_OVERLAYS, MAX_TASKS, OverlayIp, Talk, Vip, VipCall, array},
     maps::{self, Hash, fill, read},
     pins,
     round::round,
@@ -62,6 +62,11 @@ pub struct DockerVips {
 }
 
 impl DockerVips {
+    /// The most tasks of one VIP that get flows.
+    pub const MAX_TASKS: usize = MAX_TASKS as usize;
+    /// The most networks of one container whose VIPs are served.
+    pub const MAX_OVERLAYS: usize = MAX_OVERLAYS as usize;
+
     /// The name of the directory of the pins. Its number increases with every change of the maps' layouts.
     const DIR: &str = "docker-v1";
 

@@ -372,6 +372,7 @@ async fn a_client_with_many_queries_leaves_some_to_the_others() {
         ..forwarding_to(vec![upstream.address])
     };
     let running = Running::start(29, four, &world(29)).await;
+    assert!(!running.server.was_overloaded());
     let greedy = UdpSocket::bind(running.client()).await.unwrap();
     for id in 0..20 {
         let silent = query(id, "silent.example.com.", RecordType::A);
@@ -379,6 +380,7 @@ async fn a_client_with_many_queries_leaves_some_to_the_others() {
         greedy.send_to(&silent, running.address).await.unwrap();
     }
     eventually("it is refused more", || running.server.stats().forward_failures >= 16).await;
+    assert!(running.server.was_overloaded());
     let other = SocketAddr::from(([127, 77, 29, 10], 0));
     let question = query(1, "www.example.com.", RecordType::A);
     let reply = ask(other, running.address, &question).await;

@@ -5,6 +5,7 @@ mod deployments;
 mod docker;
 mod evidence;
 mod explain;
+mod limits;
 mod members;
 mod ranges;
 mod rows;
@@ -46,6 +47,8 @@ pub(crate) struct Facts {
     /// The state of the Swarm, from this node's engine or from a manager's agent.
     pub swarm: SwarmReport,
     pub dns_problems: Vec<String>,
+    /// True if the DNS server has lately had too many queries to forward.
+    pub was_dns_overloaded: bool,
     /// The key that encrypts outgoing gossip, or `None` without keys.
     pub key: Option<KeyId>,
     /// The steps of the start that are not done.
@@ -70,6 +73,7 @@ impl Facts {
             reasons: shared.reasons(),
             swarm: SwarmReport::default(),
             dns_problems: shared.dns.problems(),
+            was_dns_overloaded: shared.dns.was_overloaded(),
             not_ready: readiness::obstacles(shared),
             deployment: Deployment::current(),
             key: keys.iter().find(|key| key.primary).map(|key| key.id),
@@ -200,6 +204,7 @@ impl Facts {
         problems.extend(self.docker_problems());
         problems.extend(self.components.node_problems(&self.cx));
         problems.extend(self.dns_problems.iter().map(|it| Problem::of_node(Code::DnsFailed, it)));
+        problems.extend(self.limit_problems());
         problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {
             let task = self.cx.snapshot.tasks.get(id);
             let name =

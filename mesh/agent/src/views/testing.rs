@@ -40,6 +40,7 @@ pub(crate) fn facts() -> Facts {
         reasons: Reasons::default(),
         swarm: SwarmReport::default(),
         dns_problems: Vec::new(),
+        was_dns_overloaded: false,
         not_ready: Vec::new(),
         deployment: Deployment::Process,
         key: None,

@@ -130,6 +130,7 @@ codes! {
     FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
     PortFlooded = "port_flooded", Warning, Text, "`portolan top` names the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
     FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
+    LimitReached = "limit_reached", Warning, Text, "docs/compatibility.md lists the limits";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
     Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";

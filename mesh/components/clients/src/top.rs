@@ -121,7 +121,15 @@ impl Clients {
         let (before, begun) = (plane.stats().await, Instant::now());
         sleep(SAMPLE_PERIOD).await;
         let (after, period) = (plane.stats().await, begun.elapsed());
-        let mut bytes = bytes_by_client(&earlier, &flows().await, period);
+        let later = flows().await;
+        let mut bytes = bytes_by_client(&earlier, &later, period);
+        let node = &self.inputs.config.name;
+        let unread = (later.len() >= limit).then(|| Unanswered {
+            node: node.clone(),
+            reason: format!(
+                "member {node}: the clients' bytes are those of only {limit} of its flows"
+            ),
+        });
         let selected = after
             .planes
             .iter()
@@ -146,7 +154,7 @@ impl Clients {
         Ok(Top {
             ports: rates(request, &before, &after, period),
             clients: clients.collect(),
-            missing: Vec::new(),
+            missing: unread.into_iter().collect(),
         })
     }
 }

@@ -4,6 +4,7 @@
 
 mod backends;
 mod connected;
+mod limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +16,7 @@ use std::{
 };
 
 use base::{Inputs, LinkChanges, bpf_fs, cgroup::Cgroup, publish};
+use portolan_api::Problem;
 use portolan_config::VipChoice;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Snapshot, with_causes};
@@ -80,6 +82,7 @@ pub(crate) async fn follow(
     sandboxes: Sandboxes,
     status: watch::Sender<VipsStatus>,
     udp_failure: watch::Sender<Option<String>>,
+    exceeded_limits: watch::Sender<Vec<Problem>>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
     let links = LinkChanges::listen()?;
@@ -123,6 +126,7 @@ pub(crate) async fn follow(
             }
             let now = server.serve(&snapshot);
             publish(&udp_failure, server.redirect_sockets());
+            publish(&exceeded_limits, server.exceeded_limits());
             now
         });
         // A removal that failed needs another attempt.
@@ -324,6 +328,13 @@ impl Server {
         vips.retain(|vip, _| self.ipvs.is_none() || self.unleased.contains(vip));
         let is_needed = !vips.is_empty();
         self.redirects.update(Some(self.programs.as_ref()?), containers, vips).filter(|_| is_needed)
+    }
+
+    fn exceeded_limits(&self) -> Vec<Problem> {
+        match (&self.programs, &self.programmed) {
+            (Some(_), Some((vips, containers, _))) => limits::problems(vips, containers),
+            _ => Vec::new(),
+        }
     }
 
     fn program(&mut self, snapshot: &Snapshot, containers: &Containers) -> Result<(), String> {

@@ -51,6 +51,7 @@ pub struct Forwarding {
     pub plane: PlaneHandle,
     docker_vips: watch::Receiver<VipsStatus>,
     udp_failure: watch::Receiver<Option<String>>,
+    vip_limits: watch::Receiver<Vec<portolan_api::Problem>>,
     /// The client of the running trace. There can be only one at a time, because the programs have one filter.
     tracing: Arc<Mutex<Option<TraceClient>>>,
     /// `None` if each task has metrics of its own.
@@ -68,6 +69,7 @@ impl Forwarding {
     ) -> Self {
         let (sender, docker_vips) = watch::channel(VipsStatus::default());
         let (failures, udp_failure) = watch::channel(None);
+        let (exceeded_limits, vip_limits) = watch::channel(Vec::new());
         if inputs.docker.is_some() {
             tasks.add(
                 VIPS_TASK,
@@ -76,6 +78,7 @@ impl Forwarding {
                     sandboxes.clone(),
                     sender,
                     failures,
+                    exceeded_limits,
                     tasks.ends(),
                 ),
             );
@@ -89,6 +92,7 @@ impl Forwarding {
             plane,
             docker_vips,
             udp_failure,
+            vip_limits,
             tracing: Arc::default(),
             task_sums: (!inputs.config.task_metrics).then(Arc::default),
         }
@@ -119,6 +123,7 @@ impl Forwarding {
             planes: self.plane_status(),
             docker_vips,
             udp_failure: self.udp_failure.borrow().clone(),
+            vip_limits: self.vip_limits.borrow().clone(),
         }
     }
 

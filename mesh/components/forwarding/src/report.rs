@@ -34,6 +34,8 @@ pub struct Status {
     pub docker_vips: VipsStatus,
     /// The reason why the connected UDP sockets of a container cannot follow the tasks.
     pub udp_failure: Option<String>,
+    /// The limits that Docker's virtual addresses exceed.
+    pub vip_limits: Vec<Problem>,
 }
 
 /// The rows, problems and metrics of forwarding at one moment.
@@ -51,6 +53,7 @@ impl Report<'_> {
         let overlay = &self.status.overlay;
         let mut problems = Vec::from_iter(self.vip_problem());
         problems.extend(self.ipvs_problem());
+        problems.extend(self.status.vip_limits.iter().cloned());
         problems.extend(overlay.failures.iter().map(OverlayFailure::problem));
         problems.extend(
             overlay.problems.iter().map(|reason| Problem::of_node(Code::OverlayFailed, reason)),

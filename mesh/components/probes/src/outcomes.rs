@@ -22,6 +22,8 @@ pub(crate) struct Clients {
     pub failing: BTreeMap<Frontend, Failing>,
     /// The frontends that have served a client.
     pub served: BTreeSet<Frontend>,
+    /// True if the relay has lacked room for a flow, however few they were.
+    pub has_lacked_room: bool,
     /// The length of the window. It grows if the planes' thread is slow to answer.
     pub period: Duration,
 }
@@ -123,6 +125,8 @@ impl Judge {
         for (frontend, window) in &mut self.windows {
             window.gaps =
                 window.gaps << 1 | u8::from(window.steps.back().is_some_and(Step::has_gap));
+            clients.has_lacked_room |=
+                window.steps.iter().any(|step| step.sum(|fate| fate == Fate::Limited) > 0);
             let failing = window.judge(|fate| fate != Fate::Unheard, SHARE);
             let failing = failing.or_else(|| window.judge(|fate| fate == Fate::Unheard, 2));
             window.is_failing = failing.is_some();
@@ -303,6 +307,29 @@ mod tests {
     fn counters_that_return_after_a_failed_reading_are_not_new_failures() {
         assert_eq!(tcp(&[(50, 0), (-1, 0), (50, 0), (50, 0), (50, 1)]), ".....");
         assert_eq!(tcp(&[(-1, 0), (9, 9), (9, 9), (9, 9), (9, 9)]), "....x");
+    }
+
+    #[test]
+    fn one_flow_without_room_is_reported_for_a_window() {
+        let mut judge = Judge::default();
+        let snapshot = portolan_fixtures::context().snapshot;
+        let lacked_room = [0, 0, 1, 1, 1, 1].map(|refused| {
+            let frontend = FrontendStats {
+                frontend: contract::spec(8080, Protocol::Tcp, &[]).frontend,
+                service: "web".parse().unwrap(),
+                service_name: "web".to_owned(),
+                backends: Vec::new(),
+                retries: 0,
+                refused: vec![("limit", refused)],
+                idle_timeouts: 0,
+                held: portolan_plane::Held::default(),
+            };
+            let plane = PlaneStats { frontends: vec![frontend], ..PlaneStats::default() };
+            let planes = vec![(PlaneKind::Relay, plane)];
+            let stats = PlanesStats { planes, ..PlanesStats::default() };
+            judge.read(stats, &snapshot, Instant::now()).has_lacked_room
+        });
+        assert_eq!(lacked_room, [false, false, true, true, true, false]);
     }
 
     #[test]

@@ -50,7 +50,17 @@ impl Report<'_> {
     pub fn problems(&self) -> Vec<Problem> {
         let failing = self.status.clients.failing.iter();
         let failing = failing.filter_map(|(frontend, failing)| self.failing(frontend, failing));
-        failing.chain(self.failed_tests()).chain(self.wrong_targets()).collect()
+        let all = failing.chain(self.failed_tests()).chain(self.wrong_targets());
+        all.chain(self.full_relay()).collect()
+    }
+
+    fn full_relay(&self) -> Option<Problem> {
+        self.status.clients.has_lacked_room.then(|| {
+            let observed = "the relay has refused clients in the last half minute, because it had no room for them";
+            Problem::of_node(Code::LimitReached, observed).remedy(
+                "raise `max_connections` and the limit of open files, or limit the clients that `portolan top` names",
+            )
+        })
     }
 
     /// Names the ports at which a task listens instead of its target ports.
