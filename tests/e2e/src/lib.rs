@@ -21,6 +21,7 @@ pub mod installation;
 pub mod internet;
 mod kernel;
 pub mod links;
+pub mod manual;
 pub mod matrix;
 pub mod one_replica;
 mod plane;

@@ -12,22 +12,11 @@ mod nomad;
 mod podman;
 mod rules;
 
-use std::{fs, net::UdpSocket, path::Path, thread, time::Duration};
+use std::{net::UdpSocket, thread, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane};
+use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, manual::example};
 use portolan_testbed::{Engine, Load, LoadOptions, http_get, output_within, wait_until};
-
-/// Returns the first block of code that contains some words, from a page in `docs`.
-fn example(page: &str, words: &str) -> Result<String> {
-    let text =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page))?;
-    let block = text.split("```").skip(1).step_by(2).find(|block| block.contains(words));
-    let (_, code) = block
-        .and_then(|it| it.split_once('\n'))
-        .with_context(|| format!("{page} lacks {words}"))?;
-    Ok(code.to_owned())
-}
 
 /// Starts two nodes with Docker. Their resolvers know no name. Without a resolver, clients would repeat their queries.
 fn two_engines(prefix: &str) -> Result<Cluster> {

@@ -3,6 +3,7 @@
 mod commands;
 mod diagnosis;
 mod events;
+mod examples;
 mod http;
 mod monitoring;
 mod outcomes;
