@@ -68,7 +68,7 @@ MAP(BPF_MAP_TYPE_LRU_HASH, udp_vips, struct talk, __be32, 16384);
 MAP(BPF_MAP_TYPE_LRU_HASH, partners, struct talk, struct partner, 16384);
 /* The numbers of connections that were refused because their VIP had no task. They send no packet, so map.bpf.c misses them. */
 MAP(BPF_MAP_TYPE_LRU_HASH, without_task, struct vip_call, __u64, 1024);
-/* The numbers of connections to private addresses other than VIPs. map.bpf.c sees a task's address also for a call to a VIP. */
+/* The numbers of connections to private addresses other than VIPs. map.bpf.c cannot tell them from calls to a VIP. */
 MAP(BPF_MAP_TYPE_LRU_HASH, not_by_vip, struct vip_call, __u64, 4096);
 /* The network namespace cookies that the agent asks for. The key is the cookie of a socket in the namespace. Before
  * Linux 5.14, only eBPF programs can read these cookies. */

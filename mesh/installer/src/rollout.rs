@@ -50,7 +50,7 @@ pub(super) async fn follow(
                     reports.insert(id, report);
                 }
                 Err(reason) if reason.is_late() => {
-                    node.say(&late(current(node).last().copied(), timeout))
+                    node.say(&late(current(node).last().copied(), timeout));
                 }
                 Err(reason) => node.say(&format!("failed: {reason}")),
             }

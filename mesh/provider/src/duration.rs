@@ -36,11 +36,12 @@ pub fn parse_duration(text: &str) -> Result<u32, DurationError> {
         return Err(DurationError::NoUnit(quoted(), text.to_owned()));
     }
     let nanoseconds = parse_nanoseconds(text).filter(|nanoseconds| *nanoseconds >= 0);
-    let total_us = nanoseconds.ok_or_else(|| DurationError::Form(quoted()))? / 1000;
+    let nanoseconds = nanoseconds.ok_or_else(|| DurationError::Form(quoted()))?;
+    let total_us = nanoseconds / 1000;
     if total_us > MAX_US {
         return Err(DurationError::TooLong(quoted()));
     }
-    if total_us % 1000 != 0 {
+    if total_us % 1000 != 0 || (1..1000).contains(&nanoseconds) {
         return Err(DurationError::TooFine(quoted()));
     }
     u32::try_from(total_us / 1000).map_err(|_| DurationError::TooLong(quoted()))

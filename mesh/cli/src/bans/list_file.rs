@@ -167,9 +167,9 @@ impl Header {
         // Without its length, each range would count as one address.
         let is_length = |name: &str| {
             let name = name.to_ascii_lowercase();
-            ["cidr", "prefix", "mask"].iter().any(|word| name.contains(word))
+            ["cidr", "prefix", "mask", "bits", "len"].iter().any(|word| name.contains(word))
         };
-        if line.split([',', ';', '\t']).skip(1).any(is_length) {
+        if columns(line).nth(1).is_some_and(is_length) {
             return Err(RANGE_REMEDY);
         }
         Ok(Self { has_semicolons: line.contains(';') })
@@ -182,9 +182,15 @@ fn columns(line: &str) -> impl Iterator<Item = &str> + Clone {
     cells.map(|cell| cell.trim_matches('"')).filter(|cell| !cell.is_empty())
 }
 
-/// Returns true if a word may name a column. A mistyped address has a dot or a colon.
+/// Returns true if a word may name the column of addresses. A mistyped address has a dot or a colon, and the message of a server
+/// must not pass as a header.
 fn is_name(word: &str) -> bool {
-    word.starts_with(char::is_alphabetic) && !word.contains(['.', ':'])
+    let word = word.to_ascii_lowercase();
+    let names = [
+        "ip", "addr", "net", "cidr", "range", "host", "prefix", "source", "client", "first",
+        "start",
+    ];
+    names.iter().any(|name| word.contains(name)) && !word.contains(['.', ':'])
 }
 
 /// Parses an address or a range. Like `ipset`, it ignores the bits behind a range's prefix.
@@ -253,6 +259,8 @@ mod tests {
             ("192.0.2.0 255.255.255.0", "prefix length"),
             ("{\"error\":\"too many requests\"}", "cannot read"),
             ("Too Many Requests\n", "1: cannot read 'Too Many Requests'"),
+            ("Forbidden\n192.0.2.1", "1: cannot read"),
+            ("network bits\n192.0.2.0 24", "prefix length"),
             ("ip\nip\n192.0.2.1", "2: cannot read"),
             ("192.0.2.1\nip,count", "2: cannot read"),
             ("fe80::g\n192.0.2.1", "1: cannot read"),

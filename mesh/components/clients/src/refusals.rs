@@ -88,7 +88,7 @@ impl Refused {
         Problem::new(
             Code::BanRefused,
             format!("jail {}", name.escape_debug()),
-            format!("its ban of a client was refused, so the client still gets in: {cause}"),
+            format!("its ban of a client was refused, so the client may still get in: {cause}"),
         )
     }
 }

@@ -34,7 +34,7 @@ impl Clients {
             && let Some(total) = exceeding_total(&self.ledger(), &version, capacity)
         {
             return Err(format!(
-                "the block lists would have {total} entries together, and the agent of {member} holds {}, so nothing has changed; upgrade that agent, or shorten this list",
+                "the block lists would have {total} entries together, and the agent of {member} accepts {}, so nothing has changed; upgrade that agent, or shorten this list",
                 capacity.0
             ));
         }

@@ -10,7 +10,9 @@ use ipnetwork::IpNetwork;
 use peers::Request;
 use portolan_api::{PortTraffic, Top, TopClient, TopOrder, TraceFrontend, Unanswered, range_text};
 use portolan_model::ServiceId;
-use portolan_plane::{BackendStats, CLIENT_REFUSALS, FlowView, Frontend, FrontendStats, Server};
+use portolan_plane::{
+    BackendStats, CLIENT_REFUSALS, FlowView, Frontend, FrontendStats, PlaneKind, Server,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -124,7 +126,9 @@ impl Clients {
         let later = flows().await;
         let mut bytes = bytes_by_client(&earlier, &later, period);
         let node = &self.inputs.config.name;
-        let unread = (later.len() >= limit).then(|| Unanswered {
+        // The limit applies to each plane.
+        let of_relay = later.iter().filter(|listed| listed.flow.plane == PlaneKind::Relay).count();
+        let unread = (of_relay.max(later.len() - of_relay) >= limit).then(|| Unanswered {
             node: node.clone(),
             reason: format!(
                 "member {node}: the clients' bytes are those of only {limit} of its flows"

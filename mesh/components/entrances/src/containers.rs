@@ -35,7 +35,7 @@ pub(crate) struct Published {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub direct: BTreeSet<DirectPort>,
     /// The ports that no filter covers, while the container runs.
-    #[serde(skip)]
+    #[serde(skip, default)]
     pub unknown: Vec<String>,
     /// The time since which the engine has not listed the container.
     #[serde(skip)]

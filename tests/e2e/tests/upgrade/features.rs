@@ -1,6 +1,6 @@
 //! The features that need every node, in a cluster with both versions. Each version commands the other one.
 
-use std::fs;
+use std::{fs, net::Ipv4Addr};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane, answers::each, rows};
@@ -40,6 +40,7 @@ fn both_versions_share_canaries_block_lists_cordons_and_events() -> Result<()> {
         shares_lists_and_exemptions(&cluster, commanding, following)?;
         obeys_a_cordon(&cluster, commanding, following)?;
     }
+    refuses_a_list_that_the_earlier_version_cannot_renew(&cluster)?;
     for node in [NEW, OLD] {
         cluster.wait_for(node, "an event that both have seen", &["events"], |history| {
             rows(&history["events"]).any(|event| rows(&event["seen_by"]).count() == 2)
@@ -135,6 +136,17 @@ fn shares_lists_and_exemptions(
     wait_let_in(true)?;
     confirmed(cluster, following, &["unban", &client])?;
     confirmed(cluster, following, &["unban", "--exempt", &client])
+}
+
+fn refuses_a_list_that_the_earlier_version_cannot_renew(cluster: &Cluster) -> Result<()> {
+    let first = Ipv4Addr::new(11, 0, 0, 0).to_bits();
+    let lines = (0..=200_000).map(|number| format!("{}\n", Ipv4Addr::from(first + 2 * number)));
+    let file = cluster.file(NEW, "long.txt");
+    fs::write(&file, lines.collect::<String>())?;
+    let refused =
+        cluster.try_cli(NEW, &["ban", "--list", "long", "-f", &file.to_string_lossy()])?;
+    ensure!(!refused.status.success() && refused.stderr.contains("accepts 200000"), "{refused:?}");
+    Ok(())
 }
 
 fn obeys_a_cordon(cluster: &Cluster, commanding: usize, following: usize) -> Result<()> {
