@@ -95,7 +95,7 @@ impl Facts {
     pub(super) fn start_error(&self, ip: IpAddr) -> Option<(String, String)> {
         let error = self.swarm.start_errors.get(&ip)?;
         let remedy = format!(
-            "see `docker service ps --no-trunc {SERVICE}` and `docker service logs {SERVICE}` on a manager"
+            "see `docker service ps --no-trunc {SERVICE}` and `docker service logs {SERVICE}` on a manager; if the node lacks the image, run `portolan swarm install --ssh` there"
         );
         Some((format!("Swarm cannot start its agent: \"{error}\""), remedy))
     }

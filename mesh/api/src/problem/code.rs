@@ -102,7 +102,7 @@ codes! {
     RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
     NeedsManager = "needs_manager", Error, Text, "do this on a manager";
     WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be stolen, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
-    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "set the image's weight with `docker service update --container-label-add portolan.weight=N`; if the image has no weight, treat that node as stolen (docs/workers.md)";
+    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "give its service the container labels `portolan.image_labels=true` and `portolan.weight=N`, with the image's weight; if the image has no weight, treat that node as stolen (docs/workers.md)";
     TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents run";
     RestrictionIgnored = "restriction_ignored", Error, Subject, "upgrade its agent";
     RestrictionDiffers = "restriction_differs", Error, Subject, "start the agent of a signer; if this node is one, run `portolan identity restrict on` or `off`";

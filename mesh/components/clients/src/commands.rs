@@ -38,7 +38,13 @@ impl Clients {
         };
         self.forget_refusals(&request.ranges, request.jail.as_deref());
         if let Some(jail) = &request.jail {
-            tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), reason = request.reason, "banned clients");
+            tracing::info!(
+                jail,
+                first = request.ranges.first().copied().map(range_text),
+                count = bans.len(),
+                reason = request.reason,
+                "banned clients"
+            );
         }
         let warnings = self.warnings(&request.ranges, &spared);
         Ok(self
@@ -57,7 +63,12 @@ impl Clients {
         let (delta, bans) = change.transpose()?.unwrap_or_default();
         self.forget_refusals(&request.ranges, request.jail.as_deref());
         if let Some(jail) = &request.jail {
-            tracing::info!(jail, first = ?request.ranges.first().copied().map(range_text), count = bans.len(), "lifted bans");
+            tracing::info!(
+                jail,
+                first = request.ranges.first().copied().map(range_text),
+                count = bans.len(),
+                "lifted bans"
+            );
         }
         let asked: Addresses = request.ranges.iter().copied().collect();
         let remaining = self.ledger().rows(monotonic_ms(), |ban| asked.meets(&ban.range.into()));
@@ -75,7 +86,7 @@ impl Clients {
     fn report_refusal(&self, request: &AddBans, refusal: &BanRefusal) {
         if let Some(jail) = &request.jail {
             let first = request.ranges.first().copied().map(range_text);
-            tracing::warn!(jail, ?first, %refusal, "refused a jail's ban");
+            tracing::warn!(jail, first, %refusal, "refused a jail's ban");
         }
         self.status.send_modify(|status| status.refusals.add(request, refusal, monotonic_ms()));
     }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use ipnetwork::IpNetwork;
 use portolan_model::{
     DirectPort, PortBinding, Restrictions, Scope, Service, ServiceId, Snapshot, TaskId,
 };
@@ -51,7 +52,7 @@ impl ContainerPorts {
                 let published = Published {
                     owner: self.owner(sandbox, snapshot),
                     bindings: sandbox.bindings.on_node.iter().copied().collect(),
-                    direct: sandbox.bindings.direct.iter().copied().collect(),
+                    direct: direct_ports(sandbox),
                     unknown: sandbox.bindings.unknown.clone(),
                     ended: None,
                 };
@@ -110,13 +111,46 @@ impl ContainerPorts {
     }
 }
 
+/// Returns the published ports at all of a sandbox's addresses on the node's bridges.
+fn direct_ports(sandbox: &Sandbox) -> BTreeSet<DirectPort> {
+    let mut all: BTreeSet<DirectPort> = sandbox.bindings.direct.iter().copied().collect();
+    for address in gateway_addresses(sandbox) {
+        all.extend(sandbox.network.published.iter().map(|port| DirectPort {
+            protocol: port.protocol,
+            port: port.target,
+            address,
+            is_open: false,
+        }));
+    }
+    all
+}
+
+/// Returns a sandbox's addresses on `docker_gwbridge`. Docker connects the containers on its overlay networks to that bridge,
+/// and does not report it.
+fn gateway_addresses(sandbox: &Sandbox) -> impl Iterator<Item = IpAddr> {
+    let subnets = &sandbox.network.subnets;
+    let is_on_overlay = subnets.iter().any(|subnet| matches!(subnet.scope, Scope::Docker(_)));
+    let all =
+        sandbox.netns.iter().filter(move |_| is_on_overlay).flat_map(|netns| &netns.addresses);
+    let all = all.map(IpNetwork::ip);
+    all.filter(|ip| !subnets.iter().any(|subnet| subnet.address.contains(*ip)))
+}
+
 /// Returns the sandbox that has each address on the node's bridges.
 fn address_holders(inventory: &Inventory) -> BTreeMap<IpAddr, &TaskId> {
     let all = inventory.all.iter().flat_map(|sandbox| {
         let local = sandbox.network.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
-        local.map(|subnet| (subnet.address.ip(), &sandbox.id))
+        let local = local.map(|subnet| subnet.address.ip()).chain(gateway_addresses(sandbox));
+        local.map(|address| (address, &sandbox.id))
     });
     all.collect()
+}
+
+/// Returns the subnets of the node's bridges that have containers.
+pub(crate) fn bridge_subnets(inventory: &Inventory) -> BTreeSet<IpNetwork> {
+    let all = inventory.all.iter().flat_map(|sandbox| &sandbox.network.subnets);
+    let local = all.filter(|subnet| subnet.scope == Scope::Node).map(|subnet| subnet.address);
+    local.filter_map(|address| IpNetwork::new(address.network(), address.prefix()).ok()).collect()
 }
 
 /// Returns the owners of the restricted containers that use the host's network.

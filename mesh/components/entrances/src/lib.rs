@@ -15,10 +15,11 @@ mod report;
 mod tests;
 mod verdict;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use base::{Inputs, Tasks, cache, publish};
 use forwarding::{Forwarding, planes::PlanesStatus};
+use ipnetwork::IpNetwork;
 use portolan_docker::EngineLink;
 use sandboxes::{Inventory, Sandboxes};
 use tokio::{
@@ -60,6 +61,8 @@ pub struct Status {
     on_host_network: Vec<Owner>,
     /// The ports that the engine publishes in a way that no filter covers, with their owners.
     unknown_ports: Vec<(Owner, String)>,
+    /// The subnets within which containers call each other without restrictions.
+    bridge_subnets: BTreeSet<IpNetwork>,
     filter: FilterState,
     /// True if the list is empty only because the agent has not made one yet.
     is_pending: bool,
@@ -72,7 +75,7 @@ impl Status {
     }
 
     /// Returns the allow list of each entrance.
-    pub fn allow_lists(&self) -> impl Iterator<Item = &[ipnetwork::IpNetwork]> {
+    pub fn allow_lists(&self) -> impl Iterator<Item = &[IpNetwork]> {
         self.list.iter().map(|it| it.owner.restrictions.allow.as_slice())
     }
 }
@@ -167,6 +170,7 @@ impl Follower {
             list,
             on_host_network,
             unknown_ports: self.containers.unknown(),
+            bridge_subnets: containers::bridge_subnets(&inventory),
             filter: self.filter.state.clone(),
             is_pending: false,
         };

@@ -97,6 +97,7 @@ impl Node {
             list: list::entrances(&planes, &self.cx.snapshot, &self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
             unknown_ports: self.containers.unknown(),
+            bridge_subnets: containers::bridge_subnets(&inventory),
             filter: self.filter.clone(),
         };
         (forwarding::Status { planes: Some(planes), ..forwarding::Status::default() }, status)
@@ -199,6 +200,10 @@ fn an_allow_list_covers_the_own_address_of_a_container_until_another_has_it() {
     assert_eq!(covered(&mut node), [true, true]);
     assert_eq!(node.closed_to(STRANGER_V6), ["[fd83::2]:5432/tcp of db"]);
     assert_eq!(node.closed_to(STRANGER), [""; 0], "Docker may keep that way closed");
+    let address = "fd83::2/64".parse().unwrap();
+    node.sandboxes[0].network.subnets =
+        vec![Subnet { scope: Scope::Node, address, gateway: None, is_ingress: false }];
+    assert_eq!(node.closed_to("fd83::3"), [""; 0], "a neighbour");
 
     node.containers = serde_json::from_value(serde_json::json!(node.containers)).unwrap();
     let mut next = portolan_fixtures::sandbox("next", 3, None);
@@ -210,6 +215,26 @@ fn an_allow_list_covers_the_own_address_of_a_container_until_another_has_it() {
     }];
     node.sandboxes = vec![next];
     assert_eq!(covered(&mut node), [false, true]);
+}
+
+#[test]
+fn an_allow_list_covers_the_address_that_docker_does_not_report() {
+    let mut node = Node::new();
+    node.declare_db();
+    node.start_db();
+    let task = &mut node.sandboxes[0];
+    let on_overlay = "10.0.1.5/24".parse().unwrap();
+    task.network.published = vec![PublishedPort::new(5432, 5433, Protocol::Tcp)];
+    task.network.subnets = vec![Subnet {
+        scope: Scope::of_docker("back"),
+        address: on_overlay,
+        gateway: None,
+        is_ingress: false,
+    }];
+    task.netns.as_mut().unwrap().addresses = vec![on_overlay, "172.18.0.4/16".parse().unwrap()];
+    let script = node.script();
+    assert!(script.contains("ip daddr 172.18.0.4 tcp dport { 5433 }"), "{script}");
+    assert!(!script.contains("10.0.1.5"), "{script}");
 }
 
 #[test]

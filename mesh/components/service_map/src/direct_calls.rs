@@ -52,7 +52,7 @@ impl DirectCalls {
                     "as a canary of {name}, it gets no share of the calls from {caller} to port {port}, which go to the tasks' own addresses"
                 );
                 let remedy = format!(
-                    "let {caller} call the virtual address of {name} (docs/deployments.md#a-canary-behind-a-proxy)"
+                    "let {caller} call the virtual address of {name} (docs/deployments.md#a-canary-behind-a-proxy); this ends two minutes after the last such call"
                 );
                 let subject = format!("service {}", canary.service.name);
                 all.push(Problem::new(Code::CanaryIncomplete, subject, observed).remedy(remedy));

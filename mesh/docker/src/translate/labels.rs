@@ -100,9 +100,16 @@ pub(super) fn judge(
                 "run it again from an image that exists; until then it keeps only a service that it already had",
             );
         } else if answer.is_none() {
+            let way = if container.of_swarm {
+                "update its service with `--container-label-add"
+            } else {
+                "run it with `--label"
+            };
             complain(
                 &format!("labels of its image are ignored: {ignored}"),
-                "run it with `--label portolan.image_labels=true` to accept them, or with `=false` to refuse them",
+                &format!(
+                    "{way} portolan.image_labels=true` to accept them, or with `=false` to refuse them"
+                ),
             );
         }
     }

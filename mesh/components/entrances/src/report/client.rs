@@ -19,6 +19,10 @@ impl Report<'_> {
         let mut client = ExplainedClient { bans, ..ExplainedClient::default() };
         let candidates = self.status.list.iter().filter(|it| it.family == Family::of(ip));
         for entrance in candidates.filter(|it| it.role != Role::Possible) {
+            if self.is_neighbour(entrance, ip) {
+                client.open += 1;
+                continue;
+            }
             let status = self.frontend_status(entrance);
             let way = status.map_or(Way::Proxy, |status| status.way(ip));
             if (entrance.carrier == Carrier::FastPath) == (way == Way::Proxy) {
@@ -61,6 +65,13 @@ impl Report<'_> {
             client.not_enforced.push(format!("{port}: {name} not enforced: {UNKNOWN_BINDING}"));
         }
         client
+    }
+
+    /// Returns true if an entrance is a container's own address, and the client is on the same bridge.
+    fn is_neighbour(&self, entrance: &Entrance, ip: IpAddr) -> bool {
+        let address = entrance.address.filter(|_| entrance.carrier == Carrier::DockerRoute);
+        let mut subnets = self.status.bridge_subnets.iter();
+        address.is_some_and(|own| subnets.any(|subnet| subnet.contains(own) && subnet.contains(ip)))
     }
 
     /// Returns the restriction that keeps a client from an entrance, as a reason. Notes those that should, and may not.
