@@ -50,7 +50,7 @@ fn a_project_runs_on_two_machines() -> Result<()> {
         &cluster,
         1,
         &with_dns,
-        "run --rm -T db sh -c 'for i in 1 2 3; do echo PING | nc db 6379; sleep 1; done'",
+        "run --rm -T db sh -c 'for i in 1 2 3; do echo PING | nc db 6379; sleep 1; done' 2>&1",
     )?;
     ensure!(once.matches("PONG").count() == 3, "{once}");
     clients.lost_nothing()?;

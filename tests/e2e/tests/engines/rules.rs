@@ -209,12 +209,14 @@ fn two_stacks_share_a_network() -> Result<()> {
 
 /// Returns the namespace of a container, and its addresses.
 fn enter(inspected: &str, name: &str) -> Result<(Namespace, Vec<IpAddr>)> {
+    let inspected = inspected.replace('"', "");
     let mut words = inspected.split_whitespace();
     let netns = Namespace::of_process(name, words.next().context("no pid")?.parse()?)?;
     Ok((netns, words.map(str::parse).collect::<Result<_, _>>()?))
 }
 
-const INSPECT: &str = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{.IPAddress}} {{.GlobalIPv6Address}} {{end}}";
+/// Without `json`, Docker 29 prints "invalid IP" for an address that a container lacks.
+const INSPECT: &str = "{{.State.Pid}} {{range .NetworkSettings.Networks}}{{json .IPAddress}} {{json .GlobalIPv6Address}} {{end}}";
 
 #[test]
 #[ignore = "belongs to the tests with Traefik: `make test-engines` runs it"]
