@@ -88,14 +88,12 @@ async fn update(shared: &Shared, arrivals: &watch::Receiver<Arrivals>, has_new: 
         shared.components.forwarding.plane.configured().await;
         shared.dns.catch_up(&shared.inputs.snapshots).await;
     }
-    let known = clients(
-        &shared.components.forwarding.overlay.status().borrow(),
-        &arrivals.borrow().attaching,
-    );
+    let known =
+        clients(&shared.components.forwarding.overlay.status().borrow(), &arrivals.borrow());
     shared.dns.set_node_clients(known);
 }
 
-fn clients(overlay: &OverlayStatus, attaching: &BTreeSet<TaskId>) -> NodeClients {
+fn clients(overlay: &OverlayStatus, arrivals: &Arrivals) -> NodeClients {
     let containers = &overlay.containers;
     let mut clients = NodeClients {
         local: containers.iter().copied().map(IpNetwork::V4).collect(),
@@ -111,7 +109,8 @@ fn clients(overlay: &OverlayStatus, attaching: &BTreeSet<TaskId>) -> NodeClients
     // addresses.
     clients.incomplete = false;
     for (task, addresses) in &node_network.addresses {
-        let Some(networks) = networks.get(task).filter(|_| !attaching.contains(task)) else {
+        let is_changing = arrivals.attaching.contains(task) || arrivals.detaching.contains(task);
+        let Some(networks) = networks.get(task).filter(|_| !is_changing) else {
             continue;
         };
         // A container can give itself any address. Only an address on its own bridge is certain to
@@ -169,16 +168,20 @@ mod tests {
             node_network: Some(node_network),
             ..OverlayStatus::default()
         };
-        let known = clients(&overlay, &BTreeSet::new());
+        let known = clients(&overlay, &Arrivals::default());
         let networks: BTreeSet<NetworkName> =
             ["app", "ingress"].map(|name| name.parse().unwrap()).into();
         assert_eq!(known.tasks, [(ip("172.17.0.2").into(), networks)].into());
         assert!(!known.incomplete);
 
-        assert!(clients(&overlay, &["t1".parse().unwrap()].into()).tasks.is_empty());
+        let task = BTreeSet::from(["t1".parse().unwrap()]);
+        let attaching = Arrivals { attaching: task.clone(), ..Arrivals::default() };
+        assert!(clients(&overlay, &attaching).tasks.is_empty());
+        let detaching = Arrivals { detaching: task, ..Arrivals::default() };
+        assert!(clients(&overlay, &detaching).tasks.is_empty(), "its address may be another's");
 
         overlay.node_network = None;
-        let early = clients(&overlay, &BTreeSet::new());
+        let early = clients(&overlay, &Arrivals::default());
         assert!(early.incomplete && early.tasks.is_empty() && early.local.len() == 1);
     }
 }

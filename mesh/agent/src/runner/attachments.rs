@@ -50,6 +50,8 @@ pub(crate) struct Arrivals {
     pub engine: Option<Arc<EngineState>>,
     /// The tasks whose first attachment is in progress.
     pub attaching: BTreeSet<TaskId>,
+    /// The tasks that have ended, and whose links still exist. The engine may give their addresses to new containers.
+    pub detaching: BTreeSet<TaskId>,
 }
 
 pub(super) enum Done {
@@ -147,10 +149,13 @@ impl Runner {
         let now = Arrivals {
             engine: self.node.docker().cloned(),
             attaching: attaching.cloned().collect(),
+            detaching: busy.iter().filter(|id| !tasks.contains_key(id)).cloned().collect(),
         };
         self.wires.arrivals.send_if_modified(|before| {
             let engine = |it: &Arrivals| it.engine.as_ref().map(Arc::as_ptr);
-            let has_news = engine(before) != engine(&now) || before.attaching != now.attaching;
+            let has_news = engine(before) != engine(&now)
+                || before.attaching != now.attaching
+                || before.detaching != now.detaching;
             *before = now;
             has_news
         });
