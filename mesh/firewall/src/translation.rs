@@ -18,12 +18,19 @@ pub struct Translation {
     pub port: (Protocol, u16),
     /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
     to: Option<SocketAddr>,
+    /// True for a rule of iptables. With its `nftables` back end, Docker balances without IPVS.
+    is_of_iptables: bool,
 }
 
 impl Translation {
     /// Returns true if the rule leads to Swarm's mesh, which has an address in `gateway` and expects the published port.
     pub fn leads_to_mesh(&self, gateway: &Clients) -> bool {
         self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
+    }
+
+    /// Returns true if a rule that leads to the mesh is a dead end without IPVS. Docker before 29.8 writes no rule then.
+    pub const fn needs_ipvs(&self) -> bool {
+        self.is_of_iptables && self.to.is_some()
     }
 
     /// Returns the IP version of the packets that the rule translates.
@@ -37,7 +44,11 @@ impl Translation {
             let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
             let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
             let to = value("--to-destination")?.parse().ok()?;
-            Some(Self { port, to: (value("-A")? != "DOCKER-INGRESS").then_some(to) })
+            Some(Self {
+                port,
+                to: (value("-A")? != "DOCKER-INGRESS").then_some(to),
+                is_of_iptables: true,
+            })
         })
     }
 
@@ -62,7 +73,7 @@ impl Translation {
             let to = statements().find_map(|statement| statement.get("dnat"))?;
             let to =
                 SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-            Some(Self { port, to: Some(to) })
+            Some(Self { port, to: Some(to), is_of_iptables: false })
         };
         rules.filter_map(translation).collect()
     }

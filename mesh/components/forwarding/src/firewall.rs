@@ -14,12 +14,14 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
-use portolan_firewall::{Clients, Family, Firewall, Link, Node};
+use portolan_firewall::{Clients, Family, Firewall, Link, Node, Translation};
 use portolan_model::Protocol;
 use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Detours;
+
+use crate::ipvs::has_ipvs;
 
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
@@ -65,15 +67,30 @@ impl Watcher {
         Some(Arc::new(firewall))
     }
 
-    /// Returns the ports that Docker leads to Swarm's own mesh.
+    /// Returns the ports that Docker leads to Swarm's own mesh, even if that cannot serve them.
     pub(crate) fn dockers_ports(&self) -> BTreeSet<Port> {
+        self.to_mesh().iter().map(|rule| rule.port).collect()
+    }
+
+    /// Returns the ports that Swarm's own mesh serves.
+    fn served_by_mesh(&self) -> BTreeSet<Port> {
+        let mut rules = self.to_mesh();
+        if !rules.is_empty() && !has_ipvs() {
+            let dead: BTreeSet<Port> =
+                rules.iter().filter(|rule| rule.needs_ipvs()).map(|rule| rule.port).collect();
+            // `nft` may list a rule of iptables too.
+            rules.retain(|rule| !dead.contains(&rule.port));
+        }
+        rules.iter().map(|rule| rule.port).collect()
+    }
+
+    fn to_mesh(&self) -> Vec<&Translation> {
         let Some((reading, node)) = &self.known else {
-            return BTreeSet::new();
+            return Vec::new();
         };
         let gateway = node.containers.iter().filter(|link| link.name == GATEWAY_BRIDGE);
         let gateway = gateway.map(|link| link.clients.clone()).collect();
-        let of_mesh = reading.translations.iter().filter(|one| one.leads_to_mesh(&gateway));
-        of_mesh.map(|one| one.port).collect()
+        reading.translations.iter().filter(|rule| rule.leads_to_mesh(&gateway)).collect()
     }
 
     /// Returns the ports that a rule of the node translates.
@@ -83,7 +100,7 @@ impl Watcher {
 
     /// Returns the published frontends that Swarm's own mesh serves for the same services.
     pub(crate) fn shared(&self, desired: &Frontends) -> BTreeSet<Frontend> {
-        let ports = self.dockers_ports().into_iter();
+        let ports = self.served_by_mesh().into_iter();
         let frontends = ports.map(|(protocol, port)| Frontend {
             address: FrontendAddress::Node,
             port,
@@ -97,7 +114,11 @@ impl Watcher {
         let resolvers = node_network.into_iter().flat_map(|node| {
             node.networks.values().map(|network| network.gateway).chain(node.resolver)
         });
-        self.detours.program(detours, &self.dockers_ports(), &resolvers.collect());
+        let served = self.served_by_mesh();
+        let mut dead_ends = self.dockers_ports().into_iter().filter(|port| !served.contains(port));
+        self.detours.has_dead_mesh |= dead_ends.any(|port| detours.contains_key(&port));
+        self.detours.has_dead_mesh &= !has_ipvs();
+        self.detours.program(detours, &served, &resolvers.collect());
     }
 
     /// Sends packets through the rules that only the kernel can apply. Returns the relay's ports whose packets pass `DOCKER-USER`.

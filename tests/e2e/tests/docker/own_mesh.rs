@@ -85,7 +85,13 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
     let from_container = format!("run --rm web:green wget -qO- http://{v4}/page");
     ensure!(cluster.docker(0, &from_container)?.contains("blue"));
 
-    cluster.docker(0, "run -d --network docker_gwbridge -p 80:80 -p 80:80/udp web:green")?;
+    // Without IPVS, that mesh is a dead end, which has to get no client while an agent runs.
+    let has_ipvs = std::fs::exists("/proc/net/ip_vs")?;
+    let is_open =
+        cluster.node(0).run("ss -Hltnp sport 80".split(' '))?.stdout.contains("docker-proxy");
+    if !is_open {
+        cluster.docker(0, "run -d --network docker_gwbridge -p 80:80 -p 80:80/udp web:green")?;
+    }
     let is_taken_over = |cluster: &Cluster| {
         wait_until(PATIENCE, "the agent knows that Docker serves the port", || {
             let row = port(cluster, 80)?;
@@ -93,9 +99,19 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
                 row["problem"].is_null() && row["active"] == 1 && row["ipv6"] == "relay",
                 "{row}"
             );
-            Ok(row["plane_reason"].to_string().contains("Swarm's own mesh").then_some(()))
+            let names_mesh = row["plane_reason"].to_string().contains("Swarm's own mesh");
+            let rules = cluster.node(0).run(["nft", "list", "ruleset", "ip"])?.stdout;
+            let is_bypassed = rules.contains("chain untranslated_prerouting");
+            Ok((names_mesh == has_ipvs && is_bypassed != has_ipvs).then_some(()))
         })?;
-        shows(cluster, v4, if plane == Plane::Ebpf { "blue" } else { "green" })?;
+        let colour = if plane == Plane::Relay && has_ipvs && !is_open { "green" } else { "blue" };
+        shows(cluster, v4, colour)?;
+        for own in [v4, ([127, 0, 0, 1], 80).into()].into_iter().filter(|_| !has_ipvs) {
+            ensure!(
+                http_get(cluster.node(0), &format!("{own}/page"))?.body.contains("blue"),
+                "{own}"
+            );
+        }
         shows(cluster, v6, "blue")
     };
     is_taken_over(cluster)?;
@@ -103,7 +119,9 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
     cluster.node(0).run("nft delete table ip6 portolan_swarm".split(' '))?;
     shows(cluster, v6, "blue")?;
     cluster.stop_agent(0, Duration::from_secs(20))?;
-    shows(cluster, v4, "green")?;
+    if !is_open {
+        shows(cluster, v4, "green")?;
+    }
     cluster.start_agent(0)?;
     cluster.wait_ready()?;
     is_taken_over(cluster)

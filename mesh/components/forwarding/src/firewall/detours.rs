@@ -1,5 +1,6 @@
 //! Leads clients to the relay at the ports of a Swarm's services, which the relay leaves free for Docker. The rules come after
 //! Docker's translation, and have no effect without the relay's sockets. So Docker serves whatever it would serve anyway.
+//! Only if its translation leads to a mesh that lacks IPVS do the rules come first.
 
 use std::{
     collections::BTreeSet,
@@ -15,6 +16,8 @@ use portolan_relay::{DETOUR_MARK, Detours};
 use super::Port;
 
 const TABLES: [&str; 2] = ["ip portolan_swarm", "ip6 portolan_swarm"];
+/// A priority before Docker's translations, and after those of the gate.
+const BEFORE_DOCKER: i32 = -101;
 
 /// The tables that lead to the relay.
 #[derive(Debug)]
@@ -25,11 +28,19 @@ pub(super) struct Tables {
     /// next one before the agent can see Docker's rule for the port, just when the clients that have waited for a task are let
     /// in. So a port stays here while the relay serves it.
     bound_by_docker: BTreeSet<Port>,
+    /// True if Docker opens the ports of its mesh although the kernel has no IPVS, as from 29.8 on. After the first such port this
+    /// counts for all, so that Docker's next rule costs no client.
+    pub(super) has_dead_mesh: bool,
 }
 
 impl Tables {
     pub(super) const fn new() -> Self {
-        Self { table: Table::new(&TABLES), problem: None, bound_by_docker: BTreeSet::new() }
+        Self {
+            table: Table::new(&TABLES),
+            problem: None,
+            bound_by_docker: BTreeSet::new(),
+            has_dead_mesh: false,
+        }
     }
 
     /// Leads to these sockets. Swarm's mesh serves the IPv4 clients of the ports in `dockers`. The agent's DNS server
@@ -56,13 +67,33 @@ impl Tables {
     ) -> String {
         self.bound_by_docker.extend(dockers);
         self.bound_by_docker.retain(|port| detours.contains_key(port));
-        let v4 = table(Ipv4Addr::LOCALHOST.into(), detours, dockers, resolvers);
-        let v6 = table(Ipv6Addr::LOCALHOST.into(), detours, &self.bound_by_docker, resolvers);
-        v4.into_iter().chain(v6).collect()
+        let mut for_ipv4 = detours.clone();
+        for_ipv4.retain(|port, _| !dockers.contains(port));
+        let dead: BTreeSet<Port> =
+            for_ipv4.keys().copied().filter(|_| self.has_dead_mesh).collect();
+        let v4 = table(Ipv4Addr::LOCALHOST.into(), &for_ipv4, &dead, resolvers);
+        let v6 =
+            table(Ipv6Addr::LOCALHOST.into(), detours, &(&self.bound_by_docker | &dead), resolvers);
+        v4.into_iter().chain(v6).chain(without_translation(&dead)).collect()
     }
 }
 
+/// Returns the chains that keep Docker from translating the IPv4 packets to some ports. The kernel applies only the first
+/// translation that it finds, and these change nothing.
+fn without_translation(ports: &BTreeSet<Port>) -> Option<String> {
+    let rules = [Protocol::Tcp, Protocol::Udp].into_iter().filter_map(|protocol| {
+        let numbers = list(ports.iter().filter(|port| port.0 == protocol).map(|port| port.1))?;
+        Some(format!("{protocol} dport {numbers} fib daddr type local dnat to ip daddr\n"))
+    });
+    let rules: String = rules.collect();
+    let chains = ["prerouting", "output"].map(|hook| {
+        format!("chain untranslated_{hook} {{\ntype nat hook {hook} priority {BEFORE_DOCKER}\n{rules}}}\n")
+    });
+    (!ports.is_empty()).then(|| format!("table {} {{\n{}}}\n", TABLES[0], chains.concat()))
+}
+
 /// Returns the table for the IP version of a loopback address, or `None` if no client needs it. Its hooks cost every packet.
+/// A listener at the ports in `dockers` is Docker's, and gets no clients.
 fn table(
     loopback: IpAddr,
     detours: &Detours,
@@ -75,9 +106,7 @@ fn table(
     let [mut maps, mut ports, mut leads, mut output] = [const { String::new() }; 4];
     // Writing to a string does not fail.
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let all = detours
-            .iter()
-            .filter(|(port, _)| port.0 == protocol && !(v4 && dockers.contains(port)));
+        let all = detours.iter().filter(|(port, _)| port.0 == protocol);
         let pairs = all.filter_map(|(port, sockets)| {
             Some((port.1, sockets.iter().find(|at| at.ip() == loopback)?.port()))
         });

@@ -161,9 +161,9 @@ impl Rules {
 set lease {{ typeof meta pkttype; size 4; flags dynamic,timeout; timeout {seconds}s; elements = {{ host }} }}
 chain renewal {{\nmeta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }}\ndrop\n}}
 chain abandoned {{\n{kept}{shared}socket transparent 0 accept\n}}
-{chains}chain prerouting {{\ntype nat hook prerouting priority -101\n{arriving}}}
+{chains}chain prerouting {{\ntype nat hook prerouting priority -102\n{arriving}}}
 chain postrouting {{\ntype nat hook postrouting priority 99\n{leaving}}}
-chain output {{\ntype nat hook output priority -101\n{own}}}
+chain output {{\ntype nat hook output priority -102\n{own}}}
 }}\n"
         )
     }
