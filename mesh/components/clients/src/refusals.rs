@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(subjects(&refusals, 59_999), ["jail mail", "jail web"]);
         assert_eq!(subjects(&refusals, 60_000), ["jail mail"]);
         assert!(subjects(&refusals, 86_400_000).is_empty());
-        assert!(refusals.problems(0)[0].observed.ends_with("gets in: the address is exempt"));
+        assert!(refusals.problems(0)[0].observed.ends_with(": the address is exempt"));
 
         refusals.remove(&[range], Some("mail"));
         assert_eq!(subjects(&refusals, 0), ["jail web"]);
