@@ -84,6 +84,8 @@ pub struct OverlayStatus {
     /// The node's links, addresses, networks and tasks, or `None` until a snapshot has
     /// been programmed.
     pub node_network: Option<NodeNetwork>,
+    /// The same reading while `node_network` is `None`. Its links and addresses are right, but it may lack networks and tasks.
+    pub partial_network: Option<NodeNetwork>,
     /// The node's end of the tunnel.
     pub encryption: EncryptionStatus,
 }
@@ -158,7 +160,10 @@ pub fn start(
                 status.no_ipv6 = overlay.no_ipv6();
                 status.encryption.key = overlay.tunnel_key();
                 status.ranges = overlay.ranges().unwrap_or_default();
-                status.addresses.extend(overlay.node_network().unwrap_or_default().link_addresses);
+                // The next observation reports an error.
+                status.partial_network = overlay.node_network().ok();
+                let addresses = status.partial_network.iter().flat_map(|node| &node.link_addresses);
+                status.addresses.extend(addresses);
             });
             drop(ready.send(Ok(())));
             let (snapshot, failures, all_known) = (None, Vec::new(), false);
@@ -460,6 +465,7 @@ impl Worker {
                 status.vanished = vanished;
                 status.containers.clone_from(&node_network.containers);
                 status.addresses = node_network.link_addresses.iter().copied().collect();
+                status.partial_network = (!self.all_known).then(|| node_network.clone());
                 status.node_network = Some(node_network).filter(|_| self.all_known);
             }
             *status != before

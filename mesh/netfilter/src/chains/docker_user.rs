@@ -52,6 +52,33 @@ impl UserChain {
         }
         done.inspect(|()| self.made = wanted)
     }
+
+    /// Returns the ports whose packets pass the chain in every back end that needs it, whichever agent has created it.
+    pub fn ports_in(reading: &Reading) -> BTreeSet<Port> {
+        let back_ends = reading
+            .iptables()
+            .filter(|(program, _)| !reading.rules.chains_before_docker(program).is_empty());
+        let each = back_ends.map(|(_, rules)| led_ports(rules));
+        each.reduce(|all, ports| &all & &ports).unwrap_or_default()
+    }
+}
+
+/// Returns the ports that the output of `iptables-save` leads through the chain.
+fn led_ports(rules: &str) -> BTreeSet<Port> {
+    if !rules.lines().any(|line| line == format!("-A INPUT -j {CHAIN}")) {
+        return BTreeSet::new();
+    }
+    let ranges = rules.lines().filter_map(|line| {
+        let words: Vec<&str> = line.split(' ').collect();
+        let ["-A", CHAIN, "-p", protocol, "-m", _, "--dport", range, "-j", _] = words[..] else {
+            return None;
+        };
+        let protocol = if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp };
+        let (first, last) = range.split_once(':').unwrap_or((range, range));
+        let ports = first.parse::<u16>().ok()?..=last.parse().ok()?;
+        Some(ports.map(move |port| (protocol, port)))
+    });
+    ranges.flatten().collect()
 }
 
 fn lead(iptables: &str, ports: &BTreeSet<Port>, chains: &[String]) -> Result<(), Error> {
@@ -104,5 +131,16 @@ mod tests {
         let ports = [(Tcp, 80), (Tcp, 81), (Tcp, 82), (Tcp, 90), (Udp, 91), (Udp, 65_535)];
         let expected = [(Tcp, 80, 82), (Tcp, 90, 90), (Udp, 91, 91), (Udp, 65_535, 65_535)];
         assert_eq!(ranges(&ports.into()), expected);
+    }
+
+    #[test]
+    fn the_ports_of_an_earlier_agent_count_only_with_the_jump_to_its_chain() {
+        use Protocol::{Tcp, Udp};
+        let chain = "-A PORTOLAN -p tcp -m tcp --dport 80:81 -j DOCKER-USER\n\
+                     -A PORTOLAN -p udp -m udp --dport 53 -j DOCKER-USER\n\
+                     -A OTHER -p tcp -m tcp --dport 22 -j DOCKER-USER\n";
+        assert_eq!(led_ports(chain), [].into());
+        let whole = format!("-A INPUT -j PORTOLAN\n{chain}");
+        assert_eq!(led_ports(&whole), [(Tcp, 80), (Tcp, 81), (Udp, 53)].into());
     }
 }

@@ -10,7 +10,7 @@ use portolan_config::Config;
 use portolan_ebpf::EbpfPlane;
 use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot, with_causes};
-use portolan_netfilter::Watch;
+use portolan_netfilter::{UserChain, Watch};
 use portolan_overlay::{Looks, NodeNetwork};
 use portolan_plane::{
     BanList, ClientStats, DataPlane, FrontendSpec, HoldSettings, PlaneKind, Planes,
@@ -230,7 +230,9 @@ impl Worker {
     /// Gives the planes the node's firewall, links and tasks. Returns the work that the frontends need afterwards.
     fn configure(&mut self) -> Work {
         let (node, mut work) = (self.node_network(), Work::None);
-        if let Some(firewall) = self.firewall.changed(node.as_ref()) {
+        // Without the links, the rules for containers would seem to concern all clients, and the relay would refuse these.
+        let partial = self.overlay.borrow().partial_network.clone();
+        if let Some(firewall) = self.firewall.changed(node.as_ref().or(partial.as_ref())) {
             work = Work::Update;
             self.gate.check();
             self.planes.relay_mut().set_dockers_ports(self.firewall.dockers_ports());
@@ -304,12 +306,13 @@ impl Worker {
     /// Programs the kernel with the rules that the planes cannot apply. Returns true if the relay
     /// may serve other clients afterwards.
     fn enforce(&mut self, firewall: &Firewall) -> bool {
-        // The rules of an earlier agent stay until it is known which ports need them.
-        if !self.planes.is_synced() {
-            return false;
-        }
-        let (desired, shared) = (self.planes.desired_state(), self.planes.shared());
-        let via_docker_user = self.firewall.enforce(firewall, desired, shared);
+        let via_docker_user = if self.planes.is_synced() {
+            self.firewall.enforce(firewall, self.planes.desired_state(), self.planes.shared())
+        } else {
+            // The rules of an earlier agent stay until it is known which ports need them. The relay has to rely on
+            // them meanwhile, or it would refuse clients during each reload.
+            UserChain::ports_in(self.firewall.reader.reading())
+        };
         let news = self.via_docker_user != via_docker_user;
         self.via_docker_user = via_docker_user;
         news
