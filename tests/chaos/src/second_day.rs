@@ -4,7 +4,7 @@
 //! `CHAOS_CHORES=Drain,Prune` selects some chores. The workers are restricted, unless `CHAOS_UNRESTRICTED` is set.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     env, fs,
     net::IpAddr,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -36,6 +36,8 @@ const FLOATING: usize = NODES;
 const PROXY: usize = 1;
 /// The time within which the Swarm and the agents recover from a chore.
 const RECOVERY: Duration = Duration::from_secs(90);
+/// The time within which Docker's own gossip leads its overlay both ways again.
+const OVERLAY_RECOVERY: Duration = Duration::from_mins(1);
 const CHORES: [Chore; 8] = [
     Chore::Drain,
     Chore::Restart,
@@ -393,7 +395,8 @@ fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
 
 fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     during(events, attempt.began, at, Duration::ZERO).any(|event| {
-        // A lasting flow stays with its task until that has ended. Swarm may replace a demoted manager's tasks at any time.
+        // A lasting flow stays with its task until that has ended. Swarm may replace a demoted manager's tasks at any time,
+        // so `excess_losses` bounds these losses.
         let is_in_time = attempt.began < event.from + 2 * NOTICE
             || event.fault == Fault::Chore(Chore::Promotion);
         let meets_end =
@@ -422,7 +425,39 @@ fn is_right(node: usize, at: Duration, response: &str, events: &[Event]) -> bool
         || during(events, at, at + NOTICE, START).any(|it| it.ends_agent(node))
 }
 
-/// No new connection of another node's clients waits for a repeated SYN.
+/// Returns the losses during a promotion that exceed its two allowances.
+///
+/// The Swarm replaces the earlier manager's tasks once at most, so a lasting flow loses its datagrams in one short run. And
+/// Docker's overlay fails only the proxy's calls to and from one of the nodes.
+fn excess_losses(event: &Event, record: &Record) -> Vec<String> {
+    let attempts = record.attempts.iter().filter(|attempt| {
+        (event.from..event.until).contains(&attempt.began) && !event.ends_agent(attempt.way.entry)
+    });
+    let is_lost = |attempt: &&Attempt| attempt.answer.is_none() && attempt.failure.is_some();
+    let mut excess = Vec::new();
+
+    let mut first_losses = BTreeMap::new();
+    for datagram in attempts.clone().filter(is_lost).filter(|lost| lost.kind == Kind::Datagram) {
+        let first = *first_losses.entry(datagram.way.to).or_insert(datagram.began);
+        if datagram.began > first + NOTICE {
+            excess.push(format!("lost since {first:.1?}: {datagram}"));
+        }
+    }
+
+    let calls = attempts.filter(|call| call.way.service == PROXY && call.kind == Kind::Short);
+    let all = calls.clone().count();
+    let lost: Vec<Duration> = calls.filter(is_lost).map(|call| call.began).collect();
+    let span = lost.first().zip(lost.last()).map(|(first, last)| last.saturating_sub(*first));
+    // Of the pairs of a proxy and an application, these have neither end on one given node.
+    let unharmed_pairs = (NODES - 1) * (NODES - 1);
+    let most = all - all * unharmed_pairs / (NODES * NODES);
+    if lost.len() > most || span.is_some_and(|span| span > OVERLAY_RECOVERY) {
+        excess.push(format!("the proxy has lost {} of {all} clients in {span:.1?}", lost.len()));
+    }
+    excess
+}
+
+/// No new connection of another node's clients waits for a repeated SYN, and a promotion stays within its allowances.
 fn missed_effects(event: &Event, record: &Record, _: &[Event]) -> Vec<String> {
     let new = record.attempts.iter().filter(|it| (event.from..event.until).contains(&it.began));
     let slow = new.filter(|attempt| {
@@ -430,5 +465,9 @@ fn missed_effects(event: &Event, record: &Record, _: &[Event]) -> Vec<String> {
             attempt.answer.is_some_and(|it| it.at > attempt.began + Duration::from_millis(950));
         is_slow && attempt.way.entry != event.node && !is_dockers(event, attempt)
     });
-    slow.map(|attempt| format!("slow: {attempt}")).collect()
+    let mut missed: Vec<String> = slow.map(|attempt| format!("slow: {attempt}")).collect();
+    if event.fault == Fault::Chore(Chore::Promotion) {
+        missed.extend(excess_losses(event, record));
+    }
+    missed
 }
