@@ -204,6 +204,14 @@ test-second-day: root ## Drain, reboot, rename and prune the nodes of a Swarm un
 	@.ci/deps build demo test
 	@$(CHAOS)
 
+# tests/random/README.md explains the variables MODEL_*, which make passes on to the test.
+.PHONY: test-model
+test-model: TIER_OPTIONS = --no-capture
+test-model: root ## Hold three agents to the manual under random steps; MODEL_SEED, MODEL_STEPS and MODEL_WORLD=swarm set the run
+	@.ci/deps build demo test
+	@$(MAKE) --no-print-directory previous
+	@PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan NEXTEST_RETRIES=0 $(RUN_TIER)
+
 .PHONY: test-packages
 test-packages: root ## Install, upgrade and remove the packages on machines with systemd
 	@.ci/deps build demo namespaces
@@ -246,7 +254,7 @@ lint: ## Check format, clippy, docs and scripts
 	    tests/docker-path tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	.ci/format-c
 	$(CARGO) fmt --all --check
-	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs
+	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs tests/random/images/server.rs
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
 	@$(CARGO) tree --locked --quiet --depth 0 --manifest-path tests/fuzz/libfuzzer/Cargo.toml >/dev/null \

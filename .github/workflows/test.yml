@@ -52,6 +52,7 @@ jobs:
           - test-upgrade
           - test-unsupported
           - test-chaos
+          - test-model MODEL_TRACE=tests/random/traces
           - test-second-day TEST_DOCKER=newest
           - test-load
           - test-packages

@@ -1,12 +1,15 @@
 //! The machines on which agents run.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use anyhow::Result;
 use portolan_testbed::{Engine, Lab, Node, Swarm};
+
+use super::{Cluster, Member, PROGRAM};
 
 /// The software on the machines besides the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +50,28 @@ impl Machine {
             Self::Bare(node) => node.command(program),
             Self::Docker(engine) => engine.command(program),
         }
+    }
+}
+
+impl Cluster {
+    /// Replaces the kernel's state of a machine without Docker by that of a new one, as a reboot does. The agent ends. Its
+    /// state directory and its program stay.
+    pub fn replace_machine(&mut self, node: usize) -> Result<()> {
+        let disk = self.lab.switch().dir();
+        let kept = ["state", PROGRAM].map(|name| (self.file(node, name), disk.join(name)));
+        let label = self.node(node).label().to_owned();
+        let Member { agent, plane, machine } = self.members.remove(node);
+        drop(agent);
+        for (file, saved) in kept.iter().filter(|(file, _)| file.exists()) {
+            fs::rename(file, saved)?;
+        }
+        drop(machine);
+        let machine = Machine::Bare(self.lab.node(&label)?);
+        self.members.insert(node, Member { agent: None, plane, machine });
+        for (file, saved) in kept.iter().filter(|(_, saved)| saved.exists()) {
+            fs::rename(saved, file)?;
+        }
+        Ok(())
     }
 }
 

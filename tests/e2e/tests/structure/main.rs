@@ -95,6 +95,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("portolan-e2e", &["portolan-testbed"]),
     ("portolan-chaos", &["portolan-testbed", "portolan-e2e"]),
+    ("portolan-random", &["portolan-testbed", "portolan-e2e"]),
     (
         "portolan-fuzz",
         &[

@@ -1,0 +1,146 @@
+//! The program of every task: `server FOLDER`, with the task's name in the variable `NAME`.
+//!
+//! The server answers each line at port 80, over TCP and UDP, with `LINE NAME PEER HEADER`. `HEADER` is the client's address
+//! in a PROXY header, or `-`. It first adds the answer to the file `arrivals` in the folder, so the test also learns of a
+//! client that gets no reply. Port 81 answers health checks over HTTP, and `server FOLDER check` is Docker's health check.
+//!
+//! | file in the folder | effect |
+//! |---|---|
+//! | `NAME.sick` | health checks fail |
+//! | `NAME.mute` | the process that listens at port 80 ends, or does not start |
+//! | `NAME.ipv4` | that process does not listen on IPv6 |
+
+use std::{
+    env,
+    fs::File,
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket},
+    path::PathBuf,
+    process::{Child, Command, ExitCode},
+    thread,
+    time::Duration,
+};
+
+/// The first bytes of a header of version 2 of the PROXY protocol.
+const PROXY_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+struct Server {
+    folder: PathBuf,
+    name: String,
+    arrivals: File,
+}
+
+fn main() -> io::Result<ExitCode> {
+    let folder = PathBuf::from(env::args_os().nth(1).ok_or(io::ErrorKind::InvalidInput)?);
+    let name = env::var("NAME").map_err(io::Error::other)?;
+    let arrivals = File::options().append(true).open(folder.join("arrivals"))?;
+    let server: &Server = Box::leak(Box::new(Server { folder, name, arrivals }));
+    match env::args().nth(2).as_deref() {
+        Some("check") => return Ok(u8::from(server.has("sick")).into()),
+        Some(_) => server.serve()?,
+        None => server.supervise()?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Server {
+    fn has(&self, file: &str) -> bool {
+        self.folder.join(format!("{}.{file}", self.name)).exists()
+    }
+
+    /// Answers health checks, and starts and ends the process that serves clients.
+    fn supervise(&'static self) -> io::Result<()> {
+        let health = TcpListener::bind("0.0.0.0:81")?;
+        thread::spawn(move || {
+            for stream in health.incoming().flatten() {
+                thread::spawn(move || self.report_health(&stream));
+            }
+        });
+        let mut serving: Option<Child> = None;
+        loop {
+            if self.has("mute") {
+                if let Some(mut child) = serving.take() {
+                    child.kill()?;
+                    child.wait()?;
+                }
+            } else if serving.is_none() {
+                let mut command = Command::new(env::current_exe()?);
+                serving = Some(command.arg(&self.folder).arg("serve").spawn()?);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn report_health(&self, mut stream: &TcpStream) -> io::Result<()> {
+        if stream.read(&mut [0; 1024])? == 0 {
+            return Ok(());
+        }
+        let status = if self.has("sick") { 503 } else { 200 };
+        stream.write_all(format!("HTTP/1.0 {status} -\r\n\r\n").as_bytes())
+    }
+
+    fn serve(&'static self) -> io::Result<()> {
+        let address = if self.has("ipv4") { "0.0.0.0:80" } else { "[::]:80" };
+        let udp = UdpSocket::bind(address)?;
+        let tcp = TcpListener::bind(address)?;
+        thread::spawn(move || {
+            loop {
+                // An error concerns one datagram only.
+                self.answer_datagram(&udp).ok();
+            }
+        });
+        for stream in tcp.incoming().flatten() {
+            thread::spawn(move || self.answer_stream(&stream));
+        }
+        Ok(())
+    }
+
+    fn answer_datagram(&self, socket: &UdpSocket) -> io::Result<()> {
+        let mut buffer = [0; 256];
+        let (length, peer) = socket.recv_from(&mut buffer)?;
+        let mut datagram = &buffer[..length];
+        let header = read_header(&mut datagram)?;
+        let answer = self.record(&String::from_utf8_lossy(datagram), peer.ip(), header)?;
+        socket.send_to(answer.as_bytes(), peer).map(drop)
+    }
+
+    fn answer_stream(&self, mut stream: &TcpStream) -> io::Result<()> {
+        let peer = stream.peer_addr()?.ip();
+        let mut reader = BufReader::new(stream);
+        let header = read_header(&mut reader)?;
+        for line in reader.lines() {
+            stream.write_all(self.record(&line?, peer, header)?.as_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn record(&self, line: &str, peer: IpAddr, header: Option<IpAddr>) -> io::Result<String> {
+        let header = header.map_or("-".to_owned(), |address| address.to_canonical().to_string());
+        let answer = format!("{} {} {} {header}\n", line.trim(), self.name, peer.to_canonical());
+        (&self.arrivals).write_all(answer.as_bytes())?;
+        Ok(answer)
+    }
+}
+
+/// Consumes a PROXY header if there is one, and returns its source address.
+fn read_header(reader: &mut impl BufRead) -> io::Result<Option<IpAddr>> {
+    let first = reader.fill_buf()?;
+    if first.starts_with(b"PROXY ") {
+        let mut line = String::new();
+        reader.read_line(&mut line)?;
+        return Ok(line.split(' ').nth(2).and_then(|address| address.parse().ok()));
+    }
+    if !first.starts_with(PROXY_V2) {
+        return Ok(None);
+    }
+    let mut fixed = [0; 16];
+    reader.read_exact(&mut fixed)?;
+    let mut addresses = vec![0; u16::from_be_bytes([fixed[14], fixed[15]]).into()];
+    reader.read_exact(&mut addresses)?;
+    Ok(match fixed[13] >> 4 {
+        1 => addresses.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes).into()),
+        2 => addresses.first_chunk::<16>().map(|bytes| Ipv6Addr::from(*bytes).into()),
+        _ => None,
+    })
+}

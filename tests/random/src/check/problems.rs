@@ -1,0 +1,98 @@
+//! Compares `portolan problems` with what the clients get.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use super::{Scene, settle};
+use crate::{
+    model::{Cause, Name, Step},
+    probe::Prober,
+    violation::{Check, Subject},
+};
+
+/// The time for which an error may outlast its cause. The agent judges its clients by half a minute.
+const LINGERING: Duration = Duration::from_secs(90);
+
+/// The causes of errors, each with the time at which it was last there.
+#[derive(Default)]
+pub(crate) struct Causes(BTreeMap<Cause, Instant>);
+
+impl Causes {
+    /// Fails if an error has no cause, or if a dead port has no error. A rest also waits until the errors of earlier steps
+    /// have ended.
+    pub(crate) fn check(&mut self, scene: Scene, prober: &mut Prober, node: usize) -> Result<()> {
+        let is_rest = *scene.change.step == Step::Rest;
+        self.0.retain(|_, seen| !is_rest && seen.elapsed() < LINGERING);
+        self.0.extend(scene.change.causes().into_iter().map(|cause| (cause, Instant::now())));
+        let routes = scene.after.keys().copied().collect();
+        let mut latest = BTreeMap::new();
+        scene.eventually(|| {
+            if is_rest {
+                // Some errors need clients.
+                settle::round(scene, prober, &routes, &mut latest)?;
+                prober.drive(Duration::from_millis(500))?;
+            }
+            let report = scene.world.json(node, "problems")?;
+            let problems =
+                report["problems"].as_array().context("`problems` prints no list")?.iter();
+            ensure!(
+                problems.clone().all(|problem| problem["severity"].is_string()),
+                "a problem has no severity: {report}"
+            );
+            let errors: Vec<&Value> =
+                problems.filter(|problem| problem["severity"] == "error").collect();
+            self.all_have_causes(scene, &errors)?;
+            dead_ports_are_named(scene, &errors)
+        })
+    }
+
+    fn all_have_causes(&self, scene: Scene, errors: &[&Value]) -> Result<()> {
+        scene.require(Check::NoFalseError, Subject::Cluster, true, String::new)?;
+        for error in errors {
+            let code = error["code"].as_str().unwrap_or_default();
+            let has_cause =
+                self.0.keys().any(|cause| cause.justifies(code, |name| concerns(error, name)));
+            let text = || format!("has no cause: {}: {}", error["subject"], error["observed"]);
+            scene.require(
+                Check::NoFalseError,
+                Subject::Problem(code.to_owned()),
+                has_cause,
+                text,
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn dead_ports_are_named(scene: Scene, errors: &[&Value]) -> Result<()> {
+    let state = scene.change.after;
+    for name in Name::ALL.into_iter().filter(|name| state.is_dead(*name)) {
+        // The agent takes its time with a task that has never listened.
+        let has_active_task = state.tasks_behind(name).any(|id| state.is_active(id));
+        let has_clients = scene.after.iter().any(|(route, allowed)| {
+            route.service() == Some(name) && !route.is_call() && allowed.bars.is_empty()
+        });
+        if has_active_task && (*scene.change.step != Step::Rest || !has_clients) {
+            continue;
+        }
+        let sides = Name::ALL.into_iter().filter(|side| state.is_side_of(*side, name));
+        let is_named =
+            sides.into_iter().any(|side| errors.iter().any(|error| concerns(error, side)));
+        let text = || format!("has no task for its clients, and no error names it: {errors:?}");
+        scene.require(Check::DeadPortReported, Subject::Service(name), is_named, text)?;
+    }
+    Ok(())
+}
+
+/// Returns true if a problem names a service or its port.
+fn concerns(problem: &Value, name: Name) -> bool {
+    let texts = ["subject", "observed"].map(|key| problem[key].as_str().unwrap_or_default());
+    let mut words =
+        texts.into_iter().flat_map(|text| text.split(|letter: char| !letter.is_alphanumeric()));
+    words.any(|word| word == name.to_string() || word == name.port().to_string())
+}

@@ -1,0 +1,322 @@
+//! Draws a trace from a seed.
+
+use std::collections::BTreeSet;
+
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+
+use crate::{
+    known::Judge,
+    model::{
+        Absence, Damage, Firewall, Floating, Group, NODES, Name, Network, Setting, Setup, State,
+        Step, Table, Task, TaskId, Transition, WorldKind,
+    },
+    novelty::Novelty,
+    trace::Trace,
+};
+
+/// Creates a step that may or may not apply to the state.
+type Candidate = fn(&mut Drawer) -> Step;
+
+/// The steps that every seed draws, each with its weight.
+const BASIC: &[(u32, Candidate)] = &[
+    (8, Drawer::create),
+    (24, |draw| Step::Set(draw.pick(&Name::ALL), draw.setting())),
+    (8, Drawer::unset),
+    (8, Drawer::replace),
+    (5, |draw| Step::StartTask(draw.new_task_id(), draw.task())),
+    (5, |draw| Step::RemoveTask(draw.task_id())),
+    (1, |_| Step::Rest),
+];
+
+/// The features of which each seed draws a part. A feature has the steps that turn it on and off.
+const OPTIONAL: &[&[(u32, Candidate)]] = &[
+    &[(2, |draw| Step::SetWithMistake(draw.pick(&Name::ALL), draw.setting()))],
+    &[(2, |draw| Step::Remove(draw.pick(&Name::ALL)))],
+    &[(2, |draw| Step::MoveNetwork(draw.pick(&[Network::Ingress, Network::App])))],
+    &[(4, |draw| Step::DrainTask(draw.task_id()))],
+    &[(4, |draw| Step::LoseTask(draw.task_id())), (3, |draw| Step::KillTask(draw.task_id()))],
+    &[(2, |draw| Step::Mute(draw.task_id(), true)), (8, |draw| Step::Mute(draw.task_id(), false))],
+    &[(6, |draw| Step::Sick(draw.task_id(), true)), (10, |draw| Step::Sick(draw.task_id(), false))],
+    &[(3, |draw| Step::Attach(draw.node())), (1, |_| Step::Detach)],
+    &[(2, |draw| Step::Rerun(draw.node()))],
+    &[
+        (3, |draw| Step::JailBan(draw.node())),
+        (1, |draw| Step::Unban(Group::Regular, draw.node())),
+        (1, |draw| Step::BriefBan(draw.group())),
+    ],
+    &[(5, |draw| Step::List(Some(draw.group()))), (1, |_| Step::List(None))],
+    &[(6, |draw| Step::Exempt(draw.group(), draw.chance(0.4)))],
+    &[(8, |draw| {
+        Step::Firewall(
+            draw.node(),
+            draw.pick(&[Firewall::Input, Firewall::DockerUser]),
+            draw.chance(0.5),
+        )
+    })],
+    &[(6, |draw| Step::Firewall(draw.node(), Firewall::Ipset, draw.chance(0.6)))],
+    &[(4, |draw| Step::Firewall(draw.node(), Firewall::DefaultDrop, draw.chance(0.4)))],
+    &[
+        (3, |draw| {
+            Step::Address(Some(Floating {
+                is_exclusive: draw.chance(0.3),
+                spares_first: draw.chance(0.3),
+            }))
+        }),
+        (1, |_| Step::Address(None)),
+    ],
+    &[(5, |draw| Step::Cordon(draw.node(), draw.chance(0.4)))],
+    &[
+        (4, |draw| Step::RestrictWorkers(draw.chance(0.8))),
+        (2, |draw| Step::SetOnWorker(draw.pick(&Name::ALL), draw.setting())),
+        (2, |draw| Step::Signer(draw.node(), draw.chance(0.5))),
+    ],
+    &[(2, |draw| Step::Restart(draw.node())), (1, |draw| Step::Crash(draw.node()))],
+    &[(2, |draw| Step::SwitchPlane(draw.node()))],
+    &[(2, |draw| Step::Reboot(draw.node()))],
+    &[(2, |draw| Step::Reinstall(draw.node()))],
+    &[(8, Drawer::halt)],
+];
+
+/// Like [`OPTIONAL`], for the features that more seeds draw, because rare commands beside restrictions show most faults.
+const LIKELY: &[&[(u32, Candidate)]] = &[
+    &[(8, |draw| Step::Update(draw.pick(&Name::ALL)))],
+    &[
+        (6, |draw| Step::Ban(draw.group(), draw.node())),
+        (4, |draw| Step::Unban(draw.group(), draw.node())),
+    ],
+    &[(6, Drawer::tamper), (3, |draw| Step::TamperInTask(draw.task_id(), draw.damage()))],
+    &[(3, |draw| Step::Drain(draw.node(), true)), (6, |draw| Step::Drain(draw.node(), false))],
+    &[(5, |draw| Step::Reload(draw.node()))],
+];
+
+/// The steps that apply only to some setups or states, and are then always drawn.
+const CONDITIONAL: &[(u32, Candidate)] = &[
+    (4, |draw| Step::Upgrade(draw.node())),
+    (8, |draw| Step::Encrypt(draw.chance(0.9))),
+    (16, |_| Step::Resume),
+];
+
+/// The parts of a setup that depend on the machine, not on the seed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Machine {
+    pub world: WorldKind,
+    pub has_modules: bool,
+    /// True if the program of the last release is at hand.
+    pub has_previous: bool,
+}
+
+/// The number of applicable steps among which the most novel one is taken.
+const CHOICES: usize = 10;
+
+/// Draws the traces of one run. Later ones prefer what the earlier ones have not tried.
+pub(crate) struct Traces<'a> {
+    machine: Machine,
+    judge: &'a Judge,
+    novelty: Novelty,
+}
+
+impl<'a> Traces<'a> {
+    pub(crate) fn new(machine: Machine, judge: &'a Judge) -> Self {
+        Self { machine, judge, novelty: Novelty::default() }
+    }
+
+    /// Draws a trace. Each seed uses a part of the features, so that rare pairs of them meet often.
+    pub(crate) fn draw(&mut self, seed: u64, length: usize) -> Trace {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let setup = setup(&mut random, self.machine);
+        let mut candidates = [BASIC, CONDITIONAL].concat();
+        candidates.extend(OPTIONAL.iter().filter(|_| random.random_bool(0.55)).copied().flatten());
+        candidates.extend(LIKELY.iter().filter(|_| random.random_bool(0.7)).copied().flatten());
+        let mut keys: BTreeSet<&str> = Setting::all().into_iter().map(Setting::key).collect();
+        // One key is in every list, which is therefore not empty.
+        keys.retain(|key| *key == "ports" || random.random_bool(0.7));
+
+        let mut drawer =
+            Drawer { random, state: State::new(&setup), keys: keys.into_iter().collect() };
+        let steps = (0..length).map(|_| self.next_step(&mut drawer, &candidates)).collect();
+        Trace { setup, steps }
+    }
+
+    fn next_step(&mut self, drawer: &mut Drawer, candidates: &[(u32, Candidate)]) -> Step {
+        let mut best = (Step::Rest, drawer.state.clone());
+        let mut best_rate = None;
+        let mut choices = 0;
+        while choices < CHOICES {
+            let step = drawer.step(candidates);
+            let Some((after, _)) = drawer.state.after(&step) else { continue };
+            let change = Transition { before: &drawer.state, step: &step, after: &after };
+            if self.judge.skips(change) {
+                continue;
+            }
+            choices += 1;
+            let rate = Some(self.novelty.rate(change));
+            if rate > best_rate {
+                best_rate = rate;
+                best = (step, after);
+            }
+        }
+        let (step, after) = best;
+        self.novelty.note(Transition { before: &drawer.state, step: &step, after: &after });
+        drawer.state = after;
+        step
+    }
+}
+
+fn setup(random: &mut SmallRng, machine: Machine) -> Setup {
+    let Machine { world, has_modules, has_previous } = machine;
+    let vpn = random.random_bool(0.4);
+    if world == WorldKind::Swarm {
+        // The installer chooses the agents' settings.
+        return Setup {
+            world,
+            has_modules,
+            docker: (0..NODES).collect(),
+            vpn,
+            hold: true,
+            ipv6_auto: true,
+            ..Setup::default()
+        };
+    }
+    let mut some_nodes = |shares: &[f64]| {
+        let share = shares.choose(random).copied().unwrap_or_default();
+        (0..NODES).filter(|_| random.random_bool(share)).collect()
+    };
+    Setup {
+        world,
+        has_modules,
+        relay: some_nodes(&[0.0, 0.0, 0.4, 0.4, 1.0]),
+        previous: some_nodes(if has_previous { &[0.0, 0.0, 0.0, 0.0, 0.8] } else { &[] }),
+        docker: some_nodes(&[0.0, 0.6, 1.0, 1.0]),
+        vpn,
+        hold: random.random_bool(0.6),
+        ipv6_auto: random.random_bool(0.6),
+        direct_server_return: random.random_bool(0.25),
+        slow_nft: random.random_bool(0.3),
+    }
+}
+
+struct Drawer {
+    random: SmallRng,
+    state: State,
+    /// The options that this seed uses.
+    keys: Vec<&'static str>,
+}
+
+impl Drawer {
+    fn step(&mut self, candidates: &[(u32, Candidate)]) -> Step {
+        self.urgent_step().unwrap_or_else(|| {
+            let chosen = candidates.choose_weighted(&mut self.random, |(weight, _)| *weight);
+            chosen.map_or(Step::Rest, |(_, candidate)| candidate(self))
+        })
+    }
+
+    /// Often returns the step that leads out of a state in which little can be checked.
+    fn urgent_step(&mut self) -> Option<Step> {
+        let name = self.pick(&Name::ALL);
+        if self.state.services.is_empty() {
+            return Some(Step::Create(Name::Web, vec![self.setting()]));
+        }
+        let lacks_task = self.state.services.contains_key(&name)
+            && self.state.tasks_behind(name).next().is_none();
+        (lacks_task && self.chance(0.7))
+            .then(|| Step::StartTask(TaskId(name, self.node()), self.task()))
+    }
+
+    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        items[self.random.random_range(0..items.len())]
+    }
+
+    fn chance(&mut self, probability: f64) -> bool {
+        self.random.random_bool(probability)
+    }
+
+    fn node(&mut self) -> usize {
+        self.random.random_range(0..NODES)
+    }
+
+    fn group(&mut self) -> Group {
+        self.pick(&[
+            Group::Strangers,
+            Group::Strangers,
+            Group::Regular,
+            Group::Regular,
+            Group::Friends,
+            Group::Vpn,
+        ])
+    }
+
+    fn setting(&mut self) -> Setting {
+        let key = self.pick(&self.keys.clone());
+        self.value(key)
+    }
+
+    fn value(&mut self, key: &str) -> Setting {
+        let values: Vec<Setting> =
+            Setting::all().into_iter().filter(|setting| setting.key() == key).collect();
+        self.pick(&values)
+    }
+
+    fn create(&mut self) -> Step {
+        let name = self.pick(&Name::ALL);
+        let mut settings: Vec<Setting> = (0..2).map(|_| self.setting()).collect();
+        if name == Name::Next && self.keys.contains(&"canary_of") {
+            settings.push(Setting::Canary(self.pick(&[0, 50, 100])));
+        }
+        Step::Create(name, settings)
+    }
+
+    /// Gives an option that a service has another value.
+    fn replace(&mut self) -> Step {
+        let Step::Unset(name, old) = self.unset() else { return Step::Resume };
+        Step::Set(name, self.value(old.key()))
+    }
+
+    fn unset(&mut self) -> Step {
+        let services = self.state.services.iter();
+        let all = services.flat_map(|(name, service)| {
+            service.settings.values().map(|setting| Step::Unset(*name, *setting))
+        });
+        all.collect::<Vec<_>>().choose(&mut self.random).cloned().unwrap_or(Step::Resume)
+    }
+
+    fn new_task_id(&mut self) -> TaskId {
+        TaskId(self.pick(&Name::ALL), self.random.random_range(0..=NODES))
+    }
+
+    fn task_id(&mut self) -> TaskId {
+        let ids: Vec<TaskId> = self.state.tasks.keys().copied().collect();
+        if ids.is_empty() { self.new_task_id() } else { self.pick(&ids) }
+    }
+
+    fn task(&mut self) -> Task {
+        let is_swarm = self.state.is_swarm();
+        Task {
+            is_external: !is_swarm && self.chance(0.07),
+            is_ipv4_only: self.chance(0.2),
+            is_mute: self.chance(0.05),
+            is_sick: false,
+            weight: if is_swarm { 1 } else { self.pick(&[1, 1, 1, 1, 1, 1, 1, 1, 1, 3, 3, 0]) },
+        }
+    }
+
+    fn damage(&mut self) -> Damage {
+        self.pick(&[Damage::Delete, Damage::Flush, Damage::FlushChains, Damage::FlushSets])
+    }
+
+    fn tamper(&mut self) -> Step {
+        let tables: &[Table] =
+            if self.state.is_swarm() { &[Table::Docker, Table::Swarm] } else { &[Table::Gate] };
+        let mut tables = [tables, &[Table::Overlay, Table::All]].concat();
+        tables.extend(self.state.bans.keys().flat_map(|_| [Table::Bans; 3]));
+        tables.extend(self.state.listed.iter().flat_map(|_| [Table::Lists; 3]));
+        let table = self.pick(&tables);
+        Step::Tamper(self.node(), table, self.damage())
+    }
+
+    fn halt(&mut self) -> Step {
+        let absences =
+            [Absence::Killed, Absence::Left, Absence::DockerStopped, Absence::DockerDrained];
+        // The manager matters most.
+        Step::Halt(self.pick(&[0, 0, 1, 2]), self.pick(&absences))
+    }
+}

@@ -1,0 +1,333 @@
+//! The known faults. Each has a switch, which excuses it, so that the test can go on and find others.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, PoisonError},
+};
+
+use anyhow::{Context, Result};
+
+use crate::{
+    model::{
+        Bar, Client, Damage, Firewall, Group, Ip, Name, Route, Setting, State, Step, Target,
+        TaskId, Transition, Unserved,
+    },
+    violation::{Check, Subject, Violation},
+};
+
+/// A fault that is not mended yet, or that only the last release has. `traces/NAME.trace` shows it.
+#[derive(Debug)]
+pub(crate) struct Fault {
+    pub name: &'static str,
+    /// True if only the last release has it.
+    pub is_mended: bool,
+    effect: FaultEffect,
+}
+
+#[derive(Debug)]
+enum FaultEffect {
+    /// The cluster recovers by itself. The function recognises the violations.
+    Passes(fn(Transition, Check, &Subject) -> bool),
+    /// The cluster stays broken, so the test leaves out the steps that the function recognises.
+    Lasts(fn(Transition) -> bool),
+}
+
+const fn passing(name: &'static str, excuses: fn(Transition, Check, &Subject) -> bool) -> Fault {
+    Fault { name, is_mended: false, effect: FaultEffect::Passes(excuses) }
+}
+
+const fn lasting(name: &'static str, is_caused_by: fn(Transition) -> bool) -> Fault {
+    Fault { name, is_mended: false, effect: FaultEffect::Lasts(is_caused_by) }
+}
+
+const fn mended(fault: Fault) -> Fault {
+    Fault { is_mended: true, ..fault }
+}
+
+pub(crate) const FAULTS: &[Fault] = &[
+    // The relay resumes after a reload before it has its bans.
+    passing("reload_serves_banned", |change, check, subject| {
+        let is_reload = matches!(change.step, Step::Reload(_) | Step::Upgrade(_));
+        let is_banned = |route| change.after.outcomes(route).bars.contains(&Bar::Ban);
+        is_reload && check == Check::StaysClosed && route_of(subject).is_some_and(is_banned)
+    }),
+    // The rules forget the tasks of a drained node.
+    passing("drain_opens", |change, check, subject| {
+        [change.before, change.after].into_iter().any(|state| match route_of(subject) {
+            Some(route) => route.is_call() && has_drained_end(state, route),
+            None => {
+                matches!(check, Check::ExplainCall | Check::Verify)
+                    && state.nodes.iter().any(|node| node.is_drained)
+            }
+        })
+    }),
+    // `task rm` and `task drain` refuse a task of a drained node as "already gone", because it has left the records.
+    lasting(
+        "drained_task_stays",
+        |change| matches!(change.step, Step::RemoveTask(id) | Step::DrainTask(id) if change.before.nodes[id.node()].is_drained),
+    ),
+    // At the primary's virtual address, the relay lets in the callers that only the canary's `from` forbids.
+    passing("relay_skips_canarys_rules", |change, check, subject| {
+        let has_own_rules = change.after.canary_share(Name::Web).is_some()
+            && change.after.services[&Name::Next].get("from")
+                != change.after.services[&Name::Web].get("from");
+        check == Check::Outcome
+            && has_own_rules
+            && route_of(subject).is_some_and(|route| route.target == Target::Vip(Name::Web))
+    }),
+    // While a network moves, forbidden callers reach its tasks.
+    passing("move_opens", |change, check, subject| {
+        matches!(change.step, Step::MoveNetwork(_))
+            && check == Check::StaysClosed
+            && route_of(subject).is_some_and(Route::is_call)
+    }),
+    // A task has no filter while `task add` runs.
+    passing("task_add_opens", |change, check, subject| {
+        let starts_task =
+            matches!(change.step, Step::StartTask(..) | Step::Update(_) | Step::KillTask(_));
+        starts_task && check == Check::StaysClosed && route_of(subject).is_some_and(Route::is_call)
+    }),
+    // The agent does not notice a chain or a set that another program has emptied.
+    lasting("emptied_table", |change| {
+        matches!(
+            change.step,
+            Step::Tamper(_, _, Damage::FlushChains | Damage::FlushSets)
+                | Step::TamperInTask(_, Damage::FlushChains | Damage::FlushSets)
+        )
+    }),
+    // Until the agent has restored a table, its restrictions lapse and its clients fail. The manual names no such gap.
+    passing("flush_opens", |change, check, _| {
+        matches!(change.step, Step::Tamper(..) | Step::TamperInTask(..))
+            && matches!(
+                check,
+                Check::StaysClosed
+                    | Check::StaysVisible
+                    | Check::StaysOpen
+                    | Check::KeepsAddress
+                    | Check::FlowSurvives
+            )
+    }),
+    // A new rule in `DOCKER-USER` does not stop the open flows of the relay.
+    passing("relay_outlives_docker_user", |change, check, subject| {
+        let is_relayed = |route| !change.before.outcomes(route).is_fast();
+        matches!(change.step, Step::Firewall(_, Firewall::DockerUser, true))
+            && check == Check::FlowEnds
+            && route_of(subject).is_some_and(is_relayed)
+    }),
+    // A port that leaves the fast path resets its open connections.
+    passing("option_resets", |change, check, subject| {
+        let loses_fast_path = |route| change.before.outcomes(route) != change.after.outcomes(route);
+        let changes_carrier = matches!(change.step, Step::Set(_, setting) | Step::Unset(_, setting) if ["plane", "proxy_protocol", "ipv6"].contains(&setting.key()));
+        matches!(check, Check::FlowSurvives | Check::StaysOpen)
+            && route_of(subject).is_some_and(|route| {
+                changes_carrier || loses_fast_path(route) && !change.after.outcomes(route).is_fast()
+            })
+    }),
+    // A port without a task has no gate and no IPv6 on the fast path, so these clients fall to the relay.
+    passing("held_through_gate", |change, check, subject| {
+        let has_gap = matches!(change.step, Step::Update(_))
+            && matches!(check, Check::StaysOpen | Check::KeepsAddress);
+        let is_detoured = |route: Route| {
+            let mut nodes = change.after.nodes.iter().enumerate();
+            let has_ipset = nodes.any(|(number, node)| {
+                route.may_enter(number) && node.firewall.contains(&Firewall::Ipset)
+            });
+            has_ipset || route.ip == Ip::V6 || route.group() == Some(Group::Vpn)
+        };
+        route_of(subject).is_some_and(|route| {
+            let is_held = check == Check::Held
+                || has_gap
+                || change.after.outcomes(route).unserved == Some(Unserved::Held);
+            is_held && is_detoured(route)
+        })
+    }),
+    // The relay takes the IPv6 clients of a service until the agent has checked how its tasks listen.
+    passing("unchecked_task_hides_ipv6", |change, check, subject| {
+        let is_new = |route: Route| {
+            let [old, new] =
+                [change.before, change.after].map(|state| state.outcomes(route).served);
+            let begins_checks = matches!(change.step, Step::Unset(_, Setting::Ipv6(true)));
+            route.ip == Ip::V6
+                && (begins_checks || new.keys().all(|server| !old.contains_key(server)))
+        };
+        check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
+    }),
+    // While a service with `client_address: required` has no task, an error says that its clients would be hidden.
+    passing("false_address_error", |change, _, subject| {
+        let lacks_task = |name: Name| {
+            change.after.has(name, Setting::RequireAddress) && !change.after.has_serving_task(name)
+        };
+        *subject == Subject::Problem("client_address_unavailable".to_owned())
+            && Name::ALL.into_iter().any(lacks_task)
+    }),
+    // The history counts each idle UDP flow of the relay as a failed client when its last task ends.
+    passing("idle_flows_count_as_failed", |change, check, subject| {
+        check == Check::OutageCounts
+            && service_of(subject).is_some_and(|name| !change.after.has(name, Setting::TcpOnly))
+    }),
+    // A service at 0 replicas neither holds clients nor reports an outage when its canary loses its last task.
+    passing("blue_at_zero", |change, _, subject| {
+        let is_at_zero = |state: &State| {
+            state.is_swarm()
+                && state.canary_share(Name::Web).is_some()
+                && state.services[&Name::Web].wanted == 0
+        };
+        let has_gap = matches!(change.step, Step::Update(Name::Next))
+            || !change.before.has_serving_task(Name::Web)
+            || !change.after.has_serving_task(Name::Web);
+        is_at_zero(change.after) && has_gap && service_of(subject) == Some(Name::Web)
+    }),
+    // No critical alert fires while the only tasks of a service do not listen.
+    passing("mute_task_pages_nobody", |change, check, subject| {
+        let has_mute_task =
+            |name| change.after.tasks_behind(name).any(|id| change.after.tasks[&id].is_mute);
+        check == Check::Alerts
+            && service_of(subject)
+                .is_some_and(|name| change.after.is_dead(name) && has_mute_task(name))
+    }),
+    // A service whose tasks all have the weight 0 has no error.
+    passing("weightless_service_is_fine", |change, check, subject| {
+        let is_weightless =
+            |name| change.after.tasks_behind(name).any(|id| change.after.tasks[&id].weight == 0);
+        matches!(check, Check::DeadPortReported | Check::Alerts | Check::VerifyPorts)
+            && service_of(subject)
+                .is_some_and(|name| change.after.is_dead(name) && is_weightless(name))
+    }),
+    // Outside a Swarm, a service whose tasks are all on drained nodes has no error.
+    passing("drained_service_is_fine", |change, check, subject| {
+        let is_drained = |name| {
+            change.after.tasks_behind(name).any(|id| change.after.nodes[id.node()].is_drained)
+        };
+        matches!(check, Check::DeadPortReported | Check::Alerts | Check::VerifyPorts)
+            && service_of(subject)
+                .is_some_and(|name| change.after.is_dead(name) && is_drained(name))
+    }),
+    // A node that joins serves before it has the cluster's bans.
+    passing("join_serves_banned", |change, check, subject| {
+        let is_banned = |route| change.after.outcomes(route).bars.contains(&Bar::Ban);
+        matches!(change.step, Step::Reinstall(_))
+            && check == Check::StaysClosed
+            && route_of(subject).is_some_and(is_banned)
+    }),
+    // `explain ADDRESS` calls a port that Docker serves reachable, although the node's forward chain drops that client.
+    passing("explain_ignores_forward", |change, check, subject| {
+        let is_dockers = |route: Route| {
+            route.service().is_none_or(|name| {
+                change.after.is_swarm() && change.after.has(name, Setting::HostMode)
+            })
+        };
+        check == Check::ExplainClient
+            && route_of(subject).is_some_and(|route| {
+                is_dockers(route) && change.after.outcomes(route).bars == [Bar::Firewall].into()
+            })
+    }),
+    // A port that its canary serves alone has an error and an alert, because the primary's own tasks take no clients.
+    passing("canary_serves_dead_port", |change, check, subject| {
+        let state = change.after;
+        let serves = |id: TaskId| {
+            id.service() == Name::Web && state.is_active(id) && !state.tasks[&id].is_mute
+        };
+        let is_about_port = match subject {
+            Subject::Problem(code) => {
+                ["service_out_of_rotation", "service_tasks_fail"].contains(&code.as_str())
+            }
+            _ => check == Check::Alerts && service_of(subject) == Some(Name::Web),
+        };
+        is_about_port
+            && state.has_serving_task(Name::Web)
+            && !state.tasks_behind(Name::Web).any(serves)
+    }),
+    // Without a manager, no node reports a dead service.
+    passing("outage_without_manager", |change, check, _| {
+        change.after.is_swarm() && !change.after.has_agent(0) && check == Check::DeadPortReported
+    }),
+    // After a reload, the relay refuses clients until it has rewritten its jump to `DOCKER-USER`.
+    mended(passing("reload_refuses_past_ipset", |change, check, _| {
+        let has_ipset = |node: usize| change.after.nodes[node].firewall.contains(&Firewall::Ipset);
+        check == Check::StaysOpen && change.step.restarted_node().is_some_and(has_ipset)
+    })),
+];
+
+fn route_of(subject: &Subject) -> Option<Route> {
+    if let Subject::Route(route) = subject { Some(*route) } else { None }
+}
+
+fn service_of(subject: &Subject) -> Option<Name> {
+    if let Subject::Service(name) = subject { Some(*name) } else { route_of(subject)?.service() }
+}
+
+fn has_drained_end(state: &State, route: Route) -> bool {
+    let is_drained = |node: usize| state.nodes[node].is_drained;
+    matches!(route.client, Client::Task(id) if is_drained(id.node()))
+        || matches!(route.client, Client::Attached(node) if is_drained(node))
+        || matches!(route.target, Target::Task(id) if is_drained(id.node()))
+}
+
+/// Decides which violations fail the test, and counts the checks.
+#[derive(Debug, Default)]
+pub(crate) struct Judge {
+    /// The names of the faults whose switches are off.
+    strict: BTreeSet<&'static str>,
+    /// True if the program under test is the last release, which has the mended faults too.
+    pub tests_previous: bool,
+    evaluated: Mutex<BTreeMap<Check, usize>>,
+}
+
+impl Judge {
+    /// Creates a judge without the switches in a list: names with commas between them, or `all`.
+    pub(crate) fn without_switches(list: &str) -> Result<Self> {
+        let mut strict = BTreeSet::new();
+        for word in list.split(',').filter(|word| !word.is_empty()) {
+            let mut named = FAULTS
+                .iter()
+                .map(|fault| fault.name)
+                .filter(|name| word == "all" || word == *name)
+                .peekable();
+            named.peek().with_context(|| {
+                format!("no known fault is called {word}; see tests/random/src/known.rs")
+            })?;
+            strict.extend(named);
+        }
+        Ok(Self { strict, ..Self::default() })
+    }
+
+    /// Returns true if a step has to be left out, because a known fault would break the cluster for good.
+    pub(crate) fn skips(&self, change: Transition) -> bool {
+        self.excused(change).any(
+            |effect| matches!(effect, FaultEffect::Lasts(is_caused_by) if is_caused_by(change)),
+        )
+    }
+
+    /// Fails with a [`Violation`] unless a condition holds, or a known fault excuses it.
+    pub(crate) fn require(
+        &self,
+        change: Transition,
+        check: Check,
+        subject: Subject,
+        holds: bool,
+        text: impl FnOnce() -> String,
+    ) -> Result<()> {
+        *self.evaluated.lock().unwrap_or_else(PoisonError::into_inner).entry(check).or_default() +=
+            1;
+        let excuses = |effect: &FaultEffect| matches!(effect, FaultEffect::Passes(excuses) if excuses(change, check, &subject));
+        if holds || self.excused(change).any(excuses) {
+            return Ok(());
+        }
+        Err(Violation { check, subject, text: text() }.into())
+    }
+
+    /// Returns how often each check was evaluated.
+    pub(crate) fn evaluated(&self) -> BTreeMap<Check, usize> {
+        self.evaluated.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the effects of the faults that are excused in a step. A cluster with the last release is excused all of them.
+    fn excused(&self, change: Transition) -> impl Iterator<Item = &'static FaultEffect> {
+        let has_previous = change.before.nodes.iter().any(|node| node.is_previous);
+        let is_excused = move |fault: &&Fault| {
+            has_previous
+                || (!fault.is_mended || self.tests_previous) && !self.strict.contains(fault.name)
+        };
+        FAULTS.iter().filter(is_excused).map(|fault| &fault.effect)
+    }
+}

@@ -1,0 +1,91 @@
+//! The outcomes of calls between services.
+
+use super::{
+    manual,
+    outcome::{Bar, Outcomes, Server, Sight},
+    route::{Client, Protocol, Route, Target},
+    setting::{Name, Rule, Setting},
+    state::{State, TaskId},
+};
+
+impl State {
+    pub(super) fn of_call(&self, route: Route) -> Outcomes {
+        let caller = match route.client {
+            Client::Task(id) => Some(id.service()),
+            _ => None,
+        };
+        let (Some(name), Some(node)) = (route.service(), route.entry()) else {
+            return Outcomes::closed();
+        };
+        if !self.allows_call(caller, name, route.protocol) {
+            return Outcomes::barred([Bar::Rule].into());
+        }
+        let tasks = match route.target {
+            Target::Task(id) => vec![id],
+            _ => self.tasks_behind(name).filter(|id| self.is_active(*id)).collect(),
+        };
+        // A canary may have rules of its own.
+        let refuses = |id: &TaskId| !self.allows_call(caller, id.service(), route.protocol);
+        if tasks.iter().any(refuses) {
+            return Outcomes::any_of(tasks.into_iter().filter(|id| !refuses(id)), manual::CANARY);
+        }
+        // A rule that names the primary matches the canary's tasks, and not its virtual address.
+        let names_primary = |caller: Name| {
+            matches!(
+                self.services[&caller].get("to"),
+                Some(Setting::To(Rule::Service(Name::Web) | Rule::Tcp(Name::Web)))
+            )
+        };
+        if route.target == Target::Vip(Name::Next) && caller.is_some_and(names_primary) {
+            return Outcomes::any_of(tasks, manual::CANARY);
+        }
+        if tasks.iter().any(|id| self.tasks[id].is_mute) {
+            return Outcomes::any_of(self.tasks_behind(name), manual::WATCHED_TASKS);
+        }
+        if self.is_swarm() && route.target == Target::Vip(name) {
+            // Docker's own balancer may stand in, which knows neither Portolan's options nor its drains.
+            let mut outcomes = Outcomes::any_of(self.tasks_behind(name), manual::DOCKER_NAMES);
+            let is_whole =
+                self.tasks_behind(name).all(|id| self.is_active(id) && !self.tasks[&id].is_mute);
+            if is_whole && tasks.iter().any(|id| id.service() == name) {
+                outcomes.unserved = None;
+            }
+            return outcomes;
+        }
+        let tasks =
+            if route.target == Target::Vip(name) { self.choose(name, node, tasks) } else { tasks };
+        if tasks.is_empty() {
+            return Outcomes::closed();
+        }
+        let served = tasks.into_iter().map(|id| (Server::Task(id), Sight::Either)).collect();
+        Outcomes { served, ..Outcomes::default() }
+    }
+
+    /// Returns true if both the caller's `to` and the destination's `from` allow a call to port 80. An attachment has no service.
+    pub(crate) fn allows_call(
+        &self,
+        caller: Option<Name>,
+        callee: Name,
+        protocol: Protocol,
+    ) -> bool {
+        let lists = |owner: Name, key: &str, other: Option<Name>| {
+            let Some(service) =
+                self.services.get(&owner).filter(|service| !service.has(Setting::Audit))
+            else {
+                return true;
+            };
+            let Some(Setting::From(rule) | Setting::To(rule)) = service.get(key) else {
+                return true;
+            };
+            let names = |name: Name| other.is_some_and(|other| self.is_side_of(other, name));
+            match rule {
+                Rule::Nobody | Rule::OtherPort(_) => false,
+                Rule::Everybody => true,
+                Rule::Service(name) => names(name),
+                Rule::Tcp(name) => names(name) && protocol == Protocol::Tcp,
+            }
+        };
+        lists(callee, "from", caller)
+            && caller.is_none_or(|caller| lists(caller, "to", Some(callee)))
+    }
+}

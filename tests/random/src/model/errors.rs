@@ -1,0 +1,180 @@
+//! The errors that a cluster has to report, and those that it may.
+
+use super::{
+    route::{Client, Entry, Ip, Protocol, Route, Target},
+    setting::{Name, Setting},
+    state::{Firewall, Group, NODES, State},
+    step::Step,
+    transition::Transition,
+};
+
+/// A fact that justifies errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    /// A node has no agent.
+    AgentAway,
+    /// Some clients of this service get no task.
+    Outage(Name),
+    /// This service asks for something that the cluster cannot give it.
+    Unsatisfiable(Name),
+    /// `client_address: required` shuts clients of this service out.
+    HiddenClients(Name),
+    /// A firewall closes the ports of the relay.
+    ClosedRelay,
+    /// A port in host mode may have no task at the floating address.
+    HostPortAtAddress,
+    /// Another program has changed a table.
+    Tampering,
+}
+
+impl Cause {
+    /// Returns true if the fact justifies an error with this code. `concerns` says if the error is about a service.
+    pub(crate) fn justifies(self, code: &str, concerns: impl Fn(Name) -> bool) -> bool {
+        let (codes, service): (&[&str], _) = match self {
+            Self::AgentAway => (
+                &[
+                    "member_down",
+                    "node_silent",
+                    "agent_silent",
+                    "service_on_last_resort",
+                    "service_tasks_unreported",
+                    "swarm_node_without_agent",
+                    "swarm_managers_without_agent",
+                    "clients_fail",
+                    "port_test_fails",
+                ],
+                None,
+            ),
+            Self::Outage(name) => (
+                &[
+                    "clients_fail",
+                    "port_test_fails",
+                    "port_closed",
+                    "service_out_of_rotation",
+                    "service_tasks_fail",
+                ],
+                Some(name),
+            ),
+            Self::Unsatisfiable(name) => (
+                &[
+                    "service_conflict",
+                    "port_not_on_fast_path",
+                    "ipv6_unavailable",
+                    "rules_not_enforced",
+                ],
+                Some(name),
+            ),
+            Self::HiddenClients(name) => (&["client_address_unavailable"], Some(name)),
+            Self::ClosedRelay => (&["port_not_served", "port_test_fails"], None),
+            Self::HostPortAtAddress => (&["address_failed"], None),
+            Self::Tampering => (&["clients_fail"], None),
+        };
+        codes.contains(&code) && service.is_none_or(concerns)
+    }
+}
+
+impl State {
+    /// Returns true if a service should have a task at its ports, and has none that takes clients.
+    pub(crate) fn is_dead(&self, name: Name) -> bool {
+        let is_published = self.services.get(&name).is_some_and(|service| {
+            !(service.has(Setting::Unpublished)
+                || self.is_swarm() && service.has(Setting::HostMode))
+        });
+        // Outside a Swarm nothing says how many tasks a service should have.
+        let is_wanted = if self.is_swarm() {
+            self.services
+                .iter()
+                .any(|(other, service)| self.is_side_of(*other, name) && service.wanted > 0)
+        } else {
+            self.tasks_behind(name).any(|id| self.has_agent(id.node()))
+        };
+        is_published && is_wanted && !self.has_serving_task(name)
+    }
+
+    /// Returns the facts of this state that justify errors.
+    pub(crate) fn causes(&self) -> Vec<Cause> {
+        let mut causes = Vec::new();
+        let mut add = |cause, applies: bool| causes.extend(applies.then_some(cause));
+        add(Cause::AgentAway, self.away.is_some());
+        add(
+            Cause::ClosedRelay,
+            self.nodes.iter().any(|node| node.firewall.contains(&Firewall::DefaultDrop)),
+        );
+        for (&name, service) in &self.services {
+            let tasks: Vec<_> = self.tasks_behind(name).map(|id| self.tasks[&id]).collect();
+            let has_external = tasks.iter().any(|task| task.is_external);
+            let breaks_ipv6 =
+                service.has(Setting::Ipv6(true)) && tasks.iter().any(|task| task.is_ipv4_only);
+            let is_canary = service.get("canary_of").is_some();
+            let has_refusing_canary = self.canary_share(name).is_some()
+                && self.services[&Name::Next].get("from").is_some();
+            add(
+                Cause::Outage(name),
+                !self.has_serving_task(name)
+                    || tasks.iter().any(|task| task.is_mute)
+                    || breaks_ipv6
+                    || has_refusing_canary
+                    || service.has(Setting::HostMode),
+            );
+            let needs_relay = has_external
+                || service.has_proxy_protocol()
+                || self.nodes.iter().any(|node| node.is_relay);
+            add(
+                Cause::Unsatisfiable(name),
+                is_canary && self.canary_share(Name::Web).is_none()
+                    || service.has(Setting::PlaneEbpf) && needs_relay
+                    || has_external,
+            );
+            add(
+                Cause::HiddenClients(name),
+                service.has(Setting::RequireAddress) && self.may_shut_out_ipv4(name),
+            );
+            add(
+                Cause::HostPortAtAddress,
+                service.has(Setting::HostMode) && self.floating().is_some(),
+            );
+        }
+        causes
+    }
+
+    fn may_shut_out_ipv4(&self, name: Name) -> bool {
+        let groups = [Group::Friends, Group::Vpn]
+            .into_iter()
+            .filter(|group| *group != Group::Vpn || self.setup.vpn);
+        let mut routes = groups.flat_map(|group| {
+            (0..NODES).filter(move |node| group != Group::Vpn || *node == 0).map(move |node| {
+                Route {
+                    client: Client::Outside(group),
+                    target: Target::Port(name, Entry::Node(node)),
+                    ip: Ip::V4,
+                    protocol: Protocol::Tcp,
+                }
+            })
+        });
+        // Restrictions of single clients do not change whether the port would hide the others.
+        let mut unrestricted = Self { bans: [].into(), listed: None, ..self.clone() };
+        unrestricted.services.entry(name).and_modify(|service| {
+            service.settings.retain(|key, _| !["allow", "ports"].contains(key));
+        });
+        routes.any(|route| unrestricted.outcomes(route).exception.is_some())
+    }
+}
+
+impl Transition<'_> {
+    /// Returns the facts that justify errors during the step.
+    pub(crate) fn causes(&self) -> Vec<Cause> {
+        let mut causes = self.before.causes();
+        causes.extend(self.after.causes());
+        match *self.step {
+            Step::Reload(_) | Step::Upgrade(_) => {}
+            Step::Tamper(..) | Step::TamperInTask(..) => causes.push(Cause::Tampering),
+            Step::MoveNetwork(_) => causes.extend(Name::ALL.map(Cause::Outage)),
+            Step::Update(name) => causes.extend([name, Name::Web].map(Cause::Outage)),
+            Step::LoseTask(id) | Step::KillTask(id) | Step::RemoveTask(id) => {
+                causes.extend([id.service(), Name::Web].map(Cause::Outage));
+            }
+            _ => causes.extend(self.step.restarted_node().map(|_| Cause::AgentAway)),
+        }
+        causes
+    }
+}

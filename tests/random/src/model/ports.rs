@@ -1,0 +1,329 @@
+//! The outcomes at published ports.
+
+use std::collections::BTreeSet;
+
+use super::{
+    manual,
+    outcome::{Bar, Outcomes, Server, Sight, Unserved},
+    route::{Client, Entry, Ip, Protocol, Route, Target},
+    setting::{Holding, Name, Setting},
+    state::{Absence, Firewall, Group, State, TaskId},
+};
+
+/// The node whose container of `docker run -p` has an allow list, on a Swarm.
+const GUARDED_NODE: usize = 1;
+
+impl State {
+    /// Returns what the manual allows for a new client.
+    pub(crate) fn outcomes(&self, route: Route) -> Outcomes {
+        let now = self.outcomes_with_agents(route);
+        let Some(away) = &self.away else { return now };
+        let tasks: Vec<TaskId> = match route.target {
+            Target::Port(name, _) | Target::Vip(name) => {
+                self.tasks_behind(name).chain(away.knew.tasks_behind(name)).collect()
+            }
+            Target::Task(id) => vec![id],
+            Target::DockerPort(_) => Vec::new(),
+        };
+        let enters = route.entry() == Some(away.node);
+        let ends = tasks.iter().any(|id| id.node() == away.node);
+        if !enters && !ends {
+            return now;
+        }
+
+        // A node without an agent keeps what it last knew, and learns nothing new.
+        let was_known = |id: TaskId| away.knew.tasks.contains_key(&id);
+        let has_ends = !matches!(route.client, Client::Task(id) if !was_known(id))
+            && !matches!(route.target, Target::Task(id) if !was_known(id));
+        let knew = if has_ends { away.knew.outcomes(route) } else { Outcomes::closed() };
+        let is_unchanged = away.knew.tasks == self.tasks
+            && self
+                .services
+                .iter()
+                .all(|(name, service)| service.settings == away.knew.services[name].settings)
+            && away
+                .knew
+                .nodes
+                .iter()
+                .zip(&self.nodes)
+                .all(|(old, new)| old.is_drained == new.is_drained);
+        let mut either =
+            Outcomes::any_of(tasks, manual::STOP_AGENT).or(now.clone()).or(knew.clone());
+        if enters || route.is_call() {
+            either.bars = now.bars.intersection(&knew.bars).copied().collect();
+            if !either.bars.is_empty() {
+                return Outcomes::barred(either.bars);
+            }
+            let keeps_forwarding =
+                away.absence == Absence::Killed && is_unchanged && now == knew && now.is_fast();
+            return if keeps_forwarding { now } else { either };
+        }
+        if is_unchanged || away.absence != Absence::Killed || !now.bars.is_empty() {
+            now
+        } else {
+            either
+        }
+    }
+
+    /// Returns the outcomes as if all nodes knew the present state.
+    pub(super) fn outcomes_with_agents(&self, route: Route) -> Outcomes {
+        match route.target {
+            Target::Port(name, Entry::Node(node)) => self.at_port(route, name, node),
+            Target::Port(name, Entry::Floating) => {
+                let holders = self.possible_holders().into_iter();
+                let each = holders.map(|node| self.at_port(route, name, node));
+                let mut outcomes = each.reduce(Outcomes::or).unwrap_or_else(Outcomes::closed);
+                let has_host_port =
+                    Name::ALL.iter().any(|other| self.has(*other, Setting::HostMode));
+                if has_host_port && self.has(name, Setting::HostMode) {
+                    outcomes.exception = Some(manual::HOST_MODE_AT_ADDRESS);
+                }
+                outcomes
+            }
+            Target::DockerPort(node) => {
+                let allow =
+                    (self.is_swarm() && node == GUARDED_NODE).then_some(Setting::AllowFriends);
+                let bars = self.bars(route, node, allow);
+                if !bars.is_empty() {
+                    return Outcomes::barred(bars);
+                }
+                let served = [(Server::Container(node), self.sight_behind_docker(route))].into();
+                Outcomes { served, ..Outcomes::default() }
+            }
+            Target::Vip(_) | Target::Task(_) => self.of_call(route),
+        }
+    }
+
+    fn at_port(&self, route: Route, name: Name, node: usize) -> Outcomes {
+        if !self.is_published(route, name, node) {
+            return Outcomes::closed();
+        }
+        let service = &self.services[&name];
+        let bars = self.bars(route, node, service.get("allow"));
+        let is_dockers =
+            self.is_swarm() && (service.has(Setting::HostMode) || self.setup.has_modules);
+        let is_host = matches!(route.client, Client::Host(_));
+        if !bars.is_empty() {
+            // At the ports that Docker serves, the node's own processes are always allowed.
+            if is_host && is_dockers {
+                return Outcomes::any_of(self.tasks_behind(name), manual::DOCKER_SERVES);
+            }
+            return Outcomes::barred(bars);
+        }
+
+        let mut outcomes = if self.is_swarm() && service.has(Setting::HostMode) {
+            self.at_dockers_host_port(route, name, node)
+        } else {
+            self.through_planes(route, name, node)
+        };
+        if service.has(Setting::RequireAddress) && !is_host {
+            outcomes.guards_address = route.group().is_some();
+            let may_hide = outcomes
+                .served
+                .values()
+                .any(|sight| matches!(sight, Sight::Hidden | Sight::Either));
+            outcomes.served.retain(|_, sight| *sight != Sight::Hidden);
+            if may_hide || outcomes.served.is_empty() && !self.is_on_fast_path(route, name, node) {
+                outcomes.may_fail(manual::REQUIRED);
+            }
+        }
+        if service.has_limit()
+            && !matches!(route.group(), Some(Group::Friends | Group::Strangers | Group::Vpn))
+        {
+            outcomes.may_fail(manual::LIMITS);
+        }
+        outcomes
+    }
+
+    fn is_published(&self, route: Route, name: Name, node: usize) -> bool {
+        let Some(service) = self.services.get(&name) else { return false };
+        let is_floating = route.target == Target::Port(name, Entry::Floating);
+        let is_exclusive =
+            is_floating && self.floating().is_some_and(|floating| floating.is_exclusive);
+        match service.get("ports") {
+            Some(Setting::Unpublished) => false,
+            Some(Setting::AtFloating) => is_floating,
+            Some(Setting::AtFirstNode) => {
+                node == 0 && !is_floating && route.ip == Ip::V4 && route.group() != Some(Group::Vpn)
+            }
+            Some(Setting::TcpOnly) => route.protocol == Protocol::Tcp && !is_exclusive,
+            _ => !is_exclusive,
+        }
+    }
+
+    fn bars(&self, route: Route, node: usize, allow: Option<Setting>) -> BTreeSet<Bar> {
+        let is_friend = matches!(route.group(), Some(Group::Friends | Group::Vpn));
+        let is_allowed = match allow {
+            None => true,
+            Some(Setting::AllowFriends) => is_friend,
+            Some(Setting::AllowIpv4Friends) => is_friend && route.ip == Ip::V4,
+            Some(_) => false,
+        };
+        let is_forwarded_by_docker =
+            route.service().is_none_or(|name| self.is_swarm() && self.has(name, Setting::HostMode));
+        let drops = |rule: &Firewall| match rule {
+            Firewall::Input => !is_forwarded_by_docker,
+            Firewall::DockerUser | Firewall::Ipset => true,
+            Firewall::DefaultDrop => false,
+        };
+        // Older versions of Docker have no chains for IPv6, so the rules on a Swarm are for IPv4.
+        let is_named =
+            route.group() == Some(Group::Strangers) && (route.ip == Ip::V4 || !self.is_swarm());
+        let all = [
+            (Bar::Ban, route.group().is_some_and(|group| self.is_banned(group))),
+            (Bar::AllowList, !is_allowed),
+            (Bar::Firewall, is_named && self.nodes[node].firewall.iter().any(drops)),
+        ];
+        all.into_iter().filter(|(_, applies)| *applies).map(|(bar, _)| bar).collect()
+    }
+
+    fn sight_behind_docker(&self, route: Route) -> Sight {
+        match (route.group(), route.ip) {
+            (None, _) => Sight::Either,
+            (_, Ip::V6) if self.is_swarm() => Sight::Hidden,
+            _ => Sight::Own,
+        }
+    }
+
+    fn at_dockers_host_port(&self, route: Route, name: Name, node: usize) -> Outcomes {
+        let id = TaskId(name, node);
+        let Some((_, task)) = self.running().find(|(other, _)| *other == id) else {
+            return Outcomes::closed();
+        };
+        let served = [(Server::Task(id), self.sight_behind_docker(route))].into();
+        let mut outcomes = Outcomes { served, ..Outcomes::default() };
+        // docker-proxy may answer a datagram from another address of the node.
+        let is_proxied =
+            route.protocol == Protocol::Udp && (route.group().is_none() || route.ip == Ip::V6);
+        if task.is_mute || !self.is_addressed(id) || is_proxied {
+            outcomes.may_fail(manual::DOCKER_SERVES);
+        }
+        outcomes
+    }
+
+    fn through_planes(&self, route: Route, name: Name, node: usize) -> Outcomes {
+        let service = &self.services[&name];
+        let is_host_mode = service.has(Setting::HostMode);
+        let active = self
+            .tasks_behind(name)
+            .filter(|id| self.is_active(*id) && (!is_host_mode || id.node() == node));
+        let (mute, listening): (Vec<TaskId>, Vec<TaskId>) =
+            active.partition(|id| self.tasks[id].is_mute);
+        let is_fast = self.is_on_fast_path(route, name, node);
+        let sight = |id: TaskId| match route.group() {
+            None => Sight::Either,
+            Some(_) if service.has_proxy_protocol() => Sight::Header,
+            Some(_)
+                if is_fast && !self.nodes[id.node()].is_relay && !self.tasks[&id].is_external =>
+            {
+                Sight::Own
+            }
+            Some(_) => Sight::Hidden,
+        };
+        let mut outcomes = Outcomes::default();
+        // Only TCP ports are tested for a listener, so datagrams go to any active task.
+        let is_blind = route.protocol == Protocol::Udp && !mute.is_empty();
+        let chosen = self.choose(name, node, listening.clone());
+        outcomes.served = chosen.into_iter().map(|id| (Server::Task(id), sight(id))).collect();
+        if is_blind {
+            // The relay passes a refused datagram on to another task.
+            outcomes = outcomes.or(Outcomes::any_of(listening.clone(), manual::WATCHED_TASKS));
+        }
+        if outcomes.served.is_empty() {
+            let is_plain =
+                route.protocol == Protocol::Tcp && route.group().is_some() && mute.is_empty();
+            outcomes.unserved = Some(match service.holding {
+                _ if !is_plain || is_host_mode || self.setup.has_modules && self.is_swarm() => {
+                    Unserved::Anyhow
+                }
+                Holding::Yes => Unserved::Held,
+                Holding::No => Unserved::Refused,
+                Holding::Maybe => Unserved::Anyhow,
+            });
+        }
+
+        // `ipv6: true` is a promise that all tasks listen on IPv6.
+        let breaks_promise = service.has(Setting::Ipv6(true))
+            && listening.iter().any(|id| self.tasks[id].is_ipv4_only);
+        if route.ip == Ip::V6 && breaks_promise {
+            outcomes = outcomes.or(Outcomes::any_of(listening, manual::IPV6));
+        }
+        if self.nodes[node].firewall.contains(&Firewall::DefaultDrop)
+            && !matches!(route.client, Client::Host(_))
+        {
+            if !outcomes.is_fast() {
+                outcomes.may_fail(manual::RELAY_FIREWALL);
+            }
+            outcomes.served.retain(|_, sight| matches!(sight, Sight::Own | Sight::Either));
+        }
+        if self.is_swarm() && self.setup.has_modules && !outcomes.is_fast() {
+            outcomes =
+                outcomes.or(Outcomes::any_of(self.tasks_behind(name), manual::DOCKER_SERVES));
+        }
+        outcomes
+    }
+
+    /// Returns true if the entry node gives a client to the fast path, provided that the task's node has one.
+    fn is_on_fast_path(&self, route: Route, name: Name, node: usize) -> bool {
+        let service = &self.services[&name];
+        let needs_gate = route.group() == Some(Group::Vpn)
+            || self.nodes[node].firewall.contains(&Firewall::Ipset);
+        let active = self.tasks_behind(name).filter(|id| self.is_active(*id)).collect();
+        let mut tasks = self.with_share(name, active).into_iter();
+        let has_address =
+            |id: TaskId| !self.tasks[&id].is_external && !self.nodes[id.node()].is_relay;
+        let takes_ipv6 = match service.get("ipv6") {
+            Some(Setting::Ipv6(is_wanted)) => is_wanted && tasks.all(has_address),
+            _ => {
+                self.setup.ipv6_auto
+                    && tasks.all(|id| {
+                        self.tasks[&id].is_mute || !self.tasks[&id].is_ipv4_only && has_address(id)
+                    })
+            }
+        };
+        let forwards = self.setup.docker.contains(&node);
+        !self.nodes[node].is_relay
+            && !service.has(Setting::PlaneRelay)
+            && (forwards || !needs_gate)
+            && (route.ip == Ip::V4 || takes_ipv6)
+    }
+
+    /// Returns those of the usable tasks to which a node sends the new connections of a service.
+    pub(super) fn choose(&self, name: Name, node: usize, tasks: Vec<TaskId>) -> Vec<TaskId> {
+        let mut tasks = self.with_share(name, tasks);
+        if self.has(name, Setting::LocalFirst) {
+            prefer(&mut tasks, |id| id.node() == node);
+        }
+        if self.has(name, Setting::ZoneFirst) {
+            prefer(&mut tasks, |id| Self::zone(id.node()) == Self::zone(node));
+        }
+        tasks
+    }
+
+    /// Leaves out the side whose share is 0, unless the other side has no task.
+    fn with_share(&self, name: Name, mut tasks: Vec<TaskId>) -> Vec<TaskId> {
+        match self.canary_share(name) {
+            Some(0) => prefer(&mut tasks, |id| id.service() == name),
+            Some(100) => prefer(&mut tasks, |id| id.service() != name),
+            _ => {}
+        }
+        tasks
+    }
+
+    /// Returns the zone of a node.
+    pub(crate) const fn zone(node: usize) -> &'static str {
+        if node < 2 { "west" } else { "east" }
+    }
+
+    /// Returns true if the container of `docker run -p` on a node has an allow list.
+    pub(crate) const fn guards_container(node: usize) -> bool {
+        node == GUARDED_NODE
+    }
+}
+
+/// Keeps only the preferred tasks, if there are any.
+fn prefer(tasks: &mut Vec<TaskId>, is_preferred: impl Fn(&TaskId) -> bool) {
+    if tasks.iter().any(&is_preferred) {
+        tasks.retain(is_preferred);
+    }
+}

@@ -1,0 +1,277 @@
+//! The harm that the manual lets a step do while it lasts.
+
+use super::{
+    manual::{self, Heading},
+    outcome::{Bar, Outcomes, Server, Sight},
+    route::{Client, Entry, Protocol, Route, Target},
+    setting::{Name, Setting},
+    state::{Absence, Firewall, Group, State},
+    step::Step,
+};
+
+/// A step with the states around it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Transition<'a> {
+    pub before: &'a State,
+    pub step: &'a Step,
+    pub after: &'a State,
+}
+
+/// A TCP connection or a UDP flow that a server has answered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Flow {
+    pub route: Route,
+    pub server: Server,
+    /// True if the relay cannot have carried it, because the server has seen the client's address.
+    pub is_fast: bool,
+}
+
+/// The effect of a step on an open flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Survives,
+    MayEnd(Heading),
+    Ends(Heading),
+}
+
+impl Transition<'_> {
+    /// Returns true if a client is kept out before and after the step, and the manual names no gap between.
+    pub(crate) fn stays_barred(&self, route: Route, before: &Outcomes, after: &Outcomes) -> bool {
+        !before.bars.is_disjoint(&after.bars) && self.gap(route).is_none()
+    }
+
+    /// Returns the place at which the manual lets a restriction lapse during the step.
+    pub(crate) fn gap(&self, route: Route) -> Option<Heading> {
+        let is_dockers = matches!(route.target, Target::DockerPort(_));
+        match *self.step {
+            Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
+                Some(manual::RESTRICTION_LIMITS)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns true if a new TCP client has to be served at any time during the step.
+    pub(crate) fn stays_open(&self, route: Route, before: &Outcomes, after: &Outcomes) -> bool {
+        if route.protocol != Protocol::Tcp || !before.is_open() || !after.is_open() {
+            return false;
+        }
+        let is_harmed = match *self.step {
+            Step::BriefBan(group) => route.group() == Some(group),
+            Step::Update(name) => {
+                route.service().is_some_and(|called| self.update_harms(route, name, called))
+            }
+            // A move of the address interrupts its clients.
+            _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
+                self.may_move_address()
+            }
+            _ => false,
+        };
+        let survives = |(server, sight): (&Server, &Sight)| {
+            let flow =
+                Flow { route, server: *server, is_fast: *sight == Sight::Own && before.is_fast() };
+            // A drain leaves a new client enough time, and an update has been judged above.
+            let is_gentle =
+                matches!(self.step, Step::DrainTask(_) | Step::Drain(..) | Step::Update(_));
+            let is_caller_gone = matches!((route.client, self.step), (Client::Task(id), Step::Update(name)) if id.service() == *name);
+            !is_caller_gone && (is_gentle || self.interruption(flow).is_none())
+        };
+        !is_harmed && before.served.iter().all(survives)
+    }
+
+    /// Returns true if the update of one service may fail a client of another, or of the same.
+    fn update_harms(&self, route: Route, updated: Name, called: Name) -> bool {
+        if !self.before.is_side_of(updated, called) {
+            return false;
+        }
+        let is_held = match route.target {
+            Target::Port(..) => {
+                !self.before.has(called, Setting::HostMode) && !self.is_behind_default_drop(route)
+            }
+            Target::Vip(_) => !self.before.is_swarm(),
+            _ => false,
+        };
+        // With another task, the clients go there meanwhile, on whatever way.
+        !is_held || !self.before.holds(called) || self.before.tasks_behind(called).count() > 1
+    }
+
+    fn is_behind_default_drop(&self, route: Route) -> bool {
+        let mut nodes = self.before.nodes.iter().enumerate();
+        nodes.any(|(number, node)| {
+            route.may_enter(number) && node.firewall.contains(&Firewall::DefaultDrop)
+        })
+    }
+
+    /// Returns true if the step drains a flow's task, which keeps the flow for [`Setting::LONG_DRAIN`].
+    pub(crate) fn drains_slowly(&self, flow: Flow) -> bool {
+        let (Server::Task(id), Target::Port(name, Entry::Node(_))) =
+            (flow.server, flow.route.target)
+        else {
+            return false;
+        };
+        let is_drained =
+            *self.step == Step::DrainTask(id) || *self.step == Step::Drain(id.node(), true);
+        let may_idle = [Setting::IdleTimeout, Setting::UdpIdleTimeout]
+            .iter()
+            .any(|setting| self.before.has(name, *setting));
+        is_drained && !may_idle && id.service() == name && self.before.has(name, Setting::LongDrain)
+    }
+
+    /// Returns what the step does to an open flow.
+    pub(crate) fn fate(&self, flow: Flow) -> Fate {
+        let route = flow.route;
+        if let Some(heading) = self.interruption(flow) {
+            let is_drained = matches!((self.step, flow.server), (Step::Drain(node, true), Server::Task(id)) if id.node() == *node);
+            // A process on the node is connected to the task itself.
+            let is_certain = is_drained
+                && !matches!(route.client, Client::Host(_))
+                && route.protocol == Protocol::Tcp
+                && self.after.away.is_none();
+            return if is_certain && !(self.after.is_swarm() && self.is_dockers(route)) {
+                Fate::Ends(heading)
+            } else {
+                Fate::MayEnd(heading)
+            };
+        }
+        let bars = self.after.outcomes(route).bars;
+        let is_udp = route.protocol == Protocol::Udp;
+        let has = |setting| {
+            route
+                .service()
+                .is_some_and(|name| self.before.has(name, setting) || self.after.has(name, setting))
+        };
+        if bars.contains(&Bar::Ban) {
+            Fate::Ends(manual::BANS)
+        } else if route
+            .group()
+            .is_some_and(|group| self.after.is_banned(group) || *self.step == Step::BriefBan(group))
+        {
+            Fate::MayEnd(manual::BANS)
+        } else if let Some(fate) = self.fate_at_firewall(flow, bars.contains(&Bar::Firewall)) {
+            fate
+        } else if is_udp && bars.contains(&Bar::Rule) {
+            Fate::Ends(manual::RULES)
+        } else if has(if is_udp { Setting::UdpIdleTimeout } else { Setting::IdleTimeout }) {
+            let is_idle = *self.step == Step::Rest
+                && !is_udp
+                && !self.is_dockers(route)
+                && self.after.away.is_none();
+            if is_idle { Fate::Ends(manual::OPTIONS) } else { Fate::MayEnd(manual::OPTIONS) }
+        } else if matches!(route.target, Target::Port(_, Entry::Floating))
+            && self.may_move_address()
+        {
+            let stays_fast = flow.is_fast
+                && self.before.outcomes(route).is_fast()
+                && self.after.outcomes(route).is_fast();
+            if stays_fast && !is_udp {
+                Fate::Survives
+            } else {
+                Fate::MayEnd(manual::FLOATING_FLOWS)
+            }
+        } else if is_udp && self.before.outcomes(route) != self.after.outcomes(route) {
+            // A datagram does not show that its flow has begun earlier.
+            Fate::MayEnd(manual::FLOATING_FLOWS)
+        } else {
+            Fate::Survives
+        }
+    }
+
+    fn fate_at_firewall(&self, flow: Flow, is_barred: bool) -> Option<Fate> {
+        let Step::Firewall(node, rule, true) = *self.step else { return None };
+        let is_stranger = flow.route.group() == Some(Group::Strangers);
+        match rule {
+            _ if !flow.route.may_enter(node) || flow.route.is_call() => None,
+            Firewall::Input | Firewall::DockerUser if is_barred => {
+                Some(Fate::Ends(manual::CLOSE_A_PORT))
+            }
+            Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::RELAY_FIREWALL)),
+            _ => is_stranger.then_some(Fate::MayEnd(manual::CLOSE_A_PORT)),
+        }
+    }
+
+    /// Returns true if a route has no frontend of Portolan, so that no option for flows applies to it.
+    fn is_dockers(&self, route: Route) -> bool {
+        match route.target {
+            Target::Port(name, _) => {
+                self.after.is_swarm()
+                    && (self.after.has(name, Setting::HostMode) || self.after.setup.has_modules)
+            }
+            Target::Vip(_) => self.after.is_swarm(),
+            Target::DockerPort(_) | Target::Task(_) => true,
+        }
+    }
+
+    /// Returns true if the floating address may go to another node, or away.
+    pub(crate) fn may_move_address(&self) -> bool {
+        let has_host_port =
+            |state: &State| Name::ALL.iter().any(|name| state.has(*name, Setting::HostMode));
+        self.before.possible_holders() != self.after.possible_holders()
+            || self.before.floating() != self.after.floating()
+            || has_host_port(self.before)
+            || has_host_port(self.after)
+            || self.step.restarted_node().is_some()
+                && !matches!(self.step, Step::Reload(_) | Step::Upgrade(_))
+    }
+
+    /// Returns the reason why the step takes away a flow's task, its port, or an agent that it needs.
+    fn interruption(&self, flow: Flow) -> Option<Heading> {
+        let route = flow.route;
+        let (task, server_node) = match flow.server {
+            Server::Task(id) => (Some(id), id.node()),
+            Server::Container(node) => (None, node),
+        };
+        let caller = if let Client::Task(id) = route.client { Some(id) } else { None };
+        let ends = [task, caller].into_iter().flatten();
+        let passes = |node: usize| route.may_enter(node) || server_node == node;
+        let is_relayed_by = |node: usize| {
+            route.may_enter(node) && !flow.is_fast && !matches!(route.target, Target::Task(_))
+        };
+        let is_balanced = matches!(route.target, Target::Port(..) | Target::Vip(_));
+        let has_left =
+            |name: Name| task.is_some_and(|id| !self.after.is_side_of(id.service(), name));
+        let (is_hit, heading) = match *self.step {
+            _ if route.service().is_some_and(has_left) => (true, manual::CANARY),
+            Step::RemoveTask(id)
+            | Step::DrainTask(id)
+            | Step::LoseTask(id)
+            | Step::KillTask(id) => {
+                (task == Some(id) || caller == Some(id), manual::TAKE_TASKS_OUT)
+            }
+            Step::Mute(id, true) => (task == Some(id), manual::HOLD_LIMITS),
+            Step::Sick(id, true) if self.after.has(id.service(), Setting::DockerHealth) => {
+                (task == Some(id) || caller == Some(id), manual::HOLD_LIMITS)
+            }
+            Step::Update(name) | Step::Remove(name) => (
+                ends.map(|id| id.service()).chain(route.service()).any(|other| other == name),
+                manual::HOLD_LIMITS,
+            ),
+            Step::Detach => (matches!(route.client, Client::Attached(_)), manual::TAKE_TASKS_OUT),
+            Step::Rerun(node) => (
+                flow.server == Server::Container(node) || route.client == Client::Container(node),
+                manual::HOLD_LIMITS,
+            ),
+            Step::Drain(node, true) => (is_balanced && server_node == node, manual::TAKE_TASKS_OUT),
+            Step::Set(name, setting) | Step::Unset(name, setting)
+                if route.service() == Some(name) =>
+            {
+                let key = if route.is_call() { "endpoint_mode" } else { "ports" };
+                (setting.key() == key && is_balanced, manual::PORTS)
+            }
+            Step::MoveNetwork(_) => (task.is_some(), manual::MOVE_NETWORK),
+            Step::Restart(node) | Step::Crash(node) | Step::Halt(node, Absence::Killed) => {
+                (is_relayed_by(node), manual::STOP_AGENT)
+            }
+            Step::SwitchPlane(node)
+            | Step::Reboot(node)
+            | Step::Reinstall(node)
+            | Step::Halt(node, _) => (passes(node), manual::STOP_AGENT),
+            // The returning agent catches up with all that has happened.
+            Step::Resume => (
+                self.before.away.as_ref().is_some_and(|away| passes(away.node)),
+                manual::STOP_AGENT,
+            ),
+            _ => return None,
+        };
+        is_hit.then_some(heading)
+    }
+}

@@ -1,0 +1,100 @@
+//! A difference between a cluster and the model.
+
+use std::{error::Error, fmt};
+
+use crate::model::{Name, Route};
+
+macro_rules! checks {
+    ($($(#[$doc:meta])* $name:ident,)+) => {
+        /// A promise that the test checks.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Check {
+            $($(#[$doc])* $name,)+
+        }
+
+        impl Check {
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),+];
+        }
+    };
+}
+
+checks! {
+    /// A client that is kept out before and after a step reaches no server during it.
+    StaysClosed,
+    /// With `client_address: required`, no server ever gets a client under another address.
+    StaysVisible,
+    /// A client that is served before and after a step is also served during it.
+    StaysOpen,
+    /// The server of such a client sees the address that it sees before or after the step.
+    KeepsAddress,
+    /// A held client is served as if there had been no gap.
+    Held,
+    /// After a step, each client gets an allowed outcome.
+    Outcome,
+    /// Each task gets its share of the clients.
+    Shares,
+    /// With `source-hash`, a client gets the same task on every node.
+    SourceHash,
+    /// A client gets as many connections as its limit allows.
+    Limit,
+    /// An open flow survives the step.
+    FlowSurvives,
+    /// A draining task keeps its flows for the time of `drain`.
+    DrainWaits,
+    /// An open flow ends because of the step.
+    FlowEnds,
+    /// One fit node has the floating address.
+    Holder,
+    /// DNS leads to the tasks that take connections.
+    Names,
+    /// `problems` has no error without a cause.
+    NoFalseError,
+    /// `problems` names each dead port.
+    DeadPortReported,
+    ExplainClient,
+    ExplainCall,
+    Verify,
+    VerifyPorts,
+    Top,
+    /// `events` counts the clients of an outage as they were served.
+    OutageCounts,
+    /// The metrics behind the critical alerts agree with the clients.
+    Alerts,
+    /// With encryption, no request passes between two nodes in clear text.
+    NoClearText,
+    /// After a removal, each node is as it was before.
+    Removal,
+}
+
+/// The thing that a violation is about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Subject {
+    Route(Route),
+    Service(Name),
+    /// A problem with this code.
+    Problem(String),
+    Cluster,
+}
+
+/// A check that has failed.
+#[derive(Debug, Clone)]
+pub(crate) struct Violation {
+    pub check: Check,
+    pub subject: Subject,
+    pub text: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: ", self.check)?;
+        match &self.subject {
+            Subject::Route(route) => write!(f, "{route} "),
+            Subject::Service(name) => write!(f, "{name} "),
+            Subject::Problem(code) => write!(f, "{code} "),
+            Subject::Cluster => Ok(()),
+        }?;
+        f.write_str(&self.text)
+    }
+}
+
+impl Error for Violation {}

@@ -1,0 +1,157 @@
+//! The parts of a machine that are not Portolan's: its routes, its firewall, and other programs that use nftables.
+
+use std::{path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use portolan_e2e::{PATIENCE, links, rows};
+use portolan_testbed::{Namespace, Node, output_within};
+use serde_json::Value;
+
+use crate::{
+    model::{Damage, Firewall, Group, Name, Setup, Table, WorldKind},
+    places::{self, DOCKER_PORT},
+};
+
+/// Lets the client's machine use every address of the groups.
+pub(super) fn prepare_client(client: &Node) -> Result<()> {
+    client.set_sysctl("net.ipv6.ip_nonlocal_bind", "1")?;
+    // Otherwise ARP would tell the nodes that each client is their neighbour.
+    client.set_sysctl("net.ipv4.conf.all.arp_announce", "2")?;
+    let ranges = ["198.18.0.0/15", "203.0.113.0/24", "2001:db8::/32"];
+    ranges.iter().try_for_each(|range| {
+        client.run(["ip", "route", "add", "local", range, "dev", "lo"]).map(drop)
+    })
+}
+
+/// Makes the client's machine a node's router. It forwards nothing.
+pub(super) fn route_to_client(node: &Node, client: &Node) -> Result<()> {
+    let routes = [client.ipv4().to_string(), client.ipv6().to_string()];
+    routes
+        .iter()
+        .try_for_each(|via| node.run(["ip", "route", "add", "default", "via", via]).map(drop))
+}
+
+/// Gives a node Docker's chains and bridge, and publishes the port of a container as Docker does.
+pub(super) fn imitate_docker(node: &Node, container: &Namespace) -> Result<()> {
+    links::imitate_docker(node)?;
+    links::on_bridge(node, container, 9)?;
+    for (program, to) in [("iptables-nft", "172.18.0.9:80"), ("ip6tables-nft", "[fd18::9]:80")] {
+        for protocol in ["tcp", "udp"] {
+            let rule = format!(
+                "{program} -t nat -A PREROUTING -p {protocol} --dport {DOCKER_PORT} -j DNAT --to {to}"
+            );
+            links::run(node, &[&rule])?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds or removes the rules of a node's own firewall.
+pub(super) fn set_firewall(
+    machine: &Node,
+    setup: &Setup,
+    node: usize,
+    rule: Firewall,
+    is_on: bool,
+) -> Result<()> {
+    let families = [("iptables-nft", "inet"), ("ip6tables-nft", "inet6")];
+    let count = if setup.world == WorldKind::Swarm { 1 } else { 2 };
+    for ((program, family), strangers) in
+        families.into_iter().zip(places::ranges(Group::Strangers)).take(count)
+    {
+        let ports = format!("--dport {}:{}", Name::Web.port(), Name::Next.port());
+        let at_ports = |clients: &str| {
+            ["tcp", "udp"].map(|protocol| format!("INPUT -p {protocol} {ports} {clients} -j DROP"))
+        };
+        let in_set = format!("-m set --match-set strangers-{family} src");
+        let rules: Vec<String> = match rule {
+            Firewall::Input => at_ports(&format!("-s {strangers}")).into(),
+            Firewall::DockerUser => vec![format!("DOCKER-USER -s {strangers} -j DROP")],
+            Firewall::Ipset if setup.docker.contains(&node) => {
+                vec![format!("DOCKER-USER {in_set} -j DROP")]
+            }
+            Firewall::Ipset => at_ports(&in_set).into(),
+            Firewall::DefaultDrop => {
+                let lan = if family == "inet" { "-s 10.77.0.0/24" } else { "-p ipv6-icmp" };
+                let accepted = ["-i lo", "-m conntrack --ctstate ESTABLISHED,RELATED", lan];
+                accepted.map(|packets| format!("INPUT {packets} -j ACCEPT")).into()
+            }
+        };
+        if rule == Firewall::Ipset && is_on {
+            let create = format!("ipset -exist create strangers-{family} hash:net family {family}");
+            links::run(
+                machine,
+                &[&create, &format!("ipset -exist add strangers-{family} {strangers}")],
+            )?;
+        }
+        let verb = match (is_on, rule) {
+            (false, _) => "-D",
+            (true, Firewall::DefaultDrop) => "-A",
+            (true, _) => "-I",
+        };
+        let mut lines: Vec<String> =
+            rules.iter().map(|rule| format!("{program} {verb} {rule}")).collect();
+        // The policy never drops while the exceptions are missing.
+        match (rule, is_on) {
+            (Firewall::DefaultDrop, true) => lines.push(format!("{program} -P INPUT DROP")),
+            (Firewall::DefaultDrop, false) => lines.insert(0, format!("{program} -P INPUT ACCEPT")),
+            _ => {}
+        }
+        machine.run(["sh", "-ec", &lines.join("\n")])?;
+    }
+    Ok(())
+}
+
+/// Damages Portolan's tables in a network namespace, in one transaction. A table that is not there is left alone.
+pub(super) fn tamper(namespace: &Path, table: Table, damage: Damage) -> Result<()> {
+    let nft = |words: &[&str]| {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", namespace.display())).arg("nft").args(words);
+        output_within(&mut command, PATIENCE)?.success()
+    };
+    let prefix = if table == Table::All {
+        "portolan".to_owned()
+    } else {
+        format!("portolan_{table:?}").to_lowercase()
+    };
+    let ruleset: Value = serde_json::from_str(&nft(&["-j", "-t", "list ruleset"])?.stdout)?;
+    let (verb, kind, spared) = match damage {
+        Damage::Delete => ("delete", "table", 0),
+        Damage::Flush => ("flush", "table", 0),
+        Damage::FlushChains => ("flush", "chain", 1),
+        Damage::FlushSets => ("flush", "set", 0),
+    };
+    let objects = rows(&ruleset["nftables"]).filter_map(|item| {
+        let words = ["family", "table", "name"].map(|key| item[kind][key].as_str());
+        let is_selected = words[1].or(words[2])?.starts_with(&prefix);
+        is_selected.then(|| {
+            format!("{verb} {kind} {}", words.into_iter().flatten().collect::<Vec<_>>().join(" "))
+        })
+    });
+    let script: Vec<String> = objects.skip(spared).collect();
+    if !script.is_empty() {
+        nft(&[&script.join("\n")])?;
+    }
+    Ok(())
+}
+
+/// Returns a node's links, addresses, routes and routing rules, without the parts that change by themselves.
+pub(super) fn network_state(node: &Node) -> Result<String> {
+    let script = "ip -br link | cut -d' ' -f1 | cut -d@ -f1; ip -o address show scope global | awk '{ print $2, $4 }'; \
+        ip -o address show lo | awk '{ print $4 }'; ip rule; ip -6 rule; ip -4 route show table all; ip -6 route | grep -v fe80";
+    Ok(node.run(["sh", "-c", script])?.stdout)
+}
+
+/// Fails if a node's network differs from an earlier [`network_state`], or if its firewall has anything of Portolan.
+pub(super) fn is_as_before(node: &Node, before: &str) -> Result<()> {
+    let now = network_state(node)?;
+    ensure!(now == before, "the network of {} was\n{before}and is\n{now}", node.label());
+    let ruleset =
+        node.run(["nft", "-t", "list ruleset"]).context("cannot read the firewall")?.stdout;
+    let is_ours = |line: &&str| {
+        ["portolan", "ptbr", "ptv", "ptg"].iter().any(|word| line.to_lowercase().contains(word))
+    };
+    let left: Vec<&str> = ruleset.lines().filter(is_ours).collect();
+    ensure!(left.is_empty(), "the firewall of {} still has {left:#?}", node.label());
+    Ok(())
+}
