@@ -108,7 +108,8 @@ test-all: root ## Run the lints and all tiers, which takes hours
 	@.ci/deps build demo lint fuzz test engines kernels machines packages
 	@tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines >/dev/null
 	@MAKE='$(MAKE)' .ci/stages test lint lint-workflow $(TIERS) \
-	    $(foreach tier,docker swarm engines nft second-day,'test-$(tier) TEST_DOCKER=newest')
+	    $(foreach tier,docker swarm engines nft second-day,'test-$(tier) TEST_DOCKER=newest') \
+	    $(foreach world,namespaces swarm,'test-model MODEL_TRACE=tests/random/traces MODEL_WORLD=$(world)')
 
 .PHONY: test-namespaces
 test-namespaces: root ## Test all features on this kernel, in network namespaces with real clients and servers

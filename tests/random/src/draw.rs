@@ -19,10 +19,9 @@ type Candidate = fn(&mut Drawer) -> Step;
 
 /// The steps that every seed draws, each with its weight.
 const BASIC: &[(u32, Candidate)] = &[
-    (8, Drawer::create),
-    (24, |draw| Step::Set(draw.pick(&Name::ALL), draw.setting())),
+    (16, |draw| Step::Set(draw.pick(&Name::ALL), draw.setting())),
     (8, Drawer::unset),
-    (8, Drawer::replace),
+    (16, Drawer::replace),
     (5, |draw| Step::StartTask(draw.new_task_id(), draw.task())),
     (5, |draw| Step::RemoveTask(draw.task_id())),
     (1, |_| Step::Rest),
@@ -33,7 +32,7 @@ const OPTIONAL: &[&[(u32, Candidate)]] = &[
     &[(2, |draw| Step::SetWithMistake(draw.pick(&Name::ALL), draw.setting()))],
     &[(2, |draw| Step::Remove(draw.pick(&Name::ALL)))],
     &[(2, |draw| Step::MoveNetwork(draw.pick(&[Network::Ingress, Network::App])))],
-    &[(4, |draw| Step::DrainTask(draw.task_id()))],
+    &[(6, |draw| Step::DrainTask(draw.task_id()))],
     &[(4, |draw| Step::LoseTask(draw.task_id())), (3, |draw| Step::KillTask(draw.task_id()))],
     &[(2, |draw| Step::Mute(draw.task_id(), true)), (8, |draw| Step::Mute(draw.task_id(), false))],
     &[(6, |draw| Step::Sick(draw.task_id(), true)), (10, |draw| Step::Sick(draw.task_id(), false))],
@@ -74,11 +73,11 @@ const OPTIONAL: &[&[(u32, Candidate)]] = &[
     &[(2, |draw| Step::SwitchPlane(draw.node()))],
     &[(2, |draw| Step::Reboot(draw.node()))],
     &[(2, |draw| Step::Reinstall(draw.node()))],
-    &[(8, Drawer::halt)],
 ];
 
 /// Like [`OPTIONAL`], for the features that more seeds draw, because rare commands beside restrictions show most faults.
 const LIKELY: &[&[(u32, Candidate)]] = &[
+    &[(12, Drawer::halt)],
     &[(8, |draw| Step::Update(draw.pick(&Name::ALL)))],
     &[
         (6, |draw| Step::Ban(draw.group(), draw.node())),
@@ -128,11 +127,11 @@ impl<'a> Traces<'a> {
         candidates.extend(OPTIONAL.iter().filter(|_| random.random_bool(0.55)).copied().flatten());
         candidates.extend(LIKELY.iter().filter(|_| random.random_bool(0.7)).copied().flatten());
         let mut keys: BTreeSet<&str> = Setting::all().into_iter().map(Setting::key).collect();
-        // One key is in every list, which is therefore not empty.
-        keys.retain(|key| *key == "ports" || random.random_bool(0.7));
+        keys.retain(|_| random.random_bool(0.6));
+        // Restrictions are in every list, and weigh double.
+        let keys = keys.into_iter().chain(["allow", "from", "ports"]);
 
-        let mut drawer =
-            Drawer { random, state: State::new(&setup), keys: keys.into_iter().collect() };
+        let mut drawer = Drawer { random, state: State::new(&setup), keys: keys.collect() };
         let steps = (0..length).map(|_| self.next_step(&mut drawer, &candidates)).collect();
         Trace { setup, steps }
     }
@@ -141,8 +140,11 @@ impl<'a> Traces<'a> {
         let mut best = (Step::Rest, drawer.state.clone());
         let mut best_rate = None;
         let mut choices = 0;
-        while choices < CHOICES {
-            let step = drawer.step(candidates);
+        let mut urgent = drawer.urgent_step();
+        // A blind draw also repeats a step in another state, which the pairs do not tell apart.
+        let wanted = if urgent.is_some() || drawer.chance(0.4) { 1 } else { CHOICES };
+        while choices < wanted {
+            let step = urgent.take().unwrap_or_else(|| drawer.step(candidates));
             let Some((after, _)) = drawer.state.after(&step) else { continue };
             let change = Transition { before: &drawer.state, step: &step, after: &after };
             if self.judge.skips(change) {
@@ -204,22 +206,43 @@ struct Drawer {
 
 impl Drawer {
     fn step(&mut self, candidates: &[(u32, Candidate)]) -> Step {
-        self.urgent_step().unwrap_or_else(|| {
-            let chosen = candidates.choose_weighted(&mut self.random, |(weight, _)| *weight);
-            chosen.map_or(Step::Rest, |(_, candidate)| candidate(self))
-        })
+        let chosen = candidates.choose_weighted(&mut self.random, |(weight, _)| *weight);
+        chosen.map_or(Step::Rest, |(_, candidate)| candidate(self))
     }
 
-    /// Often returns the step that leads out of a state in which little can be checked.
+    /// Often returns a step that leads out of a state in which little can be checked.
     fn urgent_step(&mut self) -> Option<Step> {
         let name = self.pick(&Name::ALL);
-        if self.state.services.is_empty() {
-            return Some(Step::Create(Name::Web, vec![self.setting()]));
+        if self.state.away.is_some() {
+            return self.chance(0.25).then_some(Step::Resume);
         }
-        let lacks_task = self.state.services.contains_key(&name)
-            && self.state.tasks_behind(name).next().is_none();
-        (lacks_task && self.chance(0.7))
-            .then(|| Step::StartTask(TaskId(name, self.node()), self.task()))
+        if let Some(missing) = Name::ALL
+            .into_iter()
+            .find(|other| *other <= name && !self.state.services.contains_key(other))
+        {
+            return Some(self.create(missing));
+        }
+        if self.state.setup.has_modules
+            && !self.state.is_encrypted
+            && !self.state.tasks.is_empty()
+            && self.chance(0.4)
+        {
+            return Some(Step::Encrypt(true));
+        }
+        // A blue-green switch ends with a primary that has no task.
+        let tasks: Vec<TaskId> = self.state.tasks_behind(name).collect();
+        if let [first, .., last] = tasks[..]
+            && first.service() != last.service()
+            && self.chance(0.25)
+        {
+            return Some(Step::RemoveTask(first));
+        }
+        let chance = match tasks.len() {
+            0 => 0.9,
+            1 => 0.1,
+            _ => 0.0,
+        };
+        self.chance(chance).then(|| Step::StartTask(TaskId(name, self.node()), self.task()))
     }
 
     fn pick<T: Copy>(&mut self, items: &[T]) -> T {
@@ -256,11 +279,29 @@ impl Drawer {
         self.pick(&values)
     }
 
-    fn create(&mut self) -> Step {
-        let name = self.pick(&Name::ALL);
-        let mut settings: Vec<Setting> = (0..2).map(|_| self.setting()).collect();
+    /// Declares a service with many options at once, because each further step would cost time.
+    fn create(&mut self, name: Name) -> Step {
+        let mut wanted: Vec<Setting> = (0..9).map(|_| self.setting()).collect();
         if name == Name::Next && self.keys.contains(&"canary_of") {
-            settings.push(Setting::Canary(self.pick(&[0, 50, 100])));
+            // Other restrictions than the primary's would make it no canary. Later steps draw those.
+            let restrictions =
+                ["allow", "client_address", "client_connections", "client_rate", "from", "policy"];
+            wanted.retain(|setting| !restrictions.contains(&setting.key()));
+            let primary = self.state.services.get(&Name::Web);
+            wanted.extend(["from", "policy"].iter().filter_map(|key| primary?.get(key)));
+            wanted.push(self.value("canary_of"));
+        }
+        let mut settings: Vec<Setting> = Vec::new();
+        for setting in wanted {
+            let is_new = settings.iter().all(|other| other.key() != setting.key());
+            if is_new
+                && self
+                    .state
+                    .after(&Step::Create(name, [&settings[..], &[setting]].concat()))
+                    .is_some()
+            {
+                settings.push(setting);
+            }
         }
         Step::Create(name, settings)
     }
@@ -294,7 +335,7 @@ impl Drawer {
             is_external: !is_swarm && self.chance(0.07),
             is_ipv4_only: self.chance(0.2),
             is_mute: self.chance(0.05),
-            is_sick: false,
+            is_sick: self.chance(0.2),
             weight: if is_swarm { 1 } else { self.pick(&[1, 1, 1, 1, 1, 1, 1, 1, 1, 3, 3, 0]) },
         }
     }
@@ -314,8 +355,11 @@ impl Drawer {
     }
 
     fn halt(&mut self) -> Step {
-        let absences =
-            [Absence::Killed, Absence::Left, Absence::DockerStopped, Absence::DockerDrained];
+        let absences = if self.state.is_swarm() {
+            [Absence::DockerStopped, Absence::DockerDrained]
+        } else {
+            [Absence::Killed, Absence::Left]
+        };
         // The manager matters most.
         Step::Halt(self.pick(&[0, 0, 1, 2]), self.pick(&absences))
     }

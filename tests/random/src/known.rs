@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::{
     model::{
-        Bar, Client, Damage, Firewall, Group, Ip, Name, Route, Setting, State, Step, Target,
+        Bar, Client, Damage, Firewall, Group, Ip, Name, Route, Setting, Sight, State, Step, Target,
         TaskId, Transition, Unserved,
     },
     violation::{Check, Subject, Violation},
@@ -53,13 +53,11 @@ pub(crate) const FAULTS: &[Fault] = &[
     }),
     // The rules forget the tasks of a drained node.
     passing("drain_opens", |change, check, subject| {
-        [change.before, change.after].into_iter().any(|state| match route_of(subject) {
+        let is_about_calls = |state: &State| match route_of(subject) {
             Some(route) => route.is_call() && has_drained_end(state, route),
-            None => {
-                matches!(check, Check::ExplainCall | Check::Verify)
-                    && state.nodes.iter().any(|node| node.is_drained)
-            }
-        })
+            None => check == Check::ExplainCall && state.nodes.iter().any(|node| node.is_drained),
+        };
+        is_about_calls(change.before) || is_about_calls(change.after)
     }),
     // `task rm` and `task drain` refuse a task of a drained node as "already gone", because it has left the records.
     lasting(
@@ -85,7 +83,9 @@ pub(crate) const FAULTS: &[Fault] = &[
     passing("task_add_opens", |change, check, subject| {
         let starts_task =
             matches!(change.step, Step::StartTask(..) | Step::Update(_) | Step::KillTask(_));
-        starts_task && check == Check::StaysClosed && route_of(subject).is_some_and(Route::is_call)
+        starts_task
+            && check == Check::StaysClosed
+            && route_of(subject).is_some_and(|route| is_call_of_step(change, route))
     }),
     // The agent does not notice a chain or a set that another program has emptied.
     lasting("emptied_table", |change| {
@@ -96,49 +96,68 @@ pub(crate) const FAULTS: &[Fault] = &[
         )
     }),
     // Until the agent has restored a table, its restrictions lapse and its clients fail. The manual names no such gap.
-    passing("flush_opens", |change, check, _| {
-        matches!(change.step, Step::Tamper(..) | Step::TamperInTask(..))
-            && matches!(
-                check,
-                Check::StaysClosed
-                    | Check::StaysVisible
-                    | Check::StaysOpen
-                    | Check::KeepsAddress
-                    | Check::FlowSurvives
-            )
+    passing("flush_opens", |change, check, subject| {
+        let is_affected = |route: Route| match *change.step {
+            Step::Tamper(node, ..) => {
+                let mut tasks = change.after.running();
+                route.may_enter(node)
+                    || tasks.any(|(id, _)| {
+                        id.node() == node
+                            && route
+                                .service()
+                                .is_some_and(|name| change.after.is_side_of(id.service(), name))
+                    })
+            }
+            Step::TamperInTask(..) => is_call_of_step(change, route),
+            _ => false,
+        };
+        matches!(
+            check,
+            Check::StaysClosed
+                | Check::StaysVisible
+                | Check::StaysOpen
+                | Check::KeepsAddress
+                | Check::FlowSurvives
+        ) && route_of(subject).is_some_and(is_affected)
     }),
     // A new rule in `DOCKER-USER` does not stop the open flows of the relay.
     passing("relay_outlives_docker_user", |change, check, subject| {
-        let is_relayed = |route| !change.before.outcomes(route).is_fast();
         matches!(change.step, Step::Firewall(_, Firewall::DockerUser, true))
             && check == Check::FlowEnds
-            && route_of(subject).is_some_and(is_relayed)
+            && matches!(subject, Subject::RelayedFlow(_))
     }),
     // A port that leaves the fast path resets its open connections.
     passing("option_resets", |change, check, subject| {
-        let loses_fast_path = |route| change.before.outcomes(route) != change.after.outcomes(route);
-        let changes_carrier = matches!(change.step, Step::Set(_, setting) | Step::Unset(_, setting) if ["plane", "proxy_protocol", "ipv6"].contains(&setting.key()));
+        let loses_fast_path = |route: Route| {
+            let [old, new] = [change.before, change.after].map(|state| state.outcomes(route));
+            let changes_carrier = matches!(change.step, Step::Set(name, setting) | Step::Unset(name, setting)
+if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contains(&setting.key()));
+            // The server does not show what has carried a client inside the cluster.
+            let was_fast =
+                old.served.values().any(|sight| matches!(sight, Sight::Own | Sight::Either));
+            // A change in the other direction resets only the clients in their handshake.
+            changes_carrier && check == Check::StaysOpen
+                || !new.is_fast() && (changes_carrier || was_fast && old != new)
+        };
         matches!(check, Check::FlowSurvives | Check::StaysOpen)
-            && route_of(subject).is_some_and(|route| {
-                changes_carrier || loses_fast_path(route) && !change.after.outcomes(route).is_fast()
-            })
+            && matches!(subject, Subject::Route(route) if loses_fast_path(*route))
     }),
     // A port without a task has no gate and no IPv6 on the fast path, so these clients fall to the relay.
     passing("held_through_gate", |change, check, subject| {
-        let has_gap = matches!(change.step, Step::Update(_))
-            && matches!(check, Check::StaysOpen | Check::KeepsAddress);
-        let is_detoured = |route: Route| {
+        route_of(subject).is_some_and(|route| {
             let mut nodes = change.after.nodes.iter().enumerate();
             let has_ipset = nodes.any(|(number, node)| {
                 route.may_enter(number) && node.firewall.contains(&Firewall::Ipset)
             });
-            has_ipset || route.ip == Ip::V6 || route.group() == Some(Group::Vpn)
-        };
-        route_of(subject).is_some_and(|route| {
-            let is_held = check == Check::Held
-                || has_gap
-                || change.after.outcomes(route).unserved == Some(Unserved::Held);
-            is_held && is_detoured(route)
+            let is_detoured = has_ipset || route.ip == Ip::V6 || route.group() == Some(Group::Vpn);
+            let is_held = matches!(change.step, Step::Update(_))
+                || [change.before, change.after]
+                    .iter()
+                    .any(|state| state.outcomes(route).unserved == Some(Unserved::Held));
+            // With `client_address: required`, the relay refuses them.
+            let is_refused = matches!(check, Check::Held | Check::StaysOpen | Check::Outcome)
+                && change.after.outcomes(route).guards_address;
+            is_detoured && is_held && (check == Check::KeepsAddress || is_refused)
         })
     }),
     // The relay takes the IPv6 clients of a service until the agent has checked how its tasks listen.
@@ -152,13 +171,16 @@ pub(crate) const FAULTS: &[Fault] = &[
         };
         check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
     }),
-    // While a service with `client_address: required` has no task, an error says that its clients would be hidden.
+    // With `client_address: required`, an error says that clients are shut out if there is no task, or beside the gate.
     passing("false_address_error", |change, _, subject| {
-        let lacks_task = |name: Name| {
-            change.after.has(name, Setting::RequireAddress) && !change.after.has_serving_task(name)
+        let is_affected = |name: Name| {
+            let has_gate = change.after.setup.vpn
+                || change.after.nodes.iter().any(|node| node.firewall.contains(&Firewall::Ipset));
+            change.after.has(name, Setting::RequireAddress)
+                && (has_gate || !change.after.has_serving_task(name))
         };
         *subject == Subject::Problem("client_address_unavailable".to_owned())
-            && Name::ALL.into_iter().any(lacks_task)
+            && Name::ALL.into_iter().any(is_affected)
     }),
     // The history counts each idle UDP flow of the relay as a failed client when its last task ends.
     passing("idle_flows_count_as_failed", |change, check, subject| {
@@ -166,7 +188,7 @@ pub(crate) const FAULTS: &[Fault] = &[
             && service_of(subject).is_some_and(|name| !change.after.has(name, Setting::TcpOnly))
     }),
     // A service at 0 replicas neither holds clients nor reports an outage when its canary loses its last task.
-    passing("blue_at_zero", |change, _, subject| {
+    passing("blue_at_zero", |change, check, subject| {
         let is_at_zero = |state: &State| {
             state.is_swarm()
                 && state.canary_share(Name::Web).is_some()
@@ -175,7 +197,11 @@ pub(crate) const FAULTS: &[Fault] = &[
         let has_gap = matches!(change.step, Step::Update(Name::Next))
             || !change.before.has_serving_task(Name::Web)
             || !change.after.has_serving_task(Name::Web);
-        is_at_zero(change.after) && has_gap && service_of(subject) == Some(Name::Web)
+        let is_restriction = matches!(check, Check::StaysClosed | Check::StaysVisible);
+        is_at_zero(change.after)
+            && has_gap
+            && !is_restriction
+            && service_of(subject) == Some(Name::Web)
     }),
     // No critical alert fires while the only tasks of a service do not listen.
     passing("mute_task_pages_nobody", |change, check, subject| {
@@ -249,11 +275,23 @@ pub(crate) const FAULTS: &[Fault] = &[
 ];
 
 fn route_of(subject: &Subject) -> Option<Route> {
-    if let Subject::Route(route) = subject { Some(*route) } else { None }
+    if let Subject::Route(route) | Subject::RelayedFlow(route) = subject {
+        Some(*route)
+    } else {
+        None
+    }
 }
 
 fn service_of(subject: &Subject) -> Option<Name> {
     if let Subject::Service(name) = subject { Some(*name) } else { route_of(subject)?.service() }
+}
+
+/// Returns true if a call comes from or goes to the service that the step changes.
+fn is_call_of_step(change: Transition, route: Route) -> bool {
+    let is_caller = |name| matches!(route.client, Client::Task(id) if id.service() == name);
+    let is_callee =
+        |name| route.service().is_some_and(|called| change.after.is_side_of(name, called));
+    route.is_call() && change.step.service().is_some_and(|name| is_caller(name) || is_callee(name))
 }
 
 fn has_drained_end(state: &State, route: Route) -> bool {
@@ -308,7 +346,7 @@ impl Judge {
         text: impl FnOnce() -> String,
     ) -> Result<()> {
         *self.evaluated.lock().unwrap_or_else(PoisonError::into_inner).entry(check).or_default() +=
-            1;
+            usize::from(holds);
         let excuses = |effect: &FaultEffect| matches!(effect, FaultEffect::Passes(excuses) if excuses(change, check, &subject));
         if holds || self.excused(change).any(excuses) {
             return Ok(());
@@ -316,7 +354,7 @@ impl Judge {
         Err(Violation { check, subject, text: text() }.into())
     }
 
-    /// Returns how often each check was evaluated.
+    /// Returns how often each check has passed.
     pub(crate) fn evaluated(&self) -> BTreeMap<Check, usize> {
         self.evaluated.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -5,7 +5,8 @@ use std::{
     fmt,
     fs::File,
     io::{self, ErrorKind, Read},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    ops::Range,
     os::fd::AsFd,
     path::Path,
     time::{Duration, Instant},
@@ -25,6 +26,9 @@ use crate::{
 
 /// The beginning of every request. It shows a payload in clear text.
 pub(crate) const MARKER: &str = "probe-";
+
+/// The source ports of datagrams, between those of the servers and those that the kernel assigns.
+const UDP_PORTS: Range<u16> = 10_000..32_000;
 
 /// The number of a probe, which its request carries.
 pub(crate) type ProbeId = usize;
@@ -116,10 +120,22 @@ impl Prober {
         let socket = Socket::new(Domain::for_address(to), kind.nonblocking(), None);
         move_into_link_name_space(self.home.as_fd(), Some(LinkNameSpaceType::Network))?;
         let socket = socket.context("cannot open a client's socket")?;
-        if let Some(ip) = source {
-            socket
-                .bind(&SocketAddr::from((ip, 0)).into())
-                .with_context(|| format!("cannot bind {ip}"))?;
+        // With a port that an earlier probe has used, a datagram would continue that flow, to which no new restriction applies.
+        let port = if route.protocol == Protocol::Udp {
+            UDP_PORTS.start + (self.next_id % UDP_PORTS.len()) as u16
+        } else {
+            0
+        };
+        let any: IpAddr =
+            if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let own = SocketAddr::from((source.unwrap_or(any), port));
+        match socket.bind(&own.into()) {
+            // An open flow has the port.
+            Err(error) if error.kind() == ErrorKind::AddrInUse && port != 0 => {
+                self.next_id += 1;
+                return self.launch_from(places, route, source);
+            }
+            bound => bound.with_context(|| format!("cannot bind {own}"))?,
         }
         let phase = match socket.connect(&to.into()) {
             Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => {

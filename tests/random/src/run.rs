@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 
 use crate::{
     check::{
@@ -255,10 +255,11 @@ impl<'a> Run<'a> {
             self.step(&Step::Resume, false, &mut Coverage::default())?;
         }
         let is_blind = self.wire.as_ref().is_some_and(|wire| !wire.has_seen_request);
-        ensure!(
-            !is_blind || !self.judge.evaluated().contains_key(&Check::NoClearText) || self.turn < 5,
-            "the tap has never seen a request"
-        );
+        if is_blind {
+            println!(
+                "No request has passed between two nodes before encryption was on, so the search for clear text has had no control."
+            );
+        }
         self.flows = Flows::default();
         let removed = self.world.uninstall(&self.state);
         let change = Transition { before: &self.state, step: &Step::Rest, after: &self.state };

@@ -45,7 +45,7 @@ pub fn from_environment() -> Result<()> {
     let failed = search.run_all(traces, replays)?;
 
     let evaluated = search.judge.evaluated();
-    println!("The checks were evaluated so often: {evaluated:?}");
+    println!("The checks have passed so often: {evaluated:?}");
     ensure!(failed.is_empty(), "the cluster has differed from the model in {}", failed.join(", "));
     let is_reachable = |check: &&Check| match check {
         Check::NoClearText => search.machine.has_modules,
@@ -54,7 +54,7 @@ pub fn from_environment() -> Result<()> {
     let unreached: Vec<&Check> = Check::ALL
         .iter()
         .filter(is_reachable)
-        .filter(|check| !evaluated.contains_key(check))
+        .filter(|check| evaluated.get(check).is_none_or(|count| *count == 0))
         .collect();
     let must_reach_all =
         is_folder && search.machine.world == WorldKind::Namespaces && !search.machine.has_modules;
@@ -164,7 +164,8 @@ impl Search {
                 .is_some_and(|other| other.check() == failure.check())
         };
         let shrunk = shrink(&failing, replays, fails_alike);
-        let file = folder.canonicalize()?.join(format!("{name}.trace"));
+        // The name differs from that of a replayed trace, which may be in this folder.
+        let file = folder.canonicalize()?.join(format!("{name}-failed.trace"));
         fs::write(&file, shrunk.to_string())?;
         let strict = variable::<String>("MODEL_STRICT")?
             .map(|list| format!(" MODEL_STRICT={list}"))
@@ -189,8 +190,10 @@ fn read_traces(path: &Path, machine: Machine) -> Result<Vec<(String, Trace)>> {
     if !path.is_dir() {
         return Ok(vec![read(path)?]);
     }
-    let mut traces =
-        fs::read_dir(path)?.map(|entry| read(&entry?.path())).collect::<Result<Vec<_>>>()?;
+    let files = fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let files =
+        files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "trace"));
+    let mut traces = files.map(|file| read(file)).collect::<Result<Vec<_>>>()?;
     traces.retain(|(_, trace)| {
         trace.setup.world == machine.world && trace.setup.has_modules == machine.has_modules
     });

@@ -25,9 +25,9 @@ checks! {
     StaysVisible,
     /// A client that is served before and after a step is also served during it.
     StaysOpen,
-    /// The server of such a client sees the address that it sees before or after the step.
+    /// The server of such a client, or of a held one, sees the address that it sees before or after the step.
     KeepsAddress,
-    /// A held client is served as if there had been no gap.
+    /// A held client is served once there is a task.
     Held,
     /// After a step, each client gets an allowed outcome.
     Outcome,
@@ -70,6 +70,8 @@ checks! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Subject {
     Route(Route),
+    /// An open flow that the server has seen under another address than its client's.
+    RelayedFlow(Route),
     Service(Name),
     /// A problem with this code.
     Problem(String),
@@ -88,7 +90,7 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: ", self.check)?;
         match &self.subject {
-            Subject::Route(route) => write!(f, "{route} "),
+            Subject::Route(route) | Subject::RelayedFlow(route) => write!(f, "{route} "),
             Subject::Service(name) => write!(f, "{name} "),
             Subject::Problem(code) => write!(f, "{code} "),
             Subject::Cluster => Ok(()),

@@ -53,30 +53,31 @@ impl UserChain {
         done.inspect(|()| self.made = wanted)
     }
 
-    /// Returns the ports whose packets pass the chain in every back end that needs it, whichever agent has created it.
+    /// Returns the ports whose packets already pass all chains before Docker's own, whichever agent has led them there.
     pub fn ports_in(reading: &Reading) -> BTreeSet<Port> {
-        let back_ends = reading
-            .iptables()
-            .filter(|(program, _)| !reading.rules.chains_before_docker(program).is_empty());
-        let each = back_ends.map(|(_, rules)| led_ports(rules));
+        let each = reading.iptables().flat_map(|(program, rules)| {
+            let chains = reading.rules.chains_before_docker(program);
+            chains.into_iter().map(|chain| led_ports(rules, &chain))
+        });
         each.reduce(|all, ports| &all & &ports).unwrap_or_default()
     }
 }
 
-/// Returns the ports that the output of `iptables-save` leads through the chain.
-fn led_ports(rules: &str) -> BTreeSet<Port> {
+/// Returns the ports that the output of `iptables-save` leads from `INPUT` to another chain.
+fn led_ports(rules: &str, to: &str) -> BTreeSet<Port> {
     if !rules.lines().any(|line| line == format!("-A INPUT -j {CHAIN}")) {
         return BTreeSet::new();
     }
     let ranges = rules.lines().filter_map(|line| {
         let words: Vec<&str> = line.split(' ').collect();
-        let ["-A", CHAIN, "-p", protocol, "-m", _, "--dport", range, "-j", _] = words[..] else {
+        let ["-A", CHAIN, "-p", protocol, "-m", _, "--dport", range, "-j", chain] = words[..]
+        else {
             return None;
         };
         let protocol = if protocol == "tcp" { Protocol::Tcp } else { Protocol::Udp };
         let (first, last) = range.split_once(':').unwrap_or((range, range));
         let ports = first.parse::<u16>().ok()?..=last.parse().ok()?;
-        Some(ports.map(move |port| (protocol, port)))
+        (chain == to).then(|| ports.map(move |port| (protocol, port)))
     });
     ranges.flatten().collect()
 }
@@ -139,8 +140,9 @@ mod tests {
         let chain = "-A PORTOLAN -p tcp -m tcp --dport 80:81 -j DOCKER-USER\n\
                      -A PORTOLAN -p udp -m udp --dport 53 -j DOCKER-USER\n\
                      -A OTHER -p tcp -m tcp --dport 22 -j DOCKER-USER\n";
-        assert_eq!(led_ports(chain), [].into());
+        assert_eq!(led_ports(chain, "DOCKER-USER"), [].into());
         let whole = format!("-A INPUT -j PORTOLAN\n{chain}");
-        assert_eq!(led_ports(&whole), [(Tcp, 80), (Tcp, 81), (Udp, 53)].into());
+        assert_eq!(led_ports(&whole, "DOCKER-USER"), [(Tcp, 80), (Tcp, 81), (Udp, 53)].into());
+        assert_eq!(led_ports(&whole, "ts-forward"), [].into());
     }
 }

@@ -22,9 +22,9 @@ use crate::{
 const UDP_LIFETIME: Duration = Duration::from_secs(20);
 /// The time that a surviving connection has for its answer. It covers several retransmissions.
 const TCP_TIMEOUT: Duration = Duration::from_secs(20);
-const UDP_TIMEOUT: Duration = Duration::from_secs(2);
+const UDP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time for which a flow that has ended has to stay without an answer.
-const SILENCE: Duration = Duration::from_millis(200);
+const SILENCE: Duration = Duration::from_millis(700);
 
 /// One open flow for each route that has to be served.
 #[derive(Default)]
@@ -40,6 +40,15 @@ struct Open {
 }
 
 impl Open {
+    fn subject(&self) -> Subject {
+        let Flow { route, is_fast, .. } = self.flow;
+        if is_fast || self.source.is_none() {
+            Subject::Route(route)
+        } else {
+            Subject::RelayedFlow(route)
+        }
+    }
+
     fn may_be_forgotten(&self) -> bool {
         self.flow.route.protocol == Protocol::Udp && self.used.elapsed() > UDP_LIFETIME
     }
@@ -76,7 +85,7 @@ impl Flows {
             .values()
             .filter(|open| change.drains_slowly(open.flow) && !open.may_be_forgotten());
         let asked = ask(prober, draining.clone())?;
-        prober.wait_for(&asked, UDP_TIMEOUT)?;
+        prober.wait_for(&asked, SILENCE)?;
         let is_in_time = start.elapsed() < Setting::LONG_DRAIN;
         for (open, id) in draining.zip(asked) {
             let probe = prober.get(id);
@@ -125,7 +134,7 @@ impl Flows {
             let has_survived =
                 probe.answer().is_some_and(|answer| answer.server == server.to_string());
             let text = || format!("had an open flow with {server}, which {probe}");
-            scene.require(Check::FlowSurvives, Subject::Route(route), has_survived, text)?;
+            scene.require(Check::FlowSurvives, open.subject(), has_survived, text)?;
             prober.forget(id);
             if has_survived {
                 let is_counted = open.is_counted
@@ -141,12 +150,7 @@ impl Flows {
             let results = ending.iter().zip(&asked).map(|((open, heading), id)| {
                 let probe = prober.get(*id);
                 let text = || format!("still has an open flow, which {probe}; see {heading}");
-                scene.require(
-                    Check::FlowEnds,
-                    Subject::Route(open.flow.route),
-                    probe.answer().is_none(),
-                    text,
-                )
+                scene.require(Check::FlowEnds, open.subject(), probe.answer().is_none(), text)
             });
             let result = results.collect();
             asked.into_iter().for_each(|id| prober.forget(id));

@@ -137,9 +137,9 @@ impl Watch {
                 allowed.served.keys().any(|server| server.to_string() == answer.server)
             });
             scene.require(*check, Subject::Route(probe.route), is_served, text)?;
-            let check = if *check == Check::Held { Check::Held } else { Check::KeepsAddress };
+
             scene.require(
-                check,
+                Check::KeepsAddress,
                 Subject::Route(probe.route),
                 !is_served || probe.is_among(&allowed),
                 text,
@@ -164,7 +164,10 @@ pub(crate) fn check_arrivals(scene: Scene, prober: &mut Prober) -> Result<()> {
                 !has_reached_target(scene, probe),
                 text,
             )?;
-        } else if new.guards_address && old.is_some_and(|old| old.guards_address) {
+        } else if new.guards_address
+            && old.is_some_and(|old| old.guards_address)
+            && scene.change.gap(route).is_none()
+        {
             let is_visible =
                 probe.arrival.as_ref().is_none_or(|arrival| arrival.shows(probe.source));
             scene.require(Check::StaysVisible, Subject::Route(route), is_visible, || {

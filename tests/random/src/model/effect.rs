@@ -220,6 +220,7 @@ impl State {
         let has_banned = self.bans.values().any(|by| *by == node);
         require(!self.nodes[node].is_signer && !has_banned && self.attached != Some(node))?;
         self.tasks.retain(|id, _| id.node() != node);
+        self.has_new_worker |= self.restricts_workers;
         let earlier = &mut self.nodes[node];
         *earlier = Node { is_drained: false, is_cordoned: false, ..earlier.clone() };
         Some(())
@@ -232,7 +233,10 @@ impl State {
                 id.service() == *name && id.node() != 0 && !self.nodes[id.node()].is_drained
             })
         };
-        node != 0 || self.services.keys().all(has_copy)
+        // A new worker relies on the signers for the floating address (workers.md, "While the signers are away").
+        node != 0
+            || self.services.keys().all(has_copy)
+                && !(self.has_new_worker && self.floating().is_some())
     }
 
     fn has_group(&self, group: Group) -> bool {

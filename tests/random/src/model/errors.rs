@@ -52,6 +52,7 @@ impl Cause {
                     "port_closed",
                     "service_out_of_rotation",
                     "service_tasks_fail",
+                    "port_not_on_fast_path",
                 ],
                 Some(name),
             ),

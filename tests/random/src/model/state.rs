@@ -180,6 +180,8 @@ pub(crate) struct State {
     /// The settings of `portolan address add`.
     pub added_address: Option<Floating>,
     pub restricts_workers: bool,
+    /// True if a node has joined as a restricted worker, which may have been less than a minute ago.
+    pub has_new_worker: bool,
     pub is_encrypted: bool,
 }
 

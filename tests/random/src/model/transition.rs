@@ -3,7 +3,7 @@
 use super::{
     manual::{self, Heading},
     outcome::{Bar, Outcomes, Server, Sight},
-    route::{Client, Entry, Protocol, Route, Target},
+    route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
     state::{Absence, Firewall, Group, State},
     step::Step,
@@ -46,6 +46,14 @@ impl Transition<'_> {
         match *self.step {
             Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
                 Some(manual::RESTRICTION_LIMITS)
+            }
+            // docker-proxy opens the port of a new task before the agent has seen it.
+            Step::StartTask(id, _) | Step::Sick(id, _)
+                if self.after.is_swarm() && self.after.has(id.service(), Setting::HostMode) =>
+            {
+                let is_proxied = route.ip == Ip::V6 || route.group().is_none();
+                (is_proxied && route.target == Target::Port(id.service(), Entry::Node(id.node())))
+                    .then_some(manual::RESTRICTION_LIMITS)
             }
             _ => None,
         }

@@ -229,9 +229,12 @@ impl Worker {
 
     /// Gives the planes the node's firewall, links and tasks. Returns the work that the frontends need afterwards.
     fn configure(&mut self) -> Work {
-        let (node, mut work) = (self.node_network(), Work::None);
+        let mut work = Work::None;
+        let (node, partial) = {
+            let overlay = self.overlay.borrow();
+            (overlay.node_network.clone(), overlay.partial_network.clone())
+        };
         // Without the links, the rules for containers would seem to concern all clients, and the relay would refuse these.
-        let partial = self.overlay.borrow().partial_network.clone();
         if let Some(firewall) = self.firewall.changed(node.as_ref().or(partial.as_ref())) {
             work = Work::Update;
             self.gate.check();
