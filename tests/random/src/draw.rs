@@ -290,6 +290,10 @@ impl Drawer {
             let primary = self.state.services.get(&Name::Web);
             wanted.extend(["from", "policy"].iter().filter_map(|key| primary?.get(key)));
             wanted.push(self.value("canary_of"));
+            // Most canaries have no port of their own.
+            if self.chance(0.7) {
+                wanted.insert(0, Setting::Unpublished);
+            }
         }
         let mut settings: Vec<Setting> = Vec::new();
         for setting in wanted {

@@ -171,6 +171,22 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
         };
         check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
     }),
+    // The options of a canary and of its primary decide together whether IPv6 clients keep their addresses.
+    passing("canary_decides_ipv6", |change, check, subject| {
+        let differs = |state: &State| {
+            let are_equal = |key: &&str| {
+                state.services[&Name::Web].get(key) == state.services[&Name::Next].get(key)
+            };
+            state.canary_share(Name::Web).is_some()
+                && !["ipv6", "plane", "proxy_protocol"].iter().all(are_equal)
+        };
+        let is_linked = |route: Route| {
+            route.ip == Ip::V6 && matches!(route.service(), Some(Name::Web | Name::Next))
+        };
+        !matches!(check, Check::StaysClosed | Check::StaysVisible)
+            && route_of(subject).is_some_and(is_linked)
+            && (differs(change.before) || differs(change.after))
+    }),
     // With `client_address: required`, an error says that clients are shut out if there is no task, or beside the gate.
     passing("false_address_error", |change, _, subject| {
         let is_affected = |name: Name| {
@@ -186,6 +202,13 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     passing("idle_flows_count_as_failed", |change, check, subject| {
         check == Check::OutageCounts
             && service_of(subject).is_some_and(|name| !change.after.has(name, Setting::TcpOnly))
+    }),
+    // `clients_fail` counts the calls to a virtual address that the service's own `from` refuses.
+    passing("refused_calls_count_as_failed", |change, _, subject| {
+        let lists_callers =
+            |state: &&State| state.services.values().any(|service| service.get("from").is_some());
+        *subject == Subject::Problem("clients_fail".to_owned())
+            && [change.before, change.after].iter().any(lists_callers)
     }),
     // A service at 0 replicas neither holds clients nor reports an outage when its canary loses its last task.
     passing("blue_at_zero", |change, check, subject| {
@@ -347,11 +370,15 @@ impl Judge {
     ) -> Result<()> {
         *self.evaluated.lock().unwrap_or_else(PoisonError::into_inner).entry(check).or_default() +=
             usize::from(holds);
-        let excuses = |effect: &FaultEffect| matches!(effect, FaultEffect::Passes(excuses) if excuses(change, check, &subject));
-        if holds || self.excused(change).any(excuses) {
+        if holds || self.excuses(change, check, &subject) {
             return Ok(());
         }
         Err(Violation { check, subject, text: text() }.into())
+    }
+
+    /// Returns true if a known fault would excuse a violation, so that waiting for the check is in vain.
+    pub(crate) fn excuses(&self, change: Transition, check: Check, subject: &Subject) -> bool {
+        self.excused(change).any(|effect| matches!(effect, FaultEffect::Passes(excuses) if excuses(change, check, subject)))
     }
 
     /// Returns how often each check has passed.

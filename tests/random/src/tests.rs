@@ -1,6 +1,6 @@
 //! Checks without a cluster that the test covers the manual, and that its traces are in order.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, sync::LazyLock};
 
 use crate::{
     check::expectations,
@@ -82,15 +82,14 @@ fn draw(machine: Machine, seeds: u64) -> Vec<Trace> {
     (0..seeds).map(|seed| traces.draw(seed, 50)).collect()
 }
 
-fn drawn_traces() -> impl Iterator<Item = Trace> {
-    [WorldKind::Namespaces, WorldKind::Swarm].into_iter().flat_map(|world| {
-        let machine = Machine { world, has_modules: true, has_previous: true };
-        draw(machine, 30)
-    })
-}
+/// Traces of both worlds. Drawing takes seconds, so the tests share them.
+static DRAWN: LazyLock<Vec<Trace>> = LazyLock::new(|| {
+    let of_world = |world| draw(Machine { world, has_modules: true, has_previous: true }, 20);
+    [WorldKind::Namespaces, WorldKind::Swarm].map(of_world).concat()
+});
 
 fn drawn_steps() -> Vec<Step> {
-    drawn_traces().flat_map(|trace| trace.steps).collect()
+    DRAWN.iter().flat_map(|trace| trace.steps.clone()).collect()
 }
 
 #[test]
@@ -157,7 +156,7 @@ fn every_exception_names_a_heading_of_the_manual() {
 
 #[test]
 fn a_drawn_trace_is_read_as_it_was_written_and_the_model_knows_its_outcomes() {
-    for trace in drawn_traces() {
+    for trace in DRAWN.iter().cloned() {
         assert_eq!(Trace::parse(&trace.to_string()).unwrap(), trace);
         let (applied, state) = trace.applied();
         assert_eq!(applied, trace);

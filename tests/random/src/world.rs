@@ -87,17 +87,17 @@ impl World {
             match effect {
                 Effect::Done => drop(output.success()?),
                 Effect::Refused => {
-                    ensure!(output.status.code() == Some(1), "`{line}` is not refused: {output:?}")
+                    ensure!(output.status.code() == Some(1), "`{line}` is not refused: {output:?}");
                 }
             }
         }
         match *step {
             Step::Mute(id, _) | Step::Sick(id, _) => self.instruct_server(id, after.tasks[&id])?,
             Step::Firewall(node, rule, is_on) => {
-                host::set_firewall(self.cluster.node(node), &self.setup, node, rule, is_on)?
+                host::set_firewall(self.cluster.node(node), &self.setup, node, rule, is_on)?;
             }
             Step::Tamper(node, table, damage) => {
-                host::tamper(&self.cluster.node(node).path(), table, damage)?
+                host::tamper(&self.cluster.node(node).path(), table, damage)?;
             }
             Step::BriefBan(group) => self.wait_unbanned(group)?,
             Step::MoveNetwork(network) => self.wait_moved(network)?,

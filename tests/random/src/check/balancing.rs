@@ -105,7 +105,9 @@ fn limit(scene: Scene, prober: &mut Prober, route: Route, known: Option<IpAddr>)
     }
     prober.wait_for(&ids, SILENCE)?;
     let served: Vec<bool> = ids.iter().map(|id| prober.get(*id).answer().is_some()).collect();
-    ids.into_iter().for_each(|id| prober.close(id));
+    for id in ids {
+        prober.close(id);
+    }
     let is_right = served.iter().enumerate().all(|(count, is_served)| *is_served == (count < left));
     scene.require(Check::Limit, Subject::Route(route), is_right, || {
         format!("may open {left} more connections, and was served so: {served:?}")
@@ -131,6 +133,8 @@ fn answers(prober: &mut Prober, ids: &[ProbeId]) -> Result<Vec<String>> {
     prober.wait_for(ids, ANSWER_TIMEOUT)?;
     let servers =
         ids.iter().filter_map(|id| Some(prober.get(*id).answer()?.server.clone())).collect();
-    ids.iter().for_each(|id| prober.close(*id));
+    for id in ids {
+        prober.close(*id);
+    }
     Ok(servers)
 }

@@ -124,8 +124,12 @@ impl Flows {
         }
 
         let asked = ask(prober, surviving.iter())?;
-        let is_tcp = |id: &ProbeId| prober.get(*id).route.protocol == Protocol::Tcp;
-        let connections: Vec<ProbeId> = asked.iter().copied().filter(is_tcp).collect();
+        let is_awaited = |open: &Open| {
+            open.flow.route.protocol == Protocol::Tcp
+                && !scene.judge.excuses(scene.change, Check::FlowSurvives, &open.subject())
+        };
+        let connections = surviving.iter().zip(&asked).filter(|(open, _)| is_awaited(open));
+        let connections: Vec<ProbeId> = connections.map(|(_, id)| *id).collect();
         prober.wait_for(&connections, TCP_TIMEOUT)?;
         prober.wait_for(&asked, UDP_TIMEOUT)?;
         for (open, id) in surviving.into_iter().zip(asked) {
@@ -153,7 +157,9 @@ impl Flows {
                 scene.require(Check::FlowEnds, open.subject(), probe.answer().is_none(), text)
             });
             let result = results.collect();
-            asked.into_iter().for_each(|id| prober.forget(id));
+            for id in asked {
+                prober.forget(id);
+            }
             result
         })?;
         // Otherwise the kernel would keep sending the last request, also after the next step has let the client in.

@@ -76,7 +76,9 @@ pub(crate) fn round(
         sent.push(id);
     }
     let has_result = |id: &ProbeId| {
-        matches!(scene.after[&prober.get(*id).route].unserved, None | Some(Unserved::Refused))
+        let route = prober.get(*id).route;
+        matches!(scene.after[&route].unserved, None | Some(Unserved::Refused))
+            && !scene.judge.excuses(scene.change, Check::Outcome, &Subject::Route(route))
     };
     let awaited: Vec<ProbeId> = sent.iter().copied().filter(has_result).collect();
     prober.wait_for(&awaited, ROUND_TIMEOUT)?;

@@ -123,7 +123,10 @@ impl Watch {
 
     /// Fails if a client that had to be served was not, or by a wrong task.
     pub(crate) fn check_served(&self, scene: Scene, prober: &mut Prober) -> Result<()> {
-        let ids: Vec<ProbeId> = self.patient.iter().map(|(id, _)| *id).collect();
+        let awaited = self.patient.iter().filter(|(id, check)| {
+            !scene.judge.excuses(scene.change, *check, &Subject::Route(prober.get(*id).route))
+        });
+        let ids: Vec<ProbeId> = awaited.map(|(id, _)| *id).collect();
         prober.wait_for(&ids, SERVED_TIMEOUT)?;
         prober.read_arrivals()?;
         for (id, check) in &self.patient {

@@ -43,7 +43,7 @@ impl Wire {
         loop {
             match (&self.socket).read(&mut frame) {
                 Ok(length) if is_request_between_nodes(&frame[..length]) => {
-                    clear = Some(frame[..length].to_vec())
+                    clear = Some(frame[..length].to_vec());
                 }
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,

@@ -17,6 +17,11 @@ impl State {
         let (Some(name), Some(node)) = (route.service(), route.entry()) else {
             return Outcomes::closed();
         };
+        let exists = |id: TaskId| self.tasks.contains_key(&id);
+        let lacks_caller = matches!(route.client, Client::Task(id) if !exists(id));
+        if lacks_caller || matches!(route.target, Target::Task(id) if !exists(id)) {
+            return Outcomes::closed();
+        }
         if !self.allows_call(caller, name, route.protocol) {
             return Outcomes::barred([Bar::Rule].into());
         }

@@ -38,7 +38,9 @@ impl State {
     /// Returns true if this world has the step, and the agents that it needs are running.
     fn can_carry_out(&self, step: &Step) -> bool {
         let is_of_world = match step {
-            Step::KillTask(_) | Step::Rerun(_) => self.is_swarm(),
+            Step::KillTask(_) | Step::Rerun(_) | Step::Halt(_, Absence::DockerStopped) => {
+                self.is_swarm()
+            }
             Step::SetOnWorker(..)
             | Step::SetWithMistake(..)
             | Step::MoveNetwork(Network::App)
@@ -48,13 +50,13 @@ impl State {
             | Step::SwitchPlane(_)
             | Step::Reboot(_)
             | Step::Reinstall(_)
+            | Step::Halt(_, Absence::Killed | Absence::Left)
             | Step::Firewall(_, Firewall::DefaultDrop, _) => !self.is_swarm(),
             Step::Set(_, setting) | Step::Unset(_, setting) => {
                 !self.is_swarm() || !setting.replaces_containers()
             }
-            Step::Halt(_, Absence::Killed | Absence::Left) => !self.is_swarm(),
+
             Step::Halt(node, Absence::DockerDrained) => self.is_swarm() && *node != 0,
-            Step::Halt(_, Absence::DockerStopped) => self.is_swarm(),
             Step::Encrypt(_) => self.setup.has_modules,
             _ => true,
         };

@@ -32,10 +32,7 @@ impl State {
         }
 
         // A node without an agent keeps what it last knew, and learns nothing new.
-        let was_known = |id: TaskId| away.knew.tasks.contains_key(&id);
-        let has_ends = !matches!(route.client, Client::Task(id) if !was_known(id))
-            && !matches!(route.target, Target::Task(id) if !was_known(id));
-        let knew = if has_ends { away.knew.outcomes(route) } else { Outcomes::closed() };
+        let knew = away.knew.outcomes(route);
         let is_unchanged = away.knew.tasks == self.tasks
             && self
                 .services

@@ -5,7 +5,7 @@ use super::{
     outcome::{Bar, Outcomes, Server, Sight},
     route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
-    state::{Absence, Firewall, Group, State},
+    state::{Absence, Firewall, Group, State, TaskId},
     step::Step,
 };
 
@@ -250,7 +250,7 @@ impl Transition<'_> {
                 (task == Some(id) || caller == Some(id), manual::HOLD_LIMITS)
             }
             Step::Update(name) | Step::Remove(name) => (
-                ends.map(|id| id.service()).chain(route.service()).any(|other| other == name),
+                ends.map(TaskId::service).chain(route.service()).any(|other| other == name),
                 manual::HOLD_LIMITS,
             ),
             Step::Detach => (matches!(route.client, Client::Attached(_)), manual::TAKE_TASKS_OUT),

@@ -35,7 +35,8 @@ pub(super) fn machines(setup: &Setup) -> Result<Cluster> {
 
 impl World {
     pub(super) fn prepare_swarm(&mut self, state: &State) -> Result<()> {
-        self.manage("swarm update --dispatcher-heartbeat 3s")?;
+        // Docker's scheduler may count a rejected task against its node for as long as the history has it.
+        self.manage("swarm update --dispatcher-heartbeat 3s --task-history-limit 1")?;
         self.manage("network create -d overlay app")?;
         for node in 0..NODES {
             self.prepare_host(state, node)?;
@@ -104,7 +105,7 @@ impl World {
                 self.wait_replaced(id.node(), &id.to_string(), old)?;
             }
             Step::TamperInTask(id, damage) => {
-                host::tamper(&netns(ended(id)?.context("no container")?), Table::All, damage)?
+                host::tamper(&netns(ended(id)?.context("no container")?), Table::All, damage)?;
             }
             Step::Rerun(node) => {
                 self.cluster.docker(node, "rm -f plain")?;
@@ -120,10 +121,10 @@ impl World {
                 self.wait_replaced(node, AGENT, old)?;
             }
             Step::Halt(node, Absence::DockerStopped) => {
-                self.cluster.engine_mut(node)?.stop().map(drop)?
+                self.cluster.engine_mut(node)?.stop().map(drop)?;
             }
             Step::Halt(node, _) => {
-                self.manage(&format!("node update --availability drain n{}", node + 1))?
+                self.manage(&format!("node update --availability drain n{}", node + 1))?;
             }
             Step::Resume => {
                 let away = before.away.as_ref().context("no node is away")?;
