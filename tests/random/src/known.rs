@@ -226,11 +226,11 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
             && !is_restriction
             && service_of(subject) == Some(Name::Web)
     }),
-    // No critical alert fires while the only tasks of a service do not listen.
+    // A port at which no task has ever listened has only a warning, and no critical alert.
     passing("mute_task_pages_nobody", |change, check, subject| {
         let has_mute_task =
             |name| change.after.tasks_behind(name).any(|id| change.after.tasks[&id].is_mute);
-        check == Check::Alerts
+        matches!(check, Check::Alerts | Check::DeadPortReported)
             && service_of(subject)
                 .is_some_and(|name| change.after.is_dead(name) && has_mute_task(name))
     }),

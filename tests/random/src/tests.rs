@@ -156,10 +156,10 @@ fn every_exception_names_a_heading_of_the_manual() {
 
 #[test]
 fn a_drawn_trace_is_read_as_it_was_written_and_the_model_knows_its_outcomes() {
-    for trace in DRAWN.iter().cloned() {
-        assert_eq!(Trace::parse(&trace.to_string()).unwrap(), trace);
+    for trace in &*DRAWN {
+        assert_eq!(Trace::parse(&trace.to_string()).unwrap(), *trace);
         let (applied, state) = trace.applied();
-        assert_eq!(applied, trace);
+        assert_eq!(applied, *trace);
         for (route, outcomes) in expectations(&state) {
             assert!(
                 outcomes.bars.is_empty() || outcomes.served.is_empty(),

@@ -69,7 +69,13 @@ impl State {
             | Step::Tamper(node, ..)
             | Step::Drain(node, _)
             | Step::Reload(node) => self.has_agent(node),
-            Step::Set(..) | Step::Unset(..) | Step::List(_) | Step::Exempt(..) => self.has_agent(0),
+            // `apply` refuses the name of a node that has left.
+            Step::Set(name, setting) | Step::Unset(name, setting) => {
+                let names_nodes =
+                    setting == Setting::AddressNodes || self.has(name, Setting::AddressNodes);
+                self.has_agent(0) && (self.away.is_none() || !names_nodes)
+            }
+            Step::List(_) | Step::Exempt(..) => self.has_agent(0),
             _ => match step.task() {
                 Some(id) => self.has_agent(id.node()) && self.has_agent(0),
                 None => self.away.is_none(),

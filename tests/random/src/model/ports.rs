@@ -201,9 +201,7 @@ impl State {
     fn through_planes(&self, route: Route, name: Name, node: usize) -> Outcomes {
         let service = &self.services[&name];
         let is_host_mode = service.has(Setting::HostMode);
-        let active = self
-            .tasks_behind(name)
-            .filter(|id| self.is_active(*id) && (!is_host_mode || id.node() == node));
+        let active = self.active_at(name, node);
         let (mute, listening): (Vec<TaskId>, Vec<TaskId>) =
             active.partition(|id| self.tasks[id].is_mute);
         let is_fast = self.is_on_fast_path(route, name, node);
@@ -260,12 +258,19 @@ impl State {
         outcomes
     }
 
+    /// Returns the tasks that may get the new clients of a node's port.
+    fn active_at(&self, name: Name, node: usize) -> impl Iterator<Item = TaskId> {
+        let is_host_mode = self.has(name, Setting::HostMode);
+        self.tasks_behind(name)
+            .filter(move |id| self.is_active(*id) && (!is_host_mode || id.node() == node))
+    }
+
     /// Returns true if the entry node gives a client to the fast path, provided that the task's node has one.
     fn is_on_fast_path(&self, route: Route, name: Name, node: usize) -> bool {
         let service = &self.services[&name];
         let needs_gate = route.group() == Some(Group::Vpn)
             || self.nodes[node].firewall.contains(&Firewall::Ipset);
-        let active = self.tasks_behind(name).filter(|id| self.is_active(*id)).collect();
+        let active = self.active_at(name, node).collect();
         let mut tasks = self.with_share(name, active).into_iter();
         let has_address =
             |id: TaskId| !self.tasks[&id].is_external && !self.nodes[id.node()].is_relay;

@@ -66,6 +66,12 @@ impl Transition<'_> {
         }
         let is_harmed = match *self.step {
             Step::BriefBan(group) => route.group() == Some(group),
+            // The agent skips a task only once that has refused twice, and a process on a node gets no retry.
+            Step::StartTask(id, task)
+                if task.is_mute && matches!(route.client, Client::Host(_)) =>
+            {
+                route.service().is_some_and(|name| self.after.is_side_of(id.service(), name))
+            }
             Step::Update(name) => {
                 route.service().is_some_and(|called| self.update_harms(route, name, called))
             }
