@@ -31,7 +31,7 @@ const SERVED_TIMEOUT: Duration = Duration::from_secs(40);
 pub(crate) struct Watch {
     /// The routes on which no client may arrive, or none under another address.
     guarded: Vec<Route>,
-    /// Those of `guarded` that pass the node or the task that the step changes.
+    /// The guarded routes that pass the node or the task that the step changes.
     guarded_nearby: Vec<Route>,
     open: Vec<Route>,
     held: Vec<Route>,
