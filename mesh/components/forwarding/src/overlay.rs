@@ -160,7 +160,7 @@ pub fn start(
                 status.no_ipv6 = overlay.no_ipv6();
                 status.encryption.key = overlay.tunnel_key();
                 status.ranges = overlay.ranges().unwrap_or_default();
-                // The next observation reports an error.
+                // If this reading fails, the next observation tries again.
                 status.partial_network = overlay.node_network().ok();
                 let addresses = status.partial_network.iter().flat_map(|node| &node.link_addresses);
                 status.addresses.extend(addresses);

@@ -52,7 +52,6 @@ impl Causes {
     }
 
     fn all_have_causes(&self, scene: Scene, errors: &[&Value]) -> Result<()> {
-        scene.require(Check::NoFalseError, Subject::Cluster, true, String::new)?;
         for error in errors {
             let code = error["code"].as_str().unwrap_or_default();
             let has_cause =

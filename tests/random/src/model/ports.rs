@@ -70,9 +70,7 @@ impl State {
                 let holders = self.possible_holders().into_iter();
                 let each = holders.map(|node| self.at_port(route, name, node));
                 let mut outcomes = each.reduce(Outcomes::or).unwrap_or_else(Outcomes::closed);
-                let has_host_port =
-                    Name::ALL.iter().any(|other| self.has(*other, Setting::HostMode));
-                if has_host_port && self.has(name, Setting::HostMode) {
+                if self.has(name, Setting::HostMode) {
                     outcomes.exception = Some(manual::HOST_MODE_AT_ADDRESS);
                 }
                 outcomes
