@@ -75,8 +75,7 @@ __noinline int count_attempt(__u32 frontend, __u32 refusal)
 /* The steps of `apply_limits`, as bits. */
 enum { CHECK = 1, CHARGE = 2, RELEASE = 4 };
 
-/* Checks that the client may have one more flow, charges it for one, or releases one. Returns an `enum refusal`. CPUs may race
- * for a client's last flow, and the agent's sweep corrects the count. */
+/* Checks that the client may have one more flow, charges it for one, or releases one. Returns an `enum refusal`. */
 __noinline int apply_limits(__u32 frontend, __u32 steps)
 {
 	struct scratch *scratch = get_scratch();
@@ -84,9 +83,11 @@ __noinline int apply_limits(__u32 frontend, __u32 steps)
 	struct client *client = scratch && limits ? client_of(scratch, frontend) : 0;
 	if (!client)
 		return ADMITTED;
-	__u32 open = *(volatile __u32 *)&client->open;
+	/* The count is negative if two CPUs release flows that it lacks. The agent's sweep corrects it. */
+	long open = *(volatile __s32 *)&client->open;
 	if (steps & RELEASE) {
-		client->open = open ? open - 1 : 0;
+		if (open > 0)
+			atomic_add(&client->open, -1);
 		return ADMITTED;
 	}
 	if (steps & CHECK && limits->connections && open >= limits->connections)
@@ -99,8 +100,13 @@ __noinline int apply_limits(__u32 frontend, __u32 steps)
 	if (steps & CHECK && debt > period)
 		return BY_RATE;
 	if (steps & CHARGE) {
+		/* Another CPU may have taken the client's last flow since the check. */
+		open = (__s32)next_turn(&client->open);
+		if (steps & CHECK && limits->connections && open >= limits->connections) {
+			atomic_add(&client->open, -1);
+			return BY_CONNECTIONS;
+		}
 		client->refilled = now + (debt < period ? debt : period);
-		client->open = open + 1;
 	}
 	return ADMITTED;
 }

@@ -326,6 +326,8 @@ __noinline int handle_from_task(struct __sk_buff *skb)
 	if (!id || !network || p->what != SEGMENT || (!f && may_be_known_elsewhere(p)))
 		return TCX_NEXT;
 	struct frontend *frontend = addressed_by_task(&scratch->tuple, id);
+	if (frontend && p->tuple.proto == IPPROTO_UDP && is_foreign(&scratch->tuple, p->now))
+		return leave(FOREIGN);
 	if (frontend) {
 		struct task *client = bpf_map_lookup_elem(&tasks, &scratch->tuple.saddr);
 		if (!client || client->ifindex != skb->ifindex)

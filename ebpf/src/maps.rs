@@ -69,6 +69,7 @@ maps! {
     tested: Hash<TestedKey, Tested>,
     pace: Array<MapData, Pace>,
     floods: Hash<u32, u32>,
+    foreign: Hash<Tuple, u64>,
     clients: Hash<ClientKey, Client>,
     client_limits: Hash<u32, Limits>,
     refusals: Hash<RefusalKey, u64>,

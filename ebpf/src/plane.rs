@@ -4,6 +4,7 @@ mod adopt;
 mod allow;
 mod backends;
 mod bans;
+mod carrier;
 mod choice;
 mod clients;
 mod floods;
@@ -312,6 +313,10 @@ impl DataPlane for EbpfPlane {
 
     fn own_addresses(&self) -> BTreeSet<IpAddr> {
         self.node_config.own.clone()
+    }
+
+    fn leave_udp_flows(&mut self, flows: &[[std::net::SocketAddr; 2]]) {
+        self.note_foreign(flows);
     }
 
     fn stats(&self) -> PlaneStats {

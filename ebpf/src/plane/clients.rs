@@ -1,6 +1,9 @@
 //! The limits and counts of the clients of published ports (see `bpf/client_table.h`).
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use portolan_model::{ClientLimits, ClientRate};
 use portolan_plane::{CLIENT_REFUSALS, ClientStats, LastMinute, OpError};
@@ -39,15 +42,15 @@ impl EbpfPlane {
 
     /// Gives the programs the last sweep's counts for the clients with a limit, because flows also vanish without an end.
     pub(super) fn correct_open_flows(&mut self) -> Result<(), OpError> {
-        let limited = self.served.values().filter(|it| it.spec.policy.limits.connections.is_some());
-        let limited: std::collections::BTreeSet<u32> = limited.map(|it| it.id).collect();
-        if limited.is_empty() {
-            return Ok(());
-        }
-        for (key, client) in self.known_clients()? {
-            let open = self.sweep.open_flows(&key);
-            if client.open != open && limited.contains(&key.frontend) {
-                let client = self.maps.clients.get(&key, 0).unwrap_or(client);
+        let before = std::mem::take(&mut self.sweep.clients_before);
+        for (key, client) in self.limited_clients()? {
+            let counted = self.sweep.open_flows(&key);
+            if client.open == counted {
+                continue;
+            }
+            let client = self.maps.clients.get(&key, 0).unwrap_or(client);
+            let open = corrected(&before.get(&key).copied().unwrap_or_default(), &client, counted);
+            if open != client.open {
                 self.maps
                     .clients
                     .insert(key, Client { open, ..client }, 0)
@@ -55,6 +58,16 @@ impl EbpfPlane {
             }
         }
         Ok(())
+    }
+
+    /// Returns the clients of the ports that limit their open flows.
+    pub(super) fn limited_clients(&self) -> Result<BTreeMap<ClientKey, Client>, OpError> {
+        let limited =
+            self.served.values().filter(|served| served.spec.policy.limits.connections.is_some());
+        let limited: BTreeSet<u32> = limited.map(|served| served.id).collect();
+        let mut all = if limited.is_empty() { BTreeMap::new() } else { self.known_clients()? };
+        all.retain(|key, _| limited.contains(&key.frontend));
+        Ok(all)
     }
 
     /// Returns the entries in the map, and empty ones for evicted clients that have several flows.
@@ -109,12 +122,62 @@ impl EbpfPlane {
     }
 }
 
+/// Returns a client's open flows from its entries before and after a sweep, and the flows that the sweep has counted. The sweep
+/// may have missed each flow that began meanwhile, and counted each that ended. Within that margin, the programs are right.
+fn corrected(before: &Client, after: &Client, counted: u32) -> u32 {
+    let admitted = |client: &Client, quarters: usize| -> i64 {
+        let each = client.attempts.iter().zip(client.refused).take(quarters);
+        each.map(|(attempts, refused)| i64::from(*attempts) - i64::from(refused)).sum()
+    };
+    let quarters = after.quarter.saturating_sub(before.quarter) as usize + 1;
+    let earlier = if quarters <= after.attempts.len() { admitted(before, 1) } else { 0 };
+    let [open_before, open] = [before, after].map(|client| i64::from(client.open.cast_signed()));
+    // A connection is charged at the end of its handshake, which may have begun before the sweep.
+    let begun = (admitted(after, quarters) - earlier).max(open - open_before).max(0);
+    let ended = open_before + begun - open;
+    let counted = i64::from(counted);
+    u32::try_from(open.clamp(counted - ended, counted + begun)).unwrap_or(0)
+}
+
 fn address_of(key: &ClientKey) -> IpAddr {
     match key.prefix {
         [[0, 0, 0, 0], v4] => v4.into(),
         [first, second] => {
             let octets: [u8; 16] = transmute!([first, second, [0; 4], [0; 4]]);
             octets.into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sweep_corrects_only_what_cannot_have_changed_while_it_ran() {
+        let client = |open, attempts| Client {
+            open,
+            quarter: 9,
+            attempts: [attempts, 0, 0, 0],
+            ..Client::default()
+        };
+        for (case, before, after, counted, open) in [
+            ("a new client", Client::default(), client(3, 3), 0, 3),
+            ("handshakes end", client(0, 3), client(3, 3), 1, 3),
+            ("a flow is replaced", client(3, 3), client(3, 4), 2, 3),
+            ("flows end", client(3, 3), client(0, 3), 3, 0),
+            ("flows have vanished", client(3, 3), client(3, 3), 1, 1),
+            ("the same for a busy client", client(50, 70), client(50, 72), 10, 12),
+            ("the entry was evicted", Client::default(), Client::default(), 3, 3),
+            (
+                "two CPUs have released the last flow",
+                client(u32::MAX, 1),
+                client(u32::MAX, 1),
+                0,
+                0,
+            ),
+        ] {
+            assert_eq!(corrected(&before, &after, counted), open, "{case}");
         }
     }
 }

@@ -33,6 +33,8 @@ impl EbpfPlane {
     /// Returns the flows of a frontend that the fast path can take from the gate.
     pub fn intake(&self, frontend: &Frontend) -> Intake {
         match self.served.get(frontend) {
+            // A UDP flow that has paused would come to the gate as a new one, and never reach the relay.
+            Some(served) if served.draining_since.is_some() => Intake::Nothing,
             Some(served) if !served.choice.slots.is_empty() => Intake::NewFlows {
                 ipv6: served.spec.has_ipv6_backends(),
                 is_partial: !served.beyond_reach.is_empty(),

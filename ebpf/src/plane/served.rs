@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use portolan_model::{Balancing, PlaneChoice, Protocol, TaskId};
+use portolan_model::{Balancing, Protocol, TaskId};
 use portolan_plane::{Clients, Frontend, FrontendAddress, FrontendSpec, Hold, OpError, Policy};
 
 use super::{EbpfPlane, choice::Choice, key_address};
@@ -38,6 +38,8 @@ pub(super) struct Served {
     pub(super) choice: Choice,
     /// The tasks in the choice whose flows are left to the relay.
     pub(super) beyond_reach: Vec<TaskId>,
+    /// The time in ns since which the relay has the frontend, and the fast path only its earlier flows.
+    pub(super) draining_since: Option<u64>,
 }
 
 /// The changes that have to be undone if a later step fails.
@@ -56,7 +58,11 @@ impl EbpfPlane {
     /// Serves a frontend exactly as specified. Writes the backends first, then the choice among them, then the frontend
     /// itself.
     pub(super) fn upsert(&mut self, spec: &Arc<FrontendSpec>) -> Result<(), OpError> {
-        let key = carried(spec)?;
+        let key = match carried(spec) {
+            Ok(key) => key,
+            Err(error) if self.drain(spec)? => return Err(OpError::Draining(error.to_string())),
+            Err(error) => return Err(error),
+        };
         if let Some(old) = self.served.get(&spec.frontend).cloned() {
             return self.write(spec, key, &old);
         }
@@ -79,6 +85,7 @@ impl EbpfPlane {
             indexes: BTreeMap::new(),
             choice: Choice::default(),
             beyond_reach: Vec::new(),
+            draining_since: None,
         };
         self.write(spec, key, &new).inspect_err(|_| {
             // The label may not exist.
@@ -155,6 +162,7 @@ impl EbpfPlane {
             indexes: places.into_iter().map(|(task, (index, _))| (task, index)).collect(),
             choice,
             beyond_reach,
+            draining_since: old.draining_since.filter(|_| *spec == old.spec),
         };
         let value = self.value(&served);
         self.publish(&spec.frontend, true)?;
@@ -364,26 +372,11 @@ pub(super) fn port_bit(protocol: Protocol, port: u16) -> (u32, u64) {
 
 /// Returns the key of a frontend. Fails if the fast path does not carry it.
 fn carried(spec: &FrontendSpec) -> Result<FrontendKey, OpError> {
-    let policy = &spec.policy;
-    let why = match () {
-        () if policy.plane == PlaneChoice::Relay => "its service asks for the relay",
-        () if policy.proxy_protocol.is_some() => "it uses the PROXY protocol",
-        () if spec.backends.iter().any(|backend| backend.ip.is_ipv6()) => {
-            "it has a task with an IPv6 address"
-        }
-        () if is_ipv6(&spec.frontend) && !spec.has_ipv6_backends() => {
-            "its address is IPv6, but not all of its tasks have IPv6 addresses"
-        }
-        () => match key(&spec.frontend) {
-            Some(key) => return Ok(key),
-            None => "its address is IPv6",
-        },
+    let why = match (spec.needs_relay(), key(&spec.frontend)) {
+        (None, Some(key)) => return Ok(key),
+        (why, _) => why.unwrap_or("its address is IPv6"),
     };
     Err(OpError::Unsupported(format!("the fast path does not carry {}: {why}", spec.frontend)))
-}
-
-fn is_ipv6(frontend: &Frontend) -> bool {
-    matches!(frontend.address, FrontendAddress::Ip(IpAddr::V6(_)))
 }
 
 /// Returns the flags that tell the programs about the policy and the backends.

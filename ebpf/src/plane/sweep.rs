@@ -23,7 +23,8 @@ use crate::{
     error::Doing,
     flow_table::{Cursor, MAPS, Slice},
     layout::{
-        BANNED, CLOSED, ClientKey, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple, read_end,
+        BANNED, CLOSED, Client, ClientKey, FLOW_ENTRY, Flow, GATED, REFUSED, SETTLED, Tuple,
+        read_end,
     },
     links::FROM_AGENT,
     maps::Maps,
@@ -72,6 +73,8 @@ pub(super) struct Sweep {
     counting_clients: BTreeMap<ClientKey, u32>,
     /// The same by client outside, without connections that are still in their handshake.
     pub(super) clients: BTreeMap<ClientKey, u32>,
+    /// The programs' entries of the clients with a limit, when the current or last sweep began.
+    pub(super) clients_before: BTreeMap<ClientKey, Client>,
     /// The entries counted so far in each map of the flow table. `entries` has the result of the last whole sweep.
     counting_entries: [usize; MAPS.len()],
     pub(super) entries: [usize; MAPS.len()],
@@ -87,11 +90,18 @@ pub(super) struct Sweep {
     pub(super) crowded_until: u64,
     /// The time at which the current or last sweep began, in ns.
     begun: u64,
+    /// The same for the last whole sweep.
+    counted_from: u64,
 }
 
 impl Sweep {
     pub(super) fn open_flows(&self, client: &ClientKey) -> u32 {
         self.clients.get(client).copied().unwrap_or(0)
+    }
+
+    /// Returns true if [`Self::active`] has all flows that had begun by a time in ns.
+    pub(super) fn has_counted_after(&self, time: u64) -> bool {
+        self.counted_from > time + 1000 * MS
     }
 
     fn count(&mut self, tuple: &Tuple, flow: &Flow, now: u64) {
@@ -177,10 +187,13 @@ impl EbpfPlane {
                 std::mem::replace(&mut self.sweep.moved_flows, moved_flows) != moved_flows;
             let stays_empty = self.served.is_empty() && self.sweep.entries == [0; MAPS.len()];
             if before == new_flows && !has_moved && (now < self.sweep.due || stays_empty) {
+                self.sweep.counted_from = now;
                 self.write_load()?;
                 swept.next = INTERVAL;
                 return Ok(swept);
             }
+            self.sweep.due = 0;
+            self.sweep.clients_before = self.limited_clients()?;
             self.sweep.due = now + UNREAD;
             self.sweep.counting_clients.clear();
         }
@@ -205,6 +218,7 @@ impl EbpfPlane {
             }
             self.sweep.from = next;
             if next.is_none() {
+                self.sweep.counted_from = self.sweep.begun;
                 self.sweep.active = std::mem::take(&mut self.sweep.counting);
                 self.sweep.entries = std::mem::take(&mut self.sweep.counting_entries);
                 self.sweep.clients = std::mem::take(&mut self.sweep.counting_clients);

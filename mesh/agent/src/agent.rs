@@ -8,6 +8,7 @@ use std::{os::fd::AsFd, sync::Arc, time::Instant};
 
 use anyhow::Context;
 use base::{Inputs, Tasks};
+use clients::SavedBans;
 use forwarding::{overlay, planes};
 use peers::Peers;
 use portolan_command::VERSION;
@@ -61,12 +62,16 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let hang_up = signal(SignalKind::hangup())?;
     reload::unblock();
     // The relay comes first, because inherited connections wait for it.
-    let (relay, port_limit) = start::relay(&config, inheritance.relay);
+    let load_bans = || SavedBans::load(&config.state_dir, machine::boot());
+    let mut bans = None;
+    let (relay, port_limit) =
+        start::relay(&config, inheritance.relay, || Arc::clone(&bans.insert(load_bans()).list));
     address::appears(config.advertise).await;
     if start::is_of_earlier_swarm(&config).await {
         tracing::info!(
             "this node has left its Swarm since its last agent; starting without that agent's state"
         );
+        bans = None;
         let config = Arc::clone(&config);
         for error in tokio::task::spawn_blocking(move || clean::node(&config))
             .await?
@@ -125,8 +130,17 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let inputs = Inputs { config: Arc::clone(&config), snapshots, members: gossip.view(), docker };
     let ended_tasks = sources::add(&inputs, &gossip, docker_watcher, &mut tasks);
     let verdicts = node.state().verdicts.clone();
-    let early =
-        Early { boot: machine::boot(), verdicts, identities, calls, overlay, plane, floating };
+    let bans = bans.unwrap_or_else(load_bans);
+    let early = Early {
+        boot: machine::boot(),
+        bans,
+        verdicts,
+        identities,
+        calls,
+        overlay,
+        plane,
+        floating,
+    };
     let components = Components::new(&inputs, &gossip, early, &mut tasks);
 
     let (commands, command_inbox) = mpsc::channel(64);

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use admission::Identities;
 use audit::Audit;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
-use clients::Clients;
+use clients::{Clients, SavedBans};
 use encryption::{DockerOverlays, Encryption};
 use entrances::Entrances;
 use floating::Floating;
@@ -15,7 +15,7 @@ use forwarding::{
     overlay::OverlayHandle,
     planes::{PlaneHandle, PlanesStats},
 };
-use history::History;
+use history::{History, Kind};
 use peers::Peers;
 use policy::Policy;
 use portolan_api::{MapRow, Problem};
@@ -26,6 +26,7 @@ use portolan_overlay::Counters;
 use probes::Probes;
 use sandboxes::Sandboxes;
 use service_map::ServiceMap;
+use tables::Tables;
 use tokio::{sync::mpsc, time::timeout};
 
 /// The time for which a scrape waits for a thread that programs the kernel.
@@ -57,6 +58,7 @@ pub(crate) struct Components {
     pub policy: Policy,
     pub service_map: ServiceMap,
     pub history: History,
+    pub tables: Tables,
 }
 
 /// The parts of components that exist before the others, because the start needs them to restore the node's state.
@@ -68,6 +70,7 @@ pub(crate) struct Early {
     pub floating: Floating,
     /// A number that changes when the machine boots.
     pub boot: Option<u32>,
+    pub bans: SavedBans,
     pub verdicts: Verdicts,
 }
 
@@ -84,6 +87,7 @@ pub(crate) struct Statuses {
     service_map: service_map::Findings,
     history: Option<Problem>,
     audit: Vec<Problem>,
+    tables: Vec<Problem>,
 }
 
 /// The counters of components, which only a scrape reads.
@@ -98,20 +102,23 @@ pub(crate) struct Readings {
 impl Components {
     /// Creates the components, and adds their tasks.
     pub(crate) fn new(inputs: &Inputs, gossip: &Gossip, early: Early, tasks: &mut Tasks) -> Self {
-        let Early { identities, calls, overlay, plane, floating, boot, verdicts } = early;
+        let Early { identities, calls, overlay, plane, floating, boot, bans, verdicts } = early;
         let (peers, docker) = (Peers::new(gossip.clone()), inputs.docker.clone());
         let task = Arc::clone(&identities).follow(gossip.clone(), calls, docker, tasks.ends());
         tasks.add("the identities", task);
         let sandboxes = Sandboxes::new(inputs, tasks);
         let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
         let entrances = Entrances::new(inputs, &sandboxes, &forwarding, tasks);
-        let clients = Clients::new(inputs, &peers, &forwarding, &entrances, boot, tasks);
+        let clients = Clients::new(inputs, &peers, &forwarding, &entrances, bans, tasks);
         let probes = Probes::new(inputs, gossip, &sandboxes, &forwarding, tasks);
         let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
         let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
         let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
+        let history = History::open(inputs, &peers, boot, portolan_command::VERSION);
+        let events = history.clone();
         Self {
-            history: History::open(inputs, &peers, boot, portolan_command::VERSION),
+            tables: Tables::new(move |text| events.record(Kind::TableRestored, text), tasks),
+            history,
             audit: Audit::new(inputs, &peers, verdicts, tasks),
             identities,
             sandboxes,
@@ -143,6 +150,7 @@ impl Components {
             service_map: self.service_map.findings(),
             history: self.history.problem(),
             audit: self.audit.problems(),
+            tables: self.tables.problems(),
         }
     }
 
@@ -158,6 +166,7 @@ impl Components {
 
     /// Removes the programs that nobody would tell about new and removed tasks once the node has left. Returns the failures.
     pub(crate) async fn take_down(&self, config: &Config, tasks: &mut Tasks) -> Vec<String> {
+        self.tables.stop();
         tasks.stop(clients::TASK).await;
         tasks.stop(entrances::TASK).await;
         tasks.stop(forwarding::VIPS_TASK).await;
@@ -222,6 +231,7 @@ impl Statuses {
     pub(crate) fn node_problems(&self, cx: &Context) -> Vec<Problem> {
         [
             self.forwarding(cx).problems(),
+            self.tables.clone(),
             self.probes(cx).problems(),
             Vec::from_iter(self.history.clone()),
         ]

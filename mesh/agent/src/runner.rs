@@ -75,6 +75,8 @@ pub(super) struct Wires {
     pub ended: watch::Receiver<Vec<TaskId>>,
     pub inventory: watch::Receiver<Inventory>,
     pub sandboxes: Sandboxes,
+    pub policy: policy::Policy,
+    pub bans: clients::CatchUp,
     pub bans_digest: watch::Receiver<clients::Digest>,
     pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     pub address_parts: watch::Receiver<Parts>,
@@ -104,6 +106,8 @@ impl Wires {
             ended,
             inventory: components.sandboxes.inventory.clone(),
             sandboxes: components.sandboxes.clone(),
+            policy: components.policy.clone(),
+            bans: components.clients.catching_up(),
             bans_digest: components.clients.digest(),
             listeners: components.probes.listeners.clone(),
             address_parts: components.floating.parts.clone(),
@@ -217,6 +221,7 @@ impl Runner {
                     let view = Arc::clone(&views.borrow_and_update());
                     self.take_view(&view);
                 }
+                () = self.wires.bans.ended() => views.mark_changed(),
                 command = self.wires.commands.recv() => match command {
                     Some(command) => self.command(command),
                     None => return Ok(()),
@@ -368,6 +373,10 @@ impl Runner {
     }
 
     fn take_view(&mut self, view: &View) {
+        // The cluster's ports must not open before its bans hold.
+        if self.wires.bans.delays(view) {
+            return;
+        }
         if view.synced {
             self.node.set_synced(base::now_ms());
         }

@@ -167,7 +167,11 @@ pub(super) fn dns_config(config: &Config) -> DnsConfig {
 }
 
 /// Starts the relay with the sockets of the last agent. Also returns the number of ports that it can serve.
-pub(super) fn relay(config: &Config, inherited: Handover) -> (std::io::Result<Relay>, PortLimit) {
+pub(super) fn relay(
+    config: &Config,
+    inherited: Handover,
+    bans: impl FnOnce() -> std::sync::Arc<portolan_plane::BanList>,
+) -> (std::io::Result<Relay>, PortLimit) {
     let open_files = portolan_relay::raise_open_files();
     let relay_config = RelayConfig::with_max_connections(config.max_connections).within(open_files);
     if relay_config.tcp_connections < config.max_connections {
@@ -179,7 +183,7 @@ pub(super) fn relay(config: &Config, inherited: Handover) -> (std::io::Result<Re
         );
     }
     let port_limit = PortLimit { ports: relay_config.ports, open_files };
-    (Relay::resume(relay_config, tokio::runtime::Handle::current(), inherited), port_limit)
+    (Relay::resume(relay_config, tokio::runtime::Handle::current(), inherited, bans), port_limit)
 }
 
 /// Returns the configuration of gossip. It joins `seeds`, and the members that the state remembers.

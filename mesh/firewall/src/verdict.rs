@@ -70,6 +70,8 @@ pub struct Verdict {
     pub judged: Clients,
     /// Clients of whose open flows a rule certainly drops the packets, at a place that the gate cannot stand in for.
     pub cut_off: Clients,
+    /// The same for a rule in `DOCKER-USER` or another part of `FORWARD`, which the relay's packets do not pass.
+    pub cut_off_forwarded: Clients,
     /// Clients whose packets certainly reach a process on the node. Default policies may keep out the
     /// others, but do not concern published ports on the fast path.
     pub let_in: Clients,
@@ -288,12 +290,36 @@ impl Firewall {
                 .or(&cut_at_input.all())
                 .less(&open)
                 .less(&here),
+            cut_off_forwarded: self.dropped_midway(protocol, port, &refused.less(&here)),
             is_metered: later.is_metered,
             by_docker_user,
             gated,
             screened,
             open,
         }
+    }
+
+    /// Returns those of some clients whose open flows to a container of Docker would be dropped in `forward`.
+    fn dropped_midway(&self, protocol: Protocol, port: u16, among: &Clients) -> Clients {
+        let mut dropped = OverLinks::default();
+        for link in &self.node.links {
+            for family in Family::BOTH {
+                let clients = link.clients.and(&family.clients()).and(among);
+                let packet = Packet {
+                    protocol: Some(protocol),
+                    port: Some(port),
+                    link: Some(&link.name),
+                    onward: Some(&self.node.containers),
+                    is_first: false,
+                    ..Packet::any(family, &self.node.own)
+                };
+                if !clients.is_empty() {
+                    let [before_docker, .., others] = self.forwarded(packet, &clients);
+                    dropped.add(&clients, &before_docker.closed.or(&others.closed));
+                }
+            }
+        }
+        dropped.all()
     }
 
     /// Evaluates all base chains at these hooks.

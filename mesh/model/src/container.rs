@@ -1,4 +1,5 @@
-//! The records that name containers. Rules and the map need them also for containers that are no tasks.
+//! The records that name containers. Rules and the map need them also for containers that are no tasks, and for drained
+//! tasks, which have no other record.
 
 use std::net::IpAddr;
 
@@ -81,6 +82,30 @@ impl Container {
             rules: None,
             has_own_kernel: false,
             project_services: Vec::new(),
+        }
+    }
+
+    /// Returns the addresses on Portolan's networks.
+    pub fn endpoints(&self) -> impl Iterator<Item = (&NetworkName, IpAddr)> + Clone {
+        self.addresses.iter().filter_map(|(scope, ip)| match scope {
+            Scope::Own(network) => Some((network, *ip)),
+            _ => None,
+        })
+    }
+
+    /// Adds the service and the addresses that the container has as a task.
+    pub fn add_task<'a>(
+        &mut self,
+        service: Option<&ServiceId>,
+        endpoints: impl Iterator<Item = (&'a NetworkName, IpAddr)>,
+    ) {
+        if service.is_some() {
+            self.service = service.cloned();
+        }
+        for address in endpoints.map(|(network, ip)| (Scope::Own(network.clone()), ip)) {
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! All I/O with nftables and iptables. No other crate runs their programs.
 //!
-//! - A [`Table`] is one of Portolan's own tables. It notices its loss.
+//! - A [`Table`] is one of Portolan's own tables. The [`Keeper`] restores those that another program has changed.
 //! - [`Exceptions`] and [`UserChain`] are Portolan's rules in the chains of other programs.
 //! - A [`Watch`] lists the node's rules once for each change. A [`Reader`] follows them in the background.
 //!
@@ -22,10 +22,10 @@ mod watch;
 pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
     fingerprint::fingerprint,
-    netlink::{SetChange, change_sets, comments, counters, has_rules},
+    netlink::{SetChange, comments, counters},
     nft::{BLOCK_LISTS_TABLE, apply, check},
     run::Error,
     syntax::{list, map, removal},
-    table::Table,
+    table::{Desired, Patch, Table, keeper::Keeper},
     watch::{Reader, Watch, reading::Reading},
 };

@@ -1,6 +1,8 @@
 //! The few requests to nftables that must work whatever `nft` does. The numbers are from `linux/netfilter/nfnetlink.h`
 //! and `nf_tables.h`.
 
+pub(crate) mod contents;
+
 use std::{cell::Cell, io, net::IpAddr};
 
 use netlink_packet_core::{
@@ -24,7 +26,6 @@ const GET_OBJECT: u16 = SUBSYSTEM << 8 | 0x13;
 
 /// The attribute of tables, rules and sets that has the table's name.
 const TABLE_NAME: u16 = 1;
-const TABLE_HANDLE: u16 = 4;
 const RULE_USER_DATA: u16 = 7;
 const SET_USER_DATA: u16 = 13;
 const GENERATION: u16 = 1;
@@ -44,13 +45,8 @@ const ELEMENT_PACKETS: [u16; 3] = [7, 2, 2];
 const FAMILIES: [(&str, u8); 6] =
     [("inet", 1), ("ip", 2), ("arp", 3), ("netdev", 5), ("bridge", 7), ("ip6", 10)];
 
-/// A table as the kernel has it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Instance {
-    /// A number that differs each time that the table is created.
-    pub(crate) handle: u64,
-    pub(crate) has_rules: bool,
-}
+/// More than the longest datagram of the kernel. A short buffer would make it walk a long set far more often.
+const BUFFER_BYTES: usize = 64 << 10;
 
 thread_local! {
     /// The socket of [`generation`], which is called every second.
@@ -61,31 +57,31 @@ thread_local! {
 /// calling thread first called this function.
 pub(crate) fn generation() -> io::Result<u32> {
     let socket = SOCKET.take().map_or_else(open, Ok)?;
-    let answers = exchange(&socket, &message(GET_GENERATION, 0, None)?, 1)?;
+    let generation = generation_at(&socket)?;
     SOCKET.set(Some(socket));
+    Ok(generation)
+}
+
+fn generation_at(socket: &Socket) -> io::Result<u32> {
+    let answers = exchange(socket, &message(GET_GENERATION, 0, None)?, 1)?;
     let id = answers.first().and_then(|answer| attribute(answer, GENERATION)?.try_into().ok());
     id.map(u32::from_be_bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Looks up a table such as `ip filter`.
-pub(crate) fn instance(table: &str) -> io::Result<Option<Instance>> {
-    let socket = open()?;
-    let tables = match exchange(&socket, &message(GET_TABLE, 0, Some(table))?, 1) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        tables => tables?,
-    };
-    let handle = tables.first().and_then(|table| attribute(table, TABLE_HANDLE)?.try_into().ok());
-    let handle = u64::from_be_bytes(handle.ok_or(io::ErrorKind::InvalidData)?);
-    let rules = exchange(&socket, &message(GET_RULE, NLM_F_DUMP, Some(table))?, 1)?;
-    Ok(Some(Instance { handle, has_rules: !rules.is_empty() }))
-}
-
-/// Returns true if a table such as `ip filter` exists and has rules.
-///
-/// # Errors
-/// The kernel has no nftables.
-pub fn has_rules(table: &str) -> io::Result<bool> {
-    Ok(instance(table)?.is_some_and(|it| it.has_rules))
+/// Returns false if the kernel lacks a table such as `ip filter`, or all of nftables.
+pub(crate) fn may_exist(table: &str) -> bool {
+    let found =
+        open().and_then(|socket| exchange(&socket, &message(GET_TABLE, 0, Some(table))?, 1));
+    found.err().is_none_or(|error| {
+        let absences = [
+            libc::ENOENT,
+            libc::EINVAL,
+            libc::EOPNOTSUPP,
+            libc::EPROTONOSUPPORT,
+            libc::EAFNOSUPPORT,
+        ];
+        error.raw_os_error().is_none_or(|errno| !absences.contains(&errno))
+    })
 }
 
 /// Returns the comments of a table's rules, in their order.
@@ -154,7 +150,10 @@ pub struct SetChange {
 ///
 /// # Errors
 /// A set or a leaving address is missing, or the changes do not fit into the socket's buffer. Nothing has changed.
-pub fn change_sets(table: &str, changes: &[SetChange]) -> io::Result<()> {
+pub(crate) fn change_sets(table: &str, changes: &[SetChange]) -> io::Result<()> {
+    if changes.is_empty() {
+        return Ok(());
+    }
     let mut batch = message(BEGIN_BATCH, 0, None)?;
     for (number, SetChange { set, ip, enters }) in (1..).zip(changes) {
         let [key, value] = ELEMENT_KEY;
@@ -176,7 +175,7 @@ pub fn change_sets(table: &str, changes: &[SetChange]) -> io::Result<()> {
         )?);
     }
     batch.extend(message(END_BATCH, 0, None)?);
-    exchange(&open()?, &batch, changes.len().min(1)).map(drop)
+    exchange(&open()?, &batch, 1).map(drop)
 }
 
 /// Deletes a table such as `ip filter`, if it exists.
@@ -231,6 +230,8 @@ fn is_harmful(mut data: &[u8]) -> bool {
 fn open() -> io::Result<Socket> {
     let mut socket = Socket::new(NETLINK_NETFILTER)?;
     socket.bind_auto()?;
+    // An error must not repeat its request, which may be longer than the buffer.
+    socket.set_cap_ack(true)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     Ok(socket)
 }
@@ -274,24 +275,40 @@ fn message_with(kind: u16, flags: u16, table: Option<&str>, more: &[u8]) -> io::
 /// Sends a request, and returns the payloads of the first answers. If there are more than `limit`, the socket is of no
 /// further use.
 fn exchange(socket: &Socket, request: &[u8], limit: usize) -> io::Result<Vec<Vec<u8>>> {
-    socket.send(request, 0)?;
     let mut answers = Vec::new();
-    while answers.len() < limit {
-        let (datagram, _) = socket.recv_from_full()?;
+    exchange_while(socket, request, |answer| {
+        answers.push(answer.to_vec());
+        answers.len() < limit
+    })?;
+    Ok(answers)
+}
+
+/// Sends a request, and passes the payloads of the answers to a function until that returns false.
+fn exchange_while(
+    socket: &Socket,
+    request: &[u8],
+    mut wants_more: impl FnMut(&[u8]) -> bool,
+) -> io::Result<()> {
+    socket.send(request, 0)?;
+    let mut datagram = Vec::with_capacity(BUFFER_BYTES);
+    loop {
+        datagram.clear();
+        socket.recv(&mut datagram, 0)?;
         let mut rest = datagram.as_slice();
         while !rest.is_empty() {
             let answer = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
             if matches!(answer.message_type(), NLMSG_ERROR | NLMSG_DONE) {
                 return match answer.payload().first_chunk().copied().map_or(0, i32::from_ne_bytes) {
-                    0 => Ok(answers),
+                    0 => Ok(()),
                     errno => Err(io::Error::from_raw_os_error(-errno)),
                 };
             }
-            answers.push(answer.payload().to_vec());
+            if !wants_more(answer.payload()) {
+                return Ok(());
+            }
             rest = rest.get((answer.length() as usize).next_multiple_of(4)..).unwrap_or_default();
         }
     }
-    Ok(answers)
 }
 
 /// Returns the value of an attribute. They follow the four bytes of `nfgenmsg`.

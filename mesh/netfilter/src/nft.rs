@@ -56,7 +56,7 @@ pub fn check() -> Result<(), Error> {
 
 /// Returns the JSON of other programs' tables with the elements of their sets. `terse` is the output without these.
 pub(crate) fn list_with_elements(terse: &str, limit: Limit) -> Result<String, Error> {
-    let has_lists = netlink::instance(BLOCK_LISTS_TABLE).is_ok_and(|it| it.is_some());
+    let has_lists = netlink::may_exist(BLOCK_LISTS_TABLE);
     let Some(tables) = Rules::nft_table_names(terse).filter(|_| has_lists) else {
         return run(&["-j", "list", "ruleset"], "", limit);
     };

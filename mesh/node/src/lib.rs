@@ -11,6 +11,7 @@ mod containers;
 mod declare;
 mod docker;
 mod docker_encryption;
+mod drained;
 mod encryption;
 mod ends;
 mod floating;
@@ -389,7 +390,7 @@ impl Node {
             .chain(self.address_records())
             .chain(self.state.placements.iter().cloned().map(Record::Placement))
             .chain(self.state.unserved.iter().cloned().map(Record::Unserved))
-            .chain(self.state.containers.iter().cloned().map(Record::Container))
+            .chain(self.container_records().map(Record::Container))
             .chain(self.ended.iter().cloned().map(Record::Ended))
             .chain(
                 self.state.overruled.iter().map(|(node, range)| Record::Overruled(*node, *range)),

@@ -36,6 +36,13 @@ impl Node {
         self.lacking_ipv6 = tasks;
     }
 
+    /// Sets [`LocalTask::has_ipv6`].
+    pub fn set_has_ipv6(&mut self, id: &TaskId, has_ipv6: bool) {
+        if let Some(task) = self.state.tasks.get_mut(id) {
+            task.has_ipv6 = has_ipv6;
+        }
+    }
+
     /// Returns a task's sockets, or `None` if they do not decide on its IPv6 clients.
     pub(crate) fn listeners(&self, task: &LocalTask) -> Option<Listeners> {
         let service = &self.snapshot.services.get(task.service.as_ref()?)?.service;

@@ -18,7 +18,8 @@ impl Node {
         let state = &self.state;
         let services = state.services.values().filter(|service| !service.removed).count();
         let networks = state.networks.values().filter(|network| !network.removed).count();
-        let tasks = state.tasks.len() + state.driver.endpoints.len() + state.containers.len();
+        let tasks =
+            state.tasks.len() + state.driver.endpoints.len() + self.container_records().count();
         let others = 1
             + self.address_records().count()
             + state.placements.len()

@@ -56,6 +56,9 @@ pub struct LocalTask {
     /// The sockets that were last found. The next agent must not take the task's IPv6 address away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<portolan_model::Listeners>,
+    /// True if the task's link has an IPv6 address. It stays if new clients no longer use it, because open connections may.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_ipv6: bool,
     /// The published TCP ports of a Swarm's task, with the targets that they had at its start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<portolan_model::PublishedPort>,
@@ -82,6 +85,7 @@ impl LocalTask {
             docker: None,
             healthy: None,
             listeners: None,
+            has_ipv6: false,
             ports: Vec::new(),
             drain_until_ms: None,
             recovered: false,

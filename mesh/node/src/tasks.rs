@@ -259,7 +259,7 @@ impl Node {
             return Ok(task.id.clone());
         }
         let named = |task: &&LocalTask| {
-            let view = self.snapshot.tasks.get(&task.id);
+            let view = self.view_of(&task.id);
             view.is_some_and(|v| self.snapshot.task_name(&v.task) == name)
                 || (!name.is_empty() && task.id.as_str().starts_with(name))
         };
@@ -312,7 +312,11 @@ impl Node {
             last: port.target.saturating_add(port.count.saturating_sub(1)),
         });
         let listens = self.listeners(task).is_some_and(|it| !it.ipv6.is_empty());
-        (ports.collect(), listens || (self.ipv6 && view.service.ipv6), view.service.udp_idle_ms)
+        (
+            ports.collect(),
+            listens || self.ipv6 && (view.service.ipv6 || task.has_ipv6),
+            view.service.udp_idle_ms,
+        )
     }
 
     fn wanted(
@@ -342,6 +346,9 @@ impl Node {
 
     /// Stores the state of a task's attachment. Returns true if it has changed.
     pub fn set_attached(&mut self, id: &TaskId, state: AttachState) -> bool {
+        if state != AttachState::Attached {
+            self.set_has_ipv6(id, false);
+        }
         self.attach.insert(id.clone(), state.clone()) != Some(state)
     }
 
@@ -388,7 +395,7 @@ impl Node {
             .is_some_and(|task| task.file.is_some() || task.docker.is_some());
         if waits {
             let reason = "its network namespace is gone".to_owned();
-            self.attach.insert(id.clone(), AttachState::Pending(reason));
+            self.set_attached(id, AttachState::Pending(reason));
         } else {
             self.state.tasks.remove(id);
         }

@@ -50,7 +50,7 @@ pub use crate::{
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::{
         NetlinkError,
-        conntrack::{Tracker, forget_udp_flows},
+        conntrack::{Tracker, forget_udp_flows, forget_unanswered_flows},
         ipvs::IpvsTable,
         sock_diag::{ConnectedUdp, TcpSocket, abort_connections},
     },
@@ -63,8 +63,8 @@ pub use crate::{
         engine_mounts::visible_netns,
         netns::{NetnsRef, is_missing_netns, processes},
         plug::Plug,
-        policy::Refused,
-        udp_redirects::UdpRedirects,
+        policy::{PolicyTable, Refused},
+        udp_redirects::{RedirectTable, UdpRedirects},
     },
     tunnel::{Diversion, Tunnel, TunnelPeer, napi::tunnel_may_stall},
 };

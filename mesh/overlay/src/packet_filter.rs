@@ -10,7 +10,7 @@ pub(crate) mod senders;
 pub(crate) mod tunnel;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::Path,
     time::Instant,
@@ -18,7 +18,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_firewall::{GATE, Link, Traffic};
-use portolan_netfilter::{Error, Exceptions, Table, Watch};
+use portolan_model::TaskId;
+use portolan_netfilter::{Desired, Error, Exceptions, Patch, Table, Watch, removal};
 
 use crate::{
     OverlayError, netlink,
@@ -71,8 +72,8 @@ pub(crate) struct PacketFilter {
     /// The rules that were last applied, and true if all other rules were removed.
     applied: Option<(Rules, bool)>,
     sender_filter: SenderFilter,
-    /// The rules as `nft` listed them when they were programmed.
-    listed: Option<String>,
+    /// The tables inside tasks that correct the source of UDP answers.
+    pub(crate) in_tasks: BTreeMap<TaskId, Table>,
     counters: Counters,
     drops: DropHistory,
     /// True once the node has had a bridge.
@@ -94,7 +95,7 @@ impl PacketFilter {
             node_address,
             applied: None,
             sender_filter: SenderFilter::new(),
-            listed: None,
+            in_tasks: BTreeMap::new(),
             counters: Counters::default(),
             drops: DropHistory::default(),
             has_bridge: false,
@@ -121,27 +122,27 @@ impl PacketFilter {
     }
 
     fn program(&mut self, rules: Rules, complete: bool) -> Result<(), OverlayError> {
-        let is_lost = self.table.is_lost();
-        let mut script = rules.clone();
-        if let Some((applied, whole)) = self.applied.as_ref().filter(|_| !is_lost) {
-            if *applied == rules && (*whole || !complete) {
-                return Ok(());
+        let was_complete = self.applied.as_ref().is_some_and(|(_, whole)| *whole);
+        let patch = match &self.applied {
+            Some((applied, _)) if *applied == rules && (was_complete || !complete) => return Ok(()),
+            Some((applied, _)) if !complete => {
+                let mut added = rules.clone();
+                added.networks.retain(|vni, _| !applied.networks.contains_key(vni));
+                Some(added.script(false))
             }
-            if !complete {
-                script.networks.retain(|vni, _| !applied.networks.contains_key(vni));
+            _ if complete && !was_complete && self.table.is_harmful() => {
+                Some(removal(TABLE) + &rules.script(true))
             }
-        }
-        let script = script.script(complete);
-        let is_new = is_lost || (complete && self.table.is_harmful());
-        match if is_new { self.table.replace(&script) } else { self.table.change(&script) } {
+            _ => None,
+        };
+        let script = rules.script(complete);
+        match self.table.write(Desired::in_place(move || script.clone()), patch.map(Patch::Script))
+        {
             Ok(()) => {
-                (self.applied, self.listed) = (Some((rules, complete)), None);
+                self.applied = Some((rules, complete));
                 Ok(())
             }
             Err(Error::Missing(_)) => Err(OverlayError::NoNft),
-            Err(error) if is_lost => {
-                Err(OverlayError::Filter(format!("another program has removed it, and {error}")))
-            }
             Err(error) => Err(OverlayError::Filter(error.to_string())),
         }
     }
@@ -241,13 +242,12 @@ impl PacketFilter {
         self.gate = links.iter().any(|link| link.name == GATE).then(|| bridges.collect());
     }
 
-    /// Looks at what other programs have changed. Creates the tables and the exceptions again if they are gone, for example
+    /// Looks at what other programs have changed. Creates the exceptions again if they are gone, for example
     /// because a firewall was reloaded.
     pub(crate) fn follow(&mut self) -> Result<(), OverlayError> {
-        // Docker may load `br_netfilter` at any time. This also restores the table.
-        let restored = self.follow_bridge_filters();
-        let Some((rules, _)) = &self.applied else { return restored };
-        self.sender_filter.restore();
+        // Docker may load `br_netfilter` at any time.
+        let followed = self.follow_bridge_filters();
+        let Some((rules, _)) = &self.applied else { return followed };
         let networks = rules.networks.values().flatten();
         let traffic = Traffic {
             resolver: self.node_address,
@@ -256,31 +256,16 @@ impl PacketFilter {
             containers: self.gate.clone().unwrap_or_default(),
         };
         if self.exceptions.are_due(&traffic) {
-            self.listed = self.listed.take().or_else(|| self.table.rules().ok());
             // The planes report that the rules cannot be listed.
             drop(self.exceptions.replace(traffic));
         }
-        restored
-    }
-
-    /// Returns a difference between the table and the rules that were programmed, worded for the user.
-    pub(crate) fn difference(&self) -> Option<String> {
-        self.applied.as_ref()?;
-        match (self.table.rules(), &self.listed) {
-            (Err(Error::Missing(_)), _) => None,
-            (Err(error), _) => Some(format!("nftables table {TABLE}: {error}")),
-            (Ok(now), Some(listed)) if now != *listed => {
-                Some(format!("another program has changed the nftables table {TABLE}"))
-            }
-            _ => None,
-        }
+        followed
     }
 
     /// Removes the tables, and the overlay's exceptions in the chains of other programs.
     pub(crate) fn remove(&mut self) -> Result<(), OverlayError> {
         self.applied = None;
-        self.table = Table::new(&[TABLE]);
-        let removed = Table::new(&[TABLE]).remove().and(self.sender_filter.remove());
+        let removed = self.table.remove().and(self.sender_filter.remove());
         let traffic = Traffic { resolver: self.node_address, ..Traffic::default() };
         match (removed.and(self.exceptions.replace(traffic)), self.exceptions.refusals().last()) {
             (Ok(()), Some((chain, error))) => {

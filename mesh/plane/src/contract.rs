@@ -46,6 +46,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             proxy_every_datagram: false,
             allow: Clients::all(),
             callers: None,
+            canary_callers: Vec::new(),
             plane: PlaneChoice::Auto,
             is_swarms: false,
             requires_client_address: false,

@@ -68,6 +68,9 @@ pub enum OpError {
     /// The plane does not support something that the frontend needs.
     #[error("{0}")]
     Unsupported(String),
+    /// The same, but the plane still carries the frontend's open flows. It takes no new ones.
+    #[error("{0}")]
+    Draining(String),
 }
 
 /// An operation that failed.
@@ -268,6 +271,14 @@ pub trait DataPlane {
 
     /// Tells the plane which flows the fast path in front of it leaves to it. Replaces the earlier remainders.
     fn set_remainders(&mut self, _remainders: Remainders) {}
+
+    /// Returns the client and the dialled address of each open UDP flow, if a plane in front of this one could take them away.
+    fn udp_flows(&self, _frontend: &Frontend) -> Vec<[SocketAddr; 2]> {
+        Vec::new()
+    }
+
+    /// Leaves these UDP flows to the plane behind this one, for as long as they are busy.
+    fn leave_udp_flows(&mut self, _flows: &[[SocketAddr; 2]]) {}
 
     /// Returns the plane's counters.
     fn stats(&self) -> PlaneStats;

@@ -9,7 +9,8 @@ use portolan_model::{
 };
 
 use crate::{
-    Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings, Policy, Sources,
+    CanaryCallers, Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings, Policy,
+    Sources,
     backends::{self, Availability, Target},
 };
 
@@ -37,20 +38,49 @@ pub(crate) fn of_service<'a>(
     holds: HoldSettings,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     let vips = vips(snapshot, view, holds).map(move |mut spec| {
-        if let (FrontendAddress::Vip(network, _), true) =
-            (&spec.frontend.address, has_callers(view))
-        {
-            let directory = directory.get_or_init(|| Directory::of(snapshot));
-            spec.policy.callers =
-                Some(callers(snapshot, directory, &view.service, network.as_str()));
+        let FrontendAddress::Vip(network, _) = &spec.frontend.address else { return spec };
+        let callers = |owner: &ServiceView| {
+            // In a canary's rules, names mean what they mean for its primary.
+            let mut workload = Workload::of_service(&view.service);
+            workload.rules.clone_from(&owner.service.rules);
+            workload.project = workload.project.or_else(|| owner.service.stack.clone());
+            callers(
+                snapshot,
+                directory.get_or_init(|| Directory::of(snapshot)),
+                &workload,
+                network.as_str(),
+            )
+        };
+        if lists_callers(view) {
+            spec.policy.callers = Some(callers(view));
+        } else {
+            let canaries = restricted_canaries(snapshot, view);
+            spec.policy.canary_callers = canaries
+                .map(|canary| CanaryCallers {
+                    tasks: canary.tasks.clone(),
+                    callers: callers(canary),
+                })
+                .collect();
         }
         spec
     });
     published(snapshot, view, holds).chain(vips)
 }
 
-/// Returns true if only some tasks may connect to a service's virtual addresses.
-pub(crate) fn has_callers(view: &ServiceView) -> bool {
+/// Returns true if only some tasks may connect to a service's virtual addresses, or to a canary behind them.
+pub(crate) fn has_callers(snapshot: &Snapshot, view: &ServiceView) -> bool {
+    lists_callers(view) || restricted_canaries(snapshot, view).next().is_some()
+}
+
+fn restricted_canaries<'a>(
+    snapshot: &'a Snapshot,
+    view: &'a ServiceView,
+) -> impl Iterator<Item = &'a ServiceView> {
+    let canaries = view.links.canaries.iter().filter_map(|(id, _)| snapshot.services.get(id));
+    canaries.filter(|canary| lists_callers(canary))
+}
+
+fn lists_callers(view: &ServiceView) -> bool {
     let enforces = view.service.rules.as_ref().is_some_and(|rules| !rules.audit);
     enforces && view.service.lists_callers() && !view.service.networks.is_empty()
 }
@@ -59,14 +89,13 @@ pub(crate) fn has_callers(view: &ServiceView) -> bool {
 fn callers(
     snapshot: &Snapshot,
     directory: &Directory,
-    service: &Service,
+    workload: &Workload,
     network: &str,
 ) -> Vec<(Ports, Clients)> {
-    let workload = Workload::of_service(service);
-    let rules = service.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
+    let rules = workload.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
     let allowed = rules.into_iter().map(|rule| match rule.peer {
         Peer::Range(range) => (rule.ports, range.into()),
-        peer => (rule.ports, directory.meant(&workload, &peer).into_iter().collect()),
+        peer => (rule.ports, directory.meant(workload, &peer).into_iter().collect()),
     });
     let own = snapshot.addresses_of_node(network, &snapshot.me);
     allowed.chain([(Ports::ALL, own.into_iter().collect())]).collect()
@@ -182,6 +211,7 @@ fn spec(
                 service.allow.iter().copied().collect()
             },
             callers: None,
+            canary_callers: Vec::new(),
             plane: service.plane,
             limits: if east_west { ClientLimits::default() } else { service.limits },
             requires_client_address: !east_west && service.requires_client_address,

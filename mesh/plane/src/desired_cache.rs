@@ -79,7 +79,11 @@ impl DesiredCache {
         // Any task may be a new caller.
         changed.extend(self.with_callers.iter().cloned());
         for service in changed {
-            if snapshot.services.get(&service).is_some_and(desired::has_callers) {
+            if snapshot
+                .services
+                .get(&service)
+                .is_some_and(|view| desired::has_callers(snapshot, view))
+            {
                 self.with_callers.insert(service.clone());
             } else {
                 self.with_callers.remove(&service);

@@ -130,6 +130,9 @@ pub struct Policy {
     /// the backend has to check them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub callers: Option<Vec<(Ports, Clients)>>,
+    /// The same for the tasks of each canary that lists its callers while its primary does not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub canary_callers: Vec<CanaryCallers>,
     /// The plane that the service asks for.
     pub plane: PlaneChoice,
     /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.
@@ -145,6 +148,15 @@ pub struct Policy {
     /// The treatment of a new connection that no task accepts.
     #[serde(default)]
     pub hold: Hold,
+}
+
+/// The callers that the tasks of one canary accept.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CanaryCallers {
+    /// The canary's tasks.
+    pub tasks: Vec<TaskId>,
+    /// See [`Policy::callers`].
+    pub callers: Vec<(Ports, Clients)>,
 }
 
 /// A frontend with everything that a plane needs to know.
@@ -165,6 +177,32 @@ pub struct FrontendSpec {
 }
 
 impl FrontendSpec {
+    /// Returns the reason why only the relay can carry the frontend's new flows.
+    pub fn needs_relay(&self) -> Option<&'static str> {
+        let is_ipv6 = matches!(self.frontend.address, FrontendAddress::Ip(IpAddr::V6(_)));
+        if self.policy.plane == PlaneChoice::Relay {
+            Some("its service asks for the relay")
+        } else if self.policy.proxy_protocol.is_some() {
+            Some("it uses the PROXY protocol")
+        } else if self.backends.iter().any(|backend| backend.ip.is_ipv6()) {
+            Some("it has a task with an IPv6 address")
+        } else if is_ipv6 && !self.has_ipv6_backends() {
+            Some("its address is IPv6, but not all of its tasks have IPv6 addresses")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the tasks of the canaries whose own rules refuse a caller at a port.
+    pub fn refusing_tasks(&self, caller: IpAddr, port: u16) -> Vec<TaskId> {
+        let allows = |(ports, callers): &(Ports, Clients)| {
+            ports.contains((self.frontend.protocol, port)) && callers.contains(caller)
+        };
+        let refusing =
+            self.policy.canary_callers.iter().filter(|canary| !canary.callers.iter().any(allows));
+        refusing.flat_map(|canary| canary.tasks.iter().cloned()).collect()
+    }
+
     /// Returns true if all backends that get new flows have IPv6 addresses, apart from new ones. Only then does the fast
     /// path carry IPv6 clients.
     pub fn has_ipv6_backends(&self) -> bool {

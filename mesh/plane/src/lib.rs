@@ -32,7 +32,8 @@ pub use data_plane::{
 pub use desired::frontends;
 pub use fake::{FakePlane, FaultyPlane};
 pub use frontend::{
-    Backend, BackendState, Frontend, FrontendAddress, FrontendSpec, Frontends, Policy, Sources,
+    Backend, BackendState, CanaryCallers, Frontend, FrontendAddress, FrontendSpec, Frontends,
+    Policy, Sources,
 };
 pub use frontend_status::{FrontendStatus, Server, Way};
 pub use hold::{Held, Hold, HoldSettings};

@@ -22,6 +22,7 @@ use crate::{
 ///   for the same service: see [`Planes::set_shared`].
 /// - Both planes serve only clients that the node's firewall lets in. The fast path takes only clients that the firewall
 ///   certainly accepts. The packets of all others go through the kernel's firewall to the relay.
+/// - If a frontend changes its plane, open flows stay on theirs until they close.
 /// - A failure of the fast path does not affect the relay.
 #[derive(Debug)]
 pub struct Planes<R, F> {
@@ -33,6 +34,8 @@ pub struct Planes<R, F> {
     gated: BTreeSet<Frontend>,
     /// The frontends of which the fast path accepts fewer clients than the relay: the relay's version and the fast path's.
     limited: BTreeMap<Frontend, [Arc<FrontendSpec>; 2]>,
+    /// The UDP frontends that needed the relay in the last step.
+    relayed_udp: Vec<Frontend>,
 }
 
 impl<R: DataPlane, F: DataPlane> Planes<R, F> {
@@ -48,6 +51,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             shared: BTreeSet::new(),
             gated: BTreeSet::new(),
             limited: BTreeMap::new(),
+            relayed_udp: Vec::new(),
         }
     }
 
@@ -174,6 +178,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
     pub fn step(&mut self) -> Option<Duration> {
         self.relay.set_desired(self.cache.frontends().clone(), self.synced);
         let relay = self.relay.step();
+        self.keep_relayed_udp();
         let for_fast_path = self.for_fast_path();
         let fast_path = self.fast_path.as_mut().and_then(|fast_path| {
             fast_path.set_desired(for_fast_path, self.synced);
@@ -190,12 +195,40 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         self.relay.plane_mut().set_remainders(remainders);
     }
 
+    /// Keeps the relay's open UDP flows from a fast path that is about to take their frontend. The fast path recognises
+    /// the relay's TCP connections by their sockets, but a datagram does not show that its flow has begun earlier.
+    fn keep_relayed_udp(&mut self) {
+        let desired = self.cache.frontends();
+        let needs_relay = |spec: &FrontendSpec| spec.needs_relay().is_some();
+        let now = desired
+            .values()
+            .filter(|spec| spec.frontend.protocol == Protocol::Udp && needs_relay(spec));
+        let before = std::mem::replace(
+            &mut self.relayed_udp,
+            now.map(|spec| spec.frontend.clone()).collect(),
+        );
+        let Some(fast_path) = &mut self.fast_path else { return };
+        for spec in before.iter().filter_map(|frontend| desired.get(frontend)) {
+            // With that option, the node's packet filter keeps all datagrams from the relay.
+            if !needs_relay(spec) && !spec.policy.requires_client_address {
+                fast_path
+                    .plane_mut()
+                    .leave_udp_flows(&self.relay.plane().udp_flows(&spec.frontend));
+            }
+        }
+    }
+
     fn for_fast_path(&mut self) -> Frontends {
         let desired = self.cache.frontends();
         let mut all = desired.clone();
         let mut known = std::mem::take(&mut self.limited);
+        // The step reports a plane that cannot be read, and changes nothing in it.
+        let present = self.fast_path().and_then(|plane| plane.dump().ok()).unwrap_or_default();
         for (frontend, spec) in desired {
-            if self.reason_for_relay(spec).is_some() {
+            // The fast path refuses such a frontend, and keeps its open flows until they end.
+            let is_leaving =
+                spec.policy.plane == PlaneChoice::Relay && present.contains_key(frontend);
+            if !is_leaving && self.reason_for_relay(spec).is_some() {
                 all.remove(frontend);
                 continue;
             }

@@ -124,9 +124,11 @@ impl<P: DataPlane> Reconciler<P> {
         let mut given_up = Plan::default();
         for failure in failures {
             let words = with_causes(&failure.error);
-            if matches!(failure.error, OpError::Unsupported(_)) {
+            if matches!(failure.error, OpError::Unsupported(_) | OpError::Draining(_)) {
                 // The plane may still serve an older version of the frontend.
-                if actual.contains_key(&failure.frontend) {
+                if matches!(failure.error, OpError::Unsupported(_))
+                    && actual.contains_key(&failure.frontend)
+                {
                     given_up.ops.push(Op::Remove(failure.frontend.clone()));
                 }
                 self.status.unsupported.insert(failure.frontend, words);

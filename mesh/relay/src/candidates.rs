@@ -14,7 +14,7 @@ use portolan_plane::balancing::by_source;
 
 use crate::{
     quarantine::Quarantine,
-    served::{LiveBackend, Reserved, Route, Served, Tier, lock},
+    served::{LiveBackend, Refusal, Reserved, Route, Served, Tier, lock},
 };
 
 /// The active backends, each of which is tried once. Quarantined backends come last, because they are better than
@@ -42,6 +42,16 @@ impl<'a> Candidates<'a> {
         let backends = (0..).zip(&self.route.backends);
         let excluded = backends.filter(|(_, live)| tasks.contains(&live.spec.task));
         self.tried.extend(excluded.map(|(at, _)| at));
+    }
+
+    /// Skips the tasks whose own rules refuse the client at a port. Returns the reason to give if no other task is left.
+    pub(crate) fn exclude_refusing(&mut self, port: u16) -> Refusal {
+        let refusing = self.route.spec.refusing_tasks(self.client, port);
+        if refusing.is_empty() {
+            return Refusal::NoBackend;
+        }
+        self.exclude(&refusing);
+        Refusal::NotAllowed
     }
 
     /// Chooses the next backend and reserves a place there.

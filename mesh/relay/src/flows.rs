@@ -12,7 +12,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use dashmap::DashMap;
-use portolan_plane::{BanList, FlowView, PlaneKind};
+use portolan_plane::{BanList, FlowView, Frontend, PlaneKind};
 use tokio::sync::Notify;
 
 use crate::served::{Reserved, Served};
@@ -26,7 +26,7 @@ pub(crate) struct Flow {
     begun: Instant,
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
-    /// Notified when the client is banned.
+    /// Notified when the client is banned, or the node's firewall shuts it out.
     pub(crate) banned: Notify,
 }
 
@@ -112,6 +112,16 @@ impl Flows {
     pub(crate) fn set_bans(&self, bans: &Arc<BanList>) {
         if !Arc::ptr_eq(&self.bans.swap(Arc::clone(bans)), bans) {
             self.open.iter().for_each(|flow| self.end_if_banned(&flow));
+        }
+    }
+
+    /// Ends some flows at published ports.
+    pub(crate) fn end(&self, is_selected: impl Fn(&Frontend, IpAddr) -> bool) {
+        for flow in &self.open {
+            let frontend = &flow.served.frontend;
+            if frontend.is_published() && is_selected(frontend, flow.client.ip().to_canonical()) {
+                flow.banned.notify_one();
+            }
         }
     }
 

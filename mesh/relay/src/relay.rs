@@ -5,6 +5,7 @@ mod succession;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     io,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, PoisonError, RwLock},
     time::Duration,
 };
@@ -61,7 +62,7 @@ impl Relay {
     /// # Errors
     /// Fails if the sockets for virtual addresses cannot be opened. They need the capability `CAP_NET_ADMIN`.
     pub fn new(config: RelayConfig, runtime: Handle) -> io::Result<Self> {
-        Self::resume(config, runtime, Handover::default())
+        Self::resume(config, runtime, Handover::default(), Arc::default)
     }
 
     /// Returns the port at 127.0.0.1 that expects the packets for virtual addresses, for TCP and for UDP. Packets
@@ -99,6 +100,11 @@ impl Relay {
     /// Replaces the bans for published ports, and ends the flows of banned clients.
     pub fn set_bans(&self, bans: &Arc<BanList>) {
         self.engine.flows.set_bans(bans);
+    }
+
+    /// Ends the flows of some clients of published ports.
+    pub fn end_flows(&self, is_selected: impl Fn(&Frontend, IpAddr) -> bool) {
+        self.engine.flows.end(is_selected);
     }
 
     /// Returns the recent clients of the published ports.
@@ -230,6 +236,15 @@ impl DataPlane for Relay {
         for (frontend, served) in &*read(&self.table) {
             served.set_remainder(remainders.remove(frontend));
         }
+    }
+
+    fn udp_flows(&self, frontend: &Frontend) -> Vec<[SocketAddr; 2]> {
+        let listeners = self.listeners.get(frontend).unwrap_or(&self.vips.listeners);
+        let each = listeners.iter().filter_map(|listener| match listener {
+            Listener::Udp(listener) => Some(listener.flows_of(frontend)),
+            Listener::Tcp(_) => None,
+        });
+        each.flatten().collect()
     }
 
     fn stats(&self) -> PlaneStats {

@@ -299,6 +299,11 @@ impl Served {
         })
     }
 
+    /// Does the same as [`FrontendSpec::refusing_tasks`].
+    pub(crate) fn refusing_tasks(&self, client: IpAddr, port: u16) -> Vec<TaskId> {
+        self.route.load().spec.refusing_tasks(client, port)
+    }
+
     /// Counts a flow that was refused.
     pub(crate) fn refuse(&self, why: Refusal) {
         let counters = Refusal::ALL.iter().zip(&self.counters.refused);

@@ -52,6 +52,11 @@ impl Listener {
         Ok(Self { socket: Arc::new(UdpSocket::from_std(socket.into())?), table: Arc::default() })
     }
 
+    /// Returns the client and the dialled address of each flow of a frontend.
+    pub(crate) fn flows_of(&self, frontend: &portolan_plane::Frontend) -> Vec<[SocketAddr; 2]> {
+        self.table.iter().filter_map(|flow| flow.ends_at(frontend)).collect()
+    }
+
     /// Adds the flows to a handover. `place` is that of the socket there.
     pub(crate) fn park(&self, place: usize, handover: &mut Handover) {
         let flows: Vec<(Key, Arc<UdpFlow>)> =

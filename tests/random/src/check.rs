@@ -7,6 +7,7 @@ pub(crate) mod reports;
 pub(crate) mod settle;
 pub(crate) mod watch;
 pub(crate) mod wire;
+pub(crate) mod workers;
 
 use std::{collections::BTreeMap, time::Duration};
 

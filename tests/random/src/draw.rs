@@ -48,7 +48,13 @@ const OPTIONAL: &[&[(u32, Candidate)]] = &[
     &[(8, |draw| {
         Step::Firewall(
             draw.node(),
-            draw.pick(&[Firewall::Input, Firewall::DockerUser]),
+            draw.pick(&[
+                Firewall::Input,
+                Firewall::InputTcp,
+                Firewall::InputUdp,
+                Firewall::DockerUser,
+                Firewall::DockerUser,
+            ]),
             draw.chance(0.5),
         )
     })],
@@ -193,7 +199,7 @@ fn setup(random: &mut SmallRng, machine: Machine) -> Setup {
         hold: random.random_bool(0.6),
         ipv6_auto: random.random_bool(0.6),
         direct_server_return: random.random_bool(0.25),
-        slow_nft: random.random_bool(0.3),
+        slow_nft: random.random_bool(0.5),
     }
 }
 

@@ -46,88 +46,63 @@ const fn mended(fault: Fault) -> Fault {
 
 pub(crate) const FAULTS: &[Fault] = &[
     // The relay resumes after a reload before it has its bans.
-    passing("reload_serves_banned", |change, check, subject| {
+    mended(passing("reload_serves_banned", |change, check, subject| {
         let is_reload = matches!(change.step, Step::Reload(_) | Step::Upgrade(_));
         let is_banned = |route| change.after.outcomes(route).bars.contains(&Bar::Ban);
         is_reload && check == Check::StaysClosed && route_of(subject).is_some_and(is_banned)
-    }),
+    })),
     // The rules forget the tasks of a drained node.
-    passing("drain_opens", |change, check, subject| {
+    mended(passing("drain_opens", |change, check, subject| {
         let is_about_calls = |state: &State| match route_of(subject) {
             Some(route) => route.is_call() && has_drained_end(state, route),
             None => check == Check::ExplainCall && state.nodes.iter().any(|node| node.is_drained),
         };
         is_about_calls(change.before) || is_about_calls(change.after)
-    }),
+    })),
     // `task rm` and `task drain` refuse a task of a drained node as "already gone", because it has left the records.
-    lasting(
+    mended(lasting(
         "drained_task_stays",
         |change| matches!(change.step, Step::RemoveTask(id) | Step::DrainTask(id) if change.before.nodes[id.node()].is_drained),
-    ),
+    )),
     // At the primary's virtual address, the relay lets in the callers that only the canary's `from` forbids.
-    passing("relay_skips_canarys_rules", |change, check, subject| {
+    mended(passing("relay_skips_canarys_rules", |change, check, subject| {
         let has_own_rules = change.after.canary_share(Name::Web).is_some()
             && change.after.services[&Name::Next].get("from")
                 != change.after.services[&Name::Web].get("from");
         check == Check::Outcome
             && has_own_rules
             && route_of(subject).is_some_and(|route| route.target == Target::Vip(Name::Web))
-    }),
+    })),
     // While a network moves, forbidden callers reach its tasks.
-    passing("move_opens", |change, check, subject| {
+    mended(passing("move_opens", |change, check, subject| {
         matches!(change.step, Step::MoveNetwork(_))
             && check == Check::StaysClosed
             && route_of(subject).is_some_and(Route::is_call)
-    }),
+    })),
     // A task has no filter while `task add` runs.
-    passing("task_add_opens", |change, check, subject| {
+    mended(passing("task_add_opens", |change, check, subject| {
         let starts_task =
             matches!(change.step, Step::StartTask(..) | Step::Update(_) | Step::KillTask(_));
         starts_task
             && check == Check::StaysClosed
-            && route_of(subject).is_some_and(|route| is_call_of_step(change, route))
-    }),
+            && route_of(subject).is_some_and(|route| change.is_call_of_step(route))
+    })),
     // The agent does not notice a chain or a set that another program has emptied.
-    lasting("emptied_table", |change| {
+    mended(lasting("emptied_table", |change| {
         matches!(
             change.step,
             Step::Tamper(_, _, Damage::FlushChains | Damage::FlushSets)
                 | Step::TamperInTask(_, Damage::FlushChains | Damage::FlushSets)
         )
-    }),
-    // Until the agent has restored a table, its restrictions lapse and its clients fail. The manual names no such gap.
-    passing("flush_opens", |change, check, subject| {
-        let is_affected = |route: Route| match *change.step {
-            Step::Tamper(node, ..) => {
-                let mut tasks = change.after.running();
-                route.may_enter(node)
-                    || tasks.any(|(id, _)| {
-                        id.node() == node
-                            && route
-                                .service()
-                                .is_some_and(|name| change.after.is_side_of(id.service(), name))
-                    })
-            }
-            Step::TamperInTask(..) => is_call_of_step(change, route),
-            _ => false,
-        };
-        matches!(
-            check,
-            Check::StaysClosed
-                | Check::StaysVisible
-                | Check::StaysOpen
-                | Check::KeepsAddress
-                | Check::FlowSurvives
-        ) && route_of(subject).is_some_and(is_affected)
-    }),
+    })),
     // A new rule in `DOCKER-USER` does not stop the open flows of the relay.
-    passing("relay_outlives_docker_user", |change, check, subject| {
+    mended(passing("relay_outlives_docker_user", |change, check, subject| {
         matches!(change.step, Step::Firewall(_, Firewall::DockerUser, true))
             && check == Check::FlowEnds
             && matches!(subject, Subject::RelayedFlow(_))
-    }),
+    })),
     // A port that leaves the fast path resets its open connections.
-    passing("option_resets", |change, check, subject| {
+    mended(passing("option_resets", |change, check, subject| {
         let loses_fast_path = |route: Route| {
             let [old, new] = [change.before, change.after].map(|state| state.outcomes(route));
             let changes_carrier = matches!(change.step, Step::Set(name, setting) | Step::Unset(name, setting)
@@ -141,7 +116,7 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
         };
         matches!(check, Check::FlowSurvives | Check::StaysOpen)
             && matches!(subject, Subject::Route(route) if loses_fast_path(*route))
-    }),
+    })),
     // A port without a task has no gate and no IPv6 on the fast path, so these clients fall to the relay.
     passing("held_through_gate", |change, check, subject| {
         route_of(subject).is_some_and(|route| {
@@ -252,12 +227,12 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
                 .is_some_and(|name| change.after.is_dead(name) && is_drained(name))
     }),
     // A node that joins serves before it has the cluster's bans.
-    passing("join_serves_banned", |change, check, subject| {
+    mended(passing("join_serves_banned", |change, check, subject| {
         let is_banned = |route| change.after.outcomes(route).bars.contains(&Bar::Ban);
         matches!(change.step, Step::Reinstall(_))
             && check == Check::StaysClosed
             && route_of(subject).is_some_and(is_banned)
-    }),
+    })),
     // `explain ADDRESS` calls a port that Docker serves reachable, although the node's forward chain drops that client.
     passing("explain_ignores_forward", |change, check, subject| {
         let is_dockers = |route: Route| {
@@ -307,14 +282,6 @@ fn route_of(subject: &Subject) -> Option<Route> {
 
 fn service_of(subject: &Subject) -> Option<Name> {
     if let Subject::Service(name) = subject { Some(*name) } else { route_of(subject)?.service() }
-}
-
-/// Returns true if a call comes from or goes to the service that the step changes.
-fn is_call_of_step(change: Transition, route: Route) -> bool {
-    let is_caller = |name| matches!(route.client, Client::Task(id) if id.service() == name);
-    let is_callee =
-        |name| route.service().is_some_and(|called| change.after.is_side_of(name, called));
-    route.is_call() && change.step.service().is_some_and(|name| is_caller(name) || is_callee(name))
 }
 
 fn has_drained_end(state: &State, route: Route) -> bool {

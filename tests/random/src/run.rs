@@ -113,6 +113,7 @@ struct Run<'a> {
     turn: usize,
     /// The number of times that a service has lost its last task.
     outages: usize,
+    has_tampered: bool,
 }
 
 impl<'a> Run<'a> {
@@ -131,6 +132,7 @@ impl<'a> Run<'a> {
             causes: Causes::default(),
             turn: 0,
             outages: 0,
+            has_tampered: false,
         };
         // The first step may rely on the restrictions with which the cluster begins.
         run.expected = check::expectations(&run.state);
@@ -184,8 +186,13 @@ impl<'a> Run<'a> {
             .restarted_node()
             .filter(|node| nodes.contains(node))
             .unwrap_or(nodes[self.turn % nodes.len()]);
+        check::workers::check(scene)?;
         self.causes.check(scene, prober, node)?;
         reports::check(scene, &self.flows, node, self.turn, is_last || *step == Step::Rest)?;
+        self.has_tampered |= matches!(step, Step::Tamper(..) | Step::TamperInTask(..));
+        if !self.has_tampered && after.away.is_none() && (is_last || self.turn.is_multiple_of(10)) {
+            reports::no_restoration(scene, node)?;
+        }
         self.outages += Name::ALL
             .iter()
             .filter(|name| {

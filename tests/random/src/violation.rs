@@ -51,6 +51,8 @@ checks! {
     NoFalseError,
     /// `problems` names each dead port.
     DeadPortReported,
+    /// A restricted worker refuses the commands that need a signer.
+    NeedsSigner,
     ExplainClient,
     ExplainCall,
     Verify,
@@ -58,6 +60,8 @@ checks! {
     Top,
     /// `events` counts the clients of an outage as they were served.
     OutageCounts,
+    /// `events` has a restored table only if another program has changed one.
+    Restorations,
     /// The metrics behind the critical alerts agree with the clients.
     Alerts,
     /// With encryption, no request passes between two nodes in clear text.

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::{
     model::{
-        Client, Effect, Group, NODES, Network, Setup, State, Step, Target, Task, TaskId,
+        Client, Effect, Group, NODES, Network, Setting, Setup, State, Step, Target, Task, TaskId,
         Transition, WorldKind,
     },
     places::{self, FLOATING, Places},
@@ -29,6 +29,8 @@ use crate::{
 const SERVER: &str = concat!(env!("OUT_DIR"), "/server");
 /// The longest time of a command, and of what it sets in motion.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time for a drain of one second on a busy machine.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A cluster with its clients. Drop removes everything.
 pub(crate) struct World {
@@ -97,8 +99,14 @@ impl World {
                 host::set_firewall(self.cluster.node(node), &self.setup, node, rule, is_on)?;
             }
             Step::Tamper(node, table, damage) => {
-                host::tamper(&self.cluster.node(node).path(), table, damage)?;
+                host::tamper(
+                    &self.cluster.node(node).path(),
+                    table,
+                    damage,
+                    host::NODE_RESTORATION,
+                )?;
             }
+            Step::Drain(node, true) if !self.setup.has_modules => self.wait_drained(after, node)?,
             Step::BriefBan(group) => self.wait_unbanned(group)?,
             Step::MoveNetwork(network) => self.wait_moved(network)?,
             _ if self.setup.world == WorldKind::Swarm => self.act_on_swarm(change)?,
@@ -167,6 +175,24 @@ impl World {
                 }
             }
             Ok(())
+        })
+    }
+
+    /// Fails unless a node's tasks leave the list after their services' `drain`, which is far shorter than the default.
+    fn wait_drained(&self, state: &State, node: usize) -> Result<()> {
+        let is_long = state
+            .tasks
+            .keys()
+            .any(|id| id.node() == node && state.has(id.service(), Setting::LongDrain));
+        let deadline = DRAIN_TIMEOUT + if is_long { Setting::LONG_DRAIN } else { Duration::ZERO };
+        wait_until(deadline, "the drain has ended", || {
+            let tasks = self.json(node, "tasks")?;
+            let is_left = |row: &Value| {
+                row["node"] == format!("n{}", node + 1)
+                    && state.services.keys().any(|name| row["service"] == name.to_string())
+            };
+            ensure!(!rows(&tasks).any(is_left), "{tasks}");
+            Ok(Some(()))
         })
     }
 

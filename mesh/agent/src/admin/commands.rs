@@ -119,10 +119,10 @@ pub(super) async fn remove_task(
     Path(name): Path<String>,
 ) -> Answer<TaskRow> {
     let before = Facts::gather(&shared).await;
-    let id = ask(&shared, |reply| Command::RemoveTask(name.clone(), reply)).await?;
-    let id = id.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
-    shows(&shared, |snapshot| !snapshot.tasks.contains_key(&id)).await;
-    before.task(&id).map(Json).ok_or_else(|| not_shown(&id))
+    let view = ask(&shared, |reply| Command::RemoveTask(name.clone(), reply)).await?;
+    let view = view.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
+    shows(&shared, |snapshot| !snapshot.tasks.contains_key(&view.task.id)).await;
+    Ok(Json(before.row_of(&view)))
 }
 
 pub(super) async fn drain_task(
@@ -130,16 +130,16 @@ pub(super) async fn drain_task(
     Path(name): Path<String>,
 ) -> Answer<TaskRow> {
     let before = Facts::gather(&shared).await;
-    let id = ask(&shared, |reply| Command::DrainTask(name.clone(), reply)).await?;
-    let id = id.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
-    shows(&shared, |s| s.tasks.get(&id).is_none_or(|task| task.state == TaskState::Draining)).await;
+    let view = ask(&shared, |reply| Command::DrainTask(name.clone(), reply)).await?;
+    let view = view.map_err(|errors| no_task(&before.cx.snapshot, &name, errors))?;
+    let id = &view.task.id;
+    shows(&shared, |s| s.tasks.get(id).is_none_or(|task| task.state == TaskState::Draining)).await;
     // A short drain may be over already.
     let drained = || {
         let (state, reason) = ("draining".to_owned(), "its drain has ended".to_owned());
-        Some(TaskRow { state, reason, ..before.task(&id)? })
+        TaskRow { state, reason, ..before.row_of(&view) }
     };
-    let row = Facts::gather(&shared).await.task(&id).or_else(drained);
-    row.map(Json).ok_or_else(|| not_shown(&id))
+    Ok(Json(Facts::gather(&shared).await.task(id).unwrap_or_else(drained)))
 }
 
 pub(super) async fn drain_node(State(shared): State<Shared>) -> Answer<NodeRow> {

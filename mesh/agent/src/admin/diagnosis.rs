@@ -196,6 +196,11 @@ async fn checks(shared: &Shared) -> Vec<Check> {
             reload,
         ),
         check(
+            "tables and kernel",
+            shared.components.tables.differences(),
+            "the agent restores them; if it cannot, `portolan problems` says why",
+        ),
+        check(
             "records and other nodes",
             unlike_peers(shared, &facts).await,
             "`portolan netcheck` tests the connections between the nodes",

@@ -37,6 +37,8 @@ pub(super) struct Attachments {
     /// The running attachments and detachments, at most one for each task.
     pub work: JoinSet<(TaskId, Done)>,
     busy: BTreeSet<TaskId>,
+    /// The tasks whose running attachment begins with their rules.
+    filtering: BTreeSet<TaskId>,
     /// The tasks whose last attachment has failed.
     failed: BTreeSet<TaskId>,
     /// The number of attachments of each task that have failed in a row.
@@ -111,7 +113,18 @@ impl Runner {
             let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
             let (id, place) = (id.clone(), place.clone());
             let meets_old_programs = self.left_at_work && !self.attachments.inherited.contains(&id);
+            let policy = self.needs_filter(&id, &place.0).then(|| self.wires.policy.clone());
+            if policy.is_some() {
+                self.attachments.filtering.insert(id.clone());
+            }
             self.attachments.work.spawn(async move {
+                if let Some(policy) = policy
+                    && let Err(error) = policy.enforce(&id).await
+                {
+                    let reason =
+                        format!("the task gets no network before its rules are enforced: {error}");
+                    return (id, Done::Attached(place, Err(reason)));
+                }
                 let result = match attachment(&id, &place) {
                     Some(attachment) => {
                         let attached = overlay.attach(attachment).await;
@@ -138,6 +151,25 @@ impl Runner {
         }
     }
 
+    /// Returns true if a task is about to get its first link at a place, and its service or its own labels have rules that refuse calls.
+    fn needs_filter(&self, id: &TaskId, place: &TaskLocator) -> bool {
+        let attached = self.attachments.attached.get(id).and_then(Option::as_ref);
+        if attached.is_some_and(|(there, _)| there == place)
+            || self.attachments.inherited.contains(id)
+        {
+            return false;
+        }
+        let service = self.node.state().tasks.get(id).and_then(|task| task.service.as_ref());
+        let declared = service.and_then(|service| self.node.snapshot().declaration(service));
+        let containers =
+            self.node.docker().into_iter().flat_map(|engine| &engine.wanted.containers);
+        let labelled = containers
+            .filter(|container| container.record.id == *id)
+            .flat_map(|container| [&container.record.rules, &container.swarm_rules]);
+        let mut all = labelled.chain(declared.map(|view| &view.service.rules)).flatten();
+        all.any(|rules| rules.restricts() && !rules.audit)
+    }
+
     pub(super) fn publish_arrivals(&mut self) {
         let Attachments { busy, failed, failure_counts, .. } = &mut self.attachments;
         let tasks = &self.node.state().tasks;
@@ -161,21 +193,27 @@ impl Runner {
         });
     }
 
-    /// Tells where the attached tasks are that no engine runs.
+    /// Tells where the tasks are that no engine runs, if they are attached or wait for their rules.
     pub(super) fn publish_other_tasks(&self) {
         let tasks = self.node.state().tasks.values();
-        let tasks = tasks.filter(|task| task.docker.is_none() && self.node.is_attached(&task.id));
+        let tasks = tasks.filter(|task| task.docker.is_none());
+        let tasks = tasks.filter(|task| {
+            self.node.is_attached(&task.id) || self.attachments.filtering.contains(&task.id)
+        });
         let now = tasks.filter_map(|task| Some((task.id.clone(), locate(&task.place)?))).collect();
         self.wires.sandboxes.set_other_tasks(now);
     }
 
     pub(super) fn done(&mut self, id: TaskId, done: Done) {
+        self.attachments.filtering.remove(&id);
         let result = match done {
             Done::Rested => {
                 self.attachments.busy.remove(&id);
                 return;
             }
             Done::Attached(place, Ok(())) => {
+                self.node
+                    .set_has_ipv6(&id, place.1.iter().any(|endpoint| !endpoint.ipv6.is_empty()));
                 self.attachments.attached.insert(id.clone(), Some(place));
                 self.attachments.incomplete.remove(&id);
                 self.attachments.failure_counts.remove(&id);

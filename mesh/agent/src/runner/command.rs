@@ -5,7 +5,7 @@ use std::{net::IpAddr, path::PathBuf};
 use anyhow::Context;
 use ipnetwork::Ipv4Network;
 use portolan_api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator};
-use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId, with_causes};
+use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId, TaskView, with_causes};
 use portolan_node::{DriverChange, Joined, origin::hash_of};
 use tokio::sync::oneshot;
 
@@ -26,8 +26,9 @@ pub(crate) enum Command {
     /// Adds a task. The answer is its ID, once it is attached.
     AddTask(AddTask, Reply<TaskId>),
     Attach(Attach, Reply<TaskId>),
-    RemoveTask(String, Reply<TaskId>),
-    DrainTask(String, Reply<TaskId>),
+    /// Both answer with the task as it was before.
+    RemoveTask(String, Reply<TaskView>),
+    DrainTask(String, Reply<TaskView>),
     SetDraining(bool, Reply<()>),
     SetCordoned(bool, Reply<()>),
     /// Sets the cluster's state of encryption, unless it is further already.
@@ -73,17 +74,17 @@ impl Runner {
             Command::Attach(attach, reply) => self.attach(attach, reply),
             Command::RemoveTask(name, reply) => {
                 let removed = self.change(|r| {
-                    let id = r.node.find_task(&name).map_err(one)?;
-                    r.node.end_task(&id).map_err(one)?;
-                    Ok(id)
+                    let view = r.node.find_task_view(&name).map_err(one)?;
+                    r.node.end_task(&view.task.id).map_err(one)?;
+                    Ok(view)
                 });
                 self.answer(reply, removed);
             }
             Command::DrainTask(name, reply) => {
                 let drained = self.change(|r| {
-                    let id = r.node.find_task(&name).map_err(one)?;
-                    r.node.drain_task(&id, base::now_ms()).map_err(one)?;
-                    Ok(id)
+                    let view = r.node.find_task_view(&name).map_err(one)?;
+                    r.node.drain_task(&view.task.id, base::now_ms()).map_err(one)?;
+                    Ok(view)
                 });
                 self.answer(reply, drained);
             }

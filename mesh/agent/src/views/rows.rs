@@ -195,7 +195,12 @@ impl Facts {
 
     /// Returns one task.
     pub(crate) fn task(&self, id: &TaskId) -> Option<TaskRow> {
-        self.cx.snapshot.tasks.get(id).map(|view| self.task_row(view, &self.images()))
+        self.cx.snapshot.tasks.get(id).map(|view| self.row_of(view))
+    }
+
+    /// Returns the row of a task that the snapshot need not have.
+    pub(crate) fn row_of(&self, view: &TaskView) -> TaskRow {
+        self.task_row(view, &self.images())
     }
 
     fn task_row(&self, view: &TaskView, images: &Images) -> TaskRow {

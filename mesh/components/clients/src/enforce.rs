@@ -21,10 +21,9 @@ use crate::{
     rest_after,
 };
 
-/// The interval at which a failure is retried, and a lost table noticed.
+/// The interval at which a failure is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The same without bans. Loading a saved ruleset may bring an old table back.
+/// The interval between two passes without bans.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest wait after `nft` has failed to load the block lists, perhaps for lack of memory.
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(1);
@@ -35,6 +34,8 @@ pub(crate) struct InPlanes {
     pub list: Arc<BanList>,
     /// The latest revision of the ledger whose block lists and exemptions the planes have confirmed.
     pub revision: u64,
+    /// The latest one that they have been sent with all its lists. They apply it before any later snapshot.
+    pub sent: u64,
 }
 
 /// Derives the planes' list, and keeps the parts whose inputs have not changed.
@@ -142,8 +143,17 @@ impl Clients {
         let before = Arc::clone(&self.in_planes.borrow().list);
         let list = compiler.compile(ledger, contents, spared).filter(|it| *it != *before);
         let list = list.map_or(before, Arc::new);
-        self.in_planes.send_modify(|it| it.list = Arc::clone(&list));
         self.forwarding.plane.set_bans(Arc::clone(&list));
+        let mut lists = ledger.lists().into_iter();
+        let has_all = lists.all(|(name, version)| {
+            contents.held.get(name).is_some_and(|held| held.hash == version.hash)
+        });
+        self.in_planes.send_modify(|planes| {
+            planes.list = Arc::clone(&list);
+            if has_all {
+                planes.sent = ledger.revision;
+            }
+        });
         list
     }
 
@@ -173,7 +183,7 @@ impl Clients {
     /// Updates a table. Returns `None` until the node's links and ports are known, and the table of an earlier agent stays.
     fn filter(&self, filter: &mut Filter, banned: Banned) -> Option<Result<(), String>> {
         let scope = if banned.is_empty() { Scope::default() } else { self.scope()? };
-        Some(block_in_place(|| filter.apply(banned, scope, monotonic_ms())))
+        Some(block_in_place(|| filter.apply(banned, scope)))
     }
 
     fn scope(&self) -> Option<Scope> {
@@ -192,7 +202,12 @@ impl Clients {
 
 impl Compiler {
     /// Returns the list for the planes, or `None` if no input has changed since the last call.
-    fn compile(&mut self, ledger: &Ledger, contents: &Contents, spared: Spared) -> Option<BanList> {
+    pub(crate) fn compile(
+        &mut self,
+        ledger: &Ledger,
+        contents: &Contents,
+        spared: Spared,
+    ) -> Option<BanList> {
         let versions = ledger.lists().into_iter();
         let held: Vec<_> = versions
             .filter_map(|(name, it)| Some((contents.held.get(name)?, it.is_forced)))

@@ -31,6 +31,15 @@ pub(crate) struct Spared {
 }
 
 impl Spared {
+    /// Returns the addresses that the last agent has spared.
+    pub(crate) fn stored(ledger: &Ledger) -> Self {
+        Self {
+            own: ledger.own.exempt.iter().copied().collect(),
+            exemptions: ledger.exemptions().map(|exemption| exemption.range).collect(),
+            networks: ledger.own.networks.iter().copied().collect(),
+        }
+    }
+
     /// Returns the addresses that are never banned.
     pub(crate) fn exempt(&self) -> Addresses {
         self.own.or(&self.exemptions)

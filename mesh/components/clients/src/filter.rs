@@ -6,8 +6,9 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, sync::Arc};
 
+use base::monotonic_ms;
 use entrances::PortMatch;
-use portolan_netfilter::{BLOCK_LISTS_TABLE, Table, list};
+use portolan_netfilter::{BLOCK_LISTS_TABLE, Desired, Patch, Table, list};
 use portolan_plane::{BanList, Clients as Addresses};
 
 use crate::ledger::NEVER;
@@ -49,40 +50,41 @@ type Element = ([IpAddr; 2], u64);
 pub(crate) struct Filter {
     name: &'static str,
     table: Table,
-    applied: Option<(Banned, Scope)>,
+    applied: Option<Arc<(Banned, Scope)>>,
 }
 
 impl Filter {
-    pub(crate) const fn for_bans() -> Self {
+    pub(crate) fn for_bans() -> Self {
         Self { name: BANS_TABLE, table: Table::new(&[BANS_TABLE]), applied: None }
     }
 
-    pub(crate) const fn for_lists() -> Self {
+    pub(crate) fn for_lists() -> Self {
         Self { name: BLOCK_LISTS_TABLE, table: Table::new(&[BLOCK_LISTS_TABLE]), applied: None }
     }
 
-    pub(crate) fn remove(mut self) -> Result<(), String> {
+    pub(crate) fn remove(self) -> Result<(), String> {
         self.table.remove().map_err(|error| error.to_string())
     }
 
-    /// Writes what has changed, or the whole table if another program has removed it.
-    pub(crate) fn apply(&mut self, banned: Banned, scope: Scope, now: u64) -> Result<(), String> {
-        let wanted = (banned, scope);
-        let known = self.applied.take().filter(|_| !self.table.is_lost());
-        if known.as_ref() != Some(&wanted) {
-            let change = known.and_then(|known| self.change(&known, &wanted, now));
-            if change.is_none_or(|script| !script.is_empty() && self.table.change(&script).is_err())
-            {
-                self.table.replace(&self.definition(&wanted, now)).map_err(|error| {
-                    format!("cannot apply the bans to the ports that Docker serves: {error}")
-                })?;
-            }
+    /// Writes what has changed. Also fails while the table is not in force.
+    pub(crate) fn apply(&mut self, banned: Banned, scope: Scope) -> Result<(), String> {
+        let wanted = Arc::new((banned, scope));
+        if self.applied.as_ref() != Some(&wanted) {
+            let patch =
+                self.applied.take().and_then(|known| self.change(&known, &wanted, monotonic_ms()));
+            let name = self.name;
+            let contents = Arc::clone(&wanted);
+            let desired =
+                Desired::replacing(move || Self::definition(name, &contents, monotonic_ms()));
+            self.table.write(desired, patch.map(Patch::Script)).map_err(|error| {
+                format!("cannot apply the bans to the ports that Docker serves: {error}")
+            })?;
         }
         self.applied = Some(wanted);
-        Ok(())
+        self.table.failure().map_or(Ok(()), Err)
     }
 
-    fn definition(&self, (banned, scope): &(Banned, Scope), now: u64) -> String {
+    fn definition(table: &str, (banned, scope): &(Banned, Scope), now: u64) -> String {
         if banned.is_empty() || scope.is_empty() {
             return String::new();
         }
@@ -97,8 +99,7 @@ impl Filter {
             let _ = writeln!(sets, "set {name} {{ typeof {ip} saddr; flags {flags};{elements} }}");
         }
         format!(
-            "table {} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}\n{}}}\n",
-            self.name,
+            "table {table} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}\n{}}}\n",
             scope.chains()
         )
     }

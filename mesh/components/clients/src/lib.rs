@@ -16,6 +16,7 @@ mod lists;
 mod refusals;
 mod report;
 mod settings;
+mod start;
 mod store;
 mod sync;
 #[cfg(test)]
@@ -24,7 +25,6 @@ mod top;
 mod witnesses;
 
 use std::{
-    hash::{BuildHasher, RandomState},
     net::IpAddr,
     path::Path,
     sync::{Arc, Mutex},
@@ -40,7 +40,7 @@ use portolan_gossip::Member;
 use portolan_model::{NodeId, Roles};
 use tokio::sync::watch;
 
-use enforce::{Compiler, InPlanes};
+use enforce::InPlanes;
 use filter::Filter;
 use ledger::Ledger;
 use lists::Contents;
@@ -51,6 +51,7 @@ pub use ledger::Digest;
 pub use lists::BlockListRequest;
 pub use refusals::BanRefusal;
 pub use report::{METRICS, Status};
+pub use start::{CatchUp, SavedBans};
 pub use sync::DIGEST_KEY;
 pub use top::TopRequest;
 
@@ -70,25 +71,22 @@ pub struct Clients {
     status: watch::Sender<Status>,
     digest: watch::Sender<Digest>,
     witnesses: Arc<Mutex<Witnesses>>,
+    has_caught_up: watch::Sender<bool>,
     started: Instant,
 }
 
 impl Clients {
-    /// Reads the stored bans, and adds the component's tasks. `boot` changes when the machine boots.
+    /// Adds the component's tasks.
     pub fn new(
         inputs: &Inputs,
         peers: &Peers,
         forwarding: &Forwarding,
         entrances: &Entrances,
-        boot: Option<u32>,
+        saved: SavedBans,
         tasks: &mut Tasks,
     ) -> Self {
-        let state_dir = &inputs.config.state_dir;
-        // The keys of this hasher are random.
-        let mut ledger = Ledger::new(RandomState::new().hash_one(base::now_ms()));
-        let lost = store::load(state_dir, &mut ledger, store::Clocks::read(boot)).err();
+        let SavedBans { boot, ledger, contents, lost, mut compiler, list } = saved;
         let status = Status { lost, ..Status::default() };
-        let contents = Contents::load(state_dir, &ledger);
         let clients = Self {
             inputs: inputs.clone(),
             peers: peers.clone(),
@@ -97,20 +95,26 @@ impl Clients {
             digest: watch::Sender::new(ledger.digest()),
             ledger: watch::Sender::new(ledger.clone()),
             contents: watch::Sender::new(contents.clone()),
-            in_planes: watch::Sender::default(),
+            in_planes: watch::Sender::new(InPlanes { list, ..InPlanes::default() }),
+            has_caught_up: watch::Sender::new(false),
             status: watch::Sender::new(status),
             witnesses: Arc::default(),
             started: Instant::now(),
         };
-        // The relay must have the bans before it opens a port.
-        let mut compiler = Compiler::default();
+        // The fast path must have the bans before it takes a port.
         clients.update_planes(&mut compiler, &ledger, &contents);
         tasks.add_endless(TASK, clients.clone().enforce(compiler));
         tasks.add_endless(TASK, clients.clone().filter_lists());
         tasks.add_endless(TASK, clients.clone().follow_lists());
         tasks.add_endless(TASK, clients.clone().save(boot));
         tasks.add_endless(TASK, clients.clone().follow_members());
+        tasks.add_endless(TASK, clients.clone().catch_up(clients.ledger().revision));
         clients
+    }
+
+    /// Returns the wait for the cluster's bans.
+    pub fn catching_up(&self) -> CatchUp {
+        CatchUp(self.has_caught_up.subscribe())
     }
 
     /// Returns the value that the node has to publish under [`DIGEST_KEY`].

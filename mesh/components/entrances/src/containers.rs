@@ -186,7 +186,5 @@ fn owner(sandbox: &Sandbox, snapshot: &Snapshot) -> Owner {
 }
 
 fn service(sandbox: &Sandbox, snapshot: &Snapshot) -> Option<ServiceId> {
-    let task = snapshot.tasks.get(&sandbox.id).filter(|it| it.node == snapshot.me);
-    let of_task = task.and_then(|it| it.task.service.clone());
-    of_task.or_else(|| sandbox.record.as_ref()?.service.clone())
+    sandbox.record_in(snapshot).service
 }

@@ -85,7 +85,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    pub(crate) const fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { table: Table::new(&[TABLE]), applied: None, state: FilterState::Current }
     }
 
@@ -93,17 +93,17 @@ impl Filter {
         Self::new().table.remove().map_err(|error| error.to_string())
     }
 
-    /// Writes the table if the rules have changed, or if another program has removed it. Blocks.
+    /// Writes the table if the rules have changed. Blocks.
     pub(crate) fn apply(&mut self, rules: Rules, is_synced: bool) {
-        if self.applied.is_none() && !is_synced && self.table.exists() {
+        if self.applied.is_none() && !is_synced && self.table.is_in_force() != Ok(false) {
             self.state = FilterState::Inherited;
             return;
         }
-        if self.applied.as_ref() == Some(&rules) && !self.needs_repair() {
+        if self.applied.as_ref() == Some(&rules) && !self.needs_update() {
             return;
         }
         let state = match self.table.replace(&rules.script()) {
-            Ok(()) => FilterState::Current,
+            Ok(()) => self.table.failure().map_or(FilterState::Current, FilterState::Failed),
             Err(error) => FilterState::Failed(format!(
                 "cannot apply the restrictions of services to the ports that Docker serves, so these may be open to all clients: {error}"
             )),
@@ -121,8 +121,9 @@ impl Filter {
         self.state != FilterState::Current || self.applied.as_ref().is_some_and(|it| !it.is_empty())
     }
 
-    pub(crate) fn needs_repair(&mut self) -> bool {
-        self.state != FilterState::Current || self.table.is_lost()
+    /// Returns true if [`Self::apply`] may change the state although the rules are the same.
+    pub(crate) fn needs_update(&self) -> bool {
+        self.state != FilterState::Current || self.table.failure().is_some()
     }
 }
 

@@ -41,10 +41,8 @@ pub use verdict::BanStatus;
 pub const TASK: &str = "the entrances";
 /// The file in the state directory with the ports that the engine publishes.
 const FILE: &str = "ports.json";
-/// The interval at which a failure is retried, and a lost table noticed.
+/// The interval at which a failed write is retried, and a failed restoration is reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same without rules. Loading a saved ruleset may bring an old table back.
-const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handle to this component.
 #[derive(Debug, Clone)]
@@ -191,9 +189,9 @@ impl Follower {
                 changed = self.inputs.snapshots.changed() => return changed,
                 changed = self.inventory.changed() => return changed,
                 changed = self.planes.changed() => return changed,
-                () = sleep(if has_timers { CHECK_INTERVAL } else { IDLE_INTERVAL }) => {}
+                () = sleep(CHECK_INTERVAL), if has_timers => {}
             }
-            if is_starting || self.filter.needs_repair() || self.containers.has_ended() {
+            if is_starting || self.filter.needs_update() || self.containers.has_ended() {
                 return Ok(());
             }
         }

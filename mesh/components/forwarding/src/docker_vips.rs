@@ -5,6 +5,7 @@
 mod backends;
 mod connected;
 mod limits;
+mod timed;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use portolan_api::Problem;
 use portolan_config::VipChoice;
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Snapshot, with_causes};
-use portolan_overlay::{ipvs_tables, is_docker_balancer, visible_netns};
+use portolan_overlay::{IpvsTable, ipvs_tables, is_docker_balancer, visible_netns};
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
@@ -32,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use crate::ipvs::has_ipvs;
 use backends::{Balancers, Peers};
 use connected::Redirects;
+use timed::TimedReader;
 
 /// The name of the task that serves Docker's virtual addresses.
 pub const TASK: &str = "Docker's virtual addresses";
@@ -46,6 +48,8 @@ const IPVS_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the programs rely on those tables. A task leaves them two seconds before its stop signal.
 const LEASE_DURATION: Duration = Duration::from_millis(1500);
+/// The time after which a reading of those tables counts as hung.
+const IPVS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which Docker's ways to other nodes are read while a task lacks one.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The wait before another attempt to load the programs after the kernel has refused them.
@@ -183,6 +187,7 @@ struct Server {
     unleased: Vips,
     /// The tables of IPVS, or `None` if the kernel has no IPVS.
     ipvs: Option<Balancers>,
+    ipvs_reader: TimedReader<Vec<(Balancer, io::Result<IpvsTable>)>>,
     /// The reason why one of the tables could not be read.
     ipvs_failure: Option<String>,
     /// The time at which the tables were read.
@@ -204,6 +209,7 @@ enum Seen {
 }
 
 type Containers = BTreeMap<PathBuf, BTreeSet<DockerOverlay>>;
+type Balancer = (DockerOverlay, PathBuf);
 type Vips = BTreeSet<(DockerOverlay, Ipv4Addr)>;
 type Programmed = (VipTasks, BTreeMap<u64, BTreeSet<DockerOverlay>>, Vips);
 
@@ -223,6 +229,7 @@ impl Server {
             redirects: Redirects::default(),
             unleased: Vips::new(),
             ipvs: None,
+            ipvs_reader: TimedReader::new(),
             ipvs_failure: None,
             read_at: Instant::now(),
             has_lease: false,
@@ -258,13 +265,21 @@ impl Server {
             return true;
         };
         let balancers = containers.iter().filter(|(netns, _)| is_docker_balancer(netns));
-        let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.as_path())));
+        let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.clone())));
         // Each service costs a netlink request, so the networks that are left to IPVS are not read.
         let balancers = balancers.filter(|(overlay, _)| {
             self.choice != VipChoice::Auto || self.unleased.iter().any(|(it, _)| it == overlay)
         });
         let (mut now, mut failure) = (Balancers::new(), None);
-        for ((overlay, netns), table) in ipvs_tables(balancers.map(|it| (it, it.1)).collect()) {
+        let balancers: Vec<Balancer> = balancers.collect();
+        let request = move || {
+            ipvs_tables(balancers.iter().map(|balancer| (balancer.clone(), &*balancer.1)).collect())
+        };
+        let read = self.ipvs_reader.read(IPVS_TIMEOUT, request).unwrap_or_else(|error| {
+            failure = Some(error.to_string());
+            Vec::new()
+        });
+        for ((overlay, netns), table) in read {
             match table {
                 Ok(table) => drop(now.insert(overlay, table)),
                 Err(error) => {

@@ -16,8 +16,8 @@ use portolan_ebpf::{EbpfPlane, Intake, Verdicts};
 use portolan_firewall::{Clients, Family, Verdict};
 use portolan_model::{INGRESS_NETWORK, Protocol, Snapshot, with_causes};
 use portolan_netfilter::Table;
-use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows};
-use portolan_plane::{DataPlane, Frontend, FrontendAddress, Planes};
+use portolan_overlay::{NodeNetwork, Tracker, forget_udp_flows, forget_unanswered_flows};
+use portolan_plane::{DataPlane, Frontend, FrontendAddress, Hold, Planes};
 use socket2::{Domain, Socket, Type};
 
 use crate::fast_path::RENEWAL_INTERVAL;
@@ -27,13 +27,15 @@ use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
 #[derive(Debug)]
 pub(crate) struct Gate {
     table: Table,
-    /// The rules that this agent has programmed, unless another program has removed them.
+    /// The rules that this agent has programmed.
     applied: Option<Rules>,
     /// True if the table has existed, or `None` until the agent has looked. It stays even if no port needs it, because open
     /// flows need the kernel's translation.
     is_open: Option<bool>,
     /// The UDP ports whose flows may pass the gate.
     udp: BTreeSet<Frontend>,
+    /// The TCP ports whose new connections pass it, each with true if those of IPv6 do.
+    tcp: BTreeMap<Frontend, bool>,
     renewed: Option<Instant>,
     problem: Option<String>,
     /// The reason why the last open flows could not be moved to the gate.
@@ -70,6 +72,7 @@ impl Gate {
             applied: None,
             is_open: None,
             udp: BTreeSet::new(),
+            tcp: BTreeMap::new(),
             renewed: None,
             problem: None,
             untracked: None,
@@ -161,6 +164,7 @@ impl Gate {
             let ports: BTreeSet<u16> = gone.iter().map(|frontend| frontend.port).collect();
             forget(&links.ranges, |port| ports.contains(&port));
         }
+        self.release_handshakes(planes, &frontends, &links.ranges);
         self.problem = done.err().map(|error| {
             format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4")
         });
@@ -168,6 +172,40 @@ impl Gate {
         let has_clients =
             cards.any(|interface| interface.forwards_ipv4 && !interface.has_containers);
         if self.applied.is_some() && has_clients { frontends } else { BTreeSet::new() }
+    }
+
+    /// Lets the relay have the clients whose SYN went to the gate when the fast path had just stopped taking them. Connection
+    /// tracking would send each repetition there too. `gated` are the frontends in the present rules.
+    fn release_handshakes<R: DataPlane>(
+        &mut self,
+        planes: &Planes<R, EbpfPlane>,
+        gated: &BTreeSet<Frontend>,
+        ranges: &BTreeSet<IpNetwork>,
+    ) {
+        let specs = planes.desired_state();
+        let tcp = gated.iter().filter(|frontend| frontend.protocol == Protocol::Tcp);
+        let tcp = tcp.filter_map(|frontend| {
+            Some((frontend.clone(), specs.get(frontend)?.has_ipv6_backends()))
+        });
+        // Each port with true if it has lost its IPv4 clients too.
+        let mut lost = BTreeMap::new();
+        for (frontend, had_ipv6) in std::mem::replace(&mut self.tcp, tcp.collect()) {
+            let is_held =
+                specs.get(&frontend).is_some_and(|spec| matches!(spec.policy.hold, Hold::Until(_)));
+            let has_ipv6 = self.tcp.get(&frontend);
+            if !is_held && has_ipv6.is_none_or(|has_ipv6| had_ipv6 && !has_ipv6) {
+                lost.insert(frontend.port, has_ipv6.is_none());
+            }
+        }
+        let is_lost = |to: SocketAddr| {
+            lost.get(&to.port()).is_some_and(|is_whole| *is_whole || to.is_ipv6())
+                && ranges.iter().any(|range| range.contains(to.ip()))
+        };
+        if !lost.is_empty()
+            && let Err(error) = forget_unanswered_flows(is_lost)
+        {
+            tracing::warn!(%error, "clients that were just connecting through the gate get no answer");
+        }
     }
 
     /// Takes over the open flows that the last sweep has found, whose clients the kernel has to judge now. Returns true if
@@ -183,11 +221,6 @@ impl Gate {
             format!("new rules of the firewall do not reach some open connections, which cannot take the gate: {error}; check that the kernel has the module nf_conntrack_netlink, or restart the service's tasks")
         });
         has_flows && std::mem::replace(&mut self.untracked, untracked) != self.untracked
-    }
-
-    /// Checks that the table still exists. Call this when the node's rules have changed, before [`Self::update`].
-    pub(crate) fn check(&mut self) {
-        self.applied.take_if(|_| self.table.is_lost());
     }
 
     /// Renews the lease of the rules if that is due. Call this at least every second.
@@ -248,11 +281,10 @@ pub fn clean() -> Result<(), String> {
 
 /// Ends the lease of the rules, so that Swarm's mesh and other listeners get new flows.
 pub(crate) fn end_lease() -> Result<(), String> {
-    let mut table = Table::new(&[TABLE]);
-    if !table.exists() {
+    if !Table::new(&[TABLE]).exists() {
         return Ok(());
     }
-    let ended = table.change(&format!("flush set {TABLE} lease\n"));
+    let ended = portolan_netfilter::apply(&format!("flush set {TABLE} lease\n"));
     ended.map_err(|error| format!("cannot change the table {TABLE}: {error}"))
 }
 

@@ -389,8 +389,8 @@ impl Worker {
             reason: with_causes(&it.error),
         });
         let before = std::mem::replace(&mut self.failures, worded.collect());
-        log_changes(&before, &self.failures);
         let encryption = self.follow_encryption(&snapshot, &failures);
+        log_changes(&before, &self.failures);
         self.status.send_modify(|status| {
             status.encryption = encryption;
             status.programmed = failures.iter().all(|failure| !vital.contains(&failure.subject));
@@ -410,13 +410,22 @@ impl Worker {
         status.flaw = flaw.map(|failure| (setting, with_causes(&failure.error)));
         // The programs of an earlier agent stay until the setting is certain.
         if snapshot.synced {
-            self.guarded = self.interfaces();
             // Do not call `observe` here: it would tell the fast path that packets have no stamps, so unencrypted ones would pass.
-            if self.status.borrow().node_network.is_none()
-                && let Ok(node) = self.overlay.node_network()
-            {
-                self.guarded = node.cards.into_keys().collect();
-            }
+            let is_observed = self.status.borrow().node_network.is_some();
+            let interfaces = if is_observed {
+                Ok(self.interfaces())
+            } else {
+                self.overlay.node_network().map(|node| node.cards.into_keys().collect())
+            };
+            self.guarded = match interfaces {
+                Ok(interfaces) => interfaces,
+                // With no interfaces, the programs of an earlier agent would be detached. The failure causes another pass.
+                Err(error) => {
+                    let reason = with_causes(&error);
+                    self.failures.push(OverlayFailure { subject: Subject::Part("links"), reason });
+                    return status;
+                }
+            };
             status.no_stamps = self.stamps.follow(snapshot, &mut self.overlay, &self.guarded).err();
             if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
                 status.applied = setting;

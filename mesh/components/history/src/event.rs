@@ -36,6 +36,7 @@ pub enum Kind {
     AddressMoved,
     BansChanged,
     WorkersChanged,
+    TableRestored,
 }
 
 impl Kind {

@@ -9,7 +9,7 @@ use base::cache;
 use portolan_config::Config;
 use portolan_docker::EngineError;
 use portolan_model::with_causes;
-use portolan_overlay::{NetnsRef, UdpRedirects};
+use portolan_overlay::NetnsRef;
 use sandboxes::{DockerNamespaces, NetnsError};
 
 /// The file in the state directory that lists the namespaces with filters. No engine knows those of `portolan task add`.
@@ -59,10 +59,7 @@ fn remove_tables(namespaces: impl IntoIterator<Item = PathBuf>) -> Result<(), St
     let mut done = Ok(());
     for path in namespaces {
         let removed = match sandboxes::enter(&NetnsRef::Path(path.clone())) {
-            Ok(inside) => inside
-                .remove_policy()
-                .and(inside.set_udp_redirects(&UdpRedirects::new()))
-                .map_err(|error| error.to_string()),
+            Ok(inside) => inside.remove_tables().map_err(|error| error.to_string()),
             Err(NetnsError::Ended | NetnsError::HostNetwork) => Ok(()),
             Err(NetnsError::Failed(reason)) => Err(reason),
         };

@@ -10,10 +10,11 @@ use std::{
 };
 
 use portolan_model::{Directory, Scope, Snapshot, TaskId};
-use sandboxes::{Inventory, Netns, Sandbox};
+use sandboxes::{Inventory, Netns, NetnsError, Sandbox};
 use tokio::time::Instant;
 
 use crate::{
+    early::EarlyConnections,
     filter::{Filter, Installed},
     findings::{self, Findings},
     kernel::{Contents, FilterOrigin, Kernel},
@@ -22,7 +23,7 @@ use crate::{
     status::{Enforcement, Obstacle, Status},
 };
 
-/// The interval at which lost filters are found, and failed ones are tried again.
+/// The interval at which the filters of an earlier agent are checked, and failed ones are tried again.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval of the search for sandboxes that route packets.
 pub(crate) const ROUTER_INTERVAL: Duration = Duration::from_mins(1);
@@ -32,6 +33,7 @@ pub(crate) struct Enforcer {
     pub(crate) memory: Memory,
     filters: BTreeMap<TaskId, Filter>,
     findings: Findings,
+    early: EarlyConnections,
     routers: BTreeSet<TaskId>,
     check_at: Instant,
     find_routers_at: Option<Instant>,
@@ -43,6 +45,7 @@ impl Enforcer {
             memory,
             filters: BTreeMap::new(),
             findings: Findings::default(),
+            early: EarlyConnections::default(),
             routers: BTreeSet::new(),
             check_at: now + CHECK_INTERVAL,
             find_routers_at: None,
@@ -52,7 +55,10 @@ impl Enforcer {
     /// Returns the time of the next step if no input changes. A node in a cluster without rules needs none.
     pub(crate) fn next_check(&self) -> Option<Instant> {
         let check_at = self.filters.values().any(needs_checks).then_some(self.check_at);
-        [check_at, self.find_routers_at, self.findings.next_due].into_iter().flatten().min()
+        [check_at, self.find_routers_at, self.findings.next_due, self.early.next_due()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Checks the filters while no input has changed. Returns true if a [step](Self::step) has to follow.
@@ -65,7 +71,7 @@ impl Enforcer {
         let before = self.filters.clone();
         self.read_filters(kernel, inventory, now);
         self.filters != before
-            || [self.find_routers_at, self.findings.next_due]
+            || [self.find_routers_at, self.findings.next_due, self.early.next_due()]
                 .into_iter()
                 .flatten()
                 .any(|at| at <= now)
@@ -83,6 +89,7 @@ impl Enforcer {
         self.find_routers(kernel, snapshot, inventory, now);
         let (completed, all) = self.resolve(snapshot, inventory);
         let directory = LazyCell::new(|| Directory::of(&completed));
+        self.early.follow(&all, &self.filters, snapshot.synced);
         let mut changed = Vec::new();
         for (id, filter) in &mut self.filters {
             let Some(it) = all.get(id).filter(|it| may_change(filter, it, snapshot, inventory))
@@ -96,6 +103,21 @@ impl Enforcer {
             }
         }
         program(kernel, changed);
+        for (id, sandbox) in all.iter().filter(|_| snapshot.synced) {
+            let filter = self.filters.get(id);
+            let container = sandbox.workload.name();
+            match self.early.judge(kernel, sandbox, filter, || &*directory, now) {
+                Ok(0) | Err(NetnsError::Ended) => {}
+                Ok(connections) => tracing::info!(
+                    container,
+                    connections,
+                    "aborted forbidden connections from before the container's rules"
+                ),
+                Err(error) => {
+                    tracing::warn!(container, %error, "forbidden connections from before the container's rules may stay open");
+                }
+            }
+        }
 
         let (mut status, mut found) =
             (Status { routers: self.routers.clone(), ..Status::default() }, Vec::new());
@@ -190,10 +212,9 @@ impl Enforcer {
                 Resolved::new(snapshot, &completed, sandbox, &record, origin(sandbox)),
             );
             // The runner publishes the node's own containers only after the engine has listed all of them.
-            if let Some(record) = &sandbox.record {
-                completed
-                    .containers
-                    .insert((record.id.clone(), snapshot.me), Arc::new(record.clone()));
+            if sandbox.record.is_some() {
+                let record = sandbox.record_in(snapshot);
+                completed.containers.insert((record.id.clone(), snapshot.me), Arc::new(record));
             }
         }
         (completed, all)
@@ -209,8 +230,9 @@ fn netns(sandbox: &Sandbox) -> Result<&Netns, Obstacle> {
     }
 }
 
+/// The component `tables` keeps the filters that this agent has written.
 const fn needs_checks(filter: &Filter) -> bool {
-    filter.exists() || filter.failure.is_some()
+    matches!(filter.installed, Installed::Adopted(_)) || filter.failure.is_some()
 }
 
 /// Returns false if a filter must stay as it is, because this node knows too little. A missing filter is always added.
@@ -229,9 +251,8 @@ fn may_change(filter: &Filter, it: &Resolved, snapshot: &Snapshot, inventory: &I
         // The next check clears the failure.
         _ if filter.failure.is_some() => false,
         Installed::Unknown => false,
-        Installed::Absent => true,
         _ if it.workload.rules.is_none() => may_remove,
-        Installed::Own(_) => true,
+        Installed::Absent | Installed::Own(_) => true,
         Installed::Adopted(origin) => {
             snapshot.synced && !is_cut_off && (origin.is_some() || !it.is_unknown())
         }

@@ -23,7 +23,8 @@ pub(crate) struct Filter {
     pub installed: Installed,
     /// The error of the last operation.
     pub failure: Option<NetnsError>,
-    /// True if the last write has failed. It may have taken effect nevertheless, so the next one replaces the whole filter.
+    /// True if the last write has failed, or another program has changed the filter. Any part of it may exist, so the next write
+    /// replaces or removes all of it.
     is_dirty: bool,
 }
 
@@ -46,6 +47,7 @@ impl Filter {
 
     /// Finds the filter of an earlier agent, or notices the loss of a known one.
     pub(crate) fn check(&mut self, kernel: &impl Kernel) {
+        let has_existed = self.exists();
         let read = || {
             Ok(if !kernel.has_filter(&self.netns)? {
                 Installed::Absent
@@ -56,13 +58,14 @@ impl Filter {
             })
         };
         self.failure = read().map(|now| self.installed = now).err();
+        self.is_dirty |= has_existed && !self.exists();
     }
 
     /// Returns true if [`Self::program`] would change nothing.
     pub(crate) fn has(&self, contents: Option<&Contents>) -> bool {
         match &self.installed {
             Installed::Own(own) => !self.is_dirty && Some(&**own) == contents,
-            other => contents.is_none() && *other == Installed::Absent,
+            other => !self.is_dirty && contents.is_none() && *other == Installed::Absent,
         }
     }
 

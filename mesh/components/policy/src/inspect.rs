@@ -101,12 +101,10 @@ impl FiltersRequest {
             Err(Obstacle::Netns(NetnsError::Failed(why))) => FilterState::Unknown(why.clone()),
             Err(why) => open(why.to_string()),
             Ok((_, Err(why))) => FilterState::Unknown(why.to_string()),
-            Ok((filter, Ok(false))) => open(
-                filter
-                    .failure
-                    .as_ref()
-                    .map_or_else(|| "its packet filter is missing".to_owned(), ToString::to_string),
-            ),
+            Ok((filter, Ok(false))) => open(filter.failure.as_ref().map_or_else(
+                || "its packet filter is missing or was changed".to_owned(),
+                ToString::to_string,
+            )),
             Ok(_) if it.is_unknown && it.network.subnets.iter().any(|it| it.is_ingress) => {
                 FilterState::Unknown("its node does not know which ports are published".to_owned())
             }

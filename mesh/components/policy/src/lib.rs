@@ -5,6 +5,7 @@
 //! filters. The meaning of rules is in `portolan_model`, because the relay applies them too.
 
 mod clean;
+mod early;
 mod enforcer;
 mod explain;
 mod filter;
@@ -18,17 +19,17 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use base::{Inputs, Tasks, cache, publish};
 use peers::{Peers, fan_out};
 use portolan_api::CallVerdict;
-use portolan_model::{Directory, NodeId, Snapshot};
-use sandboxes::{Inventory, Sandboxes};
+use portolan_model::{Directory, NodeId, Snapshot, TaskId};
+use sandboxes::{Inventory, NetnsError, Sandboxes};
 use tokio::{
-    sync::watch,
+    sync::{mpsc, oneshot, watch},
     task::block_in_place,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep_until, timeout},
 };
 
 pub use clean::{clean, clean_engine};
@@ -38,11 +39,14 @@ pub use status::Status;
 
 use enforcer::Enforcer;
 use explain::Calls;
-use kernel::Nftables;
+use kernel::{Kernel, Nftables};
 use memory::Memory;
+use status::Obstacle;
 
 /// The name of the component's tasks.
 pub const TASK: &str = "the rules";
+/// The time for which a new task waits until the inventory has its namespace.
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The handle to this component.
 #[derive(Clone)]
@@ -52,6 +56,10 @@ pub struct Policy {
     namespaces: watch::Receiver<BTreeSet<PathBuf>>,
     inputs: Inputs,
     peers: Peers,
+    inventory: watch::Receiver<Inventory>,
+    kernel: Arc<Nftables>,
+    /// Asks for a step of the enforcer with the latest inputs.
+    steps: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 /// The channels into which the enforcer's task writes.
@@ -71,11 +79,62 @@ impl Policy {
         tasks.add_endless(TASK, writer);
         let filtered = namespaces.subscribe();
         let outputs = Outputs { status: sender, memory, namespaces };
+        let kernel = Arc::new(Nftables::default());
+        let (steps, requests) = mpsc::channel(64);
+        let inventory = sandboxes.inventory.clone();
         tasks.add_endless(
             TASK,
-            follow(remembered, inputs.snapshots.clone(), sandboxes.inventory.clone(), outputs),
+            follow(
+                Arc::clone(&kernel),
+                remembered,
+                inputs.snapshots.clone(),
+                inventory.clone(),
+                requests,
+                outputs,
+            ),
         );
-        Self { status, namespaces: filtered, inputs: inputs.clone(), peers: peers.clone() }
+        Self {
+            status,
+            namespaces: filtered,
+            inputs: inputs.clone(),
+            peers: peers.clone(),
+            inventory,
+            kernel,
+            steps,
+        }
+    }
+
+    /// Waits until the rules of the present snapshot hold in a task's namespace, so that the task may get its links. A task
+    /// that can never have a filter passes, and [`problems()`] names it.
+    ///
+    /// # Errors
+    /// Returns the reason why the task has no filter.
+    pub async fn enforce(&self, task: &TaskId) -> Result<(), NetnsError> {
+        let failed = |reason: &str| NetnsError::Failed(reason.to_owned());
+        let mut inventory = self.inventory.clone();
+        let found = inventory.wait_for(|inventory| inventory.sandbox_of(task).is_some());
+        let sandbox = match timeout(INVENTORY_TIMEOUT, found).await {
+            Ok(Ok(inventory)) => inventory.sandbox_of(task).map(|sandbox| sandbox.id.clone()),
+            _ => None,
+        };
+        let sandbox = sandbox.ok_or_else(|| failed("its network namespace is not known"))?;
+
+        let (done, stepped) = oneshot::channel();
+        if self.steps.send(done).await.is_err() || stepped.await.is_err() {
+            return Err(failed("the agent is ending"));
+        }
+        let status = Arc::clone(&self.status.borrow());
+        let enforcement = status.sandboxes.get(&sandbox).ok_or(NetnsError::Ended)?;
+        match &enforcement.filter {
+            _ if enforcement.rules.is_none() => Ok(()),
+            Err(Obstacle::OwnKernel | Obstacle::Netns(NetnsError::HostNetwork)) => Ok(()),
+            Err(Obstacle::Netns(error)) => Err(error.clone()),
+            Ok(filter) => match &filter.failure {
+                Some(error) => Err(error.clone()),
+                None if block_in_place(|| self.kernel.has_filter(&filter.netns))? => Ok(()),
+                None => Err(failed("its packet filter is missing or was changed")),
+            },
+        }
     }
 
     /// Returns the namespaces that may have a filter, for [`clean()`]. The list on disk may lack the latest.
@@ -86,7 +145,7 @@ impl Policy {
     /// Answers for this node's filters. `serves_vips` is false if the agent fails to serve Docker's virtual addresses.
     pub fn inspect(&self, request: &FiltersRequest, serves_vips: bool) -> NodeFilters {
         let status = Arc::clone(&self.status.borrow());
-        block_in_place(|| request.answer(&Nftables, &status, serves_vips))
+        block_in_place(|| request.answer(&*self.kernel, &status, serves_vips))
     }
 
     /// Judges the calls of a caller to `DESTINATION:PORT`, with the help of their nodes.
@@ -148,20 +207,24 @@ impl Policy {
 }
 
 async fn follow(
+    kernel: Arc<Nftables>,
     memory: Memory,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     mut inventories: watch::Receiver<Inventory>,
+    mut requests: mpsc::Receiver<oneshot::Sender<()>>,
     outputs: Outputs,
 ) {
     let mut enforcer = Enforcer::new(memory, Instant::now());
     loop {
         let check_at = enforcer.next_check();
+        let mut waiting = Vec::new();
         let changed = tokio::select! {
+            1.. = requests.recv_many(&mut waiting, usize::MAX) => Ok(()),
             changed = snapshots.changed() => changed,
             changed = inventories.changed() => changed,
             () = sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => {
                 let inventory = inventories.borrow().clone();
-                if !block_in_place(|| enforcer.check(&Nftables, &inventory, Instant::now())) {
+                if !block_in_place(|| enforcer.check(&*kernel, &inventory, Instant::now())) {
                     continue;
                 }
                 Ok(())
@@ -173,7 +236,8 @@ async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let inventory = inventories.borrow_and_update().clone();
         block_in_place(|| {
-            let status = enforcer.step(&Nftables, &snapshot, &inventory, Instant::now());
+            kernel.retain(&inventory);
+            let status = enforcer.step(&*kernel, &snapshot, &inventory, Instant::now());
             // A namespace keeps its filter after it has left the inventory.
             let mut paths = outputs.namespaces.borrow().clone();
             paths.retain(|it| it.try_exists().unwrap_or(true));
@@ -182,5 +246,8 @@ async fn follow(
             publish(&outputs.memory, enforcer.memory.clone());
             publish(&outputs.status, Arc::new(status));
         });
+        for done in waiting {
+            let _unheard = done.send(());
+        }
     }
 }

@@ -38,11 +38,9 @@ pub(crate) fn record(
     sandbox: &Sandbox,
     origin: Option<&FilterOrigin>,
 ) -> Container {
-    let mut record = sandbox.record.clone().unwrap_or_else(|| Container::new(sandbox.id.clone()));
-    let task = snapshot.tasks.get(&sandbox.id).filter(|it| it.node == snapshot.me);
-    let service = task.and_then(|it| it.task.service.clone());
+    let mut record = sandbox.record_in(snapshot);
     let stored = origin.and_then(|it| Some(it.service.as_ref()?.id.clone()));
-    record.service = service.or(record.service).or(stored);
+    record.service = record.service.or(stored);
     record
 }
 

@@ -1,11 +1,14 @@
 mod histories;
 mod world;
 
+use std::time::Duration;
+
 use portolan_api::Code;
 use portolan_model::{DockerAddress, Protocol, PublishedPort, Service, Side, Target};
 use sandboxes::NetnsError;
 
 use crate::{
+    early::{LISTING_DELAY, NAMING_TIMEOUT},
     enforcer::{CHECK_INTERVAL, ROUTER_INTERVAL},
     findings::{DECLARATION_TIMEOUT, START_TIMEOUT, STOP_TIMEOUT},
 };
@@ -32,11 +35,7 @@ fn a_change_that_fails_is_reported_and_tried_until_it_works() {
         world.kernel.write_fault = None;
         world.wait(CHECK_INTERVAL);
         assert_eq!((&world.allowed("db")[..], &*world.problems()), (allowed, ""));
-        assert_eq!(
-            world.enforcer.next_check().is_some(),
-            from.is_some(),
-            "a node without rules is idle"
-        );
+        assert_eq!(world.enforcer.next_check(), None, "the enforcer is idle");
     }
 }
 
@@ -49,8 +48,41 @@ fn a_container_that_has_ended_is_no_problem() {
 }
 
 #[test]
-fn a_lost_filter_is_explained_and_returns_at_the_next_check() {
+fn a_new_container_loses_the_early_connections_of_callers_that_are_known_to_be_forbidden() {
+    for (delay, left) in [(Duration::ZERO, &["api"][..]), (NAMING_TIMEOUT, &CALLERS)] {
+        let mut world = World::new();
+        world.connect_callers();
+        let callers = std::mem::take(&mut world.callers);
+        world.start("db");
+        world.wait(LISTING_DELAY);
+        assert_eq!(world.connected(), CALLERS, "gossip has named neither");
+        world.wait(delay);
+        world.callers = callers;
+        world.step();
+        assert_eq!(world.connected(), left);
+    }
+}
+
+#[test]
+fn rules_that_come_to_a_running_container_leave_its_connections_open() {
     let mut world = World::new();
+    world.declare("db", None);
+    world.start("db");
+    world.connect_callers();
+    for caller in CALLERS {
+        world.declare("db", Some(caller));
+        world.wait(LISTING_DELAY);
+        world.restart(true);
+        world.wait(LISTING_DELAY);
+        assert_eq!((world.allowed("db"), world.connected()), (vec![caller], CALLERS.into()));
+    }
+}
+
+#[test]
+fn a_lost_filter_of_an_earlier_agent_is_explained_and_returns_at_the_next_check() {
+    let mut world = World::new();
+    world.is_synced = false;
+    world.restart(true);
     world.kernel.filters.lock().unwrap().clear();
     world.step();
     assert!(world.explain("admin", "db").allowed);

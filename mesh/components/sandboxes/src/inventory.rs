@@ -24,7 +24,7 @@ use crate::{
 /// The wait before another attempt to enter a namespace.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The attached tasks that no engine runs.
+/// The tasks that no engine runs, if they are attached or wait for their rules.
 pub type OtherTasks = BTreeMap<TaskId, NetnsRef>;
 
 /// The sandboxes of this node.
@@ -39,6 +39,11 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// Returns the sandbox in which a task or a container runs.
+    pub fn sandbox_of(&self, id: &TaskId) -> Option<&Sandbox> {
+        self.all.iter().find(|sandbox| sandbox.id == *id || sandbox.sharers.contains(id))
+    }
+
     /// Returns true if a namespace could not be entered.
     pub fn has_failures(&self) -> bool {
         self.all.iter().any(|it| matches!(it.netns, Err(NetnsError::Failed(_))))
@@ -50,6 +55,8 @@ impl Inventory {
 pub struct Sandbox {
     /// The id of the task, or of the first container.
     pub id: TaskId,
+    /// The other containers and tasks in the same namespace.
+    pub sharers: Vec<TaskId>,
     /// `None` for a task that no engine runs.
     pub record: Option<Container>,
     /// The namespace, or the reason why it is of no use.
@@ -67,11 +74,24 @@ pub struct Sandbox {
 impl Sandbox {
     /// Returns the names, addresses and rules of the sandbox.
     pub fn workload(&self, snapshot: &Snapshot) -> Workload {
-        Workload::of(snapshot, (self.id.clone(), snapshot.me), self.record.as_ref())
+        Workload::of(snapshot, (self.id.clone(), snapshot.me), Some(&self.record_in(snapshot)))
+    }
+
+    /// Returns the sandbox's record with its service. For a drained task it also has the addresses on Portolan's networks.
+    pub fn record_in(&self, snapshot: &Snapshot) -> Container {
+        let mut record = self.record.clone().unwrap_or_else(|| Container::new(self.id.clone()));
+        let task = snapshot.tasks.get(&self.id).filter(|view| view.node == snapshot.me);
+        if let Some(service) = task.and_then(|view| view.task.service.clone()) {
+            record.service = Some(service);
+        } else if let Some(published) = snapshot.containers.get(&(self.id.clone(), snapshot.me)) {
+            record.add_task(published.service.as_ref(), published.endpoints());
+        }
+        record
     }
 
     /// Adds a container that shares the namespace. What one of them allows is allowed.
     fn share_with(&mut self, other: Self) {
+        self.sharers.push(other.id);
         self.network.subnets.extend(other.network.subnets);
         self.network.published.extend(other.network.published);
         self.bindings.extend(other.bindings);
@@ -179,6 +199,7 @@ fn read(
         };
         all.push(Sandbox {
             id: record.id.clone(),
+            sharers: Vec::new(),
             record: Some(record.clone()),
             netns,
             network: network.clone(),
@@ -191,6 +212,7 @@ fn read(
         let netns = enter((id.clone(), 0), at);
         all.push(Sandbox {
             id,
+            sharers: Vec::new(),
             record: None,
             netns,
             network: NetworkContext::default(),

@@ -62,7 +62,7 @@ impl Sandboxes {
         Self { inventory, other_tasks, engine: inputs.docker.clone() }
     }
 
-    /// Sets the attached tasks that no engine runs.
+    /// Sets the tasks that no engine runs.
     pub fn set_other_tasks(&self, tasks: OtherTasks) {
         publish(&self.other_tasks, tasks);
     }

@@ -144,6 +144,7 @@ fn a_container_that_cannot_be_read_is_named_and_nothing_counts_twice() {
     let mut node = Node::new(1, 1);
     node.refuse(3);
     node.kernel.open = vec![TcpSocket {
+        local: [192, 0, 2, 1].into(),
         cookie: 9,
         peer: [8, 8, 8, 8].into(),
         port: 1,

@@ -32,6 +32,7 @@ const DESTINATION_PORT: u16 = 3;
 const CREATE: u16 = 0x600;
 /// `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
 const ESTABLISHED: u32 = 0b1110;
+const SEEN_REPLY: u8 = 0b10;
 
 /// A socket that adds entries. It is opened on first use.
 #[derive(Debug, Default)]
@@ -120,11 +121,27 @@ fn octets(ip: IpAddr) -> Vec<u8> {
 /// # Errors
 /// Fails if the kernel does not list the entries.
 pub fn forget_udp_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
+    forget(|entry| server(entry, libc::IPPROTO_UDP).is_some_and(&is_gone))
+}
+
+/// Does the same for the TCP connections whose SYN has had no answer. Its repetition is then translated anew.
+///
+/// # Errors
+/// Fails if the kernel does not list the entries.
+pub fn forget_unanswered_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
+    forget(|entry| {
+        let is_unanswered =
+            matches!(value(entry, STATUS), Some([.., low]) if low & SEEN_REPLY == 0);
+        is_unanswered && server(entry, libc::IPPROTO_TCP).is_some_and(&is_gone)
+    })
+}
+
+fn forget(is_selected: impl Fn(&[u8]) -> bool) -> io::Result<()> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
     let mut requests = Vec::new();
     exchange(&socket, (LIST, DUMP), &[0; 4], |entry| {
         let Some((head, attributes)) = entry.split_at_checked(4) else { return };
-        if server(attributes).is_some_and(&is_gone) {
+        if is_selected(attributes) {
             let named = [REPLY, ZONE].map(|kind| whole(attributes, kind).unwrap_or_default());
             requests.push([head, &named.concat()].concat());
         }
@@ -136,14 +153,13 @@ pub fn forget_udp_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Result<()> 
     Ok(())
 }
 
-/// Returns the source of an entry's replies, if they are UDP.
-fn server(entry: &[u8]) -> Option<SocketAddr> {
+/// Returns the source of an entry's replies, if they have this protocol.
+fn server(entry: &[u8], protocol: i32) -> Option<SocketAddr> {
     let reply = value(entry, REPLY)?;
     let (addresses, ports) = (value(reply, ADDRESSES)?, value(reply, PORTS)?);
     let ip = SOURCES.iter().find_map(|kind| value(addresses, *kind))?;
     let ip =
         <[u8; 16]>::try_from(ip).map(IpAddr::from).or(<[u8; 4]>::try_from(ip).map(IpAddr::from));
     let port = u16::from_be_bytes(*value(ports, SOURCE_PORT)?.first_chunk()?);
-    (value(ports, PROTOCOL)? == [libc::IPPROTO_UDP as u8])
-        .then_some(SocketAddr::new(ip.ok()?, port))
+    (value(ports, PROTOCOL)? == [protocol as u8]).then_some(SocketAddr::new(ip.ok()?, port))
 }

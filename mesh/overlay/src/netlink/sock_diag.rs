@@ -34,6 +34,8 @@ const INFO: u8 = 2;
 pub struct TcpSocket {
     /// A number that no other socket has.
     pub cookie: u64,
+    /// The address of this end.
+    pub local: IpAddr,
     /// The other end.
     pub peer: IpAddr,
     /// The port that was dialled.
@@ -71,18 +73,29 @@ pub fn abort_connections(
 ) -> io::Result<usize> {
     let open = || Socket::new(NETLINK_SOCK_DIAG);
     let socket = inside.map_or_else(open, |at| Netns::open(at)?.run(open))?;
+    abort_where(
+        &socket,
+        |family, id| matches!(peer(family, id), Some(IpAddr::V4(ip)) if peers.contains(&ip)),
+    )
+}
+
+/// Aborts the connections with these cookies, in the namespace of a netlink socket. Returns their number.
+pub(crate) fn abort_sockets(socket: &Socket, cookies: &[u64]) -> io::Result<usize> {
+    abort_where(socket, |_, id| {
+        field(id, 40).is_some_and(|cookie| cookies.contains(&u64::from_ne_bytes(cookie)))
+    })
+}
+
+fn abort_where(socket: &Socket, is_selected: impl Fn(u8, &SocketId) -> bool) -> io::Result<usize> {
     let mut aborted = 0;
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-        let sockets = match ask(&socket, (LIST, DUMP), family, &[0; 48]) {
+        let sockets = match ask(socket, (LIST, DUMP), family, &[0; 48]) {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             sockets => sockets?,
         };
-        for id in sockets
-            .iter()
-            .filter(|id| matches!(peer(family, id), Some(IpAddr::V4(ip)) if peers.contains(&ip)))
-        {
-            match ask(&socket, (DESTROY, ACK), family, id) {
+        for id in sockets.iter().filter(|id| is_selected(family, id)) {
+            match ask(socket, (DESTROY, ACK), family, id) {
                 Ok(_) => aborted += 1,
                 // The process has closed it meanwhile.
                 Err(error)
@@ -180,6 +193,7 @@ fn connection(family: u8, message: &[u8]) -> Option<TcpSocket> {
     let short = |at| field(info.value(), at).map(|it| u64::from(u32::from_ne_bytes(it)));
     Some(TcpSocket {
         cookie: u64::from_ne_bytes(field(&id, 40)?),
+        local: address(family, &id, 4)?,
         peer: peer(family, &id)?,
         port: u16::from_be_bytes(field(&id, 2)?),
         is_incoming: false,
@@ -193,10 +207,14 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 }
 
 fn peer(family: u8, id: &SocketId) -> Option<IpAddr> {
+    address(family, id, 20)
+}
+
+fn address(family: u8, id: &SocketId, at: usize) -> Option<IpAddr> {
     if family == libc::AF_INET as u8 {
-        return field::<4>(id, 20).map(IpAddr::from);
+        return field::<4>(id, at).map(IpAddr::from);
     }
-    field::<16>(id, 20).map(|ip| Ipv6Addr::from(ip).to_canonical())
+    field::<16>(id, at).map(|ip| Ipv6Addr::from(ip).to_canonical())
 }
 
 /// Sends a request (`inet_diag_req_v2`), and returns the sockets in the answer.

@@ -20,8 +20,8 @@ impl Overlay {
     /// [`Self::reconcile`] or [`Self::attach`] on, and tasks from the start.
     ///
     /// This call also adapts the overlay to changes of the node. If the MTU of the underlay has changed, all links of
-    /// the overlay get the new one, including those in the tasks. If another program has removed the packet filter, it
-    /// is created again. So call this when [`crate::Looks`] says so. [`Self::problems`] lists the changes that failed, and the
+    /// the overlay get the new one, including those in the tasks. If another program has removed the exceptions in its chains, they
+    /// are created again. So call this when [`crate::Looks`] says so. [`Self::problems`] lists the changes that failed, and the
     /// next call retries them.
     ///
     /// # Errors

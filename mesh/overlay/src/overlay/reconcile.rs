@@ -141,7 +141,6 @@ impl Overlay {
         drop(desired.remove_conflicts(&underlay.addresses));
         let settings = self.settings();
         let mut differences = program::compare(&mut self.netlink, settings, &desired)?;
-        differences.extend(self.filter.difference());
         differences.extend(tunnel::compare(&self.links()?, &desired.tunnel)?);
         differences
             .extend(tunnel::docker::compare(&mut self.netlink, desired.tunnel.docker.as_ref())?);
@@ -153,6 +152,7 @@ impl Overlay {
     /// # Errors
     /// Returns all errors. Everything else is removed.
     pub fn clean(&mut self) -> Result<(), Vec<OverlayError>> {
+        self.filter.in_tasks.clear();
         let mut errors = Vec::from_iter(floating::clean(self.config.underlay).err());
         match self.dump() {
             Ok((links, addresses)) => {

@@ -56,6 +56,7 @@ impl Overlay {
     /// # Errors
     /// Returns the first link that could not be removed. The others are removed.
     pub fn detach(&mut self, id: &TaskId) -> Result<(), OverlayError> {
+        self.filter.in_tasks.remove(id);
         attach::detach(&mut self.netlink, id)?;
         self.attached.remove(id);
         self.addresses.remove(id);

@@ -6,9 +6,9 @@
 //! A chain exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
 //! neither IP nor ARP. The fast path's program runs before this filter, and checks the packets that it takes itself.
 
-use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
+use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr, path::Path};
 
-use portolan_netfilter::{Error, Table};
+use portolan_netfilter::{Desired, Error, Patch, Table, removal};
 
 use super::FORGED_SOURCE;
 use crate::{netlink::Link, tasks::alias::Alias};
@@ -38,9 +38,9 @@ pub(super) struct SenderFilter {
 }
 
 impl SenderFilter {
-    pub(super) const fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
-            table: Table::new(&[TABLE]).often_empty(),
+            table: Table::new(&[TABLE]),
             senders: Senders::new(),
             is_complete: false,
             refused: None,
@@ -49,53 +49,39 @@ impl SenderFilter {
 
     /// Programs the filter for exactly these tasks.
     pub(super) fn update(&mut self, senders: Senders) {
-        if !self.is_complete || self.table.is_lost() {
+        let patch = if !self.is_complete {
             // One transaction replaces what an earlier agent has left, so the tasks are never without a filter.
-            let mut present = senders.clone();
-            present.retain(|link, _| exists(link));
-            let replaced = self.table.replace(&script(&present));
-            self.is_complete = replaced.is_ok();
-            self.finish(replaced, &senders);
+            removal(TABLE) + &script(&senders)
         } else if self.senders != senders {
-            for link in self.senders.keys().filter(|link| !senders.contains_key(*link)) {
-                // Linux before 6.16 removes the chain together with its link.
-                drop(self.table.change(&format!("delete chain {TABLE} {link}\n")));
-            }
             let mut new = senders.clone();
             new.retain(|link, address| self.senders.get(link) != Some(address));
-            self.add(&new);
-        }
+            let mut patch = script(&new);
+            for link in self.senders.keys().filter(|link| !senders.contains_key(*link)) {
+                // Linux before 6.16 removes the chain together with its link, and only an existing chain can be deleted.
+                for verb in ["add", "flush", "delete"] {
+                    let _ = writeln!(patch, "{verb} chain {TABLE} {link}");
+                }
+            }
+            patch
+        } else {
+            return;
+        };
         self.senders = senders;
+        self.is_complete = true;
+        self.write(patch);
     }
 
     /// Programs the filter for one task. Call this for a new link before it goes up.
     pub(super) fn allow(&mut self, link: &str, address: Ipv4Addr) {
-        self.add(&Senders::from([(link.to_owned(), address)]));
         self.senders.insert(link.to_owned(), address);
+        self.write(script(&Senders::from([(link.to_owned(), address)])));
     }
 
-    /// Programs the filter again if another program has removed it.
-    pub(super) fn restore(&mut self) {
-        if self.table.is_lost() {
-            self.update(self.senders.clone());
-        }
-    }
-
-    /// Creates the chains of these tasks.
-    fn add(&mut self, senders: &Senders) {
-        let added = self.table.change(&script(senders));
-        self.finish(added, senders);
-    }
-
-    /// Notes the result of a transaction for these tasks.
-    fn finish(&mut self, done: Result<(), Error>, senders: &Senders) {
-        let done = done.or_else(|_| {
-            // A link may have disappeared meanwhile. The others still need their chains.
-            let present = senders.iter().filter(|(link, _)| exists(link));
-            let each = present.map(|(link, address)| Senders::from([(link.clone(), *address)]));
-            let done = each.chain([Senders::new()]).map(|one| self.table.change(&script(&one)));
-            done.reduce(Result::and).unwrap_or(Ok(()))
-        });
+    /// If the patch fails because a link has just disappeared, the table writes the chains of all others.
+    fn write(&mut self, patch: String) {
+        let senders = self.senders.clone();
+        let desired = Desired::in_place(move || script(&senders));
+        let done = self.table.write(desired, Some(Patch::Script(patch)));
         self.is_complete &= done.is_ok();
         // The overlay's other filter reports that `nft` is not installed.
         self.refused = done.err().filter(|error| !matches!(error, Error::Missing(_)));
@@ -103,7 +89,7 @@ impl SenderFilter {
 
     pub(super) fn remove(&mut self) -> Result<(), Error> {
         *self = Self::new();
-        Self::new().table.remove()
+        self.table.remove()
     }
 
     /// Returns the packets with a forged source that the filter has dropped.
@@ -127,9 +113,9 @@ fn exists(link: &str) -> bool {
     Path::new("/proc/sys/net/ipv4/conf").join(link).exists()
 }
 
-/// Returns the transaction that creates or replaces the chains of these tasks.
+/// Returns the transaction that creates or replaces the chains of these tasks, as far as their links still exist.
 fn script(senders: &Senders) -> String {
-    let chains = senders.iter().map(|(link, address)| {
+    let chains = senders.iter().filter(|(link, _)| exists(link)).map(|(link, address)| {
         format!(
             r#"add chain {TABLE} {link} {{ type filter hook ingress device "{link}" priority -300; }}
 flush chain {TABLE} {link}

@@ -102,6 +102,8 @@ pub(crate) fn attach(
     known: &BTreeMap<u32, DesiredNetwork>,
 ) -> Result<BTreeSet<Ipv4Addr>, OverlayError> {
     let netns = open(request)?;
+    // The task may lose the link that this table names.
+    filter.in_tasks.remove(&request.id);
     let mut made = Vec::new();
     let done = attach_all(netlink, filter, mtu, request, known, &netns, &mut made);
     if done.is_err() {
@@ -146,8 +148,10 @@ fn attach_all(
         end.is_some_and(|end| end.answers == Answers::Turned)
     });
     let of_node = configure::addresses(netlink)?;
-    let answers =
+    let table =
         configure::route_answers(netns, &mut task.inside, &request.endpoints, turned, &of_node)?;
+    let answers = if table.is_some() { Answers::Turned } else { Answers::Straight };
+    filter.in_tasks.extend(table.map(|table| (request.id.clone(), table)));
     for endpoint in &request.endpoints {
         let alias = Alias {
             task: request.id.clone(),

@@ -37,6 +37,7 @@ use std::{
 };
 
 use portolan_model::{INGRESS_NETWORK, MacAddress};
+use portolan_netfilter::Table;
 pub(crate) use routes::update_routes;
 use rustix::io::Errno;
 
@@ -108,18 +109,18 @@ pub(crate) fn addresses_of(alias: &Alias) -> Option<BTreeSet<Ipv4Addr>> {
 }
 
 /// Makes answers from the ingress network leave through the overlay, if the task is on it. `turned` is true if the
-/// packet filter exists already. `of_node` has the node's addresses.
+/// packet filter exists already. `of_node` has the node's addresses. Returns that filter, if the task has one.
 pub(crate) fn route_answers(
     netns: &Netns,
     inside: &mut Netlink,
     endpoints: &[AttachEndpoint],
     turned: bool,
     of_node: &BTreeSet<Ipv4Addr>,
-) -> Result<Answers, OverlayError> {
+) -> Result<Option<Table>, OverlayError> {
     let Some(ingress) =
         endpoints.iter().find(|endpoint| endpoint.network.as_str() == INGRESS_NETWORK)
     else {
-        return Ok(Answers::Straight);
+        return Ok(None);
     };
     let links = inside.links().doing("list", || "links".into())?;
     let link = find(&links, ingress.mac)
@@ -141,14 +142,14 @@ pub(crate) fn route_answers(
     let ours = |link: &Link| endpoints.iter().any(|e| is_end(link, e.mac));
     let others =
         links.iter().any(|link| link.up && link.framing != Framing::Loopback && !ours(link));
-    let mut answers = Answers::Straight;
+    let mut filter = None;
     // The filter's two hooks slow down all packets of the task, and only UDP needs them.
     if (others && !ingress.udp.is_empty()) || turned {
         match answers::program(netns, &link.name, ingress.address, &addresses, ingress.udp_idle_ms)
         {
-            Ok(()) => answers = Answers::Turned,
+            Ok(table) => filter = Some(table),
             Err(reason) => {
-                tracing::debug!(reason, address = %ingress.address, "the task's packet filter refuses to change addresses; using routing rules");
+                tracing::debug!(%reason, address = %ingress.address, "the task's packet filter refuses to change addresses; using routing rules");
                 rules.extend(by_port(table, ingress));
             }
         }
@@ -156,7 +157,7 @@ pub(crate) fn route_answers(
         rules.extend(by_port(table, ingress));
     }
     set_rules(inside, link.index, &rules)?;
-    Ok(answers)
+    Ok(filter)
 }
 
 /// Returns the rules that lead the answers of unbound UDP sockets to the table if there is no packet filter.

@@ -4,13 +4,13 @@ use std::{fs, io, net::SocketAddr};
 
 use ipnetwork::IpNetwork;
 use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
-use portolan_model::{CompiledPolicy, Protocol, Side};
+use portolan_model::{Protocol, Side};
 use rustix::fs::fstat;
 
 use super::{
     netns::{Netns, NetnsRef},
-    policy::{self, FAMILIES, Refused, TABLE},
-    udp_redirects::{self, UdpRedirects},
+    policy::{self, FAMILIES, PolicyTable, Refused, TABLE},
+    udp_redirects::{self, RedirectTable, UdpRedirects},
 };
 use crate::netlink::sock_diag::{self, ConnectedUdp, TcpSocket};
 
@@ -77,33 +77,20 @@ impl ContainerNetns {
         sock_diag::connections(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
     }
 
-    /// Programs the packet filter for a container's rules. The filter also stores a note for the next agent. `old` is
-    /// the present policy, if it is known and has the same note.
+    /// Aborts the TCP connections with these cookies. Returns their number.
     ///
     /// # Errors
-    /// Nothing has changed.
-    pub fn set_policy(
-        &self,
-        policy: &CompiledPolicy,
-        note: &[u8],
-        old: Option<&CompiledPolicy>,
-    ) -> io::Result<()> {
-        let changes = old.and_then(|old| policy::changes(old, policy));
-        // After an error, the script writes the whole filter.
-        if changes
-            .is_some_and(|it| self.run(|| portolan_netfilter::change_sets(TABLE, &it)).is_ok())
-        {
-            return Ok(());
-        }
-        self.apply(&policy::script(policy, note))
+    /// The kernel was built without `CONFIG_INET_DIAG_DESTROY`.
+    pub fn abort(&self, cookies: &[u64]) -> io::Result<usize> {
+        sock_diag::abort_sockets(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?, cookies)
     }
 
-    /// Removes that filter.
+    /// Returns the packet filter for the container's rules, whether or not it exists.
     ///
     /// # Errors
-    /// Nothing has changed.
-    pub fn remove_policy(&self) -> io::Result<()> {
-        self.remove(TABLE)
+    /// The kernel refuses.
+    pub fn policy_table(&self) -> io::Result<PolicyTable> {
+        self.0.table(&[TABLE]).map(PolicyTable)
     }
 
     /// Returns the note of that filter. It is empty if an agent of 0.3 has written the filter.
@@ -112,14 +99,6 @@ impl ContainerNetns {
     /// The kernel refuses.
     pub fn policy_note(&self) -> io::Result<Vec<u8>> {
         self.run(|| portolan_netfilter::comments(TABLE)).map(|it| policy::note(&it))
-    }
-
-    /// Returns true if that filter exists. Runs no program.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub fn has_policy(&self) -> io::Result<bool> {
-        self.run(|| portolan_netfilter::has_rules(TABLE))
     }
 
     /// Returns the calls that the filter has refused lately, each with its number of packets.
@@ -180,7 +159,7 @@ impl ContainerNetns {
         self.run(|| sock_diag::listeners(&Socket::new(NETLINK_SOCK_DIAG)?, protocol))
     }
 
-    /// Returns the redirects that [`Self::set_udp_redirects`] has programmed.
+    /// Returns the redirects that [`RedirectTable::set`] has programmed.
     ///
     /// # Errors
     /// The kernel refuses.
@@ -189,27 +168,19 @@ impl ContainerNetns {
         Ok(comments.iter().filter_map(|it| udp_redirects::parse(it)).collect())
     }
 
-    /// Redirects the datagrams of these sockets, and of no others, to new peers.
+    /// Returns the table of those redirects, whether or not it exists.
     ///
     /// # Errors
-    /// Nothing has changed.
-    pub fn set_udp_redirects(&self, redirects: &UdpRedirects) -> io::Result<()> {
-        if redirects.is_empty() {
-            self.remove(udp_redirects::TABLE)
-        } else {
-            self.apply(&udp_redirects::script(redirects))
-        }
+    /// The kernel refuses.
+    pub fn redirect_table(&self) -> io::Result<RedirectTable> {
+        self.0.table(&[udp_redirects::TABLE]).map(RedirectTable)
     }
 
-    /// Runs `nft` only if the table exists.
-    fn remove(&self, table: &str) -> io::Result<()> {
-        if self.run(|| portolan_netfilter::has_rules(table))? {
-            self.apply(&portolan_netfilter::removal(table))?;
-        }
-        Ok(())
-    }
-
-    fn apply(&self, script: &str) -> io::Result<()> {
-        self.run(|| portolan_netfilter::apply(script).map_err(io::Error::other))
+    /// Removes the packet filter for the rules, and the redirects.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn remove_tables(&self) -> io::Result<()> {
+        self.0.table(&[TABLE, udp_redirects::TABLE])?.remove().map_err(io::Error::other)
     }
 }

@@ -9,6 +9,7 @@ use std::{
     thread,
 };
 
+use portolan_netfilter::Table;
 use rustix::{
     fs::fstat,
     thread::{LinkNameSpaceType, move_into_link_name_space},
@@ -67,7 +68,10 @@ impl fmt::Display for NetnsRef {
 
 /// An open network namespace. It exists at least as long as this value.
 #[derive(Debug)]
-pub(crate) struct Netns(File);
+pub(crate) struct Netns {
+    file: File,
+    path: PathBuf,
+}
 
 impl Netns {
     /// Opens a namespace.
@@ -80,12 +84,18 @@ impl Netns {
 
     /// Opens a file that may be no namespace.
     pub(super) fn open_unchecked(at: &NetnsRef) -> io::Result<Self> {
-        File::open(crate::visible_netns(&at.path())).map(Self)
+        let path = crate::visible_netns(&at.path());
+        Ok(Self { file: File::open(&path)?, path })
+    }
+
+    /// Names tables of nftables in the namespace. The result does not keep the namespace alive.
+    pub(crate) fn table(&self, names: &[&str]) -> io::Result<Table> {
+        Ok(Table::in_container(names, self.path.clone(), fstat(&self.file)?.st_ino))
     }
 
     /// Returns true if the calling thread is in this namespace.
     pub(crate) fn is_current(&self) -> io::Result<bool> {
-        let (this, current) = (fstat(&self.0)?, File::open("/proc/thread-self/ns/net")?);
+        let (this, current) = (fstat(&self.file)?, File::open("/proc/thread-self/ns/net")?);
         let current = fstat(current)?;
         Ok((this.st_dev, this.st_ino) == (current.st_dev, current.st_ino))
     }
@@ -112,6 +122,6 @@ impl Netns {
 
 impl AsFd for Netns {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.file.as_fd()
     }
 }

@@ -8,13 +8,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
+    io,
     net::IpAddr,
 };
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnetwork::IpNetwork;
 use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side, Target};
-use portolan_netfilter::{SetChange, list};
+use portolan_netfilter::{Desired, Patch, SetChange, Table, list};
 
 pub(super) const TABLE: &str = "inet portolan_rules";
 /// The families, each with the type of its addresses.
@@ -23,6 +24,47 @@ pub(super) const FAMILIES: [(&str, &str); 2] = [("ip", "ipv4_addr"), ("ip6", "ip
 const REMEMBERED: u32 = 1024;
 /// The bytes of a note in one comment. In Base64 they stay below its limit of 128 characters.
 const NOTE_CHUNK_BYTES: usize = 90;
+
+/// The packet filter of one container. All methods block.
+#[derive(Debug)]
+pub struct PolicyTable(pub(super) Table);
+
+impl PolicyTable {
+    /// Programs the filter, which also stores a note for the next agent. `old` is the present policy, if it is known and has
+    /// the same note.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn set(
+        &self,
+        policy: &CompiledPolicy,
+        note: &[u8],
+        old: Option<&CompiledPolicy>,
+    ) -> io::Result<()> {
+        let patch = old.and_then(|old| changes(old, policy)).map(Patch::Elements);
+        let policy = policy.clone();
+        let note = note.to_vec();
+        self.0
+            .write(Desired::in_place(move || script(&policy, &note)), patch)
+            .map_err(io::Error::other)
+    }
+
+    /// Removes the filter.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn remove(&self) -> io::Result<()> {
+        self.0.remove().map_err(io::Error::other)
+    }
+
+    /// Does the same as [`Table::is_in_force`].
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn is_in_force(&self) -> io::Result<bool> {
+        self.0.is_in_force().map_err(io::Error::other)
+    }
+}
 
 /// A call that is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +109,7 @@ pub(super) fn note(comments: &[String]) -> Vec<u8> {
 }
 
 /// Returns the script that creates the table, or replaces its rules and keeps its counters. The table also stores a note.
-pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
+fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
     let mut script = format!("add table {TABLE}\n");
     for (set, addresses) in known(policy) {
         let family = if addresses.iter().all(IpAddr::is_ipv4) { "ip" } else { "ip6" };
@@ -83,7 +125,7 @@ pub(super) fn script(policy: &CompiledPolicy, note: &[u8]) -> String {
 }
 
 /// Returns the changes of sets that turn one filter into another, or `None` if their rules differ too.
-pub(super) fn changes(old: &CompiledPolicy, new: &CompiledPolicy) -> Option<Vec<SetChange>> {
+fn changes(old: &CompiledPolicy, new: &CompiledPolicy) -> Option<Vec<SetChange>> {
     let mut changes = Vec::new();
     for ((set, old), new) in known(old).into_iter().zip(known(new).into_values()) {
         changes.extend(old.symmetric_difference(&new).map(|ip| SetChange {
@@ -188,6 +230,10 @@ fn judge(policy: &CompiledPolicy, grants: &[Grant], end: &str, refuse: &str) -> 
                 ));
             }
         }
+    }
+    if end == "saddr" {
+        // While a network moves, the link has a subnet that the filter does not know yet, or any more.
+        rules.push(format!("meta nfproto ipv4 iifname \"pt*\" {refuse}"));
     }
     rules.extend(policy.overlays.iter().map(|it| format!("{} {refuse}", within(end, it))));
     rules.extend(grants.iter().filter_map(|grant| match &grant.beyond {

@@ -3,7 +3,9 @@
 //! The table rewrites each packet before connection tracking. So it also moves a flow that is already tracked, and the container's
 //! rules see the real peer.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr};
+use std::{collections::BTreeMap, fmt::Write as _, io, net::Ipv4Addr};
+
+use portolan_netfilter::Table;
 
 use crate::netlink::sock_diag::ConnectedUdp;
 
@@ -25,8 +27,25 @@ pub(super) fn parse(comment: &str) -> Option<(ConnectedUdp, [Ipv4Addr; 2])> {
     Some((socket, [vip.parse().ok()?, new.parse().ok()?]))
 }
 
-/// Returns the script that replaces the table.
-pub(super) fn script(redirects: &UdpRedirects) -> String {
+/// The table of one container.
+#[derive(Debug)]
+pub struct RedirectTable(pub(super) Table);
+
+impl RedirectTable {
+    /// Redirects the datagrams of these sockets, and of no others, to new peers. Blocks.
+    ///
+    /// # Errors
+    /// Nothing has changed.
+    pub fn set(&self, redirects: &UdpRedirects) -> io::Result<()> {
+        self.0.replace(&script(redirects)).map_err(io::Error::other)
+    }
+}
+
+/// Returns the definition of the table.
+fn script(redirects: &UdpRedirects) -> String {
+    if redirects.is_empty() {
+        return String::new();
+    }
     let (mut sent, mut received) = (String::new(), String::new());
     for (socket, [vip, new]) in redirects {
         let (own, old, port) = (socket.port, socket.peer.ip(), socket.peer.port());
@@ -40,10 +59,9 @@ pub(super) fn script(redirects: &UdpRedirects) -> String {
             "udp sport {port} udp dport {own} ip saddr {new} ip saddr set {old}"
         );
     }
-    portolan_netfilter::removal(TABLE)
-        + &format!(
-            "table {TABLE} {{\n\
+    format!(
+        "table {TABLE} {{\n\
              chain output {{\ntype route hook output priority raw\n{sent}}}\n\
              chain prerouting {{\ntype filter hook prerouting priority raw\n{received}}}\n}}\n"
-        )
+    )
 }

@@ -211,14 +211,11 @@ fn a_filter_that_someone_flushed_comes_back() -> Result<()> {
     wait_until(Duration::from_secs(15), "nothing changes", || Ok((!are_due()?).then_some(())))?;
     node.run(["nft", "flush", "ruleset"])?;
     ensure!(are_due()?, "the flush was not noticed");
-    wait_until(Duration::from_secs(15), "the table is back", || {
-        cluster.overlays[0].run(Overlay::node_network)?;
-        let rules = node.run(["nft", "list", "ruleset"])?.stdout;
-        Ok(rules.contains("portolan_overlay").then_some(()))
-    })?;
+    let keep = || cluster.overlays[0].run(|_| portolan_netfilter::Keeper::of_node().keep_node());
+    keep();
     // The chains stay, and lose their rules.
     node.run(["nft", "flush table inet portolan_overlay; delete table netdev portolan_overlay"])?;
-    cluster.overlays[0].run(Overlay::node_network)?;
+    keep();
     let rules = node.run(["nft", "list", "ruleset"])?.stdout;
     ensure!(rules.contains("goto from_task") && rules.contains("table netdev"), "{rules}");
     Ok(())

@@ -8,7 +8,7 @@ use std::{
 };
 
 use portolan_model::Protocol;
-use portolan_plane::Frontends;
+use portolan_plane::{BanList, Frontends};
 use tokio::{runtime::Handle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -65,9 +65,16 @@ impl Relay {
     /// Does the same as [`Self::new`], and serves everything that an earlier relay has handed over. Limits apply only to
     /// new frontends and flows.
     ///
+    /// `bans` is called if there are published ports. Their new clients and all datagrams wait for it, while TCP connections go on.
+    ///
     /// # Errors
     /// See [`Self::new`].
-    pub fn resume(config: RelayConfig, runtime: Handle, handover: Handover) -> io::Result<Self> {
+    pub fn resume(
+        config: RelayConfig,
+        runtime: Handle,
+        handover: Handover,
+        bans: impl FnOnce() -> Arc<BanList>,
+    ) -> io::Result<Self> {
         let Handover {
             parked: Parked { vips, lists, frontends, turns, connections, flows },
             mut luggage,
@@ -106,6 +113,9 @@ impl Relay {
             vips.and_then(|(tcp, udp)| luggage.take(tcp).zip(luggage.take(udp))),
         )?;
         listeners.extend(vips.map(|(_, udp)| udp).zip(relay.vips.listeners.last().cloned()));
+        if !sockets.is_empty() {
+            relay.set_bans(&bans());
+        }
         for (served, place) in sockets {
             if let Some(socket) = luggage.take(place) {
                 listeners.insert(place, relay.listen(&served, socket)?);

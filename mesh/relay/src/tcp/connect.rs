@@ -52,7 +52,8 @@ pub(super) async fn to_backend(
     may_retry: bool,
 ) -> Result<Connected, Refusal> {
     let mut candidates = Candidates::new(served, &engine.quarantine, client);
-    let first = candidates.next().ok_or(Refusal::NoBackend)?;
+    let without_candidate = candidates.exclude_refusing(destination_port);
+    let first = candidates.next().ok_or(without_candidate)?;
     let route = Arc::clone(candidates.route());
     let mut pending = FuturesUnordered::new();
     // The backends that were asked, each with the time at which the next attempt may start. If another backend wins

@@ -154,6 +154,11 @@ impl UdpFlow {
         Some(())
     }
 
+    /// Returns the client and the dialled address, if this is a flow of the frontend.
+    pub(super) fn ends_at(&self, frontend: &portolan_plane::Frontend) -> Option<[SocketAddr; 2]> {
+        (self.served.frontend == *frontend).then_some([self.client, self.destination])
+    }
+
     /// Sends datagrams to the backend. If it fails at once, sends them to the next one. Returns false if the flow has
     /// ended and a new one must begin. Drops the datagrams if the network policy no longer allows the client.
     pub(super) fn forward(&self, payloads: &[&[u8]]) -> bool {
@@ -167,6 +172,14 @@ impl UdpFlow {
         let Some(upstream) = state.upstream.clone() else {
             return false;
         };
+        if self
+            .served
+            .refusing_tasks(self.client.ip(), self.destination.port())
+            .contains(&upstream.live().spec.task)
+        {
+            self.served.refuse(Refusal::NotAllowed);
+            return true;
+        }
         let mut left = payloads;
         let fault = if upstream.live().gone.is_cancelled() {
             // The backend was removed, and the flow's tokio task has not noticed yet.
@@ -307,8 +320,9 @@ impl UdpFlow {
         let mut candidates =
             Candidates::new(&self.served, &self.engine.quarantine, self.client.ip());
         candidates.exclude(&state.failed);
+        let without_candidate = candidates.exclude_refusing(self.destination.port());
         let mut refusal =
-            if state.failed.is_empty() { Refusal::NoBackend } else { Refusal::AllBackendsFailed };
+            if state.failed.is_empty() { without_candidate } else { Refusal::AllBackendsFailed };
         while let Some(reserved) = candidates.next() {
             refusal = Refusal::AllBackendsFailed;
             let live = Arc::clone(reserved.backend());

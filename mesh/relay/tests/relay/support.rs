@@ -44,6 +44,7 @@ impl Rig {
             RelayConfig::default(),
             self.runtime.handle().clone(),
             Handover { parked, luggage },
+            Arc::default,
         );
         Self { relay: relay.unwrap(), runtime: self.runtime }
     }

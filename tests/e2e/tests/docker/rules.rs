@@ -7,7 +7,7 @@ use portolan_e2e::{
     Cluster, Machines, Options, PATIENCE,
     installation::sh,
     matrix::{self, Running},
-    stream::{datagram_echoes, echo_servers, udp_from},
+    stream::{connect, datagram_echoes, echo, echo_servers, udp_from},
 };
 use portolan_testbed::wait_until;
 
@@ -145,4 +145,27 @@ fn a_project_keeps_its_rules_through_stops_and_starts() -> Result<()> {
     ensure!(!stranger.reaches(&db)?, "it has taken the name of the stopped service");
     ensure!(cluster.try_cli(0, &["explain", "api", "shop_db:80"])?.stdout.contains("tcp: refused"));
     Ok(())
+}
+
+#[test]
+fn the_first_filter_of_a_container_ends_its_forbidden_connections() -> Result<()> {
+    let mut cluster = Cluster::start("rfi", Options::nodes(1).on(Machines::Engines))?;
+    // The engine is first for as long as the test needs.
+    cluster.kill_agent(0)?;
+    for options in ["db -l portolan.from=api -l portolan.to=api", "api", "stranger"] {
+        cluster.docker(0, &format!("run -d --stop-timeout 0 --name {options} {SERVER}"))?;
+    }
+    let find = |name| Running::find(cluster.engine(0)?, name);
+    let (db, api, stranger) = (find("^db")?, find("^api")?, find("^stranger")?);
+    [&db, &api, &stranger].iter().try_for_each(|container| echo_servers(&container.netns, 7))?;
+    let dial = |from: &Running, to: &Running| connect(&from.netns, (to.ip, 7).into());
+    let mut allowed = [dial(&api, &db)?, dial(&db, &api)?];
+    let mut forbidden = [dial(&stranger, &db)?, dial(&db, &stranger)?];
+    forbidden.iter_mut().try_for_each(|stream| echo(stream, b"before"))?;
+
+    cluster.start_agent(0)?;
+    for stream in &mut forbidden {
+        wait_until(PATIENCE, "the connection ends", || Ok(echo(stream, b"after").err()))?;
+    }
+    allowed.iter_mut().try_for_each(|stream| echo(stream, b"after"))
 }

@@ -11,8 +11,8 @@ use portolan_e2e::rows;
 use super::{Scene, flows::Flows};
 use crate::{
     model::{
-        Bar, Cause, Client, Entry, Group, Ip, Name, Protocol, Route, Setting, Sight, Step, Target,
-        TaskId,
+        Bar, Cause, Client, Entry, Group, Ip, Name, Protocol, Route, Setting, Sight, State, Step,
+        Target, TaskId,
     },
     places::{self, DOCKER_PORT, FLOATING},
     violation::{Check, Subject},
@@ -51,6 +51,9 @@ pub(crate) fn check(
     }
     if is_due(7) {
         scene.eventually(|| top(scene, flows, node))?;
+    }
+    if is_due(7) || scene.change.step.restarted_node().is_some() {
+        scene.eventually(|| top_client(scene, flows, node))?;
     }
     if *scene.change.step == Step::Rest {
         scene.eventually(|| verify_ports(scene, node))?;
@@ -257,12 +260,7 @@ fn verify_ports(scene: Scene, node: usize) -> Result<()> {
 fn top(scene: Scene, flows: &Flows, node: usize) -> Result<()> {
     let state = scene.change.after;
     let top = scene.world.json(node, "top --no-stream")?;
-    for (&name, service) in &state.services {
-        if state.is_swarm() && (service.has(Setting::HostMode) || state.setup.has_modules)
-            || service.has(Setting::IdleTimeout)
-        {
-            continue;
-        }
+    for name in counted_services(state) {
         let routes = flows.all().map(|flow| flow.route);
         let known = routes
             .filter(|route| {
@@ -289,6 +287,37 @@ fn top(scene: Scene, flows: &Flows, node: usize) -> Result<()> {
     })
 }
 
+/// Checks that the row of one client has its connections at all nodes, also those that an earlier agent has accepted.
+fn top_client(scene: Scene, flows: &Flows, node: usize) -> Result<()> {
+    let top = scene
+        .world
+        .json(node, &format!("top --no-stream {}", places::ranges(Group::Regular)[0]))?;
+    for name in counted_services(scene.change.after) {
+        let routes =
+            flows.all().map(|flow| flow.route).filter(|route| route.service() == Some(name));
+        let known = routes
+            .filter(|route| route.group() == Some(Group::Regular) && route.ip == Ip::V4)
+            .count();
+        let port = format!(":{}/tcp", name.port());
+        let own = rows(&top["clients"])
+            .filter(|row| row["port"].as_str().is_some_and(|text| text.ends_with(&port)));
+        let shown: u64 = own.filter_map(|row| row["open"].as_u64()).sum();
+        scene.require(Check::Top, Subject::Service(name), shown >= known as u64, || {
+            format!("has {known} open connections of one client, and `top` shows {shown}")
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns the services whose open connections stay, and are not Docker's.
+fn counted_services(state: &State) -> impl Iterator<Item = Name> {
+    state.services.keys().copied().filter(|name| {
+        let is_dockers =
+            state.is_swarm() && (state.has(*name, Setting::HostMode) || state.setup.has_modules);
+        !is_dockers && !state.has(*name, Setting::IdleTimeout)
+    })
+}
+
 /// Checks the counts of an outage in which all clients were held and then served. `since` is its beginning in Unix seconds.
 pub(crate) fn outage_counts(scene: Scene, name: Name, since: u64, clients: usize) -> Result<()> {
     scene.eventually(|| {
@@ -300,6 +329,17 @@ pub(crate) fn outage_counts(scene: Scene, name: Name, since: u64, clients: usize
         let is_right = sum("failed") == 0 && (1..=clients as u64).contains(&sum("held"));
         scene.require(Check::OutageCounts, Subject::Service(name), is_right, || {
             format!("has served all its {clients} clients, but counts {counts:?}")
+        })
+    })
+}
+
+/// Checks that no agent has taken its own change of a table, or the kernel's, for that of another program.
+pub(crate) fn no_restoration(scene: Scene, node: usize) -> Result<()> {
+    scene.eventually(|| {
+        let events = scene.world.json(node, "events")?;
+        let restored = rows(&events["events"]).find(|event| event["code"] == "table_restored");
+        scene.require(Check::Restorations, Subject::Cluster, restored.is_none(), || {
+            format!("no other program has changed a table, but the history has {restored:?}")
         })
     })
 }

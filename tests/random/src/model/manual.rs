@@ -14,6 +14,7 @@ macro_rules! headings {
 headings! {
     BANS = "clients.md#ban-a-client",
     CANARY = "deployments.md#try-a-new-version",
+    CHANGED_TABLES = "firewall.md#if-another-program-changes-portolans-tables",
     CLOSE_A_PORT = "firewall.md#open-connections",
     DOCKER_NAMES = "between-services.md#virtual-addresses",
     DOCKER_SERVES = "from-swarm-mesh.md#who-serves-a-port",

@@ -158,6 +158,8 @@ impl State {
             route.service().is_none_or(|name| self.is_swarm() && self.has(name, Setting::HostMode));
         let drops = |rule: &Firewall| match rule {
             Firewall::Input => !is_forwarded_by_docker,
+            Firewall::InputTcp => !is_forwarded_by_docker && route.protocol == Protocol::Tcp,
+            Firewall::InputUdp => !is_forwarded_by_docker && route.protocol == Protocol::Udp,
             Firewall::DockerUser | Firewall::Ipset => true,
             Firewall::DefaultDrop => false,
         };

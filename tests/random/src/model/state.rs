@@ -114,6 +114,9 @@ pub(crate) enum Group {
 pub(crate) enum Firewall {
     /// `INPUT` drops the strangers at the services' ports.
     Input,
+    /// The same for only one protocol.
+    InputTcp,
+    InputUdp,
     /// `DOCKER-USER` drops the strangers.
     DockerUser,
     /// The strangers are in an ipset, so all clients need the gate. The rule is in `DOCKER-USER` if the node has that chain.

@@ -6,7 +6,7 @@ use super::{
     route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
     state::{Absence, Firewall, Group, State, TaskId},
-    step::Step,
+    step::{Step, Table},
 };
 
 /// A step with the states around it.
@@ -47,6 +47,14 @@ impl Transition<'_> {
             Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
                 Some(manual::RESTRICTION_LIMITS)
             }
+            // The planes need no table for their restrictions.
+            Step::Tamper(node, ..)
+                if (is_dockers || self.after.is_swarm() && !route.is_call())
+                    && route.may_enter(node) =>
+            {
+                Some(manual::CHANGED_TABLES)
+            }
+            Step::TamperInTask(..) if self.is_call_of_step(route) => Some(manual::CHANGED_TABLES),
             // docker-proxy opens the port of a new task before the agent has seen it.
             Step::StartTask(id, _) | Step::Sick(id, _)
                 if self.after.is_swarm() && self.after.has(id.service(), Setting::HostMode) =>
@@ -57,6 +65,15 @@ impl Transition<'_> {
             }
             _ => None,
         }
+    }
+
+    /// Returns true if a call comes from or goes to the service that the step changes.
+    pub(crate) fn is_call_of_step(&self, route: Route) -> bool {
+        let is_caller = |name| matches!(route.client, Client::Task(id) if id.service() == name);
+        let is_callee =
+            |name| route.service().is_some_and(|called| self.after.is_side_of(name, called));
+        route.is_call()
+            && self.step.service().is_some_and(|name| is_caller(name) || is_callee(name))
     }
 
     /// Returns true if a new TCP client has to be served at any time during the step.
@@ -195,7 +212,11 @@ impl Transition<'_> {
         let is_stranger = flow.route.group() == Some(Group::Strangers);
         match rule {
             _ if !flow.route.may_enter(node) || flow.route.is_call() => None,
-            Firewall::Input | Firewall::DockerUser if is_barred => {
+            Firewall::InputTcp if flow.route.protocol != Protocol::Tcp => None,
+            Firewall::InputUdp if flow.route.protocol != Protocol::Udp => None,
+            Firewall::Input | Firewall::InputTcp | Firewall::InputUdp | Firewall::DockerUser
+                if is_barred =>
+            {
                 Some(Fate::Ends(manual::CLOSE_A_PORT))
             }
             Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::RELAY_FIREWALL)),
@@ -271,6 +292,10 @@ impl Transition<'_> {
                 let key = if route.is_call() { "endpoint_mode" } else { "ports" };
                 (setting.key() == key && is_balanced, manual::PORTS)
             }
+            Step::Tamper(node, Table::Overlay | Table::Gate | Table::Swarm | Table::All, _) => {
+                (passes(node), manual::CHANGED_TABLES)
+            }
+            Step::TamperInTask(..) => (self.is_call_of_step(route), manual::CHANGED_TABLES),
             Step::MoveNetwork(_) => (task.is_some(), manual::MOVE_NETWORK),
             Step::Restart(node) | Step::Crash(node) | Step::Halt(node, Absence::Killed) => {
                 (is_relayed_by(node), manual::STOP_AGENT)

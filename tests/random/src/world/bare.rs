@@ -187,9 +187,12 @@ impl World {
                 self.start_server(id, task)?;
                 self.add_task(id, task)
             }
-            Step::TamperInTask(id, damage) => {
-                host::tamper(&self.namespace_of(id).path(), Table::All, damage)
-            }
+            Step::TamperInTask(id, damage) => host::tamper(
+                &self.namespace_of(id).path(),
+                Table::All,
+                damage,
+                host::TASK_RESTORATION,
+            ),
             Step::Attach(node) => {
                 let namespace = self.cluster.lab.task("attached")?;
                 let row =
@@ -405,6 +408,12 @@ impl World {
                 row.and_then(|row| on_app(&row["endpoints"])).map(|ip| (Target::Task(*id), ip)),
             );
         }
+        let drained = state
+            .running()
+            .filter(|(id, task)| state.nodes[id.node()].is_drained && !task.is_external);
+        for (id, _) in drained {
+            places.addresses.insert(Target::Task(id), self.address_inside(id, node)?);
+        }
         for name in state.services.keys() {
             let row = rows(&services).find(|row| row["name"] == name.to_string());
             places.addresses.extend(
@@ -414,12 +423,28 @@ impl World {
         Ok(())
     }
 
+    /// Reads a task's address on `app` from its namespace, because no command lists a drained task.
+    fn address_inside(&self, id: TaskId, node: usize) -> Result<IpAddr> {
+        let networks = self.json(node, "networks")?;
+        let subnet =
+            rows(&networks).find(|row| row["name"] == "app").and_then(|row| row["subnet"].as_str());
+        let listed = self
+            .namespace_of(id)
+            .run(["ip", "-br", "address", "show", "to", subnet.context("no network")?])?
+            .stdout;
+        let address = listed.split([' ', '/']).find_map(|word| word.parse().ok());
+        address.with_context(|| format!("{id} has no address on app"))
+    }
+
     /// Returns the addresses to which a task's resolver resolves a name.
     pub(crate) fn resolve(&self, caller: TaskId, name: &str) -> Result<Vec<IpAddr>> {
         let namespace = self.namespace_of(caller);
         let tasks = self.json(caller.node(), "tasks")?;
         let own = rows(&tasks).find(|row| row["id"] == self.bare.ids[&caller]);
-        let Some(resolver) = own.and_then(|row| row["resolver"].as_str()) else {
+        // No command lists a drained task. Its resolver is still the gateway of any of its networks.
+        let routes = namespace.run(["ip", "-4", "route"])?.stdout;
+        let gateway = routes.split_whitespace().skip_while(|word| *word != "via").nth(1);
+        let Some(resolver) = own.map_or(gateway, |row| row["resolver"].as_str()) else {
             return Ok(Vec::new());
         };
         let printed = namespace

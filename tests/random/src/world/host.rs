@@ -1,16 +1,20 @@
 //! The parts of a machine that are not Portolan's: its routes, its firewall, and other programs that use nftables.
 
-use std::{path::Path, process::Command};
+use std::{collections::BTreeSet, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{PATIENCE, links, rows};
-use portolan_testbed::{Namespace, Node, output_within};
+use portolan_testbed::{Namespace, Node, output_within, wait_until};
 use serde_json::Value;
 
 use crate::{
     model::{Damage, Firewall, Group, Name, Setup, Table, WorldKind},
     places::{self, DOCKER_PORT},
 };
+
+/// The times within which the manual has a table restored, on a node and in a task.
+pub(super) const NODE_RESTORATION: Duration = Duration::from_secs(5);
+pub(super) const TASK_RESTORATION: Duration = Duration::from_secs(10);
 
 /// Lets the client's machine use every address of the groups.
 pub(super) fn prepare_client(client: &Node) -> Result<()> {
@@ -64,8 +68,11 @@ pub(super) fn set_firewall(
             ["tcp", "udp"].map(|protocol| format!("INPUT -p {protocol} {ports} {clients} -j DROP"))
         };
         let in_set = format!("-m set --match-set strangers-{family} src");
+        let [tcp, udp] = at_ports(&format!("-s {strangers}"));
         let rules: Vec<String> = match rule {
-            Firewall::Input => at_ports(&format!("-s {strangers}")).into(),
+            Firewall::Input => vec![tcp, udp],
+            Firewall::InputTcp => vec![tcp],
+            Firewall::InputUdp => vec![udp],
             Firewall::DockerUser => vec![format!("DOCKER-USER -s {strangers} -j DROP")],
             Firewall::Ipset if setup.docker.contains(&node) => {
                 vec![format!("DOCKER-USER {in_set} -j DROP")]
@@ -103,7 +110,13 @@ pub(super) fn set_firewall(
 }
 
 /// Damages Portolan's tables in a network namespace, in one transaction. A table that is not there is left alone.
-pub(super) fn tamper(namespace: &Path, table: Table, damage: Damage) -> Result<()> {
+/// Fails unless the tables are filled again within twice the `bound`, which leaves room for a busy machine.
+pub(super) fn tamper(
+    namespace: &Path,
+    table: Table,
+    damage: Damage,
+    bound: Duration,
+) -> Result<()> {
     let nft = |words: &[&str]| {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", namespace.display())).arg("nft").args(words);
@@ -114,7 +127,8 @@ pub(super) fn tamper(namespace: &Path, table: Table, damage: Damage) -> Result<(
     } else {
         format!("portolan_{table:?}").to_lowercase()
     };
-    let ruleset: Value = serde_json::from_str(&nft(&["-j", "-t", "list ruleset"])?.stdout)?;
+    let list = || anyhow::Ok(serde_json::from_str::<Value>(&nft(&["-j", "list ruleset"])?.stdout)?);
+    let ruleset = list()?;
     let (verb, kind, spared) = match damage {
         Damage::Delete => ("delete", "table", 0),
         Damage::Flush => ("flush", "table", 0),
@@ -132,7 +146,37 @@ pub(super) fn tamper(namespace: &Path, table: Table, damage: Damage) -> Result<(
     if !script.is_empty() {
         nft(&[&script.join("\n")])?;
     }
-    Ok(())
+    let before = filled(&ruleset, &prefix);
+    wait_until(2 * bound, "the tables are restored", || {
+        let missing = &before - &filled(&list()?, &prefix);
+        ensure!(missing.is_empty(), "these are empty: {missing:?}");
+        Ok(Some(()))
+    })
+}
+
+/// Returns the chains with rules and the sets with elements in some tables, without those that come and go by themselves.
+fn filled(ruleset: &Value, prefix: &str) -> BTreeSet<String> {
+    let text = ruleset.to_string();
+    let objects = rows(&ruleset["nftables"]).filter_map(|item| {
+        let (object, name) = if let Some(rule) = item.get("rule") {
+            // Each link of a task has a chain, and the plane decides on `bridged`.
+            (
+                rule,
+                rule["chain"]
+                    .as_str()
+                    .filter(|chain| !chain.starts_with("ptv") && *chain != "bridged")?,
+            )
+        } else {
+            // The sets that packets fill have a size.
+            let set = item
+                .get("set")
+                .filter(|set| set.get("elem").is_some() && set.get("size").is_none())?;
+            (set, set["name"].as_str().filter(|name| text.contains(&format!("\"@{name}\"")))?)
+        };
+        let table = object["table"].as_str().filter(|table| table.starts_with(prefix))?;
+        Some(format!("{} {table} {name}", object["family"].as_str()?))
+    });
+    objects.collect()
 }
 
 /// Returns a node's links, addresses, routes and routing rules, without the parts that change by themselves.

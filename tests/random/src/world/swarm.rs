@@ -105,7 +105,12 @@ impl World {
                 self.wait_replaced(id.node(), &id.to_string(), old)?;
             }
             Step::TamperInTask(id, damage) => {
-                host::tamper(&netns(ended(id)?.context("no container")?), Table::All, damage)?;
+                host::tamper(
+                    &netns(ended(id)?.context("no container")?),
+                    Table::All,
+                    damage,
+                    host::TASK_RESTORATION,
+                )?;
             }
             Step::Rerun(node) => {
                 self.cluster.docker(node, "rm -f plain")?;

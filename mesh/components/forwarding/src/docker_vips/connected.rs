@@ -9,7 +9,7 @@ use std::{
 };
 
 use portolan_ebpf::{DockerOverlay, DockerVips, VipTasks};
-use portolan_overlay::{ConnectedUdp, NetnsRef, UdpRedirects};
+use portolan_overlay::{ConnectedUdp, NetnsRef, RedirectTable, UdpRedirects};
 use sandboxes::NetnsError;
 use tokio::time::Instant;
 
@@ -30,6 +30,8 @@ struct Sockets {
     dialled: BTreeMap<ConnectedUdp, Ipv4Addr>,
     /// The contents of the container's table, or `None` if they are unknown.
     programmed: Option<UdpRedirects>,
+    /// The table, while it has redirects.
+    table: Option<RedirectTable>,
     /// The reason of the last failure, and its time.
     failure: Option<(String, Instant)>,
 }
@@ -96,9 +98,13 @@ impl Sockets {
             Some((*socket, [*vip, new_peer(socket, last, tasks(*vip))?]))
         });
         let wanted: UdpRedirects = wanted.collect();
-        if before != wanted {
-            inside.set_udp_redirects(&wanted).map_err(failed)?;
+        if !before.is_empty() || !wanted.is_empty() {
+            let table =
+                self.table.take().map_or_else(|| inside.redirect_table(), Ok).map_err(failed)?;
+            table.set(&wanted).map_err(failed)?;
+            self.table = Some(table);
         }
+        self.table.take_if(|_| wanted.is_empty());
         self.programmed = Some(wanted);
         Ok(())
     }

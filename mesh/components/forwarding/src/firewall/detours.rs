@@ -34,7 +34,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    pub(super) const fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             table: Table::new(&TABLES),
             problem: None,

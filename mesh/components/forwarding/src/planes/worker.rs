@@ -76,6 +76,8 @@ pub(super) struct Worker {
     overload: Overload,
     /// `None` until the bans are known. The fast path keeps those of an earlier agent meanwhile.
     bans: Option<Arc<BanList>>,
+    /// The firewall by which the relay's open flows were last judged.
+    judged_by: Arc<Firewall>,
     looks: Looks,
     deadlines: Deadlines,
     /// The ports of the relay whose packets pass `DOCKER-USER`.
@@ -107,6 +109,7 @@ impl Worker {
             gate: Gate::new(),
             overload: Overload::default(),
             bans: None,
+            judged_by: Arc::default(),
             looks,
             deadlines: Deadlines {
                 check: Instant::now() + CHECK_INTERVAL,
@@ -237,7 +240,6 @@ impl Worker {
         // Without the links, the rules for containers would seem to concern all clients, and the relay would refuse these.
         if let Some(firewall) = self.firewall.changed(node.as_ref().or(partial.as_ref())) {
             work = Work::Update;
-            self.gate.check();
             self.planes.relay_mut().set_dockers_ports(self.firewall.dockers_ports());
             self.enforce(&firewall);
             self.planes.set_firewall(firewall, self.via_docker_user.clone());
@@ -264,8 +266,23 @@ impl Worker {
             self.planes.set_firewall(firewall, self.via_docker_user.clone());
             retry_after = self.planes.update(&self.snapshot);
         }
+        self.cut_off_relayed();
         self.firewall.lead_to(self.planes.relay().detours(), self.node_network().as_ref());
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
+    }
+
+    /// Ends the relay's flows that a new rule would stop if Docker carried them. Call this once the relay refuses their clients.
+    fn cut_off_relayed(&mut self) {
+        let firewall = self.planes.firewall();
+        if !Arc::ptr_eq(firewall, &self.judged_by) {
+            self.judged_by = Arc::clone(firewall);
+            self.planes.relay().end_flows(|frontend, client| {
+                firewall
+                    .verdict(frontend.protocol, frontend.port)
+                    .cut_off_forwarded
+                    .contains(client)
+            });
+        }
     }
 
     /// Renews the leases, and sweeps the flows if that is due within `slack`.

@@ -13,6 +13,7 @@ use portolan_model::{
     Catalog, CompiledPolicy, Container, Directory, NodeId, NodeState, Record, Rules, Scope,
     Service, Snapshot, Subnet,
 };
+use portolan_overlay::TcpSocket;
 use sandboxes::{Inventory, Netns, NetnsError, Sandbox};
 use tokio::time::Instant;
 
@@ -34,6 +35,7 @@ pub(super) struct FakeKernel {
     pub read_fault: Option<NetnsError>,
     pub write_fault: Option<NetnsError>,
     pub forwards: bool,
+    pub connections: Mutex<Vec<TcpSocket>>,
 }
 
 impl Kernel for FakeKernel {
@@ -64,6 +66,19 @@ impl Kernel for FakeKernel {
 
     fn has_forwarded(&self, _: &Netns) -> bool {
         self.forwards
+    }
+
+    fn connections(&self, _: &Netns) -> Result<Vec<TcpSocket>, NetnsError> {
+        Ok(self.connections.lock().unwrap().clone())
+    }
+
+    fn abort(&self, _: &Netns, cookies: &[u64]) -> Result<usize, NetnsError> {
+        Ok(self
+            .connections
+            .lock()
+            .unwrap()
+            .extract_if(.., |open| cookies.contains(&open.cookie))
+            .count())
     }
 }
 
@@ -143,6 +158,7 @@ impl World {
     pub(super) fn start(&mut self, name: &'static str) {
         let mut task = Sandbox { swarm_rules: Some(Rules::default()), ..self.container(name) };
         task.record.as_mut().unwrap().service = name.parse().ok();
+        task.record.as_mut().unwrap().started_ms = base::now_ms();
         self.tasks.insert(name, task);
         self.step();
     }
@@ -231,6 +247,30 @@ impl World {
             self.step();
         }
         self.now = end;
+    }
+
+    /// Opens a connection from each caller.
+    pub(super) fn connect_callers(&self) {
+        let connections = (0..).zip(CALLERS).map(|(cookie, caller)| TcpSocket {
+            cookie,
+            local: [172, 17, 0, 250].into(),
+            peer: self.callers[caller].addresses[0].1,
+            port: 80,
+            is_incoming: true,
+            volume: [0; 3],
+            rtt_us: 0,
+        });
+        *self.kernel.connections.lock().unwrap() = connections.collect();
+    }
+
+    pub(super) fn connected(&self) -> Vec<&'static str> {
+        self.kernel
+            .connections
+            .lock()
+            .unwrap()
+            .iter()
+            .map(|open| CALLERS[open.cookie as usize])
+            .collect()
     }
 
     /// Returns the callers that reach the task of a service.

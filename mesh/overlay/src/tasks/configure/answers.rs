@@ -16,7 +16,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use portolan_netfilter::removal;
+use portolan_netfilter::{Desired, Table, removal};
 
 use crate::{host::sysctl, netlink::Family, packet_filter::flow_seconds, tasks::netns::Netns};
 
@@ -24,14 +24,14 @@ use crate::{host::sysctl, netlink::Family, packet_filter::flow_seconds, tasks::n
 const FLOWS: u32 = 1 << 18;
 
 /// Programs the filter for the given addresses of the task, which are on the given link. `task` is the one on the ingress
-/// network. Removes the filter for address families without an address. The error is worded for the user.
+/// network. Removes the filter for address families without an address.
 pub(super) fn program(
     netns: &Netns,
     link: &str,
     task: Ipv4Addr,
     addresses: &[IpAddr],
     idle_ms: u32,
-) -> Result<(), String> {
+) -> io::Result<Table> {
     let mut script = String::new();
     for family in [Family::V4, Family::V6] {
         let address = addresses.iter().find(|ip| Family::of(**ip) == family);
@@ -46,12 +46,14 @@ pub(super) fn program(
         // Earlier builds had one table for all tasks in a namespace.
         script += &removal(&format!("{} portolan_task", word(family)));
     }
-    run(netns, script)
+    let tables = netns.table(&[&table(Family::V4, task), &table(Family::V6, task)])?;
+    tables.write(Desired::in_place(move || script.clone()), None).map_err(io::Error::other)?;
+    Ok(tables)
 }
 
 /// Removes the filter. The error is worded for the user.
 pub(super) fn clean_up(netns: &Netns, task: Ipv4Addr) -> Result<(), String> {
-    program(netns, "", task, &[], 0)
+    program(netns, "", task, &[], 0).map(drop).map_err(|error| error.to_string())
 }
 
 fn add(
@@ -103,10 +105,4 @@ fn word(family: Family) -> &'static str {
         Family::V4 => "ip",
         Family::V6 => "ip6",
     }
-}
-
-/// Runs a script in a namespace.
-fn run(netns: &Netns, script: String) -> Result<(), String> {
-    let done = netns.run(move || portolan_netfilter::apply(&script).map_err(io::Error::other));
-    done.map_err(|error| error.to_string())
 }

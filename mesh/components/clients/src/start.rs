@@ -1,0 +1,129 @@
+//! The bans of a starting agent. It serves no client before it has the stored ones, and no port that it learns from the
+//! cluster before it has the cluster's.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use portolan_gossip::{Member, View};
+use portolan_model::NodeId;
+use portolan_plane::BanList;
+use tokio::{sync::watch, time::timeout};
+
+use crate::{
+    Clients, DIGEST_KEY, Digest, enforce::Compiler, exempt::Spared, ledger::Ledger,
+    lists::Contents, store,
+};
+
+/// The time after which a node serves without the cluster's bans. It then reports the members whose bans differ.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a node that has stored bans, and so lacks only the latest. It may already serve, and has to follow the cluster.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after which the next member is asked.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The bans and block lists that the last agent has stored.
+pub struct SavedBans {
+    pub(crate) boot: Option<u32>,
+    pub(crate) ledger: Ledger,
+    pub(crate) contents: Contents,
+    /// The reason why some could not be read.
+    pub(crate) lost: Option<String>,
+    pub(crate) compiler: Compiler,
+    /// The bans and lists in the form that the planes take.
+    pub list: Arc<BanList>,
+}
+
+/// Tells if the planes have the bans of the cluster that the node has met.
+#[derive(Debug)]
+pub struct CatchUp(pub(crate) watch::Receiver<bool>);
+
+impl SavedBans {
+    /// Reads the files. `boot` changes when the machine boots.
+    pub fn load(state_dir: &Path, boot: Option<u32>) -> Self {
+        // The keys of this hasher are random.
+        let mut ledger = Ledger::new(RandomState::new().hash_one(base::now_ms()));
+        let lost = store::load(state_dir, &mut ledger, store::Clocks::read(boot)).err();
+        let contents = Contents::load(state_dir, &ledger);
+        let mut compiler = Compiler::default();
+        let list =
+            compiler.compile(&ledger, &contents, Spared::stored(&ledger)).unwrap_or_default();
+        Self { boot, ledger, contents, lost, compiler, list: Arc::new(list) }
+    }
+}
+
+impl CatchUp {
+    /// Returns true if the node must not use the records of a view yet, because it may lack their members' bans.
+    pub fn delays(&self, view: &View) -> bool {
+        !*self.0.borrow() && with_bans(view).next().is_some()
+    }
+
+    /// Waits until no view is delayed any more. A second call never returns. Dropping the future loses nothing.
+    pub async fn ended(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl Clients {
+    /// Waits for the first contact with other members, and takes their bans.
+    pub(crate) async fn catch_up(mut self, stored_revision: u64) {
+        let is_new = self.digest.borrow().is_empty();
+        let has_contact = |view: &Arc<View>| {
+            with_bans(view).next().is_some() || view.synced && others(view).next().is_some()
+        };
+        let view = self.inputs.members.wait_for(has_contact).await.map(|view| Arc::clone(&view));
+        let limit = if is_new { CATCH_UP_TIMEOUT } else { RENEWAL_TIMEOUT };
+        if let Ok(view) = view
+            && timeout(limit, self.take_bans(&view, stored_revision)).await.is_err()
+        {
+            tracing::warn!(
+                "this node may serve without some bans or block lists of the cluster, because no member has sent them in time"
+            );
+        }
+        self.has_caught_up.send_replace(true);
+    }
+
+    async fn take_bans(&self, view: &View, stored_revision: u64) {
+        let own = self.ledger().digest();
+        // A restricted worker is believed only about its own bans.
+        let is_trusted =
+            |member: &Member| view.admitted.roles.trusts(NodeId::of_name(&member.name));
+        let (equal, mut differing): (Vec<_>, Vec<_>) =
+            with_bans(view).partition(|(_, theirs)| *theirs == own);
+        differing.sort_by_key(|(member, _)| !is_trusted(member));
+        let mut is_informed =
+            differing.is_empty() || equal.iter().any(|(member, _)| is_trusted(member));
+        for (member, _) in &differing {
+            is_informed =
+                is_informed || timeout(EXCHANGE_TIMEOUT, self.exchange(member)).await == Ok(Ok(()));
+        }
+        if !is_informed {
+            // A member that this node cannot dial may still dial this node.
+            drop(self.digest().wait_for(|now| *now != own).await);
+        }
+        let revision = self.ledger().revision;
+        if revision != stored_revision {
+            drop(self.in_planes.subscribe().wait_for(|planes| planes.sent >= revision).await);
+        }
+    }
+}
+
+/// Returns the other living members whose records have come, each with its digest if it has any bans.
+fn others(view: &View) -> impl Iterator<Item = (&Member, Option<Digest>)> {
+    let living =
+        view.members.iter().filter(|(id, member)| **id != view.me && member.state.is_active());
+    living.filter_map(|(id, member)| {
+        let records = &view.owners.get(id)?.records;
+        (!records.is_empty())
+            .then(|| (member, records.get(DIGEST_KEY).map(|bytes| Digest::decode(bytes))))
+    })
+}
+
+fn with_bans(view: &View) -> impl Iterator<Item = (&Member, Digest)> {
+    others(view).filter_map(|(member, digest)| Some((member, digest?)))
+}

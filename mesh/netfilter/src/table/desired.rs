@@ -1,0 +1,53 @@
+//! The contents that a table should have, and the cheaper ways to them.
+
+use std::fmt;
+
+use crate::SetChange;
+
+/// The contents that a [`crate::Table`] should have. A function returns their script, because a later restoration must not
+/// bring back what has ended meanwhile, such as a ban or a link.
+pub struct Desired {
+    script: Box<dyn Fn() -> String + Send + Sync>,
+    pub(super) is_in_place: bool,
+}
+
+/// A transaction that leads from a table's last contents to the next ones.
+#[derive(Debug)]
+pub enum Patch {
+    /// Commands for `nft`.
+    Script(String),
+    /// Changes of sets, which need no run of `nft`.
+    Elements(Vec<SetChange>),
+}
+
+impl Desired {
+    /// Describes tables that are deleted before their script runs. An empty script stands for no table.
+    pub fn replacing(script: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self { script: Box::new(script), is_in_place: false }
+    }
+
+    /// Describes tables that keep their named counters, and the elements that packets have added. The script has to work
+    /// whether or not they exist.
+    pub fn in_place(script: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self { script: Box::new(script), is_in_place: true }
+    }
+
+    pub(super) fn script(&self) -> String {
+        (self.script)()
+    }
+}
+
+impl Patch {
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Script(script) => script.is_empty(),
+            Self::Elements(changes) => changes.is_empty(),
+        }
+    }
+}
+
+impl fmt::Debug for Desired {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Desired").field("is_in_place", &self.is_in_place).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,246 @@
+//! Tables in the real kernel, beside another program that changes them.
+
+use std::{
+    fs,
+    net::Ipv4Addr,
+    os::unix::fs::MetadataExt,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::Result;
+use portolan_netfilter::{Desired, Keeper, Patch, Table, apply, list};
+use portolan_testbed::{Lab, Namespace, wait_until};
+
+const NAME: &str = "ip t";
+const SCRIPT: &str = "add table ip t
+add counter ip t seen
+add set ip t asked { typeof ip saddr; size 9; flags dynamic; }
+add set ip t hosts { typeof ip saddr; }
+flush set ip t hosts
+add element ip t hosts { 192.0.2.1, 192.0.2.2 }
+add chain ip t input { type filter hook input priority 0; }
+flush chain ip t input
+add rule ip t input counter name seen add @asked { ip saddr } counter
+add rule ip t input ip saddr @hosts drop
+";
+/// The changes after which the table keeps its counters.
+const SLIGHT: [&str; 6] = [
+    "flush table ip t",
+    "flush chain ip t input",
+    "flush set ip t hosts",
+    "delete element ip t hosts { 192.0.2.1 }",
+    "add element ip t hosts { 192.0.2.3 }",
+    "insert rule ip t input accept",
+];
+const GRAVE: [&str; 4] = [
+    "flush ruleset",
+    "add table ip t { flags dormant; }",
+    "add chain ip t input { policy drop; }",
+    "add chain ip t other",
+];
+
+fn on_node(test: impl FnOnce(&Namespace, Keeper) -> Result<()> + Send) -> Result<()> {
+    let lab = Lab::unique("nf")?;
+    let node = lab.task("t")?;
+    node.run(["ip", "link", "set", "lo", "up"])?;
+    node.enter(|| test(&node, Keeper::of_node()))
+}
+
+fn written(table: Table) -> Result<Table> {
+    table.write(Desired::in_place(|| SCRIPT.to_owned()), None)?;
+    Ok(table)
+}
+
+fn listing(node: &Namespace) -> Result<String> {
+    Ok(node.run(["nft", "-s", "list table ip t"])?.stdout)
+}
+
+fn with_set(flags: &str, elements: &str) -> String {
+    format!("table ip t {{\nset s {{ typeof ip saddr; flags {flags};{elements} }}\n}}\n")
+}
+
+#[test]
+fn each_change_is_found_restored_and_reported_once() -> Result<()> {
+    on_node(|node, keeper| {
+        let table = written(Table::new(&[NAME]))?;
+        let before = listing(node)?;
+        for change in SLIGHT.into_iter().chain(GRAVE) {
+            apply(change)?;
+            assert!(!table.is_in_force()?, "{change}");
+            assert_eq!(keeper.differences().len(), 1, "{change}");
+            keeper.keep_node();
+            keeper.keep_node();
+            assert_eq!(listing(node)?, before, "{change}");
+            assert_eq!(keeper.take_restorations().len(), 1, "{change}");
+            assert!(table.is_in_force()? && keeper.differences().is_empty(), "{change}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn packets_and_other_tables_are_no_change_and_a_restoration_keeps_what_packets_have_left()
+-> Result<()> {
+    on_node(|node, keeper| {
+        let table = written(Table::new(&[NAME]))?;
+        let socket = std::net::UdpSocket::bind("127.0.0.1:9")?;
+        socket.send_to(b"x", "127.0.0.1:9")?;
+        socket.recv(&mut [0])?;
+        apply("add table ip other\nadd chain ip other input")?;
+        assert!(table.is_in_force()?);
+        for change in SLIGHT {
+            apply(change)?;
+            keeper.keep_node();
+            assert!(table.is_in_force()? && listing(node)?.contains("127.0.0.1"), "{change}");
+            assert_eq!(table.packets(["seen"])?, [1], "{change}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_change_during_a_write_is_not_taken_for_its_result() -> Result<()> {
+    on_node(|_, _| {
+        for (change, is_in_force) in
+            [("", true), (SLIGHT[1], false), (SLIGHT[2], false), (SLIGHT[5], false)]
+        {
+            let table = Table::new(&[NAME]);
+            let is_first = AtomicBool::new(true);
+            // The kernel ends as if the change had followed the write: with two transactions, and without a part of the script.
+            let script = move || {
+                if !is_first.swap(false, Ordering::Relaxed) {
+                    return SCRIPT.to_owned();
+                }
+                apply("add table ip other\ndelete table ip other").unwrap();
+                format!("{SCRIPT}{change}")
+            };
+            table.write(Desired::in_place(script), None)?;
+            assert_eq!(table.is_in_force()?, is_in_force, "{change}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_patch_does_not_hide_a_change() -> Result<()> {
+    on_node(|node, keeper| {
+        let table = written(Table::new(&[NAME]))?;
+        apply("flush set ip t hosts")?;
+        let patch = "add element ip t hosts { 192.0.2.3 }";
+        table.write(
+            Desired::in_place(move || format!("{SCRIPT}{patch}")),
+            Some(Patch::Script(patch.to_owned())),
+        )?;
+        assert!(listing(node)?.contains("192.0.2.1"));
+        assert_eq!(keeper.take_restorations().len(), 1);
+        Ok(())
+    })
+}
+
+#[test]
+fn only_a_comparison_reads_all_of_a_long_set() -> Result<()> {
+    on_node(|_, keeper| {
+        let hosts = list((0..3000).map(|number| Ipv4Addr::from(0xc612_0000 + 2 * number))).unwrap();
+        for flags in ["timeout", "interval,timeout"] {
+            let table = Table::new(&[NAME]);
+            table.replace(&with_set(flags, &format!(" elements = {hosts}")))?;
+            for (change, is_noticed) in [
+                ("flush set ip t s", true),
+                ("delete element ip t s { 198.18.9.0 }", false),
+                ("add element ip t s { 192.0.2.1 }", false),
+            ] {
+                apply(change)?;
+                keeper.keep_node();
+                assert_eq!(keeper.differences().is_empty(), is_noticed, "{flags}: {change}");
+                keeper.keep_node();
+                assert!(keeper.differences().is_empty(), "{flags}: {change}");
+                assert_eq!(keeper.take_restorations().len(), 1, "{flags}: {change}");
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn an_element_that_has_expired_does_not_return() -> Result<()> {
+    on_node(|node, keeper| {
+        let table = Table::new(&[NAME]);
+        let has_ended = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&has_ended);
+        let elements = move || {
+            if flag.load(Ordering::Relaxed) { "" } else { " elements = { 192.0.2.1 timeout 1s }" }
+        };
+        table.write(Desired::replacing(move || with_set("timeout", elements())), None)?;
+        has_ended.store(true, Ordering::Relaxed);
+        wait_until(Duration::from_secs(20), "it expires", || {
+            Ok((!listing(node)?.contains("192")).then_some(()))
+        })?;
+        apply("add table ip other")?;
+        keeper.keep_node();
+        assert!(keeper.take_restorations().is_empty());
+        Ok(())
+    })
+}
+
+#[test]
+fn a_restoration_that_fails_is_reported_until_it_works() -> Result<()> {
+    on_node(|node, keeper| {
+        let add_link = || node.run(["ip", "link", "add", "br0", "type", "bridge"]);
+        add_link()?;
+        let table = Table::new(&[NAME]);
+        table.replace("table ip t {\nchain c {\niif br0 drop\n}\n}")?;
+        node.run(["ip", "link", "delete", "br0"])?;
+        apply("flush ruleset")?;
+        keeper.keep_node();
+        assert_eq!(keeper.failures(), [table.failure().unwrap()]);
+        add_link()?;
+        wait_until(Duration::from_secs(20), "the table is back", || {
+            keeper.keep_node();
+            Ok((table.is_in_force()? && keeper.failures().is_empty()).then_some(()))
+        })
+    })
+}
+
+#[test]
+fn an_inherited_table_is_only_watched_and_a_removed_one_stays_away() -> Result<()> {
+    on_node(|_, keeper| {
+        drop(written(Table::new(&[NAME]))?);
+        let table = Table::new(&[NAME]);
+        assert!(table.is_in_force()?);
+        apply("flush set ip t hosts")?;
+        keeper.keep_node();
+        assert!(!table.is_in_force()?);
+
+        table.remove()?;
+        for is_stopped in [false, true] {
+            // A saved ruleset brings the table back.
+            apply(SCRIPT)?;
+            keeper.keep_node();
+            assert_eq!(table.exists(), is_stopped);
+            keeper.stop();
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_table_in_a_container_is_restored_until_that_ends() -> Result<()> {
+    let lab = Lab::unique("nf")?;
+    let task = lab.task("t")?;
+    on_node(move |_, keeper| {
+        let _table =
+            written(Table::in_container(&[NAME], task.path(), fs::metadata(task.path())?.ino()))?;
+        let before = listing(&task)?;
+        task.run(["nft", "flush chain ip t input"])?;
+        keeper.keep_containers();
+        assert_eq!(listing(&task)?, before);
+        drop(task);
+        keeper.keep_containers();
+        assert!(keeper.failures().is_empty() && keeper.differences().is_empty());
+        Ok(())
+    })
+}
