@@ -16,6 +16,8 @@ struct Plane {
     kind: PlaneKind,
     inner: Rc<RefCell<FaultyPlane>>,
     unsupported: Rc<RefCell<BTreeSet<Frontend>>>,
+    /// True while those frontends have open flows.
+    has_flows: Rc<RefCell<bool>>,
 }
 
 impl DataPlane for Plane {
@@ -31,9 +33,10 @@ impl DataPlane for Plane {
         let (no, yes): (Vec<_>, Vec<_>) = plan.ops.iter().partition(refused);
         let ops = yes.into_iter().cloned().collect();
         let mut failures = self.inner.borrow_mut().apply(&Plan { ops });
+        let error = if *self.has_flows.borrow() { OpError::Draining } else { OpError::Unsupported };
         failures.extend(no.into_iter().map(|op| Failure {
             frontend: op.frontend().clone(),
-            error: OpError::Unsupported("PROXY protocol".to_owned()),
+            error: error("PROXY protocol".to_owned()),
         }));
         failures
     }
@@ -47,7 +50,7 @@ impl DataPlane for Plane {
 
 impl Plane {
     fn new(kind: PlaneKind) -> Self {
-        Self { kind, inner: Rc::default(), unsupported: Rc::default() }
+        Self { kind, inner: Rc::default(), unsupported: Rc::default(), has_flows: Rc::default() }
     }
 
     fn refuse(&self, ports: &[u16]) {
@@ -101,8 +104,14 @@ fn the_fast_plane_gets_all_but_services_that_ask_for_the_relay() {
     assert_eq!(status[&at(80)].server, FAST);
     assert_eq!((status[&at(81)].server, status[&at(81)].problem.as_ref()), (RELAY, None));
     assert_eq!(status[&at(81)].reason().unwrap(), "the service asks for the relay");
-    // If the declaration changes, the fast path loses the frontend again.
-    planes.update(&world(&[80, 81], &[80, 81], true));
+    // If the declaration changes, the fast path loses the frontend once its flows have ended.
+    fast.unsupported.borrow_mut().insert(at(80));
+    fast.has_flows.replace(true);
+    assert!(planes.update(&world(&[80, 81], &[80, 81], true)).is_some());
+    assert_eq!((fast.served(), planes.frontends()[&at(80)].server), (vec![80], RELAY));
+    fast.has_flows.replace(false);
+    planes.step();
+    assert_eq!(planes.step(), None);
     assert_eq!((slow.served(), fast.served()), (vec![80, 81], vec![]));
 }
 
