@@ -187,12 +187,14 @@ fn an_element_that_has_expired_does_not_return() -> Result<()> {
 }
 
 #[test]
-fn a_restoration_that_fails_is_reported_until_it_works() -> Result<()> {
+fn a_write_or_a_restoration_that_fails_is_reported_until_it_works() -> Result<()> {
     on_node(|node, keeper| {
         let add_link = || node.run(["ip", "link", "add", "br0", "type", "bridge"]);
-        add_link()?;
         let table = Table::new(&[NAME]);
-        table.replace("table ip t {\nchain c {\niif br0 drop\n}\n}")?;
+        let write = || table.replace("table ip t {\nchain c {\niif br0 drop\n}\n}");
+        assert!(write().is_err() && keeper.differences().len() == 1);
+        add_link()?;
+        write()?;
         node.run(["ip", "link", "delete", "br0"])?;
         apply("flush ruleset")?;
         keeper.keep_node();
@@ -213,7 +215,7 @@ fn an_inherited_table_is_only_watched_and_a_removed_one_stays_away() -> Result<(
         assert!(table.is_in_force()?);
         apply("flush set ip t hosts")?;
         keeper.keep_node();
-        assert!(!table.is_in_force()?);
+        assert!(!table.is_in_force()? && keeper.differences().len() == 1);
 
         table.remove()?;
         for is_stopped in [false, true] {

@@ -133,7 +133,9 @@ impl<'a> Traces<'a> {
         candidates.extend(OPTIONAL.iter().filter(|_| random.random_bool(0.55)).copied().flatten());
         candidates.extend(LIKELY.iter().filter(|_| random.random_bool(0.7)).copied().flatten());
         let mut keys: BTreeSet<&str> = Setting::all().into_iter().map(Setting::key).collect();
-        keys.retain(|_| random.random_bool(0.6));
+        keys.retain(|key| {
+            random.random_bool(0.6) || *key == "canary_of" && setup.world == WorldKind::Swarm
+        });
         // Restrictions are in every list, and weigh double.
         let keys = keys.into_iter().chain(["allow", "from", "ports"]);
 
@@ -239,9 +241,22 @@ impl Drawer {
         let tasks: Vec<TaskId> = self.state.tasks_behind(name).collect();
         if let [first, .., last] = tasks[..]
             && first.service() != last.service()
-            && self.chance(0.25)
+            && self.chance(if self.state.is_swarm() { 0.8 } else { 0.25 })
         {
             return Some(Step::RemoveTask(first));
+        }
+        // A Swarm has the most ways to an outage, and too few steps to find them by chance.
+        if let [last] = tasks[..]
+            && self.state.is_swarm()
+            && self.chance(0.4)
+        {
+            let absence = self.pick(&[Absence::DockerStopped, Absence::DockerDrained]);
+            let losses = [
+                Step::LoseTask(last),
+                Step::Update(last.service()),
+                Step::Halt(last.node(), absence),
+            ];
+            return losses.choose(&mut self.random).cloned();
         }
         let chance = match tasks.len() {
             0 => 0.9,

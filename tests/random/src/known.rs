@@ -9,8 +9,8 @@ use anyhow::{Context, Result};
 
 use crate::{
     model::{
-        Bar, Client, Damage, Firewall, Group, Ip, Name, Route, Setting, Sight, State, Step, Target,
-        TaskId, Transition, Unserved,
+        Absence, Bar, Client, Damage, Firewall, Group, Ip, Name, Route, Setting, Sight, State,
+        Step, Target, TaskId, Transition, Unserved,
     },
     violation::{Check, Subject, Violation},
 };
@@ -145,6 +145,19 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
                 && (begins_checks || new.keys().all(|server| !old.contains_key(server)))
         };
         check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
+    }),
+    // A node that has left publishes its tasks before its fast path is back. With `client_address: required`, their share of the clients is refused.
+    passing("returning_task_refuses_clients", |change, check, subject| {
+        let has_left =
+            change.before.away.as_ref().is_some_and(|away| away.absence == Absence::Left);
+        let gains_task = |route| {
+            let [old, new] = [change.before, change.after].map(|state| state.outcomes(route));
+            new.guards_address && old.served != new.served
+        };
+        has_left
+            && *change.step == Step::Resume
+            && check == Check::StaysOpen
+            && route_of(subject).is_some_and(gains_task)
     }),
     // The options of a canary and of its primary decide together whether IPv6 clients keep their addresses.
     passing("canary_decides_ipv6", |change, check, subject| {

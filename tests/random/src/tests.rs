@@ -6,7 +6,7 @@ use crate::{
     check::expectations,
     draw::{Machine, Traces},
     known::{FAULTS, Judge},
-    model::{Setting, Step, WorldKind, manual},
+    model::{Name, Setting, State, Step, WorldKind, manual},
     search::root,
     shrink::shrink,
     trace::Trace,
@@ -206,4 +206,32 @@ fn a_trace_shrinks_to_the_steps_that_its_fault_needs() {
     let kinds: Vec<String> = shrink(&long, 60, fails).steps.iter().map(Step::kind).collect();
     assert_eq!(kinds, ["create", "start_task", "ban", "reload"]);
     assert_eq!(shrink(&long, 0, |_| unreachable!()), long);
+}
+
+/// A step on a Swarm takes many seconds, so a run has only a few seeds.
+#[test]
+fn many_seeds_for_a_swarm_have_an_outage_without_a_manager_or_after_a_blue_green_switch() {
+    let judge = Judge::default();
+    let machine = Machine { world: WorldKind::Swarm, has_modules: false, has_previous: false };
+    let mut without_manager = BTreeSet::new();
+    let mut after_switch = BTreeSet::new();
+    for seed in 0..20 {
+        let trace = Traces::new(machine, &judge).draw(seed, 50);
+        let mut state = State::new(&trace.setup);
+        for step in &trace.steps {
+            state = state.after(step).unwrap().0;
+            if !state.has_agent(0) && Name::ALL.into_iter().any(|name| state.is_dead(name)) {
+                without_manager.insert(seed);
+            }
+            let is_switched =
+                state.canary_share(Name::Web).is_some() && state.services[&Name::Web].wanted == 0;
+            if is_switched && (state.is_dead(Name::Web) || *step == Step::Update(Name::Next)) {
+                after_switch.insert(seed);
+            }
+        }
+    }
+    assert!(
+        without_manager.len() >= 5 && after_switch.len() >= 5,
+        "{without_manager:?}, {after_switch:?}"
+    );
 }

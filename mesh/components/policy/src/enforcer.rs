@@ -230,9 +230,8 @@ fn netns(sandbox: &Sandbox) -> Result<&Netns, Obstacle> {
     }
 }
 
-/// The component `tables` keeps the filters that this agent has written.
 const fn needs_checks(filter: &Filter) -> bool {
-    matches!(filter.installed, Installed::Adopted(_)) || filter.failure.is_some()
+    filter.exists() || filter.failure.is_some()
 }
 
 /// Returns false if a filter must stay as it is, because this node knows too little. A missing filter is always added.

@@ -45,8 +45,14 @@ impl Filter {
         }
     }
 
-    /// Finds the filter of an earlier agent, or notices the loss of a known one.
+    /// Finds the filter of an earlier agent, or notices the loss of one that nothing restores.
     pub(crate) fn check(&mut self, kernel: &impl Kernel) {
+        if matches!(self.installed, Installed::Own(_))
+            && self.failure.is_none()
+            && !kernel.is_unkept(&self.netns)
+        {
+            return;
+        }
         let has_existed = self.exists();
         let read = || {
             Ok(if !kernel.has_filter(&self.netns)? {

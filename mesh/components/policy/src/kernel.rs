@@ -35,6 +35,9 @@ pub(crate) trait Kernel: Sync {
     /// Returns false if there is no filter, or if another program has changed it.
     fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError>;
 
+    /// Returns true if the component `tables` fails to keep a filter that this agent has written. Asks no kernel.
+    fn is_unkept(&self, netns: &Netns) -> bool;
+
     /// Returns `None` if the filter has no origin that this version can read.
     fn origin(&self, netns: &Netns) -> Result<Option<FilterOrigin>, NetnsError>;
 
@@ -92,6 +95,10 @@ fn key(netns: &Netns) -> NetnsKey {
 }
 
 impl Kernel for Nftables {
+    fn is_unkept(&self, netns: &Netns) -> bool {
+        self.tables().get(&key(netns)).is_some_and(|table| table.has_failed())
+    }
+
     fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError> {
         netns.with(UNREADABLE, |inside| self.table(netns, inside)?.is_in_force())
     }

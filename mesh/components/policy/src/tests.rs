@@ -35,7 +35,11 @@ fn a_change_that_fails_is_reported_and_tried_until_it_works() {
         world.kernel.write_fault = None;
         world.wait(CHECK_INTERVAL);
         assert_eq!((&world.allowed("db")[..], &*world.problems()), (allowed, ""));
-        assert_eq!(world.enforcer.next_check(), None, "the enforcer is idle");
+        assert_eq!(
+            world.enforcer.next_check().is_some(),
+            from.is_some(),
+            "a node without rules is idle"
+        );
     }
 }
 
@@ -88,6 +92,15 @@ fn a_lost_filter_of_an_earlier_agent_is_explained_and_returns_at_the_next_check(
     assert!(world.explain("admin", "db").allowed);
     world.wait(CHECK_INTERVAL);
     assert_eq!(world.allowed("db"), ["api"]);
+}
+
+#[test]
+fn a_lost_filter_that_cannot_be_restored_is_a_problem_of_its_task() {
+    let mut world = World::new();
+    world.kernel.filters.lock().unwrap().clear();
+    world.kernel.write_fault = Some(no_memory());
+    world.wait(CHECK_INTERVAL);
+    assert!(world.reports("db", Code::RulesNotEnforced));
 }
 
 #[test]

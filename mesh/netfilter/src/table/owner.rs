@@ -50,6 +50,8 @@ enum State {
     Pending,
     /// An earlier agent has left these contents.
     Inherited(Contents),
+    /// No write has worked, and this is the last error.
+    Failed(Error),
     Written(Written),
 }
 
@@ -97,6 +99,9 @@ impl Owner {
                     last.damage.get_or_insert(Damage::Unfinished);
                     last.retry = Some((Instant::now() + REWRITE_TIMEOUT, RETRY_DELAY.0));
                 }
+                (Err(error), state @ (State::Pending | State::Failed(_))) => {
+                    *state = State::Failed(error.clone())
+                }
                 _ => {}
             }
             done
@@ -116,7 +121,7 @@ impl Owner {
                 Ok(written.damage.is_none() && readings.any(|(all, _)| contents::has_rules(all)))
             }
             State::Inherited(before) => Ok(damage::since(before, &self.read()?.0).is_none()),
-            State::Pending => {
+            State::Pending | State::Failed(_) => {
                 let (found, _) = self.read()?;
                 let has_rules = contents::has_rules(&found);
                 if has_rules {
@@ -181,7 +186,12 @@ impl Owner {
     /// Compares the table and all its elements with the script. The keeper restores a table that differs.
     pub(super) fn difference(&self) -> Option<String> {
         let found = self.with_state(|state| {
-            let State::Written(written) = state else { return Ok(None) };
+            let written = match state {
+                State::Written(written) => written,
+                State::Failed(error) => return Err(error.clone()),
+                State::Inherited(before) => return Ok(damage::since(before, &self.read()?.0)),
+                State::Pending => return Ok(None),
+            };
             self.check(written)?;
             if let (None, Some((now, _))) = (&written.damage, &written.reference) {
                 let compare = || {

@@ -25,7 +25,7 @@ const REMEMBERED: u32 = 1024;
 /// The bytes of a note in one comment. In Base64 they stay below its limit of 128 characters.
 const NOTE_CHUNK_BYTES: usize = 90;
 
-/// The packet filter of one container. All methods block.
+/// The packet filter of one container. Its methods block.
 #[derive(Debug)]
 pub struct PolicyTable(pub(super) Table);
 
@@ -55,6 +55,11 @@ impl PolicyTable {
     /// Nothing has changed.
     pub fn remove(&self) -> io::Result<()> {
         self.0.remove().map_err(io::Error::other)
+    }
+
+    /// Returns true if the filter cannot be checked or restored. Does not block.
+    pub fn has_failed(&self) -> bool {
+        self.0.failure().is_some()
     }
 
     /// Does the same as [`Table::is_in_force`].

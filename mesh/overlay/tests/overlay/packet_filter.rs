@@ -202,7 +202,7 @@ fn packets_of_a_former_member_are_dropped() -> Result<()> {
 }
 
 #[test]
-fn a_filter_that_someone_flushed_comes_back() -> Result<()> {
+fn a_flush_of_the_rules_makes_a_look_at_the_node_due() -> Result<()> {
     let cluster = Cluster::new("ov", 1)?;
     cluster.reconcile()?;
     let node = &cluster.nodes[0];
@@ -211,13 +211,6 @@ fn a_filter_that_someone_flushed_comes_back() -> Result<()> {
     wait_until(Duration::from_secs(15), "nothing changes", || Ok((!are_due()?).then_some(())))?;
     node.run(["nft", "flush", "ruleset"])?;
     ensure!(are_due()?, "the flush was not noticed");
-    let keep = || cluster.overlays[0].run(|_| portolan_netfilter::Keeper::of_node().keep_node());
-    keep();
-    // The chains stay, and lose their rules.
-    node.run(["nft", "flush table inet portolan_overlay; delete table netdev portolan_overlay"])?;
-    keep();
-    let rules = node.run(["nft", "list", "ruleset"])?.stdout;
-    ensure!(rules.contains("goto from_task") && rules.contains("table netdev"), "{rules}");
     Ok(())
 }
 

@@ -39,6 +39,10 @@ pub(super) struct FakeKernel {
 }
 
 impl Kernel for FakeKernel {
+    fn is_unkept(&self, netns: &Netns) -> bool {
+        self.write_fault.is_some() && self.has_filter(netns) != Ok(true)
+    }
+
     fn has_filter(&self, netns: &Netns) -> Result<bool, NetnsError> {
         self.read_fault
             .clone()
