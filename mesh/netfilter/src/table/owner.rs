@@ -100,7 +100,7 @@ impl Owner {
                     last.retry = Some((Instant::now() + REWRITE_TIMEOUT, RETRY_DELAY.0));
                 }
                 (Err(error), state @ (State::Pending | State::Failed(_))) => {
-                    *state = State::Failed(error.clone())
+                    *state = State::Failed(error.clone());
                 }
                 _ => {}
             }
