@@ -202,9 +202,20 @@ impl Transition<'_> {
         } else if is_udp && self.before.outcomes(route) != self.after.outcomes(route) {
             // A datagram does not show that its flow has begun earlier.
             Fate::MayEnd(manual::FLOATING_FLOWS)
+        } else if is_udp && self.takes_container_off_gate(route) {
+            Fate::MayEnd(manual::RELAYED)
         } else {
             Fate::Survives
         }
+    }
+
+    /// Returns true if the step may move a container's route from the gate to the relay. The outcomes do not show this,
+    /// because both hide the container's address.
+    fn takes_container_off_gate(&self, route: Route) -> bool {
+        let Step::Set(name, setting) = *self.step else { return false };
+        matches!(route.client, Client::Container(_))
+            && route.service() == Some(name)
+            && (setting == Setting::PlaneRelay || setting.key() == "proxy_protocol")
     }
 
     fn fate_at_firewall(&self, flow: Flow, is_barred: bool) -> Option<Fate> {
