@@ -1,5 +1,7 @@
 //! The events between two snapshots. Only a task's own node reports it, because only that one knows the causes.
 
+use std::collections::BTreeSet;
+
 use imbl::ordmap::DiffItem;
 use portolan_api::Event;
 use portolan_model::{
@@ -10,16 +12,8 @@ use serde_json::Value;
 use crate::event::{self, Kind};
 
 /// The fields of a service that users do not set.
-const INTERNAL: [&str; 8] = [
-    "spec_version",
-    "created_ms",
-    "turn",
-    "docker_vips",
-    "is_scaled_to_zero",
-    "has_label_ports",
-    "refuses_ipv6",
-    "proxy_every_datagram",
-];
+const INTERNAL: [&str; 6] =
+    ["spec_version", "created_ms", "turn", "docker_vips", "is_scaled_to_zero", "has_label_ports"];
 
 /// What this node knows of tasks beyond their records.
 pub trait TaskFacts {
@@ -112,12 +106,12 @@ fn change(old: &Service, new: &Service) -> Option<String> {
     else {
         return None;
     };
-    let keys: std::collections::BTreeSet<&String> = was.keys().chain(is.keys()).collect();
+    let keys: BTreeSet<&String> = was.keys().chain(is.keys()).collect();
     let changed = keys
         .into_iter()
         .filter(|key| !INTERNAL.contains(&key.as_str()) && was.get(*key) != is.get(*key));
-    let changed: Vec<String> = changed.map(|key| setting(key, new)).collect();
-    (!changed.is_empty()).then(|| format!("has changed its {}", changed.join("; ")))
+    let changed: BTreeSet<String> = changed.map(|key| setting(key, new)).collect();
+    (!changed.is_empty()).then(|| format!("has changed its {}", Vec::from_iter(changed).join("; ")))
 }
 
 /// Names a field as users know it. Lists of clients' addresses stay out, because the status page shows events.
@@ -133,6 +127,8 @@ fn setting(key: &str, new: &Service) -> String {
         ("allow", _) => "allow list".to_owned(),
         ("docker_ports", _) => "ports in host mode".to_owned(),
         ("requires_client_address", _) => "client_address".to_owned(),
+        ("refuses_ipv6", _) => "ipv6".to_owned(),
+        ("proxy_every_datagram", _) => "proxy_protocol".to_owned(),
         ("tcp_idle_ms", _) => "idle_timeout".to_owned(),
         ("udp_idle_ms", _) => "udp_idle_timeout".to_owned(),
         ("floating", _) => "floating addresses".to_owned(),
@@ -279,6 +275,19 @@ mod tests {
         let before = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&after) };
         let events = between(&before, &after, &Crashed, 1);
         assert!(events[0].text.starts_with("task web.1 on n1 was found running"), "{events:?}");
+    }
+
+    #[test]
+    fn an_option_with_two_fields_is_named_once_if_either_changes() {
+        let snapshot = portolan_fixtures::context().snapshot;
+        let old = Service {
+            ipv6: false,
+            ..Service::clone(&snapshot.services.values().next().unwrap().service)
+        };
+        let new = Service { refuses_ipv6: true, proxy_every_datagram: true, ..old.clone() };
+        for old in [Service { ipv6: true, ..old.clone() }, old] {
+            assert_eq!(change(&old, &new).unwrap(), "has changed its ipv6; proxy_protocol");
+        }
     }
 
     #[test]
