@@ -136,11 +136,36 @@ impl Keeper {
         let keeper = Arc::downgrade(self);
         let rounds = move || {
             loop {
-                thread::park_timeout(interval);
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "the end of a round's scoped thread would cut `park_timeout` short"
+                )]
+                thread::sleep(interval);
                 let Some(keeper) = keeper.upgrade() else { return };
                 round(&keeper);
             }
         };
         thread::Builder::new().name(name.to_owned()).spawn(rounds).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, time::Instant};
+
+    use super::*;
+
+    #[test]
+    fn a_round_that_starts_a_thread_is_followed_by_a_whole_pause() {
+        let interval = Duration::from_millis(50);
+        let keeper = Arc::new(Keeper::of_node());
+        let (sender, ends) = mpsc::channel();
+        let round = move |_: &Keeper| {
+            thread::scope(|scope| scope.spawn(|| ()).join()).unwrap();
+            sender.send(Instant::now()).ok();
+        };
+        keeper.repeat("test", interval, round).unwrap();
+        let [first, second] = [(); 2].map(|()| ends.recv().unwrap());
+        assert!(second - first >= interval, "{:?}", second - first);
     }
 }
