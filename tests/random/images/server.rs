@@ -1,7 +1,7 @@
 //! The program of every task: `server FOLDER`, with the task's name in the variable `NAME`.
 //!
-//! The server answers each line at port 80, over TCP and UDP, with `LINE NAME PEER HEADER`. `HEADER` is the client's address
-//! in a PROXY header, or `-`. It first adds the answer to the file `arrivals` in the folder, so the test also learns of a
+//! The server answers each line at port 80, over TCP and UDP, with `LINE NAME PEER HEADER`. `HEADER` has the version, the source
+//! and the destination of a PROXY header, or is `-`. It first adds the answer to the file `arrivals` in the folder, so the test also learns of a
 //! client that gets no reply. Port 81 answers health checks over HTTP, and `server FOLDER check` is Docker's health check.
 //!
 //! | file in the folder | effect |
@@ -14,7 +14,7 @@ use std::{
     env,
     fs::File,
     io::{self, BufRead, BufReader, Read, Write},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::PathBuf,
     process::{Child, Command, ExitCode},
     thread,
@@ -101,7 +101,8 @@ impl Server {
         let (length, peer) = socket.recv_from(&mut buffer)?;
         let mut datagram = &buffer[..length];
         let header = read_header(&mut datagram)?;
-        let answer = self.record(&String::from_utf8_lossy(datagram), peer.ip(), header)?;
+        let answer =
+            self.record(&String::from_utf8_lossy(datagram), peer.ip(), header.as_deref())?;
         socket.send_to(answer.as_bytes(), peer).map(drop)
     }
 
@@ -110,26 +111,32 @@ impl Server {
         let mut reader = BufReader::new(stream);
         let header = read_header(&mut reader)?;
         for line in reader.lines() {
-            stream.write_all(self.record(&line?, peer, header)?.as_bytes())?;
+            stream.write_all(self.record(&line?, peer, header.as_deref())?.as_bytes())?;
         }
         Ok(())
     }
 
-    fn record(&self, line: &str, peer: IpAddr, header: Option<IpAddr>) -> io::Result<String> {
-        let header = header.map_or("-".to_owned(), |address| address.to_canonical().to_string());
+    fn record(&self, line: &str, peer: IpAddr, header: Option<&str>) -> io::Result<String> {
+        let header = header.unwrap_or("-");
         let answer = format!("{} {} {} {header}\n", line.trim(), self.name, peer.to_canonical());
         (&self.arrivals).write_all(answer.as_bytes())?;
         Ok(answer)
     }
 }
 
-/// Consumes a PROXY header if there is one, and returns its source address.
-fn read_header(reader: &mut impl BufRead) -> io::Result<Option<IpAddr>> {
+/// Consumes a PROXY header if there is one, and returns its version, source and destination.
+fn read_header(reader: &mut impl BufRead) -> io::Result<Option<String>> {
     let first = reader.fill_buf()?;
     if first.starts_with(b"PROXY ") {
         let mut line = String::new();
         reader.read_line(&mut line)?;
-        return Ok(line.split(' ').nth(2).and_then(|address| address.parse().ok()));
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let end = |at: usize| {
+            Some(SocketAddr::new(words.get(at)?.parse().ok()?, words.get(at + 2)?.parse().ok()?))
+        };
+        return Ok(end(2)
+            .zip(end(3))
+            .map(|(source, destination)| format!("1 {source} {destination}")));
     }
     if !first.starts_with(PROXY_V2) {
         return Ok(None);
@@ -139,8 +146,21 @@ fn read_header(reader: &mut impl BufRead) -> io::Result<Option<IpAddr>> {
     let mut addresses = vec![0; u16::from_be_bytes([fixed[14], fixed[15]]).into()];
     reader.read_exact(&mut addresses)?;
     Ok(match fixed[13] >> 4 {
-        1 => addresses.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes).into()),
-        2 => addresses.first_chunk::<16>().map(|bytes| Ipv6Addr::from(*bytes).into()),
+        1 => describe_v2::<4>(&addresses),
+        2 => describe_v2::<16>(&addresses),
         _ => None,
     })
+}
+
+/// Reads two addresses of `N` bytes, and then their ports.
+fn describe_v2<const N: usize>(bytes: &[u8]) -> Option<String>
+where
+    IpAddr: From<[u8; N]>,
+{
+    let end = |index: usize| {
+        let ip = IpAddr::from(*bytes.get(index * N..)?.first_chunk::<N>()?);
+        let port = u16::from_be_bytes(*bytes.get(2 * N + 2 * index..)?.first_chunk()?);
+        Some(SocketAddr::new(ip, port))
+    };
+    Some(format!("2 {} {}", end(0)?, end(1)?))
 }

@@ -1,7 +1,14 @@
 //! The checks, which compare what happens in a world with the model.
 
+pub(crate) mod alerts;
 pub(crate) mod balancing;
 pub(crate) mod flows;
+pub(crate) mod headers;
+pub(crate) mod history;
+pub(crate) mod holder;
+pub(crate) mod idle;
+pub(crate) mod limits;
+pub(crate) mod names;
 pub(crate) mod problems;
 pub(crate) mod reports;
 pub(crate) mod settle;
@@ -21,6 +28,9 @@ use crate::{
     violation::{Check, Subject},
     world::World,
 };
+
+/// The time that a client of a settled cluster has for its answer. It covers one repetition of a SYN.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The outcomes on all routes of a state.
 pub(crate) type Expectations = BTreeMap<Route, Outcomes>;
@@ -65,6 +75,8 @@ impl Scene<'_> {
             Step::Set(name, _) | Step::Unset(name, _) | Step::Update(name) => {
                 route.service() == Some(name)
             }
+            Step::Exempt(group, _) => route.group() == Some(group),
+            Step::Firewall(node, ..) => route.may_enter(node),
             Step::Rest | Step::Resume => true,
             ref step => step.restarted_node().is_some_and(|node| route.may_enter(node)),
         };

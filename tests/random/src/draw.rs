@@ -260,7 +260,7 @@ impl Drawer {
         }
         let chance = match tasks.len() {
             0 => 0.9,
-            1 => 0.1,
+            1 => 0.2,
             _ => 0.0,
         };
         self.chance(chance).then(|| Step::StartTask(TaskId(name, self.node()), self.task()))

@@ -278,6 +278,22 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     passing("outage_without_manager", |change, check, _| {
         change.after.is_swarm() && !change.after.has_agent(0) && check == Check::DeadPortReported
     }),
+    // No error names a service whose only task was on a worker whose Docker has stopped.
+    passing("outage_on_stopped_node", |change, check, subject| {
+        let has_stopped = |id: &TaskId| {
+            id.node() != 0
+                && change.after.absence(id.node()) == Some(Absence::DockerStopped)
+                && service_of(subject)
+                    .is_some_and(|name| change.after.is_side_of(id.service(), name))
+        };
+        matches!(check, Check::DeadPortReported | Check::Alerts)
+            && change.after.tasks.keys().any(has_stopped)
+    }),
+    // The history leaves out `ipv6: false` and `v2-every-datagram`.
+    mended(passing("option_leaves_no_event", |change, check, _| {
+        check == Check::Events
+            && matches!(change.step, Step::Set(_, setting) | Step::Unset(_, setting) if ["ipv6", "proxy_protocol"].contains(&setting.key()))
+    })),
     // After a reload, the relay refuses clients until it has rewritten its jump to `DOCKER-USER`.
     mended(passing("reload_refuses_past_ipset", |change, check, _| {
         let has_ipset = |node: usize| change.after.nodes[node].firewall.contains(&Firewall::Ipset);

@@ -45,12 +45,20 @@ fn pairs(change: Transition) -> BTreeSet<[u64; 2]> {
     pairs
 }
 
-/// Returns false if a step is about another service than this one or its canary.
+/// Returns false if a step is about another service than this one, its canary, or one that its rules allow.
 fn concerns(change: Transition, name: Name) -> bool {
     let changed = change.step.service();
     changed.is_none_or(|other| {
         [change.before, change.after].iter().any(|state| state.is_side_of(other, name))
+            || is_allowed_by(change.after, other, name)
     })
+}
+
+/// Returns true if a rule of `owner` allows a service by its name.
+fn is_allowed_by(state: &State, name: Name, owner: Name) -> bool {
+    let mut settings =
+        state.services.get(&owner).into_iter().flat_map(|service| service.settings.values());
+    name != owner && settings.any(|setting| matches!(setting, Setting::From(rule) | Setting::To(rule) if rule.allowed() == Some(name)))
 }
 
 /// Describes a step by its kind, and by those of its values and effects that the product treats differently.
@@ -75,6 +83,12 @@ fn describe(Transition { before, step, after }: Transition) -> String {
         Step::Tamper(_, table, _) => format!("{table:?}"),
         Step::Halt(node, absence) => format!("{} {absence:?}", node == 0),
         Step::Mute(_, is_on) | Step::Sick(_, is_on) | Step::Drain(_, is_on) => is_on.to_string(),
+        Step::StartTask(id, _) => {
+            let is_named = before
+                .running()
+                .any(|(other, _)| is_allowed_by(before, id.service(), other.service()));
+            format!("{is_named} {}", before.running().any(|(other, _)| other.node() == id.node()))
+        }
         _ => String::new(),
     };
     let [old_calls, new_calls] = [before, after].map(forbidden_calls);

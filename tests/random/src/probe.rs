@@ -20,7 +20,7 @@ use rustix::{
 use socket2::{Domain, Socket, Type};
 
 use crate::{
-    model::{Outcomes, Protocol, Route, Server, Sight, Unserved},
+    model::{Flow, Outcomes, Protocol, Route, Server, Sight, Unserved},
     places::{self, Places},
 };
 
@@ -59,8 +59,15 @@ pub(crate) enum Phase {
 pub(crate) struct Answer {
     pub server: String,
     pub peer: IpAddr,
-    /// The client's address in a PROXY header.
-    pub header: Option<IpAddr>,
+    pub header: Option<Header>,
+}
+
+/// A header of the PROXY protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Header {
+    pub version: u8,
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
 }
 
 /// All probes of one step.
@@ -264,17 +271,23 @@ impl Probe {
     }
 
     /// Returns the server that has answered, if it is one of the allowed ones and has seen the allowed address.
-    pub(crate) fn server_among(&self, outcomes: &Outcomes) -> Option<Server> {
+    fn server_among(&self, outcomes: &Outcomes) -> Option<Server> {
         let answer = self.answer()?;
         let (server, sight) =
             outcomes.served.iter().find(|(server, _)| server.to_string() == answer.server)?;
         let is_right = match sight {
             Sight::Own => Some(answer.peer) == self.source && answer.header.is_none(),
-            Sight::Header => answer.header == self.source,
+            Sight::Header => answer.header.is_some() && answer.shows(self.source),
             Sight::Hidden => !answer.shows(self.source) && answer.header.is_none(),
             Sight::Either => true,
         };
         is_right.then_some(*server)
+    }
+
+    /// Returns the flow that the probe has opened, if its result is an allowed one.
+    pub(crate) fn flow_among(&self, outcomes: &Outcomes) -> Option<Flow> {
+        let is_fast = Some(self.answer()?.peer) == self.source;
+        Some(Flow { route: self.route, server: self.server_among(outcomes)?, is_fast })
     }
 
     /// Returns true if the result so far is among the allowed ones.
@@ -325,19 +338,26 @@ impl Answer {
         let id = words.next()?.parse().ok()?;
         let server = words.next()?.to_owned();
         let peer = words.next()?.parse().ok()?;
-        Some((id, Self { server, peer, header: words.next()?.parse().ok() }))
+        let header = words.next().and_then(|version| {
+            Some(Header {
+                version: version.parse().ok()?,
+                source: words.next()?.parse().ok()?,
+                destination: words.next()?.parse().ok()?,
+            })
+        });
+        Some((id, Self { server, peer, header }))
     }
 
     /// Returns true if the server has learned this address of a client.
     pub(crate) fn shows(&self, source: Option<IpAddr>) -> bool {
-        Some(self.header.unwrap_or(self.peer)) == source
+        Some(self.header.map_or(self.peer, |header| header.source.ip())) == source
     }
 }
 
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, which saw {}", self.server, self.peer)?;
-        self.header.iter().try_for_each(|address| write!(f, " and a header for {address}"))
+        self.header.iter().try_for_each(|header| write!(f, " and {header:?}"))
     }
 }
 

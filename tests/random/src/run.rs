@@ -11,12 +11,13 @@ use anyhow::{Result, anyhow};
 
 use crate::{
     check::{
-        self, Expectations, Scene, balancing, flows::Flows, problems::Causes, reports, settle,
-        watch, wire::Wire,
+        self, Expectations, Scene, alerts, balancing, flows::Flows, headers, history::History,
+        holder::Holder, idle::Idle, limits, names, problems::Causes, reports, settle, watch,
+        wire::Wire,
     },
     coverage::Coverage,
     known::Judge,
-    model::{Absence, Effect, Name, Setting, State, Step, Target, Transition},
+    model::{Absence, Effect, State, Step, Transition},
     places::Places,
     probe::Prober,
     trace::Trace,
@@ -102,6 +103,7 @@ struct Run<'a> {
     // The sockets are dropped before the namespaces that they would keep alive.
     prober: Prober,
     flows: Flows,
+    idle: Idle,
     places: Places,
     wire: Option<Wire>,
     world: World,
@@ -111,9 +113,8 @@ struct Run<'a> {
     causes: Causes,
     /// The number of steps that were carried out.
     turn: usize,
-    /// The number of times that a service has lost its last task.
-    outages: usize,
-    has_tampered: bool,
+    history: History,
+    holder: Holder,
 }
 
 impl<'a> Run<'a> {
@@ -131,8 +132,9 @@ impl<'a> Run<'a> {
             state,
             causes: Causes::default(),
             turn: 0,
-            outages: 0,
-            has_tampered: false,
+            idle: Idle::default(),
+            history: History::default(),
+            holder: Holder::default(),
         };
         // The first step may rely on the restrictions with which the cluster begins.
         run.expected = check::expectations(&run.state);
@@ -160,7 +162,7 @@ impl<'a> Run<'a> {
         self.state = after.clone();
         self.turn += 1;
         let expected_before = std::mem::replace(&mut self.expected, check::expectations(&after));
-        let began = UNIX_EPOCH.elapsed()?.as_secs();
+        let (began, since) = (Instant::now(), UNIX_EPOCH.elapsed()?.as_secs());
 
         let mut watch = watch::Watch::new(change, &expected_before, &self.expected);
         coverage.add(change, watch.holds_clients(change));
@@ -175,48 +177,32 @@ impl<'a> Run<'a> {
         };
         let prober = &mut self.prober;
         watch::check_arrivals(scene, prober)?;
+        let agreed = Instant::now();
         let latest = settle::settle(scene, prober)?;
-        watch.check_served(scene, prober)?;
+        self.history.note_outages(scene, prober, agreed);
+        watch.check_served(scene, prober, began)?;
         self.flows.check(scene, prober)?;
         self.flows.replenish(scene, prober, &latest);
-        balancing::check(scene, &self.flows, prober)?;
+        balancing::check(scene, prober, self.turn)?;
+        limits::check(scene, &self.flows, prober)?;
+        headers::check(scene, prober)?;
+        self.idle.check(scene, prober)?;
+        self.holder.check(scene)?;
 
         let nodes: Vec<usize> = after.nodes_with_agent().collect();
         let node = step
-            .restarted_node()
+            .node()
             .filter(|node| nodes.contains(node))
             .unwrap_or(nodes[self.turn % nodes.len()]);
         check::workers::check(scene)?;
         self.causes.check(scene, prober, node)?;
-        reports::check(scene, &self.flows, node, self.turn, is_last || *step == Step::Rest)?;
-        self.has_tampered |= matches!(step, Step::Tamper(..) | Step::TamperInTask(..));
-        if !self.has_tampered && after.away.is_none() && (is_last || self.turn.is_multiple_of(10)) {
-            reports::no_restoration(scene, node)?;
-        }
-        self.outages += Name::ALL
-            .iter()
-            .filter(|name| {
-                watch.holds_clients(change)
-                    || before.has_serving_task(**name) && !after.has_serving_task(**name)
-            })
-            .count()
-            .min(1);
-        // After ten outages, the history only counts them.
-        if let (Step::Update(name), true) = (step, watch.holds_clients(change) && self.outages < 8)
-        {
-            let is_published = |target| matches!(target, Target::Port(other, _) if other == *name);
-            let clients = watch
-                .patient
-                .iter()
-                .filter(|(id, _)| is_published(prober.get(*id).route.target))
-                .count();
-            if clients > 20
-                && !after.has(*name, Setting::HostMode)
-                && after.canary_share(Name::Web).is_none()
-            {
-                reports::outage_counts(scene, *name, began, clients)?;
-            }
-        }
+        let thorough = is_last || *step == Step::Rest;
+        alerts::check(scene, node)?;
+        names::check(scene, self.turn, thorough)?;
+        reports::check(scene, &self.flows, node, self.turn, thorough)?;
+        self.history.check_event(scene, effect, node, since)?;
+        self.history.check_restorations(scene, node, is_last || self.turn.is_multiple_of(10))?;
+        self.history.check_outages(scene, &watch, prober, since)?;
         watch::check_arrivals(scene, prober)?;
         prober.clear();
         self.wire.iter_mut().try_for_each(|wire| wire.check(scene))
@@ -268,6 +254,7 @@ impl<'a> Run<'a> {
             );
         }
         self.flows = Flows::default();
+        self.idle = Idle::default();
         let removed = self.world.uninstall(&self.state);
         let change = Transition { before: &self.state, step: &Step::Rest, after: &self.state };
         self.judge.require(change, Check::Removal, Subject::Cluster, removed.is_ok(), || {

@@ -35,6 +35,12 @@ checks! {
     Shares,
     /// With `source-hash`, a client gets the same task on every node.
     SourceHash,
+    /// With `least-connections`, the task with the fewest connections gets the next one.
+    LeastConnections,
+    /// The PROXY header has the chosen version, and names both ends.
+    Header,
+    /// An idle flow ends after its timeout, and a busy one stays.
+    Idle,
     /// A client gets as many connections as its limit allows.
     Limit,
     /// An open flow survives the step.
@@ -43,7 +49,7 @@ checks! {
     DrainWaits,
     /// An open flow ends because of the step.
     FlowEnds,
-    /// One fit node has the floating address.
+    /// One fit node has the floating address, which moves only for a reason.
     Holder,
     /// DNS leads to the tasks that take connections.
     Names,
@@ -58,6 +64,9 @@ checks! {
     Verify,
     VerifyPorts,
     Top,
+    Bans,
+    /// `events` lists the step.
+    Events,
     /// `events` counts the clients of an outage as they were served.
     OutageCounts,
     /// `events` has a restored table only if another program has changed one.

@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, HTTP_PORT, links, rows};
-use portolan_testbed::{Output, Process, binary, http_get, output_within, wait_until};
+use portolan_testbed::{Output, Process, Response, binary, http_get, output_within, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -107,6 +107,9 @@ impl World {
                 )?;
             }
             Step::Drain(node, true) if !self.setup.has_modules => self.wait_drained(after, node)?,
+            Step::Ban(Group::Regular, node) | Step::JailBan(node) if effect == Effect::Done => {
+                self.unban_in_vain(after, node)?;
+            }
             Step::BriefBan(group) => self.wait_unbanned(group)?,
             Step::MoveNetwork(network) => self.wait_moved(network)?,
             _ if self.setup.world == WorldKind::Swarm => self.act_on_swarm(change)?,
@@ -193,6 +196,15 @@ impl World {
             };
             ensure!(!rows(&tasks).any(is_left), "{tasks}");
             Ok(Some(()))
+        })
+    }
+
+    /// Lets other jails lift the regular client's ban, which has to stay. On the other nodes they have the name of its own jail.
+    fn unban_in_vain(&self, state: &State, banning: usize) -> Result<()> {
+        let client = places::ranges(Group::Regular).join(" ");
+        state.nodes_with_agent().try_for_each(|node| {
+            let jail = if node == banning { "mail" } else { "web" };
+            self.try_cli(node, &format!("unban --jail {jail} {client}"))?.success().map(drop)
         })
     }
 
@@ -317,7 +329,12 @@ impl World {
     }
 
     pub(crate) fn metrics(&self, node: usize) -> Result<String> {
-        Ok(http_get(self.cluster.node(node), &format!("127.0.0.1:{HTTP_PORT}/metrics"))?.body)
+        Ok(self.get(node, "metrics")?.body)
+    }
+
+    /// Asks the HTTP server of a node's agent.
+    pub(crate) fn get(&self, node: usize, path: &str) -> Result<Response> {
+        http_get(self.cluster.node(node), &format!("127.0.0.1:{HTTP_PORT}/{path}"))
     }
 
     /// Returns what the agents say, for the message of a failure.

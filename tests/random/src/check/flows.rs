@@ -55,11 +55,12 @@ impl Open {
 }
 
 fn counts_connections(state: &State, route: Route) -> bool {
-    route.service().is_some_and(|name| {
-        state.has(name, Setting::LimitConnections)
-            && !state.has(name, Setting::LimitRate)
-            && !state.has(name, Setting::IdleTimeout)
-    })
+    route.protocol == Protocol::Tcp
+        && route.service().is_some_and(|name| {
+            state.has(name, Setting::LimitConnections)
+                && !state.has(name, Setting::LimitRate)
+                && !state.has(name, Setting::IdleTimeout)
+        })
 }
 
 impl Flows {
@@ -180,16 +181,13 @@ impl Flows {
             let allowed = &scene.after[&route];
             let is_wanted =
                 route.protocol == Protocol::Tcp || route.group() != Some(Group::Regular);
-            let Some(server) =
-                probe.server_among(allowed).filter(|_| allowed.is_open() && is_wanted)
+            let Some(flow) = probe.flow_among(allowed).filter(|_| allowed.is_open() && is_wanted)
             else {
                 continue;
             };
             let source = probe.source;
             let used = probe.launched;
-            let is_fast = probe.answer().is_some_and(|answer| Some(answer.peer) == source);
             if let Some(socket) = prober.take_socket(id) {
-                let flow = Flow { route, server, is_fast };
                 // The first round of a step may come before a new limit is in force.
                 let is_counted = [scene.change.before, scene.change.after]
                     .iter()

@@ -54,8 +54,12 @@ impl Causes {
     fn all_have_causes(&self, scene: Scene, errors: &[&Value]) -> Result<()> {
         for error in errors {
             let code = error["code"].as_str().unwrap_or_default();
-            let has_cause =
-                self.0.keys().any(|cause| cause.justifies(code, |name| concerns(error, name)));
+            // A container of `docker run` stops with its node's Docker.
+            let is_stopped_container = code == "service_out_of_rotation"
+                && error["subject"] == "service plain"
+                && self.0.contains_key(&Cause::AgentAway);
+            let has_cause = is_stopped_container
+                || self.0.keys().any(|cause| cause.justifies(code, |name| concerns(error, name)));
             let text = || format!("has no cause: {}: {}", error["subject"], error["observed"]);
             scene.require(
                 Check::NoFalseError,

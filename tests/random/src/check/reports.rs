@@ -1,20 +1,16 @@
-//! Compares the other reports with what the clients get: `explain`, `verify`, `top`, `events`, metrics and DNS.
+//! Compares the other reports with what the clients get: `explain`, `verify`, `top` and `bans`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::BTreeSet;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use portolan_e2e::rows;
 
 use super::{Scene, flows::Flows};
 use crate::{
     model::{
-        Bar, Cause, Client, Entry, Group, Ip, Name, Protocol, Route, Setting, Sight, State, Step,
-        Target, TaskId,
+        Bar, Cause, Client, Entry, Group, Ip, Name, Protocol, Setting, Sight, State, Step, Target,
     },
-    places::{self, DOCKER_PORT, FLOATING},
+    places::{self, DOCKER_PORT},
     violation::{Check, Subject},
 };
 
@@ -28,14 +24,18 @@ pub(crate) fn check(
 ) -> Result<()> {
     let state = scene.change.after;
     let is_due = |every: usize| thorough || turn.is_multiple_of(every);
-    scene.eventually(|| holder(scene))?;
-    scene.eventually(|| alerts(scene, node))?;
+    if is_due(6) || scene.change.step.restarted_node().is_some() {
+        scene.eventually(|| bans(scene, node))?;
+    }
     let clients = [Group::Friends, Group::Strangers, Group::Regular]
         .map(|group| [(group, Ip::V4), (group, Ip::V6)]);
     for (number, (group, ip)) in clients.into_iter().flatten().enumerate() {
-        let is_touched =
-            scene.after.keys().any(|route| route.group() == Some(group) && scene.touches(*route));
-        if thorough || is_touched && (turn + number).is_multiple_of(3) {
+        let mut routes = scene.after.keys().filter(|route| route.group() == Some(group));
+        let has_other_bars = routes.clone().any(|route| {
+            scene.before.get(route).is_some_and(|old| old.bars != scene.after[route].bars)
+        });
+        let is_touched = routes.any(|route| scene.touches(*route));
+        if thorough || has_other_bars || is_touched && (turn + number).is_multiple_of(3) {
             scene.eventually(|| explain_client(scene, node, group, ip))?;
         }
     }
@@ -43,9 +43,6 @@ pub(crate) fn check(
         return Ok(());
     }
     explain_calls(scene, node, thorough)?;
-    if !state.is_swarm() && (is_due(4) || scene.change.step.task().is_some()) {
-        names(scene, turn, thorough)?;
-    }
     if is_due(5) {
         scene.eventually(|| verify(scene, node))?;
     }
@@ -61,56 +58,14 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn holder(scene: Scene) -> Result<()> {
-    let possible = scene.change.after.possible_holders();
-    let holders = scene.world.cluster.holders(FLOATING.into())?;
-    let is_right = holders.len() == possible.len().min(1)
-        && holders.iter().all(|node| possible.contains(node));
-    scene.require(Check::Holder, Subject::Cluster, is_right, || {
-        format!("the nodes {holders:?} have the address, instead of one of {possible:?}")
-    })
-}
-
-fn alerts(scene: Scene, node: usize) -> Result<()> {
-    let state = scene.change.after;
-    let metrics = scene.world.metrics(node)?;
-    let value = |series: &str| {
-        metrics
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.rsplit(' ').next()?.parse::<i64>().ok())
-    };
-    let is_paged = |name: Name| {
-        let [down, healthy, all] = ["down", "healthy_tasks", "tasks"]
-            .map(|key| value(&format!("portolan_service_{key}{{service=\"{name}\"}}")));
-        down == Some(1) || healthy == Some(0) && all > Some(0)
-    };
-    for &name in state.services.keys() {
-        let is_right = if state.is_dead(name) {
-            Name::ALL.into_iter().any(|side| state.is_side_of(side, name) && is_paged(side))
-        } else {
-            !state.has_serving_task(name) || !is_paged(name)
-        };
-        let text = || {
-            format!(
-                "is {}, and its alert says the opposite",
-                if state.is_dead(name) { "dead" } else { "served" }
-            )
-        };
-        scene.require(Check::Alerts, Subject::Service(name), is_right, text)?;
-    }
-    let ready = value("portolan_node_ready ");
-    let is_right = ready == Some(i64::from(!state.nodes[node].is_cordoned))
-        || state
-            .causes()
-            .iter()
-            .any(|cause| matches!(cause, Cause::AgentAway | Cause::ClosedRelay));
-    scene.require(Check::Alerts, Subject::Cluster, is_right, || {
-        format!("n{} has portolan_node_ready {ready:?}", node + 1)
-    })?;
-    let holders = value("portolan_address_holders{");
-    let is_right = holders == state.floating().map(|_| 1);
-    scene.require(Check::Alerts, Subject::Cluster, is_right, || {
-        format!("portolan_address_holders is {holders:?}")
+fn bans(scene: Scene, node: usize) -> Result<()> {
+    let listed = scene.world.json(node, "bans")?.to_string();
+    let is_right = [Group::Friends, Group::Strangers, Group::Regular].into_iter().all(|group| {
+        let is_banned = scene.change.after.bans.contains_key(&group);
+        places::ranges(group).iter().all(|range| listed.contains(range) == is_banned)
+    });
+    scene.require(Check::Bans, Subject::Cluster, is_right, || {
+        format!("n{} lists {listed}", node + 1)
     })
 }
 
@@ -152,24 +107,28 @@ fn explain_client(scene: Scene, node: usize, group: Group, ip: Ip) -> Result<()>
 fn explain_calls(scene: Scene, node: usize, thorough: bool) -> Result<()> {
     let mut explained = BTreeSet::new();
     for (&route, allowed) in scene.after {
-        let (Client::Task(caller), Target::Task(callee), Protocol::Tcp) =
-            (route.client, route.target, route.protocol)
-        else {
+        let (Client::Task(caller), Target::Task(callee)) = (route.client, route.target) else {
             continue;
         };
-        let has_changed = scene.before.get(&route).is_some_and(|old| old.bars != allowed.bars);
+        let has_changed = scene.before.get(&route).is_none_or(|old| old.bars != allowed.bars);
         // `explain` judges a service together with its canary.
         let has_canary = [caller, callee]
             .iter()
             .any(|id| scene.change.after.canary_share(id.service()).is_some());
         if (thorough || has_changed)
             && !has_canary
-            && explained.insert((caller.service(), callee.service()))
+            && explained.insert((caller.service(), callee.service(), route.protocol))
         {
             scene.eventually(|| {
                 let output = scene.world.try_cli(
                     node,
-                    &format!("explain {} {}:80", caller.service(), callee.service()),
+                    &format!(
+                        "explain {} {}:80/{:?}",
+                        caller.service(),
+                        callee.service(),
+                        route.protocol
+                    )
+                    .to_lowercase(),
                 )?;
                 let is_right = output.status.code() == Some(i32::from(!allowed.bars.is_empty()));
                 let text = || format!("gets {allowed}, but {output:?}");
@@ -183,45 +142,6 @@ fn explain_calls(scene: Scene, node: usize, thorough: bool) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Lets each task, or only one, resolve the tasks of another service.
-fn names(scene: Scene, turn: usize, thorough: bool) -> Result<()> {
-    let changed = scene.change.step.task().map(TaskId::service).filter(|_| !thorough);
-    let calls = scene.after.keys().filter_map(|route| match (route.client, route.target) {
-        (Client::Task(caller), Target::Task(callee))
-            if changed.is_none_or(|name| name == callee.service()) =>
-        {
-            Some((caller, *route))
-        }
-        _ => None,
-    });
-    let calls: BTreeMap<TaskId, Route> = calls.collect();
-    let chosen =
-        calls.iter().enumerate().filter(|(number, _)| thorough || *number == turn % calls.len());
-    chosen
-        .into_iter()
-        .try_for_each(|(_, (caller, route))| scene.eventually(|| resolve(scene, *caller, *route)))
-}
-
-fn resolve(scene: Scene, caller: TaskId, route: Route) -> Result<()> {
-    let state = scene.change.after;
-    let name = route.service().context("the route leads to no service")?;
-    let own: Vec<_> = state.tasks.iter().filter(|(id, _)| id.service() == name).collect();
-    // DNS has last resorts of its own, and names a task with `--address` by that address.
-    if own.iter().any(|(_, task)| task.is_external || task.is_mute || task.weight == 0)
-        || own.iter().all(|(id, _)| !state.is_active(**id))
-    {
-        return Ok(());
-    }
-    let active = own.iter().filter(|(id, _)| state.is_active(**id));
-    let due: BTreeSet<IpAddr> = active
-        .filter_map(|(id, _)| scene.places.addresses.get(&Target::Task(**id)).copied())
-        .collect();
-    let resolved = BTreeSet::from_iter(scene.world.resolve(caller, &format!("tasks.{name}"))?);
-    scene.require(Check::Names, Subject::Route(route), resolved == due, || {
-        format!("resolves tasks.{name} to {resolved:?} instead of {due:?}")
-    })
 }
 
 fn verify(scene: Scene, node: usize) -> Result<()> {
@@ -315,31 +235,5 @@ fn counted_services(state: &State) -> impl Iterator<Item = Name> {
         let is_dockers =
             state.is_swarm() && (state.has(*name, Setting::HostMode) || state.setup.has_modules);
         !is_dockers && !state.has(*name, Setting::IdleTimeout)
-    })
-}
-
-/// Checks the counts of an outage in which all clients were held and then served. `since` is its beginning in Unix seconds.
-pub(crate) fn outage_counts(scene: Scene, name: Name, since: u64, clients: usize) -> Result<()> {
-    scene.eventually(|| {
-        let events = scene.world.json(0, &format!("events {name} --since {since}"))?;
-        let counts = rows(&events["events"]).filter(|event| event["code"] == "outage_clients");
-        let counts: Vec<_> = counts.map(|event| &event["clients"]).collect();
-        let sum =
-            |key: &str| counts.iter().filter_map(|clients| clients[key].as_u64()).sum::<u64>();
-        let is_right = sum("failed") == 0 && (1..=clients as u64).contains(&sum("held"));
-        scene.require(Check::OutageCounts, Subject::Service(name), is_right, || {
-            format!("has served all its {clients} clients, but counts {counts:?}")
-        })
-    })
-}
-
-/// Checks that no agent has taken its own change of a table, or the kernel's, for that of another program.
-pub(crate) fn no_restoration(scene: Scene, node: usize) -> Result<()> {
-    scene.eventually(|| {
-        let events = scene.world.json(node, "events")?;
-        let restored = rows(&events["events"]).find(|event| event["code"] == "table_restored");
-        scene.require(Check::Restorations, Subject::Cluster, restored.is_none(), || {
-            format!("no other program has changed a table, but the history has {restored:?}")
-        })
     })
 }

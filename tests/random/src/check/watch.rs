@@ -25,6 +25,8 @@ const AFTERMATH: Duration = Duration::from_millis(250);
 const HEAD_START: Duration = Duration::from_millis(200);
 /// The time for which a client that has to be served still waits once the cluster has settled.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(40);
+/// The time after which a draining task gets no new client, on a busy machine.
+const DRAIN_DELAY: Duration = Duration::from_millis(3500);
 
 /// The routes that a step must not change, and the clients that were sent on them.
 #[derive(Default)]
@@ -121,8 +123,13 @@ impl Watch {
         Ok(())
     }
 
-    /// Fails if a client that had to be served was not, or by a wrong task.
-    pub(crate) fn check_served(&self, scene: Scene, prober: &mut Prober) -> Result<()> {
+    /// Fails if a client that had to be served was not, or by a wrong task. `began` is the beginning of the step.
+    pub(crate) fn check_served(
+        &self,
+        scene: Scene,
+        prober: &mut Prober,
+        began: Instant,
+    ) -> Result<()> {
         let awaited = self.patient.iter().filter(|(id, check)| {
             !scene.judge.excuses(scene.change, *check, &Subject::Route(prober.get(*id).route))
         });
@@ -132,7 +139,11 @@ impl Watch {
         for (id, check) in &self.patient {
             let probe = prober.get(*id);
             let mut allowed = scene.after[&probe.route].clone();
-            if *check == Check::StaysOpen {
+            let is_draining =
+                matches!(scene.change.step, Step::DrainTask(_) | Step::Drain(_, true))
+                    && !scene.change.after.setup.has_modules
+                    && probe.launched > began + DRAIN_DELAY;
+            if *check == Check::StaysOpen && !is_draining {
                 allowed = allowed.meanwhile(scene.before[&probe.route].clone());
             }
             let text = || format!("{probe} during the step; the manual allows {allowed}");

@@ -38,7 +38,7 @@ impl State {
         let names_primary = |caller: Name| {
             matches!(
                 self.services[&caller].get("to"),
-                Some(Setting::To(Rule::Service(Name::Web) | Rule::Tcp(Name::Web)))
+                Some(Setting::To(rule)) if rule.allowed() == Some(Name::Web)
             )
         };
         if route.target == Target::Vip(Name::Next) && caller.is_some_and(names_primary) {
@@ -86,7 +86,8 @@ impl State {
             match rule {
                 Rule::Nobody | Rule::OtherPort(_) => false,
                 Rule::Everybody => true,
-                Rule::Service(name) => names(name),
+                Rule::Service(name) | Rule::Pattern(name) => names(name),
+                Rule::UdpRange(name) => names(name) && protocol == Protocol::Udp,
                 Rule::Tcp(name) => names(name) && protocol == Protocol::Tcp,
             }
         };

@@ -12,6 +12,7 @@ macro_rules! headings {
 }
 
 headings! {
+    AS_WITH_DOCKER = "firewall.md#close-a-port",
     BANS = "clients.md#ban-a-client",
     CANARY = "deployments.md#try-a-new-version",
     CHANGED_TABLES = "firewall.md#if-another-program-changes-portolans-tables",

@@ -85,6 +85,14 @@ impl Outcomes {
         self.is_open() && self.served.values().all(|sight| *sight == Sight::Own)
     }
 
+    /// Returns true if the client has to be served, and by the same plane whichever task it gets.
+    pub(crate) fn has_one_plane(&self) -> bool {
+        let first = self.served.values().next();
+        self.is_open()
+            && self.exception.is_none()
+            && self.served.values().all(|sight| Some(sight) == first)
+    }
+
     /// Lets the client also stay without an answer.
     pub(crate) const fn may_fail(&mut self, exception: Heading) {
         self.unserved = Some(Unserved::Anyhow);

@@ -173,6 +173,17 @@ impl State {
         routes
     }
 
+    /// Returns true if a route has no frontend of Portolan, so that no option for flows applies to it.
+    pub(crate) fn is_dockers(&self, route: Route) -> bool {
+        match route.target {
+            Target::Port(name, _) => {
+                self.is_swarm() && (self.has(name, Setting::HostMode) || self.setup.has_modules)
+            }
+            Target::Vip(_) => self.is_swarm(),
+            Target::DockerPort(_) | Target::Task(_) => true,
+        }
+    }
+
     /// Returns true if a running task has a lasting address on the network `app`. Docker keeps replacing an unhealthy one.
     pub(crate) fn is_addressed(&self, id: TaskId) -> bool {
         let task = self.tasks[&id];

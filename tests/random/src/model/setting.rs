@@ -37,8 +37,24 @@ pub(crate) enum Rule {
     Service(Name),
     /// Only port 80 of TCP.
     Tcp(Name),
+    /// Only a range of UDP ports that ends with 80.
+    UdpRange(Name),
+    /// A pattern that matches only this service, after a rule that matches no call.
+    Pattern(Name),
     /// Only a port that no client of the test calls.
     OtherPort(Name),
+}
+
+impl Rule {
+    /// Returns the one service of which the rule allows some calls.
+    pub(crate) const fn allowed(self) -> Option<Name> {
+        match self {
+            Self::Service(name) | Self::Tcp(name) | Self::UdpRange(name) | Self::Pattern(name) => {
+                Some(name)
+            }
+            Self::Nobody | Self::Everybody | Self::OtherPort(_) => None,
+        }
+    }
 }
 
 /// One value of an option of a service. Without any, a service has a port in ingress mode, for TCP and UDP.
@@ -65,6 +81,8 @@ pub(crate) enum Setting {
     LongDrain,
     /// `true` holds clients for longer than any trace, and `false` turns holding off.
     Hold(bool),
+    /// A hold that is over before the step is.
+    ShortHold,
     /// The service is a canary with this share, in percent.
     Canary(u8),
     IdleTimeout,
@@ -97,6 +115,9 @@ impl Setting {
     /// The time of [`Self::LongDrain`].
     pub(crate) const LONG_DRAIN: Duration = Duration::from_secs(5);
 
+    /// The time of [`Self::IdleTimeout`] and [`Self::UdpIdleTimeout`].
+    pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+
     /// Returns all values.
     pub(crate) fn all() -> Vec<Self> {
         let mut all = vec![
@@ -114,6 +135,7 @@ impl Setting {
             Self::AddressNodes,
             Self::AddressExclusive,
             Self::LongDrain,
+            Self::ShortHold,
             Self::IdleTimeout,
             Self::UdpIdleTimeout,
             Self::NodeTimeout,
@@ -135,9 +157,11 @@ impl Setting {
         ];
         all.extend([true, false].map(Self::Ipv6));
         all.extend([true, false].map(Self::Hold));
-        all.extend([0, 50, 100].map(Self::Canary));
-        let named = Name::ALL
-            .map(|name| [Rule::Service, Rule::Tcp, Rule::OtherPort].map(|rule| rule(name)));
+        all.extend([0, 25, 50, 100].map(Self::Canary));
+        let named = Name::ALL.map(|name| {
+            [Rule::Service, Rule::Tcp, Rule::UdpRange, Rule::Pattern, Rule::OtherPort]
+                .map(|rule| rule(name))
+        });
         for rule in named.into_iter().flatten().chain([Rule::Nobody, Rule::Everybody]) {
             all.extend([Self::From(rule), Self::To(rule)]);
         }
@@ -166,7 +190,7 @@ impl Setting {
             Self::AddressNodes => "address_nodes",
             Self::AddressExclusive => "address_exclusive",
             Self::LongDrain => "drain",
-            Self::Hold(_) => "hold",
+            Self::Hold(_) | Self::ShortHold => "hold",
             Self::Canary(_) => "canary_of",
             Self::IdleTimeout => "idle_timeout",
             Self::UdpIdleTimeout => "udp_idle_timeout",

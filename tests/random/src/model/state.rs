@@ -268,8 +268,8 @@ impl State {
 
     /// Returns true if a service holds its clients when it loses its last task.
     pub(crate) fn holds(&self, name: Name) -> bool {
-        self.has(name, Setting::Hold(true))
-            || self.setup.hold && !self.has(name, Setting::Hold(false))
+        let own = self.services.get(&name).and_then(|service| service.get("hold"));
+        own.map_or(self.setup.hold, |setting| setting == Setting::Hold(true))
     }
 
     pub(crate) fn is_banned(&self, group: Group) -> bool {

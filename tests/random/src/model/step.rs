@@ -134,6 +134,14 @@ impl Step {
         }
     }
 
+    /// Returns the node that the step changes more than the others.
+    pub(crate) const fn node(&self) -> Option<usize> {
+        match *self {
+            Self::Firewall(node, ..) | Self::Tamper(node, ..) | Self::Cordon(node, _) => Some(node),
+            _ => self.restarted_node(),
+        }
+    }
+
     /// Returns the service that the step changes, or whose task it changes.
     pub(crate) fn service(&self) -> Option<Name> {
         match *self {

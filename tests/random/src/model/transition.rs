@@ -44,6 +44,18 @@ impl Transition<'_> {
     pub(crate) fn gap(&self, route: Route) -> Option<Heading> {
         let is_dockers = matches!(route.target, Target::DockerPort(_));
         match *self.step {
+            // When Docker sets up a network, it deletes its jump to `DOCKER-USER`, and inserts it again.
+            Step::Create(..)
+            | Step::StartTask(..)
+            | Step::Update(_)
+            | Step::KillTask(_)
+            | Step::Resume
+                if self.after.is_swarm()
+                    && self.after.is_dockers(route)
+                    && self.after.outcomes(route).bars == [Bar::Firewall].into() =>
+            {
+                Some(manual::AS_WITH_DOCKER)
+            }
             Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
                 Some(manual::RESTRICTION_LIMITS)
             }
@@ -158,7 +170,7 @@ impl Transition<'_> {
                 && !matches!(route.client, Client::Host(_))
                 && route.protocol == Protocol::Tcp
                 && self.after.away.is_none();
-            return if is_certain && !(self.after.is_swarm() && self.is_dockers(route)) {
+            return if is_certain && !(self.after.is_swarm() && self.after.is_dockers(route)) {
                 Fate::Ends(heading)
             } else {
                 Fate::MayEnd(heading)
@@ -185,7 +197,7 @@ impl Transition<'_> {
         } else if has(if is_udp { Setting::UdpIdleTimeout } else { Setting::IdleTimeout }) {
             let is_idle = *self.step == Step::Rest
                 && !is_udp
-                && !self.is_dockers(route)
+                && !self.after.is_dockers(route)
                 && self.after.away.is_none();
             if is_idle { Fate::Ends(manual::OPTIONS) } else { Fate::MayEnd(manual::OPTIONS) }
         } else if matches!(route.target, Target::Port(_, Entry::Floating))
@@ -199,6 +211,8 @@ impl Transition<'_> {
             } else {
                 Fate::MayEnd(manual::FLOATING_FLOWS)
             }
+        } else if is_udp && let Some(fate) = self.fate_of_outside_datagrams(flow) {
+            fate
         } else if is_udp && self.before.outcomes(route) != self.after.outcomes(route) {
             // A datagram does not show that its flow has begun earlier.
             Fate::MayEnd(manual::FLOATING_FLOWS)
@@ -207,6 +221,28 @@ impl Transition<'_> {
         } else {
             Fate::Survives
         }
+    }
+
+    /// Returns the fate of an outside client's UDP flow if the step changes an option or adds a task, while the flow's own task stays active.
+    fn fate_of_outside_datagrams(&self, flow: Flow) -> Option<Fate> {
+        let route = flow.route;
+        let (Server::Task(id), Target::Port(name, Entry::Node(node))) = (flow.server, route.target)
+        else {
+            return None;
+        };
+        let is_gated = route.group()? == Group::Vpn
+            || self.before.nodes[node].firewall.contains(&Firewall::Ipset);
+        let [old, new] = [self.before, self.after].map(|state| state.outcomes(route));
+        let is_judged = matches!(self.step, Step::Set(..) | Step::Unset(..) | Step::StartTask(..))
+            && old != new
+            && new.is_open()
+            && self.after.is_active(id);
+        let may_move = if flow.is_fast {
+            is_gated
+        } else {
+            route.ip == Ip::V6 || self.after.has(name, Setting::RequireAddress)
+        };
+        is_judged.then_some(if may_move { Fate::MayEnd(manual::RELAYED) } else { Fate::Survives })
     }
 
     /// Returns true if the step may move a container's route from the gate to the relay. The outcomes do not show this,
@@ -232,18 +268,6 @@ impl Transition<'_> {
             }
             Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::RELAY_FIREWALL)),
             _ => is_stranger.then_some(Fate::MayEnd(manual::CLOSE_A_PORT)),
-        }
-    }
-
-    /// Returns true if a route has no frontend of Portolan, so that no option for flows applies to it.
-    fn is_dockers(&self, route: Route) -> bool {
-        match route.target {
-            Target::Port(name, _) => {
-                self.after.is_swarm()
-                    && (self.after.has(name, Setting::HostMode) || self.after.setup.has_modules)
-            }
-            Target::Vip(_) => self.after.is_swarm(),
-            Target::DockerPort(_) | Target::Task(_) => true,
         }
     }
 

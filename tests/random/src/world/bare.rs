@@ -182,8 +182,11 @@ impl World {
                 let (&id, &task) =
                     after.tasks.iter().find(|(id, _)| id.service() == name).context("no task")?;
                 self.end_task(id, "drain")?;
-                // This time is the gap in which clients come, and waits for nothing.
-                thread::park_timeout(UPDATE_GAP);
+                #[expect(
+                    clippy::disallowed_methods,
+                    reason = "this is the gap in which clients come"
+                )]
+                thread::sleep(UPDATE_GAP);
                 self.start_server(id, task)?;
                 self.add_task(id, task)
             }

@@ -102,7 +102,10 @@ fn value(setting: Setting) -> Option<Value> {
         Setting::Hold(true) | Setting::NodeTimeout => json!("10m"),
         Setting::Hold(false) => json!("0"),
         Setting::Canary(_) => json!(Name::Web),
-        Setting::IdleTimeout | Setting::UdpIdleTimeout => json!("3s"),
+        Setting::IdleTimeout | Setting::UdpIdleTimeout => {
+            json!(format!("{}s", Setting::IDLE_TIMEOUT.as_secs()))
+        }
+        Setting::ShortHold => json!("2s"),
         Setting::Health => {
             json!({"http": "/", "port": 81, "interval": "500ms", "timeout": "5s", "rise": 1, "fall": 2})
         }
@@ -125,6 +128,8 @@ fn value(setting: Setting) -> Option<Value> {
             Rule::Everybody => "*".to_owned(),
             Rule::Service(name) => name.to_string(),
             Rule::Tcp(name) => format!("{name}:80/tcp"),
+            Rule::UdpRange(name) => format!("{name}:70-80/udp"),
+            Rule::Pattern(name) => format!("192.0.2.7,{}*", &name.to_string()[..2]),
             Rule::OtherPort(name) => format!("{name}:5432"),
         }),
         Setting::Audit => json!("audit"),

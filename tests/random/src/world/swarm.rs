@@ -2,10 +2,11 @@
 //!
 //! The model places the tasks: a service runs one replica on each node that has its name as a label.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, installation, rows};
+use portolan_testbed::wait_until;
 use serde_json::Value;
 
 use super::{SERVER, World, add_namespace, declaration, host};
@@ -19,6 +20,8 @@ use crate::{
 
 const IMAGE: &str = "server:test";
 const AGENT: &str = "portolan_agent";
+/// The time after which a task that could run and still has no node is taken to be stuck.
+const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Creates the Swarm, and installs Portolan.
 pub(super) fn machines(setup: &Setup) -> Result<Cluster> {
@@ -142,7 +145,30 @@ impl World {
             }
             _ => return Ok(()),
         }
+        if matches!(step, Step::StartTask(..) | Step::Resume) {
+            after.services.keys().try_for_each(|name| self.renew_pending_tasks(after, *name))?;
+        }
         self.wait_containers(after)
+    }
+
+    /// Replaces the pending tasks of a service if they get no node although there is one. Docker 20.10 may never schedule a
+    /// task whose service was updated while it waited.
+    fn renew_pending_tasks(&self, state: &State, name: Name) -> Result<()> {
+        let due = state.running().filter(|(id, _)| id.service() == name).count();
+        let line = format!(
+            "service ps -f desired-state=running -f desired-state=ready --format {{{{.Node}}}} {name}"
+        );
+        let scheduled =
+            || self.wait(&line, || Ok(self.cluster.docker(0, &line)?.split_whitespace().count()));
+        if wait_until(SCHEDULING_TIMEOUT, "all tasks have nodes", || {
+            Ok((scheduled()? >= due).then_some(()))
+        })
+        .is_ok()
+        {
+            return Ok(());
+        }
+        self.manage(&format!("service scale {name}={}", scheduled()?))?;
+        self.manage(&format!("service scale -d {name}={}", state.services[&name].wanted))
     }
 
     fn create_service(&self, name: Name, service: &Service) -> Result<()> {

@@ -1,0 +1,205 @@
+//! Compares `portolan events` with the steps, and with what the clients got.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use anyhow::Result;
+use portolan_e2e::rows;
+
+use super::{Scene, watch::Watch};
+use crate::{
+    model::{
+        Cause, Damage, Effect, Name, Setting, State, Step, Table, Target, Transition, Unserved,
+    },
+    probe::Prober,
+    violation::{Check, Subject},
+};
+
+/// The number of steps with events of one kind that are checked. After ten such events, the history only counts them.
+const LISTED: usize = 3;
+/// The same for outages, all of which the test sees.
+const LISTED_OUTAGES: usize = 7;
+
+/// The facts of earlier steps that the history has to agree with.
+#[derive(Default)]
+pub(crate) struct History {
+    /// The number of steps that have caused each event.
+    caused: BTreeMap<&'static str, usize>,
+    /// The number of steps in which a service has lost its last task.
+    outages: usize,
+    /// The least counts of the outages that all agents have seen from their beginning.
+    ongoing: BTreeMap<Name, Counts>,
+    has_tampered: bool,
+}
+
+/// The clients of an outage.
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    held: u64,
+    failed: u64,
+}
+
+impl History {
+    /// Checks that the step has left its event. `since` is its beginning in Unix seconds.
+    pub(crate) fn check_event(
+        &mut self,
+        scene: Scene,
+        effect: Effect,
+        node: usize,
+        since: u64,
+    ) -> Result<()> {
+        let Some(code) = event_of(scene.change).filter(|_| effect == Effect::Done) else {
+            return Ok(());
+        };
+        let count = self.caused.entry(code).or_default();
+        *count += 1;
+        if *count > LISTED || scene.change.after.away.is_some() {
+            return Ok(());
+        }
+        scene.eventually(|| {
+            let events = scene.world.json(node, &format!("events --since {since}"))?;
+            let is_listed = rows(&events["events"]).any(|event| event["code"] == code);
+            scene.require(Check::Events, Subject::Cluster, is_listed, || {
+                format!("the history has no {code}: {events}")
+            })
+        })
+    }
+
+    /// Checks that no agent has taken its own change of a table, or the kernel's, for that of another program.
+    pub(crate) fn check_restorations(
+        &mut self,
+        scene: Scene,
+        node: usize,
+        is_due: bool,
+    ) -> Result<()> {
+        self.has_tampered |= matches!(scene.change.step, Step::Tamper(..) | Step::TamperInTask(..));
+        if self.has_tampered || scene.change.after.away.is_some() || !is_due {
+            return Ok(());
+        }
+        scene.eventually(|| {
+            let events = scene.world.json(node, "events")?;
+            let restored = rows(&events["events"]).find(|event| event["code"] == "table_restored");
+            scene.require(Check::Restorations, Subject::Cluster, restored.is_none(), || {
+                format!("no other program has changed a table, but the history has {restored:?}")
+            })
+        })
+    }
+
+    /// Notes the clients of the outages that the step has begun. All nodes have known of these since `agreed`.
+    pub(crate) fn note_outages(&mut self, scene: Scene, prober: &Prober, agreed: Instant) {
+        let Transition { before, after, step } = scene.change;
+        let lost = Name::ALL
+            .into_iter()
+            .filter(|name| before.has_serving_task(*name) && !after.has_serving_task(*name));
+        self.outages += usize::from(lost.clone().count() > 0 || matches!(step, Step::Update(_)));
+        for name in lost.filter(|name| {
+            step.task().is_some()
+                && is_counted(after, *name)
+                && after.tasks_behind(*name).count() == 0
+        }) {
+            let mut counts = Counts::default();
+            for probe in prober
+                .all()
+                .filter(|probe| probe.launched > agreed && probe.route.service() == Some(name))
+            {
+                match scene
+                    .after
+                    .get(&probe.route)
+                    .filter(|allowed| !allowed.guards_address)
+                    .and_then(|allowed| allowed.unserved)
+                {
+                    Some(Unserved::Held) => counts.held += u64::from(probe.is_waiting()),
+                    Some(Unserved::Refused) => counts.failed += u64::from(!probe.is_waiting()),
+                    _ => {}
+                }
+            }
+            self.ongoing.insert(name, counts);
+        }
+    }
+
+    /// Checks the counts of the outages that the step has ended. `since` is its beginning in Unix seconds.
+    pub(crate) fn check_outages(
+        &mut self,
+        scene: Scene,
+        watch: &Watch,
+        prober: &Prober,
+        since: u64,
+    ) -> Result<()> {
+        let Transition { after, step, .. } = scene.change;
+        if self.outages > LISTED_OUTAGES {
+            return Ok(());
+        }
+        if let Step::Update(name) = *step
+            && watch.holds_clients(scene.change)
+            && is_counted(after, name)
+        {
+            let targets = watch.patient.iter().map(|(id, _)| prober.get(*id).route.target);
+            let clients = targets
+                .filter(|target| matches!(target, Target::Port(other, _) if *other == name))
+                .count() as u64;
+            if clients > 20 {
+                let due = format!("has served all its {clients} clients");
+                require_counts(scene, name, since, &due, |counts| {
+                    counts.failed == 0 && (1..=clients).contains(&counts.held)
+                })?;
+            }
+        }
+        for (name, least) in std::mem::take(&mut self.ongoing) {
+            if matches!(step, Step::StartTask(..)) && after.has_serving_task(name) {
+                let due = format!("had at least {least:?}");
+                require_counts(scene, name, since, &due, |counts| {
+                    counts.failed >= least.failed && counts.held >= least.held
+                })?;
+            } else if step.task().is_some() && after.tasks_behind(name).count() == 0 {
+                self.ongoing.insert(name, least);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if an outage of a service is its own, and the agents receive all its clients.
+fn is_counted(state: &State, name: Name) -> bool {
+    !state.has(name, Setting::HostMode)
+        && !state.has(name, Setting::ShortHold)
+        && state.canary_share(Name::Web).is_none()
+        && !state.causes().contains(&Cause::AgentAway)
+}
+
+fn require_counts(
+    scene: Scene,
+    name: Name,
+    since: u64,
+    due: &str,
+    is_right: impl Fn(Counts) -> bool,
+) -> Result<()> {
+    scene.eventually(|| {
+        let events = scene.world.json(0, &format!("events {name} --since {since}"))?;
+        let sum = |key: &str| {
+            let own = rows(&events["events"]).filter(|event| event["code"] == "outage_clients");
+            own.filter_map(|event| event["clients"][key].as_u64()).sum()
+        };
+        let counts = Counts { held: sum("held"), failed: sum("failed") };
+        scene.require(Check::OutageCounts, Subject::Service(name), is_right(counts), || {
+            format!("{due}, but the history has {counts:?}")
+        })
+    })
+}
+
+/// Returns the code of an event that a step has to cause.
+fn event_of(change: Transition) -> Option<&'static str> {
+    Some(match *change.step {
+        Step::Create(..) => "service_created",
+        Step::Set(..) | Step::Unset(..) => "service_changed",
+        Step::Remove(_) => "service_removed",
+        Step::StartTask(..) => "task_started",
+        Step::Ban(..) | Step::List(_) | Step::Exempt(..) => "bans_changed",
+        Step::Drain(..) | Step::Cordon(..) => "node_changed",
+        Step::RestrictWorkers(_) => "workers_changed",
+        Step::Tamper(node, Table::Overlay | Table::All, Damage::Delete)
+            if !change.after.nodes[node].is_previous =>
+        {
+            "table_restored"
+        }
+        _ => return None,
+    })
+}
