@@ -1,7 +1,7 @@
 //! The order in which a flow tries backends.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -44,8 +44,17 @@ impl<'a> Candidates<'a> {
         self.tried.extend(excluded.map(|(at, _)| at));
     }
 
-    /// Skips the tasks whose own rules refuse the client at a port. Returns the reason to give if no other task is left.
-    pub(crate) fn exclude_refusing(&mut self, port: u16) -> Refusal {
+    /// Skips the tasks whose own rules refuse the client at a port, and all tasks if they would miss an address that they
+    /// require. The policy may have changed since the client was admitted. Returns the reason to give if no other task is left.
+    pub(crate) fn exclude_refusing(
+        &mut self,
+        port: u16,
+        dialled: impl Fn() -> Option<SocketAddr>,
+    ) -> Refusal {
+        if self.route.must_not_hide(self.client, dialled) {
+            self.tried.extend(0..self.route.backends.len());
+            return Refusal::NotAllowed;
+        }
         let refusing = self.route.spec.refusing_tasks(self.client, port);
         if refusing.is_empty() {
             return Refusal::NoBackend;

@@ -125,6 +125,18 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Returns true if `client_address: required` shuts a client out, because no PROXY header would show its address.
+    pub(crate) fn must_not_hide(
+        &self,
+        client: IpAddr,
+        dialled: impl Fn() -> Option<SocketAddr>,
+    ) -> bool {
+        let policy = &self.spec.policy;
+        // A process of the node has the address that it dials as its source.
+        let is_local = || client.is_loopback() || dialled().is_some_and(|to| to.ip() == client);
+        policy.requires_client_address && policy.proxy_protocol.is_none() && !is_local()
+    }
+
     fn new(
         spec: &Arc<FrontendSpec>,
         backends: Vec<Arc<LiveBackend>>,
@@ -278,12 +290,8 @@ impl Served {
     /// Returns true if the client may connect. `dialled` is called only if the address or the port matters.
     pub(crate) fn allows(&self, client: IpAddr, dialled: impl Fn() -> Option<SocketAddr>) -> bool {
         let route = self.route.load();
-        let policy = &route.spec.policy;
-        // A process of the node has the address that it dials as its source.
-        let is_local = || client.is_loopback() || dialled().is_some_and(|to| to.ip() == client);
-        let may_hide = !policy.requires_client_address || policy.proxy_protocol.is_some();
-        policy.allow.contains(client)
-            && (may_hide || is_local())
+        route.spec.policy.allow.contains(client)
+            && !route.must_not_hide(client, &dialled)
             && self.allows_caller(client, || Some(dialled()?.port()))
     }
 

@@ -49,10 +49,11 @@ pub(super) async fn to_backend(
     served: &Served,
     client: IpAddr,
     destination_port: u16,
+    dialled: impl Fn() -> Option<SocketAddr>,
     may_retry: bool,
 ) -> Result<Connected, Refusal> {
     let mut candidates = Candidates::new(served, &engine.quarantine, client);
-    let without_candidate = candidates.exclude_refusing(destination_port);
+    let without_candidate = candidates.exclude_refusing(destination_port, dialled);
     let first = candidates.next().ok_or(without_candidate)?;
     let route = Arc::clone(candidates.route());
     let mut pending = FuturesUnordered::new();
@@ -177,6 +178,24 @@ mod tests {
     use crate::RelayConfig;
 
     #[tokio::test]
+    async fn a_client_that_the_present_policy_would_hide_gets_no_backend() {
+        let engine = Engine::new(RelayConfig::default(), Handle::current());
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let mut spec = contract::spec(8080, Protocol::Tcp, &[Ipv4Addr::LOCALHOST]);
+        spec.backends[0].port = listener.local_addr().unwrap().port();
+        spec.policy.requires_client_address = true;
+        let served = Served::new(&Arc::new(spec), &CancellationToken::new());
+        let dialled = SocketAddr::from(([192, 0, 2, 1], 8080));
+        for (client, refusal) in
+            [([192, 0, 2, 7].into(), Some(Refusal::NotAllowed)), (dialled.ip(), None)]
+        {
+            let connected =
+                to_backend(&engine, &served, client, 8080, || Some(dialled), false).await;
+            assert_eq!(connected.err(), refusal);
+        }
+    }
+
+    #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "the sleep is the stall under test")]
     async fn a_stalled_worker_does_not_blame_a_backend_that_has_answered() {
         const DELAY: Duration = Duration::from_millis(10);
@@ -190,7 +209,8 @@ mod tests {
         }
         let served = Served::new(&Arc::new(spec), &CancellationToken::new());
         for (turn, listener) in listeners.iter().cycle().take(30).enumerate() {
-            let mut connecting = pin!(to_backend(&engine, &served, ips[0].into(), 8080, false));
+            let mut connecting =
+                pin!(to_backend(&engine, &served, ips[0].into(), 8080, || None, false));
             assert!(connecting.as_mut().now_or_never().is_none());
             let _accepted = listener.accept().unwrap();
             std::thread::sleep(2 * DELAY);

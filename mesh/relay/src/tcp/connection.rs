@@ -138,10 +138,12 @@ impl Connection {
             self.served.route().spec.policy.tcp_idle_ms.map(|ms| Duration::from_millis(ms.into()));
         let backend = flow.reserved().backend();
         let end = tokio::select! {
-            end = pump::both_ways(&self.engine, &flow, (&self.client, &socket), &unsent, idle) => Some(end),
-            () = self.served.closing.cancelled() => None,
+            // A client that was banned while it waited may have sent its request already.
+            biased;
             () = flow.banned.notified() => Some(End::Broken),
+            () = self.served.closing.cancelled() => None,
             never = self.watch(&socket, charge) => match never {},
+            end = pump::both_ways(&self.engine, &flow, (&self.client, &socket), &unsent, idle) => Some(end),
         };
         let Some(end) = end else {
             let mut socket = Some(socket);

@@ -43,7 +43,9 @@ pub(super) async fn until_connected(
         let mut pause = left(hold);
         if pause.is_zero() {
             let may_retry = hold == Hold::Armed && begun.elapsed() < news_timeout;
-            match to_backend(engine, served, peer, port, may_retry).await {
+            match to_backend(engine, served, peer, port, || client.local_addr().ok(), may_retry)
+                .await
+            {
                 Err(_) if may_retry || !left(served.route().spec.policy.hold).is_zero() => {}
                 result => return result,
             }

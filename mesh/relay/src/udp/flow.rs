@@ -320,7 +320,8 @@ impl UdpFlow {
         let mut candidates =
             Candidates::new(&self.served, &self.engine.quarantine, self.client.ip());
         candidates.exclude(&state.failed);
-        let without_candidate = candidates.exclude_refusing(self.destination.port());
+        let without_candidate =
+            candidates.exclude_refusing(self.destination.port(), || Some(self.destination));
         let mut refusal =
             if state.failed.is_empty() { without_candidate } else { Refusal::AllBackendsFailed };
         while let Some(reserved) = candidates.next() {

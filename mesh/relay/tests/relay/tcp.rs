@@ -3,13 +3,14 @@
 use std::{
     io::{Read, Write},
     net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
-    sync::mpsc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
 use portolan_model::{Protocol, ProxyProtocol};
 use portolan_plane::{
-    BackendState, Clients, DataPlane, FrontendAddress, FrontendSpec, OpError, Sources,
+    BackendState, BanList, Clients, DataPlane, FrontendAddress, FrontendSpec, Hold, OpError,
+    Sources,
 };
 use portolan_relay::RelayConfig;
 use sha2::{Digest, Sha256};
@@ -268,6 +269,31 @@ fn clients_outside_the_list_are_reset_and_counted() {
 }
 
 #[test]
+fn the_request_of_a_client_that_is_banned_during_a_hold_reaches_no_task() {
+    const CLIENTS: u64 = 40;
+    let (sender, received) = mpsc::channel();
+    let task = server(move |mut stream| sender.send(stream.read(&mut [0]).unwrap_or(0)).unwrap());
+    let mut rig = Rig::new();
+    let mut spec = spec(Protocol::Tcp, &[task]);
+    spec.policy.hold = Hold::Until(u64::MAX);
+    rig.serve(&spec);
+    let clients: Vec<TcpStream> = (0..CLIENTS).map(|_| connect(at(&spec))).collect();
+    for mut client in &clients {
+        client.write_all(b"request").unwrap();
+    }
+    until("all clients are held", || rig.stats().held.waiting == CLIENTS);
+    rig.relay.set_bans(&Arc::new(BanList::new(
+        [("127.0.0.1".parse().unwrap(), u64::MAX)],
+        &Clients::none(),
+    )));
+    spec.policy.hold = Hold::Off;
+    rig.serve(&spec);
+    for _ in &clients {
+        assert_eq!(received.recv_timeout(Duration::from_secs(10)), Ok(0));
+    }
+}
+
+#[test]
 fn bulk_goes_both_ways_unchanged() {
     const SIZE: usize = 64 << 20;
     // Pseudo-random data, so that the test detects a wrong order.
@@ -326,8 +352,7 @@ fn a_port_that_another_process_holds_is_named_and_the_others_are_served() {
     let (taken, free) = (spec(Protocol::Tcp, &[named("a")]), spec(Protocol::Tcp, &[named("b")]));
     let port = taken.frontend.port;
     let holder = TcpListener::bind(format!("[::1]:{port}")).unwrap();
-    let ops =
-        [&taken, &free].map(|spec| portolan_plane::Op::Upsert(std::sync::Arc::new(spec.clone())));
+    let ops = [&taken, &free].map(|spec| portolan_plane::Op::Upsert(Arc::new(spec.clone())));
     let failures = rig.relay.apply(&portolan_plane::Plan { ops: ops.into() });
     assert_eq!(failures.len(), 1);
     assert!(
