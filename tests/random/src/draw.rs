@@ -1,5 +1,7 @@
 //! Draws a trace from a seed.
 
+mod fitting;
+
 use std::collections::BTreeSet;
 
 use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
@@ -148,7 +150,7 @@ impl<'a> Traces<'a> {
         let mut best = (Step::Rest, drawer.state.clone());
         let mut best_rate = None;
         let mut choices = 0;
-        let mut urgent = drawer.urgent_step();
+        let mut urgent = drawer.urgent_step().or_else(|| drawer.fitting_step());
         // A blind draw also repeats a step in another state, which the pairs do not tell apart.
         let wanted = if urgent.is_some() || drawer.chance(0.4) { 1 } else { CHOICES };
         while choices < wanted {
@@ -264,6 +266,13 @@ impl Drawer {
             _ => 0.0,
         };
         self.chance(chance).then(|| Step::StartTask(TaskId(name, self.node()), self.task()))
+    }
+
+    /// Sometimes returns a step that puts an option to use.
+    fn fitting_step(&mut self) -> Option<Step> {
+        let name = self.pick(&Name::ALL);
+        let groups = self.chance(0.3).then(|| fitting::steps(&self.state, name))?;
+        groups.choose(&mut self.random)?.choose(&mut self.random).cloned()
     }
 
     fn pick<T: Copy>(&mut self, items: &[T]) -> T {

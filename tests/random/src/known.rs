@@ -146,18 +146,17 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
         };
         check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
     }),
-    // A node that has left publishes its tasks before its fast path is back. With `client_address: required`, their share of the clients is refused.
+    // A node that has left publishes its tasks before its fast path is back. Their share of the clients is hidden, or refused with `client_address: required`.
     passing("returning_task_refuses_clients", |change, check, subject| {
         let has_left =
             change.before.away.as_ref().is_some_and(|away| away.absence == Absence::Left);
         let gains_task = |route| {
             let [old, new] = [change.before, change.after].map(|state| state.outcomes(route));
-            new.guards_address && old.served != new.served
+            let is_harmed =
+                check == Check::KeepsAddress || check == Check::StaysOpen && new.guards_address;
+            is_harmed && old.served != new.served
         };
-        has_left
-            && *change.step == Step::Resume
-            && check == Check::StaysOpen
-            && route_of(subject).is_some_and(gains_task)
+        has_left && *change.step == Step::Resume && route_of(subject).is_some_and(gains_task)
     }),
     // The options of a canary and of its primary decide together whether IPv6 clients keep their addresses.
     passing("canary_decides_ipv6", |change, check, subject| {
@@ -188,11 +187,19 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     }),
     // The history counts each idle UDP flow of the relay as a failed client when its last task ends.
     passing("idle_flows_count_as_failed", |change, check, subject| {
-        check == Check::OutageCounts
+        check == Check::NoFalseFailure
             && service_of(subject).is_some_and(|name| !change.after.has(name, Setting::TcpOnly))
     }),
-    // `clients_fail` counts the calls to a virtual address that the service's own `from` refuses.
-    passing("refused_calls_count_as_failed", |change, _, subject| {
+    // `clients_fail` counts the calls to a virtual address that the service's own `from` refuses. If such a caller
+    // repeats its SYN, the fast path also avoids the task for 10 s, so that other callers get a farther one.
+    passing("refused_calls_count_as_failed", |change, check, subject| {
+        if let (Check::StaysOpen, Subject::Route(Route { target: Target::Vip(name), .. })) =
+            (check, subject)
+        {
+            let service = &change.after.services[name];
+            return service.get("from").is_some()
+                && (service.has(Setting::LocalFirst) || service.has(Setting::ZoneFirst));
+        }
         let lists_callers =
             |state: &&State| state.services.values().any(|service| service.get("from").is_some());
         *subject == Subject::Problem("clients_fail".to_owned())
@@ -278,13 +285,14 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     passing("outage_without_manager", |change, check, _| {
         change.after.is_swarm() && !change.after.has_agent(0) && check == Check::DeadPortReported
     }),
-    // No error names a service whose only task was on a worker whose Docker has stopped.
+    // No error names a service whose last task was on a worker whose Docker has stopped.
     passing("outage_on_stopped_node", |change, check, subject| {
         let has_stopped = |id: &TaskId| {
             id.node() != 0
                 && change.after.absence(id.node()) == Some(Absence::DockerStopped)
-                && service_of(subject)
-                    .is_some_and(|name| change.after.is_side_of(id.service(), name))
+                && service_of(subject).is_some_and(|name| {
+                    change.after.is_dead(name) && change.after.is_side_of(id.service(), name)
+                })
         };
         matches!(check, Check::DeadPortReported | Check::Alerts)
             && change.after.tasks.keys().any(has_stopped)
@@ -293,6 +301,17 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     mended(passing("option_leaves_no_event", |change, check, _| {
         check == Check::Events
             && matches!(change.step, Step::Set(_, setting) | Step::Unset(_, setting) if ["ipv6", "proxy_protocol"].contains(&setting.key()))
+    })),
+    // The relay admits a client because of `proxy_protocol`, and connects it after that option has gone.
+    mended(passing("header_goes_before_client", |change, check, _| {
+        check == Check::StaysVisible
+            && matches!(change.step, Step::Unset(_, setting) if setting.key() == "proxy_protocol")
+    })),
+    // On the fast path, connections that open at the same moment can exceed `client_connections`.
+    mended(passing("burst_exceeds_limit", |_, check, _| check == Check::Burst)),
+    // A restored table leaves no event.
+    mended(passing("flush_opens", |change, check, _| {
+        check == Check::Events && matches!(change.step, Step::Tamper(..))
     })),
     // After a reload, the relay refuses clients until it has rewritten its jump to `DOCKER-USER`.
     mended(passing("reload_refuses_past_ipset", |change, check, _| {

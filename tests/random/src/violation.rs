@@ -39,10 +39,14 @@ checks! {
     LeastConnections,
     /// The PROXY header has the chosen version, and names both ends.
     Header,
-    /// An idle flow ends after its timeout, and a busy one stays.
+    /// An idle flow ends after its timeout.
     Idle,
+    /// A busy connection outlasts that timeout.
+    Busy,
     /// A client gets as many connections as its limit allows.
     Limit,
+    /// A client gets no more by opening them at the same moment.
+    Burst,
     /// An open flow survives the step.
     FlowSurvives,
     /// A draining task keeps its flows for the time of `drain`.
@@ -69,6 +73,8 @@ checks! {
     Events,
     /// `events` counts the clients of an outage as they were served.
     OutageCounts,
+    /// `events` counts no failure if all clients were served.
+    NoFalseFailure,
     /// `events` has a restored table only if another program has changed one.
     Restorations,
     /// The metrics behind the critical alerts agree with the clients.

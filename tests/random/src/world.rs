@@ -199,7 +199,7 @@ impl World {
         })
     }
 
-    /// Lets other jails lift the regular client's ban, which has to stay. On the other nodes they have the name of its own jail.
+    /// Tries to lift the regular client's ban from another jail of the banning node, and from a jail `web` of each other node. It has to stay.
     fn unban_in_vain(&self, state: &State, banning: usize) -> Result<()> {
         let client = places::ranges(Group::Regular).join(" ");
         state.nodes_with_agent().try_for_each(|node| {

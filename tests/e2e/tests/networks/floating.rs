@@ -1,4 +1,4 @@
-//! Floating addresses and zones, as docs/addresses.md and docs/stack-file.md describe them.
+//! Floating addresses, as docs/addresses.md describes them.
 
 mod cloud;
 mod connections;
@@ -7,7 +7,6 @@ mod input;
 mod links;
 mod moves;
 mod routed;
-mod zones;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

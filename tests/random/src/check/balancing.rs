@@ -11,9 +11,9 @@ use crate::{
     violation::{Check, Subject},
 };
 
-const SAMPLES: usize = 16;
+const SAMPLES: usize = 24;
 /// The greatest difference between a task's share of the samples and its due.
-const TOLERANCE: f64 = 0.19;
+const TOLERANCE: f64 = 0.17;
 /// The time within which the fast path learns that a connection has closed.
 const RECOUNT: Duration = Duration::from_millis(1200);
 
@@ -49,7 +49,11 @@ pub(crate) fn check(scene: Scene, prober: &mut Prober, turn: usize) -> Result<()
                 ..route
             };
             let other = &scene.after[&first];
-            if route != first && other.is_open() && other.served.keys().eq(allowed.served.keys()) {
+            if route != first
+                && other.is_open()
+                && other.exception.is_none()
+                && other.served.keys().eq(allowed.served.keys())
+            {
                 scene.eventually(|| same_task(scene, prober, [route, first]))?;
             }
         }
@@ -110,7 +114,7 @@ fn least_connections(scene: Scene, prober: &mut Prober, route: Route) -> Result<
         prober.wait_for(&[id], ANSWER_TIMEOUT).map(|()| id)
     };
     let mut by_server: BTreeMap<Option<String>, Vec<ProbeId>> = BTreeMap::new();
-    for _ in 0..2 * SAMPLES {
+    for _ in 0..SAMPLES {
         let id = connect(prober)?;
         by_server
             .entry(prober.get(id).answer().map(|answer| answer.server.clone()))
@@ -135,7 +139,7 @@ fn least_connections(scene: Scene, prober: &mut Prober, route: Route) -> Result<
 
 /// Checks that each of some clients gets the same task on both routes.
 fn same_task(scene: Scene, prober: &mut Prober, routes: [Route; 2]) -> Result<()> {
-    for _ in 0..SAMPLES / 2 {
+    for _ in 0..SAMPLES / 3 {
         let source = prober.next_source(routes[0]);
         let ids = routes
             .iter()

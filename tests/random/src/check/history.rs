@@ -14,7 +14,7 @@ use crate::{
     violation::{Check, Subject},
 };
 
-/// The number of steps with events of one kind that are checked. After ten such events, the history only counts them.
+/// The number of steps with events of one kind that are checked. The history lists only ten, and other steps cause them too.
 const LISTED: usize = 3;
 /// The same for outages, all of which the test sees.
 const LISTED_OUTAGES: usize = 7;
@@ -26,9 +26,17 @@ pub(crate) struct History {
     caused: BTreeMap<&'static str, usize>,
     /// The number of steps in which a service has lost its last task.
     outages: usize,
-    /// The least counts of the outages that all agents have seen from their beginning.
-    ongoing: BTreeMap<Name, Counts>,
+    /// The outages that all agents have seen from their beginning.
+    ongoing: BTreeMap<Name, Outage>,
     has_tampered: bool,
+}
+
+/// The bounds for the counts of an outage.
+#[derive(Debug)]
+struct Outage {
+    least: Counts,
+    /// The number of all clients that the ports have let in during its steps.
+    clients: u64,
 }
 
 /// The clients of an outage.
@@ -112,7 +120,7 @@ impl History {
                     _ => {}
                 }
             }
-            self.ongoing.insert(name, counts);
+            self.ongoing.insert(name, Outage { least: counts, clients: 0 });
         }
     }
 
@@ -138,19 +146,34 @@ impl History {
                 .count() as u64;
             if clients > 20 {
                 let due = format!("has served all its {clients} clients");
-                require_counts(scene, name, since, &due, |counts| {
-                    counts.failed == 0 && (1..=clients).contains(&counts.held)
+                require_counts(scene, Check::OutageCounts, name, since, &due, |counts| {
+                    (1..=clients).contains(&counts.held)
+                })?;
+                require_counts(scene, Check::NoFalseFailure, name, since, &due, |counts| {
+                    counts.failed == 0
                 })?;
             }
         }
-        for (name, least) in std::mem::take(&mut self.ongoing) {
+        for (name, mut outage) in std::mem::take(&mut self.ongoing) {
+            let admitted = prober.all().filter(|probe| {
+                matches!(probe.route.target, Target::Port(other, _) if other == name)
+                    && scene.after.get(&probe.route).is_some_and(|allowed| allowed.bars.is_empty())
+            });
+            outage.clients += admitted.count() as u64;
             if matches!(step, Step::StartTask(..)) && after.has_serving_task(name) {
-                let due = format!("had at least {least:?}");
-                require_counts(scene, name, since, &due, |counts| {
-                    counts.failed >= least.failed && counts.held >= least.held
-                })?;
+                require_counts(
+                    scene,
+                    Check::OutageCounts,
+                    name,
+                    since,
+                    &format!("had {outage:?}"),
+                    |counts| {
+                        (outage.least.failed..=outage.clients).contains(&counts.failed)
+                            && (outage.least.held..=outage.clients).contains(&counts.held)
+                    },
+                )?;
             } else if step.task().is_some() && after.tasks_behind(name).count() == 0 {
-                self.ongoing.insert(name, least);
+                self.ongoing.insert(name, outage);
             }
         }
         Ok(())
@@ -167,6 +190,7 @@ fn is_counted(state: &State, name: Name) -> bool {
 
 fn require_counts(
     scene: Scene,
+    check: Check,
     name: Name,
     since: u64,
     due: &str,
@@ -179,7 +203,7 @@ fn require_counts(
             own.filter_map(|event| event["clients"][key].as_u64()).sum()
         };
         let counts = Counts { held: sum("held"), failed: sum("failed") };
-        scene.require(Check::OutageCounts, Subject::Service(name), is_right(counts), || {
+        scene.require(check, Subject::Service(name), is_right(counts), || {
             format!("{due}, but the history has {counts:?}")
         })
     })
@@ -195,11 +219,7 @@ fn event_of(change: Transition) -> Option<&'static str> {
         Step::Ban(..) | Step::List(_) | Step::Exempt(..) => "bans_changed",
         Step::Drain(..) | Step::Cordon(..) => "node_changed",
         Step::RestrictWorkers(_) => "workers_changed",
-        Step::Tamper(node, Table::Overlay | Table::All, Damage::Delete)
-            if !change.after.nodes[node].is_previous =>
-        {
-            "table_restored"
-        }
+        Step::Tamper(_, Table::Overlay | Table::All, Damage::Delete) => "table_restored",
         _ => return None,
     })
 }

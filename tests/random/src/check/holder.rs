@@ -46,11 +46,11 @@ fn best_nodes(state: &State) -> Vec<usize> {
         !state.nodes[*node].is_cordoned
             && own().any(|(id, _)| id.node() == *node && state.is_active(id))
     });
-    let is_open = with_task.is_empty()
+    let is_undecided = with_task.is_empty()
         || own().any(|(_, task)| task.weight == 0)
         || state.floating().is_some_and(|floating| floating.is_exclusive)
         || state.causes().contains(&Cause::ClosedRelay);
-    if is_open { possible } else { with_task }
+    if is_undecided { possible } else { with_task }
 }
 
 /// Returns true if the step may give a possible holder one of the reasons in addresses.md, "When it moves".

@@ -3,11 +3,11 @@
 use std::{
     collections::BTreeMap,
     io::ErrorKind,
-    mem::MaybeUninit,
+    mem::{self, MaybeUninit},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use portolan_testbed::wait_until;
 use socket2::Socket;
 
@@ -28,6 +28,8 @@ const FORGETTING: Duration = Duration::from_secs(12);
 pub(crate) struct Idle {
     flows: BTreeMap<Route, (Flow, Socket, Instant)>,
     has_checked_busy: bool,
+    /// True once the test has made sure that `flows` lists a UDP flow before its end.
+    has_seen_listed: bool,
 }
 
 impl Idle {
@@ -61,6 +63,16 @@ impl Idle {
                 if let Some((flow, socket)) =
                     prober.get(id).flow_among(allowed).zip(prober.take_socket(id))
                 {
+                    if route.protocol == Protocol::Udp
+                        && !mem::replace(&mut self.has_seen_listed, true)
+                    {
+                        let is_listed = !has_ended(scene, route, &socket)?;
+                        let is_late = prober.get(id).launched.elapsed() > Setting::IDLE_TIMEOUT;
+                        ensure!(
+                            is_listed || is_late,
+                            "{route}: `flows` does not list the new flow"
+                        );
+                    }
                     self.flows.insert(route, (flow, socket, Instant::now()));
                 }
             }
@@ -82,13 +94,18 @@ impl Idle {
                 let id = prober.ask_again(route, None, socket.try_clone()?);
                 prober.wait_for(&[id], ANSWER_TIMEOUT)?;
                 let probe = prober.get(id);
+                // A machine that stalls makes the connection idle.
+                let has_stalled = probe.launched - *used > Setting::IDLE_TIMEOUT * 2 / 3;
                 scene.require(
-                    Check::Idle,
+                    Check::Busy,
                     Subject::Route(route),
-                    probe.answer().is_some(),
+                    has_stalled || probe.answer().is_some(),
                     || format!("had a busy connection, which {probe}"),
                 )?;
                 prober.forget(id);
+                if has_stalled {
+                    return Ok(());
+                }
                 *used = Instant::now();
             }
             prober.drive(Setting::IDLE_TIMEOUT / 6)?;

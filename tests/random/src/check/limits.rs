@@ -62,7 +62,28 @@ pub(crate) fn check(scene: Scene, flows: &Flows, prober: &mut Prober) -> Result<
             client.left = 0;
         }
     }
-    scene.eventually(|| exhaust(scene, prober, &clients))
+    scene.eventually(|| exhaust(scene, prober, &clients))?;
+    clients.iter().try_for_each(|client| burst(scene, prober, client.route))
+}
+
+/// Lets a new client open many connections at the same moment. The limit is in force by now, so this has no second try.
+fn burst(scene: Scene, prober: &mut Prober, route: Route) -> Result<()> {
+    if route.service().is_none_or(|name| !scene.change.after.has(name, Setting::LimitConnections)) {
+        return Ok(());
+    }
+    let source = prober.next_source(route);
+    let mut ids = Vec::new();
+    for _ in 0..2 * Setting::LIMIT {
+        ids.extend(prober.launch_from(scene.places, route, source)?);
+    }
+    prober.wait_for(&ids, SILENCE / 3)?;
+    let served = ids.iter().filter(|id| prober.get(**id).answer().is_some()).count();
+    for id in ids {
+        prober.close(id);
+    }
+    scene.require(Check::Burst, Subject::Route(route), served <= Setting::LIMIT, || {
+        format!("has {served} connections at once")
+    })
 }
 
 /// Lets each client open as many connections as it may, and then some more. Closes them all.
@@ -95,7 +116,7 @@ fn exhaust(scene: Scene, prober: &mut Prober, clients: &[Greedy]) -> Result<()> 
         let is_right =
             served.iter().enumerate().all(|(count, is_served)| *is_served == (count < *left));
         scene.require(Check::Limit, Subject::Route(*route), is_right, || {
-            format!("may open {left} more connections, and was served so: {served:?}")
+            format!("may open {left} more connections, and these attempts were served: {served:?}")
         })
     })
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Scene, settle};
 use crate::{
-    model::{Cause, Name, Step},
+    model::{Absence, Cause, NODES, Name, Step},
     probe::Prober,
     violation::{Check, Subject},
 };
@@ -57,7 +57,8 @@ impl Causes {
             // A container of `docker run` stops with its node's Docker.
             let is_stopped_container = code == "service_out_of_rotation"
                 && error["subject"] == "service plain"
-                && self.0.contains_key(&Cause::AgentAway);
+                && (0..NODES)
+                    .any(|node| scene.change.after.absence(node) == Some(Absence::DockerStopped));
             let has_cause = is_stopped_container
                 || self.0.keys().any(|cause| cause.justifies(code, |name| concerns(error, name)));
             let text = || format!("has no cause: {}: {}", error["subject"], error["observed"]);

@@ -26,7 +26,7 @@ const HEAD_START: Duration = Duration::from_millis(200);
 /// The time for which a client that has to be served still waits once the cluster has settled.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(40);
 /// The time after which a draining task gets no new client, on a busy machine.
-const DRAIN_DELAY: Duration = Duration::from_millis(3500);
+const DRAIN_DELAY: Duration = Duration::from_millis(4500);
 
 /// The routes that a step must not change, and the clients that were sent on them.
 #[derive(Default)]

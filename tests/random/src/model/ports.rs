@@ -208,11 +208,7 @@ impl State {
         let sight = |id: TaskId| match route.group() {
             None => Sight::Either,
             Some(_) if service.has_proxy_protocol() => Sight::Header,
-            Some(_)
-                if is_fast && !self.nodes[id.node()].is_relay && !self.tasks[&id].is_external =>
-            {
-                Sight::Own
-            }
+            Some(_) if is_fast && !self.needs_relay(id) => Sight::Own,
             Some(_) => Sight::Hidden,
         };
         let mut outcomes = Outcomes::default();
@@ -220,6 +216,15 @@ impl State {
         let is_blind = route.protocol == Protocol::Udp && !mute.is_empty();
         let chosen = self.choose(name, node, listening.clone());
         outcomes.served = chosen.into_iter().map(|id| (Server::Task(id), sight(id))).collect();
+        // The gate has no way to the relay, so its clients skip the tasks that only the relay reaches.
+        if is_fast && self.needs_gate(route, node) && !outcomes.has_one_plane() {
+            outcomes.exception = Some(manual::RELAYED);
+        }
+        // Until the agent skips a task that does not listen, the relay passes its clients on to the others.
+        if is_fast && !service.has_proxy_protocol() && mute.iter().any(|id| self.needs_relay(*id)) {
+            outcomes.served.values_mut().for_each(|sight| *sight = Sight::Either);
+            outcomes.exception = Some(manual::WATCHED_TASKS);
+        }
         if is_blind {
             // The relay passes a refused datagram on to another task.
             outcomes = outcomes.or(Outcomes::any_of(listening.clone(), manual::WATCHED_TASKS));
@@ -258,6 +263,16 @@ impl State {
         outcomes
     }
 
+    /// Returns true if an outside client can reach a node's fast path only through the gate.
+    pub(super) fn needs_gate(&self, route: Route, node: usize) -> bool {
+        route.group() == Some(Group::Vpn) || self.nodes[node].firewall.contains(&Firewall::Ipset)
+    }
+
+    /// Returns true if no fast path reaches a task.
+    pub(super) fn needs_relay(&self, id: TaskId) -> bool {
+        self.tasks[&id].is_external || self.nodes[id.node()].is_relay
+    }
+
     /// Returns the tasks that may get the new clients of a node's port.
     fn active_at(&self, name: Name, node: usize) -> impl Iterator<Item = TaskId> {
         let is_host_mode = self.has(name, Setting::HostMode);
@@ -268,12 +283,9 @@ impl State {
     /// Returns true if the entry node gives a client to the fast path, provided that the task's node has one.
     fn is_on_fast_path(&self, route: Route, name: Name, node: usize) -> bool {
         let service = &self.services[&name];
-        let needs_gate = route.group() == Some(Group::Vpn)
-            || self.nodes[node].firewall.contains(&Firewall::Ipset);
         let active = self.active_at(name, node).collect();
         let mut tasks = self.with_share(name, active).into_iter();
-        let has_address =
-            |id: TaskId| !self.tasks[&id].is_external && !self.nodes[id.node()].is_relay;
+        let has_address = |id: TaskId| !self.needs_relay(id);
         let takes_ipv6 = match service.get("ipv6") {
             Some(Setting::Ipv6(is_wanted)) => is_wanted && tasks.all(has_address),
             _ => {
@@ -286,7 +298,7 @@ impl State {
         let forwards = self.setup.docker.contains(&node);
         !self.nodes[node].is_relay
             && !service.has(Setting::PlaneRelay)
-            && (forwards || !needs_gate)
+            && (forwards || !self.needs_gate(route, node))
             && (route.ip == Ip::V4 || takes_ipv6)
     }
 

@@ -157,7 +157,11 @@ impl Transition<'_> {
         let may_idle = [Setting::IdleTimeout, Setting::UdpIdleTimeout]
             .iter()
             .any(|setting| self.before.has(name, *setting));
-        is_drained && !may_idle && id.service() == name && self.before.has(name, Setting::LongDrain)
+        is_drained
+            && !may_idle
+            && !self.may_change_plane(flow)
+            && id.service() == name
+            && self.before.has(name, Setting::LongDrain)
     }
 
     /// Returns what the step does to an open flow.
@@ -226,23 +230,34 @@ impl Transition<'_> {
     /// Returns the fate of an outside client's UDP flow if the step changes an option or adds a task, while the flow's own task stays active.
     fn fate_of_outside_datagrams(&self, flow: Flow) -> Option<Fate> {
         let route = flow.route;
-        let (Server::Task(id), Target::Port(name, Entry::Node(node))) = (flow.server, route.target)
+        let (Server::Task(id), Target::Port(name, Entry::Node(_))) = (flow.server, route.target)
         else {
             return None;
         };
-        let is_gated = route.group()? == Group::Vpn
-            || self.before.nodes[node].firewall.contains(&Firewall::Ipset);
         let [old, new] = [self.before, self.after].map(|state| state.outcomes(route));
         let is_judged = matches!(self.step, Step::Set(..) | Step::Unset(..) | Step::StartTask(..))
+            && route.group().is_some()
             && old != new
             && new.is_open()
             && self.after.is_active(id);
-        let may_move = if flow.is_fast {
-            is_gated
-        } else {
-            route.ip == Ip::V6 || self.after.has(name, Setting::RequireAddress)
-        };
+        let may_move = self.may_change_plane(flow)
+            || !flow.is_fast && self.after.has(name, Setting::RequireAddress);
         is_judged.then_some(if may_move { Fate::MayEnd(manual::RELAYED) } else { Fate::Survives })
+    }
+
+    /// Returns true for the UDP flows that do not stay on their plane if their port changes it ([`manual::RELAYED`]).
+    fn may_change_plane(&self, Flow { route, is_fast, .. }: Flow) -> bool {
+        let Some(node) = route.entry() else { return false };
+        if route.protocol != Protocol::Udp || self.before.nodes[node].is_relay {
+            return false;
+        }
+        if is_fast {
+            return self.before.needs_gate(route, node);
+        }
+        let mut servers = self.before.outcomes(route).served.into_keys();
+        route.ip == Ip::V6
+            || servers
+                .all(|server| matches!(server, Server::Task(id) if self.before.needs_relay(id)))
     }
 
     /// Returns true if the step may move a container's route from the gate to the relay. The outcomes do not show this,

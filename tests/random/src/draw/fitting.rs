@@ -1,0 +1,67 @@
+//! The steps that put a state's options to use. A long drain, for example, shows nothing until a task drains.
+
+use crate::model::{Group, NODES, Name, Setting, State, Step, Task, TaskId};
+
+/// Returns such steps for one service, in groups that deserve the same chance. Some of them may not apply.
+pub(super) fn steps(state: &State, name: Name) -> Vec<Vec<Step>> {
+    let Some(service) = state.services.get(&name) else { return Vec::new() };
+    let tasks: Vec<TaskId> = state.tasks_behind(name).filter(|id| state.is_active(*id)).collect();
+    let starts = |name| {
+        (0..=NODES)
+            .map(|slot| TaskId(name, slot))
+            .filter(|id| !state.tasks.contains_key(id))
+            .map(|id| Step::StartTask(id, Task::default()))
+            .collect()
+    };
+    let mut groups: Vec<Vec<Step>> = Vec::new();
+    for &setting in service.settings.values() {
+        groups.push(match setting {
+            Setting::LongDrain => tasks
+                .iter()
+                .flat_map(|id| [Step::DrainTask(*id), Step::Drain(id.node(), true)])
+                .collect(),
+            Setting::LeastConnections
+            | Setting::SourceHash
+            | Setting::LocalFirst
+            | Setting::ZoneFirst
+            | Setting::Canary(_)
+                if tasks.len() < 2 =>
+            {
+                starts(name)
+            }
+            Setting::From(rule) | Setting::To(rule) => {
+                rule.allowed().filter(|other| *other != name).map(starts).unwrap_or_default()
+            }
+            Setting::Health => tasks.iter().map(|id| Step::Sick(*id, true)).collect(),
+            Setting::Address => vec![Step::Set(name, Setting::AddressExclusive)],
+            // These hide all other options from the clients.
+            Setting::AllowNobody | Setting::Unpublished | Setting::AtFloating
+                if name != Name::Next =>
+            {
+                vec![Step::Unset(name, setting)]
+            }
+            _ => Vec::new(),
+        });
+    }
+    if let [last] = tasks[..]
+        && state.holds(name)
+    {
+        groups.push(vec![Step::Update(last.service()), Step::RemoveTask(last)]);
+    }
+    if state.bans.contains_key(&Group::Friends) {
+        groups.push(vec![Step::Unban(Group::Friends, 0)]);
+    }
+    groups.extend(
+        state.listed.map(|group| vec![Step::Exempt(group, !state.exempt.contains(&group))]),
+    );
+    // The next agent has to remember these states.
+    let marked =
+        (0..NODES).filter(|node| state.nodes[*node].is_cordoned || state.nodes[*node].is_drained);
+    groups.push(
+        marked
+            .flat_map(|node| [Step::Reload(node), Step::Crash(node), Step::Drain(node, false)])
+            .collect(),
+    );
+    groups.retain(|group| !group.is_empty());
+    groups
+}
