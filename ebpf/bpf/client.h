@@ -122,6 +122,7 @@ static __always_inline int new_flow_reason(const struct packet *p, struct flow *
 	scratch->spare_refusals = f->state;
 	if (f->state & REFUSED) {
 		uncount(f);
+		scratch->avoided = 0;
 		count(RETRIED);
 		return AGAIN;
 	}

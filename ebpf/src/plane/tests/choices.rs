@@ -76,6 +76,32 @@ fn unanswered_clients_go_to_another_node() {
     }
 }
 
+#[test]
+fn a_refused_client_does_not_avoid_the_node_that_was_silent_to_another() {
+    on_rig(|rig| {
+        let third = NodeId::of_name("n3");
+        rig.configure(|config| config.peers.insert(third, Ipv4Addr::new(10, 77, 0, 13)));
+        let [refusing, silent, healthy] = [FAR[0], FAR[1], FAR[2]];
+        rig.serve(Protocol::Tcp, &[silent]);
+        begun(rig, 1);
+        rig.age((CLIENT.0, 1), FRONTEND, 6, Duration::from_secs(1));
+        begun(rig, 1);
+        assert_eq!(rig.count("retried"), 1);
+
+        let mut served = spec(Protocol::Tcp, &[silent, refusing, healthy]);
+        served.backends.remove(0);
+        served.backends[0].node = third;
+        rig.upsert(&served);
+        let refused: Vec<u16> = (10..14).filter(|port| begun(rig, *port) == refusing).collect();
+        assert_eq!(refused.len(), 2);
+        for port in refused {
+            let refusal = tcp(refusing, (CLIENT.0, port), RST | ACK, &[], b"");
+            rig.judged(FROM_MESH, &refusal, DROP, "drop_refused");
+            assert_eq!(begun(rig, port), healthy);
+        }
+    });
+}
+
 /// The node may have lost the flow's entry, or another node may have it.
 #[test]
 fn a_connection_of_which_nothing_is_known_goes_where_every_node_sends_it() {
