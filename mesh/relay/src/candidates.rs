@@ -44,8 +44,8 @@ impl<'a> Candidates<'a> {
         self.tried.extend(excluded.map(|(at, _)| at));
     }
 
-    /// Skips the tasks whose own rules refuse the client at a port, and all tasks if they would miss an address that they
-    /// require. The policy may have changed since the client was admitted. Returns the reason to give if no other task is left.
+    /// Skips the tasks whose own rules refuse the client at a port, and all tasks if `client_address: required` shuts
+    /// it out. The policy may have changed since the client was admitted. Returns the reason to give if no other task is left.
     pub(crate) fn exclude_refusing(
         &mut self,
         port: u16,

@@ -14,6 +14,7 @@ use arc_swap::ArcSwap;
 use dashmap::DashMap;
 use portolan_plane::{BanList, FlowView, Frontend, PlaneKind};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::served::{Reserved, Served};
 
@@ -75,6 +76,8 @@ impl Flow {
 /// All open flows of a relay.
 #[derive(Default)]
 pub(crate) struct Flows {
+    /// The clients that have no flow yet, because they wait for a task.
+    held: DashMap<u64, (Frontend, IpAddr, CancellationToken)>,
     open: DashMap<u64, Arc<Flow>>,
     next: AtomicU64,
     bans: ArcSwap<BanList>,
@@ -115,8 +118,25 @@ impl Flows {
         }
     }
 
-    /// Ends some flows at published ports.
+    /// Notes a waiting client, for which [`Self::end`] may cancel `cut_off`. Returns the key for [`Self::release`].
+    pub(crate) fn hold(&self, served: &Served, client: IpAddr, cut_off: CancellationToken) -> u64 {
+        let key = self.next.fetch_add(1, Ordering::Relaxed);
+        self.held.insert(key, (served.frontend.clone(), client.to_canonical(), cut_off));
+        key
+    }
+
+    pub(crate) fn release(&self, key: u64) {
+        self.held.remove(&key);
+    }
+
+    /// Ends some flows and waiting clients at published ports.
     pub(crate) fn end(&self, is_selected: impl Fn(&Frontend, IpAddr) -> bool) {
+        for held in &self.held {
+            let (frontend, client, cut_off) = held.value();
+            if frontend.is_published() && is_selected(frontend, *client) {
+                cut_off.cancel();
+            }
+        }
         for flow in &self.open {
             let frontend = &flow.served.frontend;
             if frontend.is_published() && is_selected(frontend, flow.client.ip().to_canonical()) {

@@ -216,7 +216,7 @@ impl DataPlane for Relay {
 
     fn apply(&mut self, plan: &Plan) -> Vec<Failure> {
         let (mut failures, mut held) = (Vec::new(), Held::default());
-        for op in small_services_first(plan) {
+        for op in in_order(plan) {
             match op {
                 Op::Upsert(spec) => {
                     if let Err(error) = self.upsert(spec, &mut held) {
@@ -263,16 +263,21 @@ impl DataPlane for Relay {
 
 /// Returns the operations of a plan, those of services with few ports first. So if the plan exceeds the limit of
 /// ports, a service that publishes thousands of them does not displace small services.
-fn small_services_first(plan: &Plan) -> Vec<&Op> {
+///
+/// Removals come last, unless their port moves to another address: the old socket would be in the way of the new one.
+fn in_order(plan: &Plan) -> Vec<&Op> {
     let mut sizes: HashMap<&ServiceId, usize> = HashMap::new();
+    let mut ports = BTreeSet::new();
     for op in &plan.ops {
         if let Op::Upsert(spec) = op {
+            ports.insert((spec.frontend.protocol, spec.frontend.port));
             *sizes.entry(&spec.service).or_default() += 1;
         }
     }
     let mut ops: Vec<&Op> = plan.ops.iter().collect();
     ops.sort_by_key(|op| match op {
         Op::Upsert(spec) => sizes.get(&spec.service).copied().unwrap_or_default(),
+        Op::Remove(old) if old.is_published() && ports.contains(&(old.protocol, old.port)) => 0,
         Op::Remove(_) => usize::MAX,
     });
     ops

@@ -2,9 +2,11 @@
 
 use std::{net::IpAddr, pin::pin, sync::atomic::Ordering, time::Duration};
 
+use futures_util::future::OptionFuture;
 use portolan_plane::Hold;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     connect::{Connected, to_backend},
@@ -12,6 +14,7 @@ use super::{
 };
 use crate::{
     engine::Engine,
+    flows::Flows,
     served::{FrontendCounters, Refusal, Served},
 };
 
@@ -23,7 +26,13 @@ const VIP_NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A client that counts as waiting until this is dropped.
-struct Waiting<'a>(&'a FrontendCounters);
+struct Waiting<'a> {
+    counters: &'a FrontendCounters,
+    flows: &'a Flows,
+    key: u64,
+    /// Cancelled if the node's firewall has begun to drop the client.
+    cut_off: CancellationToken,
+}
 
 /// Connects to a backend, and waits for one as long as the frontend's [`Hold`] says.
 pub(super) async fn until_connected(
@@ -46,16 +55,22 @@ pub(super) async fn until_connected(
             match to_backend(engine, served, peer, port, || client.local_addr().ok(), may_retry)
                 .await
             {
+                Err(Refusal::NotAllowed) if served.frontend.is_published() => {
+                    return Err(Refusal::NotAllowed);
+                }
                 Err(_) if may_retry || !left(served.route().spec.policy.hold).is_zero() => {}
                 result => return result,
             }
             pause = RETRY_INTERVAL;
         } else {
-            waiting.get_or_insert_with(|| Waiting::new(&served.counters));
+            waiting.get_or_insert_with(|| Waiting::new(&engine.flows, served, peer));
         }
+        let cut_off = OptionFuture::from(waiting.as_ref().map(|it| it.cut_off.cancelled()));
         tokio::select! {
-            _ = timeout(pause, &mut updated) => {}
+            biased;
+            Some(()) = cut_off => return Err(Refusal::NotAllowed),
             () = client.broken() => return Err(Refusal::NoBackend),
+            _ = timeout(pause, &mut updated) => {}
         }
     }
 }
@@ -68,15 +83,19 @@ fn left(hold: Hold) -> Duration {
 }
 
 impl<'a> Waiting<'a> {
-    fn new(counters: &'a FrontendCounters) -> Self {
+    fn new(flows: &'a Flows, served: &'a Served, client: IpAddr) -> Self {
+        let cut_off = CancellationToken::new();
+        let key = flows.hold(served, client, cut_off.clone());
+        let counters = &served.counters;
         counters.held.fetch_add(1, Ordering::Relaxed);
         counters.waiting.fetch_add(1, Ordering::Relaxed);
-        Self(counters)
+        Self { counters, flows, key, cut_off }
     }
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
+        self.flows.release(self.key);
+        self.counters.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }

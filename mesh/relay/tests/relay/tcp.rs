@@ -294,6 +294,20 @@ fn the_request_of_a_client_that_is_banned_during_a_hold_reaches_no_task() {
 }
 
 #[test]
+fn a_held_client_that_the_firewall_cuts_off_is_reset() {
+    let mut rig = Rig::new();
+    let mut spec = spec(Protocol::Tcp, &[named("a")]);
+    spec.policy.hold = Hold::Until(u64::MAX);
+    rig.serve(&spec);
+    let mut client = connect(at(&spec));
+    until("the client is held", || rig.stats().held.waiting == 1);
+    rig.relay.end_flows(|_, _| true);
+    spec.policy.hold = Hold::Off;
+    rig.serve(&spec);
+    assert!(is_reset(&client.read(&mut [0])));
+}
+
+#[test]
 fn bulk_goes_both_ways_unchanged() {
     const SIZE: usize = 64 << 20;
     // Pseudo-random data, so that the test detects a wrong order.
@@ -381,6 +395,21 @@ fn a_port_that_a_local_resolver_holds_at_an_address_of_its_own_is_served_at_all_
         };
         assert!(served, "{protocol}");
     }
+}
+
+#[test]
+fn a_port_that_loses_its_address_answers_at_all_addresses() {
+    let mut rig = Rig::new();
+    let new = spec(Protocol::Tcp, &[named("a")]);
+    let mut old = new.clone();
+    // No link has this address, as with a floating address that another node holds.
+    let address = SocketAddr::from(([127, 0, 0, 200], new.frontend.port));
+    old.frontend.address = FrontendAddress::Ip(address.ip());
+    rig.serve(&old);
+    let ops =
+        vec![portolan_plane::Op::Upsert(Arc::new(new)), portolan_plane::Op::Remove(old.frontend)];
+    assert!(rig.relay.apply(&portolan_plane::Plan { ops }).is_empty());
+    assert_eq!(ask(address).unwrap(), "a");
 }
 
 #[test]
