@@ -193,7 +193,7 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     // `clients_fail` counts the calls to a virtual address that the service's own `from` refuses. If such a caller
     // repeats its SYN, the fast path also avoids the task for 10 s, so that other callers get a farther one.
     passing("refused_calls_count_as_failed", |change, check, subject| {
-        if let (Check::StaysOpen, Subject::Route(Route { target: Target::Vip(name), .. })) =
+        if let (Check::RightTask, Subject::Route(Route { target: Target::Vip(name), .. })) =
             (check, subject)
         {
             let service = &change.after.services[name];
@@ -312,6 +312,17 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     // A restored table leaves no event.
     mended(passing("flush_opens", |change, check, _| {
         check == Check::Events && matches!(change.step, Step::Tamper(..))
+    })),
+    // A port that changes from the floating address to all addresses misses those that the node gets later.
+    mended(lasting("widened_port_misses_address", |change| {
+        change.step.service().is_some_and(|name| {
+            change.before.has(name, Setting::AtFloating)
+                && !change.after.has(name, Setting::AtFloating)
+        })
+    })),
+    // The fast path sends a refused client to the same task again, because it avoids a node that was silent to another client.
+    mended(passing("retry_avoids_healthy_node", |change, check, _| {
+        check == Check::StaysOpen && matches!(change.step, Step::StartTask(_, task) if task.is_mute)
     })),
     // After a reload, the relay refuses clients until it has rewritten its jump to `DOCKER-USER`.
     mended(passing("reload_refuses_past_ipset", |change, check, _| {

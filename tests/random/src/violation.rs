@@ -25,6 +25,8 @@ checks! {
     StaysVisible,
     /// A client that is served before and after a step is also served during it.
     StaysOpen,
+    /// Such a client, or a held one, gets a task that it may get before or after the step.
+    RightTask,
     /// The server of such a client, or of a held one, sees the address that it sees before or after the step.
     KeepsAddress,
     /// A held client is served once there is a task.

@@ -150,7 +150,13 @@ impl Watch {
             let is_served = probe.answer().is_some_and(|answer| {
                 allowed.served.keys().any(|server| server.to_string() == answer.server)
             });
-            scene.require(*check, Subject::Route(probe.route), is_served, text)?;
+            scene.require(*check, Subject::Route(probe.route), probe.answer().is_some(), text)?;
+            scene.require(
+                Check::RightTask,
+                Subject::Route(probe.route),
+                is_served || probe.answer().is_none(),
+                text,
+            )?;
 
             scene.require(
                 Check::KeepsAddress,

@@ -95,9 +95,15 @@ impl Transition<'_> {
         }
         let is_harmed = match *self.step {
             Step::BriefBan(group) => route.group() == Some(group),
-            // The agent skips a task only once that has refused twice, and a process on a node gets no retry.
+            // The agent skips a task only once that has refused twice, and a process on a node gets no retry. Nor does a retry
+            // go to the side of a canary whose share is 0.
             Step::StartTask(id, task)
-                if task.is_mute && matches!(route.client, Client::Host(_)) =>
+                if task.is_mute
+                    && (matches!(route.client, Client::Host(_))
+                        || matches!(
+                            route.service().and_then(|name| self.after.canary_share(name)),
+                            Some(0 | 100)
+                        )) =>
             {
                 route.service().is_some_and(|name| self.after.is_side_of(id.service(), name))
             }
