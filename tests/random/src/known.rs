@@ -135,16 +135,20 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
             is_detoured && is_held && (check == Check::KeepsAddress || is_refused)
         })
     }),
-    // The relay takes the IPv6 clients of a service until the agent has checked how its tasks listen.
+    // The relay takes the IPv6 clients of a service until the agent has checked how its tasks listen. With
+    // `client_address: required` it refuses them.
     passing("unchecked_task_hides_ipv6", |change, check, subject| {
         let is_new = |route: Route| {
             let [old, new] =
                 [change.before, change.after].map(|state| state.outcomes(route).served);
-            let begins_checks = matches!(change.step, Step::Unset(_, Setting::Ipv6(true)));
-            route.ip == Ip::V6
+            let begins_checks = matches!(change.step, Step::Unset(_, setting) if *setting == Setting::Ipv6(true) || setting.key() == "proxy_protocol");
+            let is_harmed = check == Check::KeepsAddress
+                || check == Check::StaysOpen && change.after.outcomes(route).guards_address;
+            is_harmed
+                && route.ip == Ip::V6
                 && (begins_checks || new.keys().all(|server| !old.contains_key(server)))
         };
-        check == Check::KeepsAddress && route_of(subject).is_some_and(is_new)
+        route_of(subject).is_some_and(is_new)
     }),
     // A node that has left publishes its tasks before its fast path is back. Their share of the clients is hidden, or refused with `client_address: required`.
     passing("returning_task_refuses_clients", |change, check, subject| {

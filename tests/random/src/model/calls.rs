@@ -1,5 +1,7 @@
 //! The outcomes of calls between services.
 
+use std::collections::BTreeSet;
+
 use super::{
     manual,
     outcome::{Bar, Outcomes, Server, Sight},
@@ -22,8 +24,9 @@ impl State {
         if lacks_caller || matches!(route.target, Target::Task(id) if !exists(id)) {
             return Outcomes::closed();
         }
-        if !self.allows_call(caller, name, route.protocol) {
-            return Outcomes::barred([Bar::Rule].into());
+        let bars = self.bars_of_call(caller, name, route.protocol);
+        if !bars.is_empty() {
+            return Outcomes::barred(bars);
         }
         let tasks = match route.target {
             Target::Task(id) => vec![id],
@@ -73,6 +76,15 @@ impl State {
         callee: Name,
         protocol: Protocol,
     ) -> bool {
+        self.bars_of_call(caller, callee, protocol).is_empty()
+    }
+
+    fn bars_of_call(
+        &self,
+        caller: Option<Name>,
+        callee: Name,
+        protocol: Protocol,
+    ) -> BTreeSet<Bar> {
         let lists = |owner: Name, key: &str, other: Option<Name>| {
             let Some(service) =
                 self.services.get(&owner).filter(|service| !service.has(Setting::Audit))
@@ -91,7 +103,9 @@ impl State {
                 Rule::Tcp(name) => names(name) && protocol == Protocol::Tcp,
             }
         };
-        lists(callee, "from", caller)
-            && caller.is_none_or(|caller| lists(caller, "to", Some(callee)))
+        let by_callee = (!lists(callee, "from", caller)).then_some(Bar::From);
+        let by_caller =
+            caller.filter(|caller| !lists(*caller, "to", Some(callee))).map(|_| Bar::To);
+        by_callee.into_iter().chain(by_caller).collect()
     }
 }

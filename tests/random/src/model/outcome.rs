@@ -57,7 +57,10 @@ pub(crate) enum Bar {
     Ban,
     AllowList,
     Firewall,
-    Rule,
+    /// The destination's rules.
+    From,
+    /// The caller's rules.
+    To,
 }
 
 impl Outcomes {

@@ -35,7 +35,8 @@ pub(crate) enum Fate {
 }
 
 impl Transition<'_> {
-    /// Returns true if a client is kept out before and after the step, and the manual names no gap between.
+    /// Returns true if a client is kept out by the same restriction before and after the step ([`manual::RULES`]), and the
+    /// manual names no gap between.
     pub(crate) fn stays_barred(&self, route: Route, before: &Outcomes, after: &Outcomes) -> bool {
         !before.bars.is_disjoint(&after.bars) && self.gap(route).is_none()
     }
@@ -202,7 +203,7 @@ impl Transition<'_> {
             Fate::MayEnd(manual::BANS)
         } else if let Some(fate) = self.fate_at_firewall(flow, bars.contains(&Bar::Firewall)) {
             fate
-        } else if is_udp && bars.contains(&Bar::Rule) {
+        } else if is_udp && (bars.contains(&Bar::From) || bars.contains(&Bar::To)) {
             Fate::Ends(manual::RULES)
         } else if has(if is_udp { Setting::UdpIdleTimeout } else { Setting::IdleTimeout }) {
             let is_idle = *self.step == Step::Rest
