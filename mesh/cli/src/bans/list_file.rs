@@ -115,6 +115,11 @@ struct Header {
 impl Reader {
     /// Takes the next line. The error is a remedy.
     fn read(&mut self, line: &str) -> Result<(), &'static str> {
+        // Most lines of a long list have this form, and need no search for columns or comments.
+        if let Ok(address) = line.parse() {
+            self.ranges.insert(IpAddr::V4(address).into());
+            return Ok(());
+        }
         if line.starts_with('{') {
             return self.read_json(line);
         }
