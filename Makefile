@@ -296,12 +296,13 @@ sim: ## Simulate the gossip of 1000 nodes, and print its figures
 	$(CARGO) run --locked --release -p portolan-gossip --example sim -- --nodes 1000
 
 .PHONY: bench
-bench: root release previous ## Measure Portolan beside other programs, and write the tables of docs/performance.md; ARGS selects parts
+bench: root release previous-source ## Measure Portolan beside other programs, and write the tables of docs/performance.md; ARGS selects parts
 	@.ci/deps demo bench kernels
 	$(STATIC) -p portolan-bench
 	@cp "$$($(STATIC) -p portolan-ebpf --bench scale --message-format json-render-diagnostics \
 	    | sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')" $(STATIC_DIR)/scale
-	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/debug/portolan bench/run $(STATIC_DIR) $(or $(CARGO_TARGET_DIR),target)/kernels $(ARGS)
+	$(STATIC) -p portolan-agent --manifest-path $(PREVIOUS_DIR)/source/Cargo.toml --target-dir $(PREVIOUS_DIR)
+	PORTOLAN_PREVIOUS=$(PREVIOUS_DIR)/$(TARGET)/release/portolan bench/run $(STATIC_DIR) $(or $(CARGO_TARGET_DIR),target)/kernels $(ARGS)
 
 .PHONY: clean
 clean: ## Remove all build results

@@ -11,7 +11,7 @@ use portolan_e2e::{Cluster, HTTP_PORT, Options, PATIENCE, Plane, Task};
 use portolan_testbed::{LoadOptions, http_get, wait_until};
 
 use crate::{
-    services::cpu_time,
+    cpu,
     table::{origin, print_block, table},
 };
 
@@ -125,7 +125,7 @@ pub(crate) fn wait_everywhere(cluster: &Cluster, port: u16) -> Result<()> {
 #[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
 fn idle(cluster: &mut Cluster) -> Result<[f64; 2]> {
     let pids = (0..cluster.len())
-        .map(|node| Ok(cluster.agent(node)?.pid().to_string()))
+        .map(|node| Ok(cluster.agent(node)?.pid()))
         .collect::<Result<Vec<_>>>()?;
     let totals = || {
         pids.iter().try_fold((0.0, 0.0), |(cpu, packets), pid| {
@@ -134,7 +134,7 @@ fn idle(cluster: &mut Cluster) -> Result<[f64; 2]> {
                 .lines()
                 .find_map(|line| line.trim().strip_prefix("eth0:")?.split_whitespace().nth(9));
             anyhow::Ok((
-                cpu + cpu_time(pid)?.as_secs_f64(),
+                cpu + cpu::of(*pid)?.as_secs_f64(),
                 packets + sent.context("the node has no eth0")?.parse::<f64>()?,
             ))
         })

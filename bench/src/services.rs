@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use portolan_e2e::{Cluster, Options, Plane};
 
 use crate::{
+    cpu,
     forwarding::{ENTRY, FAR},
     load::{Measure, Target},
     machines::prepare,
@@ -23,8 +24,6 @@ use crate::{
 const SIZES: [(u32, u32); 4] = [(1, 1), (500, 500), (2_000, 2_000), (10_000, 2_000)];
 /// The time over which the idle agent is watched.
 const IDLE: Duration = Duration::from_secs(20);
-/// The unit of CPU times in `/proc`, on all supported architectures.
-const TICK: Duration = Duration::from_millis(10);
 
 pub(crate) fn measure(pairs: Pairs) -> Result<()> {
     let reference = Routing::build(Tunnel::Vxlan)?;
@@ -50,7 +49,7 @@ pub(crate) fn measure(pairs: Pairs) -> Result<()> {
 
 fn row(pairs: Pairs, reference: &Routing, services: u32, ports: u32) -> Result<Vec<String>> {
     let mut cluster = Cluster::start("bench", Options::nodes(3).plane(Plane::Ebpf))?;
-    let pid = cluster.agent(FAR)?.pid().to_string();
+    let pid = cluster.agent(FAR)?.pid();
     let task = cluster.lab.task("task")?;
     prepare(&cluster.lab, &[&cluster.client, cluster.node(ENTRY), cluster.node(FAR), &task])?;
     let _server = Server::start(&task)?;
@@ -64,10 +63,9 @@ fn row(pairs: Pairs, reference: &Routing, services: u32, ports: u32) -> Result<V
     let answered = begin.elapsed();
     cluster.wait_ready()?;
 
-    let before = cpu_time(&pid)?;
-    #[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
-    thread::sleep(IDLE);
-    let idle = cpu_time(&pid)?.saturating_sub(before).div_duration_f64(IDLE);
+    let before = cpu::of(pid)?;
+    cpu::rest(IDLE);
+    let idle = cpu::of(pid)?.saturating_sub(before).div_duration_f64(IDLE);
     // The load comes afterwards, because the agent would still be removing its flows.
     let ratios = pairs.compare(&[Measure::Connections], path, reference.target())?;
     let peak = number_after(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")?;
@@ -77,7 +75,7 @@ fn row(pairs: Pairs, reference: &Routing, services: u32, ports: u32) -> Result<V
         format!("{:.1} s", applied.as_secs_f64()),
         format!("{:.1} s", answered.as_secs_f64()),
         format!("{} MiB", peak >> 10),
-        format!("{} MiB", map_bytes(&pid)? >> 20),
+        format!("{} MiB", map_bytes(pid)? >> 20),
         format!("{:.2} %", idle * 100.0),
         format!("{:.2}", ratios.first().context("no ratio")?.value),
     ];
@@ -105,15 +103,8 @@ pub(crate) fn stack(services: u32, ports: u32, netns: &str) -> Result<String> {
     Ok(stack)
 }
 
-pub(crate) fn cpu_time(pid: &str) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The user and system times are the fields 14 and 15 (`proc_pid_stat(5)`).
-    let ticks = stat.split(' ').skip(13).take(2).map(str::parse::<u32>).sum::<Result<u32, _>>()?;
-    Ok(TICK * ticks)
-}
-
 /// Returns the memory of the eBPF maps that a process has open.
-fn map_bytes(pid: &str) -> Result<u64> {
+fn map_bytes(pid: u32) -> Result<u64> {
     let infos = fs::read_dir(format!("/proc/{pid}/fdinfo"))?;
     let infos = infos.filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
     let size = |info: String| {

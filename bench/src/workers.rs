@@ -1,15 +1,12 @@
 //! Measures what a restriction of the workers costs. One cluster takes turns with and without it.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use nix::{time::clock_getcpuclockid, unistd::Pid};
 use portolan_e2e::{Cluster, Machines, Options, Plane};
 
 use crate::{
+    cpu::{self, rest},
     nodes::{self, NEW_PORT, wait_everywhere},
     pairs::{Ratio, median},
     services,
@@ -153,7 +150,7 @@ fn cpu_of(cluster: &mut Cluster, work: impl FnOnce(&Cluster) -> Result<()>) -> R
     Ok(cpu_of_each(cluster, work)?.iter().sum())
 }
 
-/// Returns the seconds of CPU that each agent uses during some work. The ticks of `stat` are too coarse for idle agents.
+/// Returns the seconds of CPU that each agent uses during some work.
 fn cpu_of_each(
     cluster: &mut Cluster,
     work: impl FnOnce(&Cluster) -> Result<()>,
@@ -161,10 +158,7 @@ fn cpu_of_each(
     let pids = (0..cluster.len())
         .map(|node| Ok(cluster.agent(node)?.pid()))
         .collect::<Result<Vec<_>>>()?;
-    let time_of = |pid: &u32| {
-        Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?))
-    };
-    let times = || pids.iter().map(time_of).collect::<Result<Vec<_>>>();
+    let times = || pids.iter().copied().map(cpu::of).collect::<Result<Vec<_>>>();
     let before = times()?;
     work(cluster)?;
     Ok(times()?
@@ -172,9 +166,4 @@ fn cpu_of_each(
         .zip(before)
         .map(|(now, then)| now.saturating_sub(then).as_secs_f64())
         .collect())
-}
-
-#[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
-fn rest(time: Duration) {
-    thread::sleep(time);
 }
