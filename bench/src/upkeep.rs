@@ -82,7 +82,8 @@ fn round(both: &[Contender; 2]) -> Result<[[Duration; 2]; 5]> {
         anyhow::Ok([after[0].saturating_sub(before[0]), after[1].saturating_sub(before[1])])
     };
     rest(3 * SETTLE);
-    let (idle, disturbed) = (watch(false)?, watch(true)?);
+    let idle = watch(false)?;
+    let disturbed = watch(true)?;
     let loaded = each(&|node| node.load_list(false))?;
     let with_list = watch(true)?;
     both.iter().try_for_each(|node| node.cluster.cli(0, &["unban", "--list", "long"]).map(drop))?;

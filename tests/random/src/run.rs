@@ -162,7 +162,8 @@ impl<'a> Run<'a> {
         self.state = after.clone();
         self.turn += 1;
         let expected_before = std::mem::replace(&mut self.expected, check::expectations(&after));
-        let (began, since) = (Instant::now(), UNIX_EPOCH.elapsed()?.as_secs());
+        let began = Instant::now();
+        let since = UNIX_EPOCH.elapsed()?.as_secs();
 
         let mut watch = watch::Watch::new(change, &expected_before, &self.expected);
         coverage.add(change, watch.holds_clients(change));

@@ -65,10 +65,10 @@ pub(super) async fn until_connected(
         } else {
             waiting.get_or_insert_with(|| Waiting::new(&engine.flows, served, peer));
         }
-        let cut_off = OptionFuture::from(waiting.as_ref().map(|it| it.cut_off.cancelled()));
+        let cut_off = waiting.as_ref().map(|held| held.cut_off.cancelled());
         tokio::select! {
             biased;
-            Some(()) = cut_off => return Err(Refusal::NotAllowed),
+            Some(()) = OptionFuture::from(cut_off) => return Err(Refusal::NotAllowed),
             () = client.broken() => return Err(Refusal::NoBackend),
             _ = timeout(pause, &mut updated) => {}
         }
