@@ -2,7 +2,7 @@
 
 use std::{
     fmt::Write as _,
-    fs, thread,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -122,7 +122,6 @@ pub(crate) fn wait_everywhere(cluster: &Cluster, port: u16) -> Result<()> {
 }
 
 /// Returns the seconds of CPU and the packets for each node and second.
-#[expect(clippy::disallowed_methods, reason = "the time is what is measured over")]
 fn idle(cluster: &mut Cluster) -> Result<[f64; 2]> {
     let pids = (0..cluster.len())
         .map(|node| Ok(cluster.agent(node)?.pid()))
@@ -139,10 +138,10 @@ fn idle(cluster: &mut Cluster) -> Result<[f64; 2]> {
             ))
         })
     };
-    thread::sleep(SETTLE);
+    cpu::rest(SETTLE);
     eprintln!("Watching {} idle agents", pids.len());
     let before = totals()?;
-    thread::sleep(IDLE);
+    cpu::rest(IDLE);
     let after = totals()?;
     Ok([after.0 - before.0, after.1 - before.1]
         .map(|sum| sum / IDLE.as_secs_f64() / pids.len() as f64))

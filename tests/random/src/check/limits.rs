@@ -57,11 +57,12 @@ pub(crate) fn check(scene: Scene, flows: &Flows, prober: &mut Prober) -> Result<
 
     // Closed connections make room for others, but not under a limit of the rate.
     clients.retain(|client| client.route.protocol == Protocol::Tcp);
-    for client in &mut clients {
-        if client.route.service().is_some_and(|name| state.has(name, Setting::LimitRate)) {
-            client.left = 0;
-        }
-    }
+    let has_rate = |client: &mut Greedy| {
+        client.route.service().is_some_and(|name| state.has(name, Setting::LimitRate))
+    };
+    let spent = clients.extract_if(.., has_rate).map(|client| Greedy { left: 0, ..client });
+    // This has no second try, because the first would use up a rate that was wrongly renewed.
+    exhaust(scene, prober, &spent.collect::<Vec<_>>())?;
     scene.eventually(|| exhaust(scene, prober, &clients))?;
     clients.iter().try_for_each(|client| burst(scene, prober, client.route))
 }
