@@ -1,14 +1,16 @@
 //! Formats the status of a node.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use portolan_api::{DockerRow, PortRow, Problem, Status, Traffic};
-use portolan_command::table::{Paint, Table, count, duration};
+use portolan_command::table::{Paint, Table, count, duration, shorten};
 
 use crate::{encryption, hidden_clients};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
+/// The highest number of ports that are named beside one reason.
+const PORTS_IN_LINE: usize = 4;
 
 pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     let mut text = String::new();
@@ -138,13 +140,27 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
             port.service.clone(),
             port.active.to_string(),
             port.draining.to_string(),
-            plane(port),
+            port.plane.clone(),
             port.problem.clone().unwrap_or_default(),
         ]);
     }
     let _ = write!(text, "\n{}", table.render());
     if ports.len() > SHOWN {
         let _ = writeln!(text, "and {} more: portolan services", ports.len() - SHOWN);
+    }
+    plane_reasons(text, ports);
+}
+
+/// Lists the reasons for the ports' planes, each once. In a cell, one of them would make all rows too wide for a terminal.
+fn plane_reasons(text: &mut String, ports: &[PortRow]) {
+    let mut by_reason = BTreeMap::<String, Vec<&str>>::new();
+    for port in ports {
+        if port.plane_reason.is_some() || port.ipv6_reason.is_some() {
+            by_reason.entry(plane(port)).or_default().push(&port.frontend);
+        }
+    }
+    for (reason, frontends) in by_reason {
+        let _ = writeln!(text, "\nAt {}\n  {reason}", shorten(&frontends, PORTS_IN_LINE));
     }
 }
 
@@ -260,7 +276,8 @@ mod tests {
         );
         let header = lines.iter().position(|line| line.starts_with("PORT")).unwrap();
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
-        assert!(lines[header + 1].contains("relay: PROXY protocol"), "{screen}");
+        assert!(lines.iter().all(|line| line.len() <= 80), "{screen}");
+        assert_eq!(screen.matches("relay: PROXY protocol").count(), 1, "{screen}");
         assert!(lines.contains(&"and 6 more: portolan services"), "{screen}");
         let end = "\n1 problem\n  port 80/tcp is held\n\n1 warning\n  odd\n";
         assert!(screen.ends_with(end), "{screen}");
