@@ -9,22 +9,35 @@ use crate::help;
 const INTRODUCTION: &str = "\
 # Commands
 
-This page has the text of `portolan COMMAND -h` for every command. `make docs` generates it. All commands take `--socket` and
-`--help`.
+This page has the usage and the options of every command. `make docs` generates it from the program's help, and
+`portolan COMMAND --help` adds an example. All commands take `--socket`. With `[--format json]`, a command can print JSON for scripts.
 ";
 
-/// Returns the sections of a command and of those below it.
+/// Returns the sections of a command and of those below it. A command that only groups others gets none of its own.
 fn sections(command: &Command, depth: usize) -> String {
+    let is_group = depth > 0 && command.is_subcommand_required_set();
+    let own = if is_group { String::new() } else { section(command, depth) };
+    let below = command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
+    below.fold(own, |text, it| text + &sections(it, depth + 1))
+}
+
+/// Returns the help of one command, without its examples and the options that most commands have.
+fn section(command: &Command, depth: usize) -> String {
     let name = command.get_bin_name().unwrap();
+    let has_format = command.get_arguments().any(|arg| arg.get_id() == "format");
     let mut own = command.clone().term_width(120).mut_args(|arg| {
-        let is_common = depth > 0 && ["socket", "help"].contains(&arg.get_id().as_str());
+        let is_common = depth > 0 && ["socket", "help", "format"].contains(&arg.get_id().as_str());
         if is_common { arg.hide(true) } else { arg }
     });
-    let help = own.render_help().to_string();
-    let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
-    let section = format!("\n## {name}\n\n```text\n{}\n```\n", lines.join("\n"));
-    let below = command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
-    below.fold(section, |text, it| text + &sections(it, depth + 1))
+    let mut text = String::new();
+    for line in own.render_help().to_string().lines() {
+        if line.starts_with("Example") {
+            break;
+        }
+        text += line.trim_end();
+        text += if has_format && line.starts_with("Usage:") { " [--format json]\n" } else { "\n" };
+    }
+    format!("\n## {name}\n\n```text\n{}\n```\n", text.trim_end())
 }
 
 #[test]

@@ -67,10 +67,10 @@ const WITHOUT_STEP: &[(&str, &str)] = &[
     ("keys use", "only a cluster with a shared key has these keys"),
 ];
 
-/// The commands that change no cluster, and those that only group others.
-const READERS: &str = "address,address ls,addresses,bans,check,completion,encryption,events,explain,flows,identity,keygen,\
-    keys,keys list,map,netcheck,network,network ls,networks,node,node ls,nodes,problems,service,service ls,services,status,\
-    support,swarm,task,task ls,tasks,top,trace,verify,whoami";
+/// The commands that change no cluster.
+const READERS: &str = "address ls,addresses,bans,check,completion,encryption,events,explain,flows,identity,keygen,keys,\
+    keys list,map,netcheck,network ls,networks,node ls,nodes,problems,service ls,services,status,support,task ls,tasks,\
+    top,trace,verify,whoami";
 
 fn page(name: &str) -> String {
     fs::read_to_string(root().join("docs").join(name)).unwrap()
