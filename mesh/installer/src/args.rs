@@ -168,7 +168,7 @@ fn image(text: &str) -> Result<String, String> {
     if begins_well && text.chars().all(is_allowed) && !text.contains("..") {
         return Ok(text.to_owned());
     }
-    Err("not the name of an image; give one such as registry.example.com/portolan:0.5.0".to_owned())
+    Err("not the name of an image; give one such as registry.example.com/portolan:0.6.0".to_owned())
 }
 
 fn program(text: &str) -> Result<String, String> {
