@@ -80,7 +80,7 @@ plugin: ## Build the network plugin portolan:latest, and create it if DOCKER_HOS
 	@echo '    docker plugin create portolan:latest plugin'
 	@echo '    docker plugin set portolan:latest SCOPE=local       (not in a Swarm)'
 	@echo '    docker plugin enable portolan:latest'
-	@echo 'Then: docker network create -d portolan:latest --subnet 10.10.3.0/24 shop (docs/docker.md).'
+	@echo 'Then: docker network create -d portolan:latest --subnet 10.10.3.0/24 shop (docs/networks.md).'
 
 .PHONY: demo
 demo: build ## Three nodes on this machine, until Ctrl-C; ARGS=--once checks them and ends

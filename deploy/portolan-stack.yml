@@ -1,5 +1,5 @@
 # Runs Portolan on every node of a Swarm, as a global service. `portolan swarm install` deploys the service that this
-# file describes. docs/swarm.md shows how to deploy it by hand.
+# file describes. docs/install.md shows how to deploy it by hand.
 version: "3.9"
 
 services:

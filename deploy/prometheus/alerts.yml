@@ -1,4 +1,4 @@
-# Alerts for Portolan. docs/monitoring.md says how to use them. The comment above each one says what to do.
+# Alerts for Portolan. docs/operate.md says how to use them. The comment above each one says what to do.
 # `promtool test rules deploy/prometheus/tests/*.yml` tests them.
 groups:
   - name: portolan
@@ -24,7 +24,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node is not ready"
       # Some nodes have had an error for 5 minutes, or a warning for 30. The label `code` is one of those in
-      # docs/troubleshooting.md, and `portolan problems` on any node shows the remedy.
+      # docs/problems.md, and `portolan problems` on any node shows the remedy.
       - alert: PortolanError
         expr: count by (job, code) (portolan_node_findings{severity="error"})
         for: 5m
@@ -81,7 +81,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Service {{ $labels.service }}: flows are refused ({{ $labels.reason }})"
-      # Check the task, and add a health check (docs/stack-file.md) so that it gets no new flows while it fails.
+      # Check the task, and add a health check (docs/options.md) so that it gets no new flows while it fails.
       - alert: PortolanTaskDoesNotAnswer
         expr: sum by (service, task) (rate(portolan_plane_connect_failures_total[5m])) > 0
         for: 10m
@@ -89,7 +89,7 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }}: connections to its task {{ $labels.task }} fail"
 
-      # Raise `fast_path_flows` (docs/install.md). New flows share a smaller table when this one is full.
+      # Raise `fast_path_flows` (docs/portolan.toml). New flows share a smaller table when this one is full.
       - alert: PortolanFlowTableFull
         expr: >-
           portolan_fast_path_flow_table_entries{table="flows"}
@@ -105,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the kernel refuses changes to the overlay"
-      # The reason is one of those in docs/metrics.md. See also what a task can reach (docs/firewall.md).
+      # The reason is one of those in docs/metrics.md. See also what a task can reach (docs/security.md).
       - alert: PortolanOverlayDrops
         expr: sum by (instance, reason) (rate(portolan_overlay_dropped_packets_total[5m])) > 1
         for: 10m

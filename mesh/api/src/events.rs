@@ -15,7 +15,7 @@ pub const SAME_EVENT_MS: u64 = 30_000;
 pub struct Event {
     /// The time in Unix milliseconds, by the clock of the first node in `seen_by`.
     pub time_ms: u64,
-    /// The kind of event, such as `task_ended`. docs/history.md lists them.
+    /// The kind of event, such as `task_ended`. docs/operate.md lists them.
     pub code: String,
     /// The object, such as `service web`.
     pub subject: String,

@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Status(Listing),
     /// Show the problems of all nodes
     #[command(
-        after_help = "Exits with 1 if a problem is an error. Names the members that do not answer. docs/troubleshooting.md explains the codes.\n\n\
+        after_help = "Exits with 1 if a problem is an error. Names the members that do not answer. docs/problems.md explains the codes.\n\n\
                       Example: portolan problems --format json | jq -r '.problems[].code'"
     )]
     Problems(Listing),
@@ -100,7 +100,7 @@ pub(crate) enum Command {
     Tasks(Listing),
     /// Show what has happened in the cluster in the last week
     #[command(
-        after_help = "Times without a zone are local. docs/history.md explains the events.\n\nExamples:\n  portolan events\n  portolan events shop_web --since 03:00 --until 03:30\n  portolan events n2 --follow"
+        after_help = "Times without a zone are local. docs/operate.md explains the events.\n\nExamples:\n  portolan events\n  portolan events shop_web --since 03:00 --until 03:30\n  portolan events n2 --follow"
     )]
     Events(EventsArgs),
     /// Show the traffic and the busiest clients of published ports

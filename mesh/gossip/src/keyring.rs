@@ -164,7 +164,7 @@ pub enum KeyError {
     Identities,
     /// The file cannot be replaced.
     #[error(
-        "nothing was changed, because the key file {} cannot be replaced. Under the systemd unit it must be in /etc/portolan. A Docker secret never changes: create a new one, and update the service (docs/shared-key.md has the steps)", path.display()
+        "nothing was changed, because the key file {} cannot be replaced. Under the systemd unit it must be in /etc/portolan. A Docker secret never changes: create a new one, and update the service (docs/security.md has the steps)", path.display()
     )]
     ReadOnly {
         /// The file.

@@ -107,7 +107,7 @@ pub(super) fn judge<'a>(
     ensure!(
         plan.fit.iter().any(|(node, _)| node.is_manager)
             || (!plan.fit.is_empty() && nodes.iter().any(|node| node.is_manager && keeps(node))),
-        "no manager can run an agent, and only managers know the services; remove the cause that its line names, run `docker node update --availability active NODE` for a drained one, or use systemd units (docs/swarm.md); {UNCHANGED}"
+        "no manager can run an agent, and only managers know the services; remove the cause that its line names, run `docker node update --availability active NODE` for a drained one, or use systemd units (docs/install.md); {UNCHANGED}"
     );
     if !args.ignore_firewall {
         refuse_closed_ports(&plan, running)?;

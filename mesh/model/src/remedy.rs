@@ -77,12 +77,12 @@ remedies! {
     StartOrCleanPeer = "start the agent, or run `portolan leave --clean` there",
         "see `docker service ps --no-trunc portolan_agent` on a manager";
     Rejoin = "clean it with `portolan leave --clean`, or start the agent with a new --join-token",
-        "let the node leave the Swarm and join it again (docs/identity.md)";
+        "let the node leave the Swarm and join it again (docs/security.md)";
     ChooseSigner = "choose a signer whose `portolan identity` is right; on each node that differs from it, start the agent with a new --join-token",
         REPAIR;
     RenewAdmission = "start the agent with a new --join-token",
         REPAIR;
-    ReplaceSigners = "docs/identity.md says how to replace lost signers",
+    ReplaceSigners = "docs/security.md says how to replace lost signers",
         REPAIR;
     LeaveOtherCluster = "if this machine was in another cluster, run `portolan leave --clean` here",
         REPAIR;
@@ -111,7 +111,7 @@ remedies! {
     ChangeAddress = "set another one with --advertise",
         "join the Swarm again with another --advertise-addr";
     SetPublicAddress = "set --public-address",
-        "run its agent as a unit with a public_address (docs/swarm.md)";
+        "run its agent as a unit with a public_address (docs/install.md)";
     MatchCluster = "give both nodes the same --cluster",
         "give both nodes the same PORTOLAN_CLUSTER";
     ChangeDataPathPort = "give the mesh another port with --data-path-port",

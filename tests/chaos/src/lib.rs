@@ -1,5 +1,5 @@
 //! Five agents under steady traffic, with several faults at once. Every connection is recorded, and the record is held
-//! against the promises in `docs/operate.md`. [`chores`] does the same with a Swarm and its operator's chores.
+//! against the promises in `docs/limits.md`. [`chores`] does the same with a Swarm and its operator's chores.
 //!
 //! `CHAOS_SEED` repeats a schedule, and `CHAOS_SECONDS` sets its length. With `CHAOS_ENCRYPTED=1`, the cluster turns
 //! encryption on under the traffic, which needs a kernel with WireGuard. The Swarm then encrypts Docker's networks too.

@@ -1,4 +1,4 @@
-//! The promises of `docs/operate.md` under the faults of the chaos test.
+//! The promises of `docs/limits.md` under the faults of the chaos test.
 
 use std::time::Duration;
 

@@ -42,7 +42,7 @@ pub(super) async fn apply(
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
     let mut applied = applied.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     if !labels.is_empty() {
-        applied.warnings.push(format!("these labels are ignored, because they count only when Docker deploys the file: {}; a stack file has rules and most other options under x-portolan (docs/stack-file.md)", labels.join(", ")));
+        applied.warnings.push(format!("these labels are ignored, because they count only when Docker deploys the file: {}; a stack file has rules and most other options under x-portolan (docs/options.md)", labels.join(", ")));
     }
     applied.problems.extend(shared.disk.problem());
     Ok(Json(applied))

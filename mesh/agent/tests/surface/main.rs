@@ -47,7 +47,7 @@ fn the_surface_of_each_release_still_exists() -> Result<()> {
     }
     // Other tests keep these two files equal to the code.
     surface.extend(metrics(&fs::read_to_string(root.join("deploy/prometheus/tests/metrics.txt"))?));
-    surface.extend(problem_codes(&fs::read_to_string(root.join("docs/troubleshooting.md"))?));
+    surface.extend(problem_codes(&fs::read_to_string(root.join("docs/problems.md"))?));
     if let Ok(commit) = env::var("PORTOLAN_PIN_RELEASE") {
         let text: String = surface.iter().map(|fact| format!("{fact}\n")).collect();
         fs::write(releases.join(format!("{commit}.txt")), text)?;
@@ -149,8 +149,7 @@ fn metrics(sample: &str) -> impl Iterator<Item = String> {
 
 /// Returns each problem code with its severity.
 fn problem_codes(page: &str) -> impl Iterator<Item = String> {
-    let section = page.split("\n## ").filter(|section| section.starts_with("Problem codes"));
-    section.flat_map(str::lines).filter_map(|row| {
+    page.lines().filter_map(|row| {
         let (code, rest) = row.strip_prefix("| `")?.split_once("` | ")?;
         Some(format!("problem {code} {}", rest.split_once(" | ")?.0))
     })

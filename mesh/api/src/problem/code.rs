@@ -1,4 +1,4 @@
-//! The table of all problem codes. `docs/troubleshooting.md` lists the same ones, and a test compares the two.
+//! The table of all problem codes. `docs/problems.md` lists the same ones, and a test compares the two.
 
 use portolan_model::{Deployment, Remedy};
 
@@ -144,7 +144,7 @@ codes! {
     RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
     NeedsManager = "needs_manager", Error, Text, "do this on a manager";
     WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be stolen, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
-    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "give its service the container labels `portolan.image_labels=true` and `portolan.weight=N`, with the image's weight; if the image has no weight, treat that node as stolen (docs/workers.md)";
+    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "give its service the container labels `portolan.image_labels=true` and `portolan.weight=N`, with the image's weight; if the image has no weight, treat that node as stolen (docs/security.md)";
     TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents run";
     RestrictionIgnored = "restriction_ignored", Error, Subject, "upgrade its agent";
     RestrictionDiffers = "restriction_differs", Error, Subject, "start the agent of a signer; if this node is one, run `portolan identity restrict on` or `off`";
@@ -158,8 +158,8 @@ codes! {
     DockerUnreachable = "docker_unreachable", Error, Text, "check that `docker info` works on this node";
     DockerTroubled = "docker_troubled", Error, Text, "the log of the Docker engine tells more";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
-    DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/labels.md)";
-    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/between-services.md)";
+    DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/options.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/limits.md)";
     DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "remove the named cause, or set docker_vips to auto";
     SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
     SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "`portolan netcheck` on a manager tells more";
@@ -167,12 +167,12 @@ codes! {
 
     // The kernel and the planes.
     OverlayFailed = "overlay_failed", Error, Text, "the agent tries again; `portolan verify` shows what the kernel lacks";
-    NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/firewall.md)";
+    NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/host.md)";
     RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
-    FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/planes.md lists what the fast path needs";
+    FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/limits.md lists what the fast path needs";
     PortFlooded = "port_flooded", Warning, Text, "`portolan top` names the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
     FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
-    LimitReached = "limit_reached", Warning, Text, "docs/compatibility.md lists the limits";
+    LimitReached = "limit_reached", Warning, Text, "docs/limits.md lists the limits";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
     Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
@@ -190,19 +190,19 @@ codes! {
 
     TargetPortWrong = "target_port_wrong", Warning, Subject, "publish a port at which the task listens, and let it listen on all addresses";
     HistoryNotSaved = "history_not_saved", Warning, Subject, "give the state directory room, and make it writable";
-    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/deployments.md says where a canary gets its share";
+    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/limits.md says where a canary gets its share";
     BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
     BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten the bantime of fail2ban, or move lasting bans to a block list (docs/clients.md)";
     BanRefused = "ban_refused", Warning, Subject, "the agent's log names the clients; remove the cause or add them to the jail's `ignoreip`, and run `fail2ban-client unban ADDRESS` (docs/clients.md)";
     BansDiffer = "bans_differ", Warning, Text, "compare `portolan bans` on the nodes, and run `portolan netcheck`";
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
-    RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/restrictions.md)";
-    ClientAddressUnavailable = "client_address_unavailable", Error, Text, "remove that cause, use the PROXY protocol, or remove `client_address` (docs/restrictions.md)";
+    RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/limits.md)";
+    ClientAddressUnavailable = "client_address_unavailable", Error, Text, "remove that cause, use the PROXY protocol, or remove `client_address` (docs/clients.md)";
 
     // Other members.
     MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
-    MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node one release at a time, up to this version (docs/operate.md)";
+    MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node one release at a time, up to this version (docs/swarm.md)";
     NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";
     NodeSilent = "node_silent", Error, Subject, "`portolan netcheck` tells more";
     AgentSilent = "agent_silent", Error, Subject, "start the agent on that node";
@@ -231,7 +231,7 @@ codes! {
     DockerMtuNotLowered = "docker_mtu_not_lowered", Warning, Text, "restart the container";
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
     RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
-    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/rules.md)";
+    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/limits.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
     RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or create its service anew (docs/rules.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";

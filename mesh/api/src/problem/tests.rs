@@ -2,12 +2,11 @@ use std::collections::BTreeSet;
 
 use super::*;
 
-const DOCS: &str = include_str!("../../../../docs/troubleshooting.md");
+const DOCS: &str = include_str!("../../../../docs/problems.md");
 
 #[test]
 fn the_docs_list_exactly_the_codes_with_their_severities() {
-    let section = DOCS.split("\n## ").find(|it| it.starts_with("Problem codes")).unwrap();
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `"));
+    let rows = DOCS.lines().filter_map(|line| line.strip_prefix("| `"));
     let listed: BTreeSet<(&str, &str)> = rows
         .map(|row| {
             let (code, rest) = row.split_once("` | ").unwrap();
@@ -17,7 +16,7 @@ fn the_docs_list_exactly_the_codes_with_their_severities() {
     let defined: BTreeSet<_> =
         Code::ALL.iter().map(|it| (it.name(), it.severity().word())).collect();
     let differing: Vec<_> = listed.symmetric_difference(&defined).collect();
-    assert!(differing.is_empty(), "only in docs/troubleshooting.md or the code: {differing:?}");
+    assert!(differing.is_empty(), "only in docs/problems.md or the code: {differing:?}");
     assert_eq!(defined.len(), Code::ALL.len(), "a name is defined twice");
     assert!(Code::ALL.iter().all(|code| !code.remedy(Deployment::Process).is_empty()));
 }

@@ -118,7 +118,7 @@ impl Identities {
         (self.config.new_cluster && self.trust.read(is_alone)?).then(|| {
             let observed = format!("this node has founded a cluster of its own, but {ip} takes it for a member of another one, so it has probably lost its state");
             Problem::of_node(Code::SecondCluster, observed).remedy(format!(
-                "restore the state directory, or run `portolan leave --clean` here and `portolan node remove {}` on a signer, and join with a token in place of new_cluster (docs/identity.md)",
+                "restore the state directory, or run `portolan leave --clean` here and `portolan node remove {}` on a signer, and join with a token in place of new_cluster (docs/security.md)",
                 self.config.name
             ))
         })

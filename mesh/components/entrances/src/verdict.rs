@@ -1,4 +1,4 @@
-//! Says if a restriction holds at an entrance. docs/restrictions.md has the same as a table.
+//! Says if a restriction holds at an entrance. docs/limits.md has the same as a table.
 
 use crate::{filter::FilterState, list::Entrance};
 

@@ -13,7 +13,7 @@ const MAX_PORTS: usize = 16;
 /// A kind of event. Its code is a promise to scripts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "docs/history.md explains them")]
+#[expect(missing_docs, reason = "docs/operate.md explains them")]
 pub enum Kind {
     ProblemBegan,
     ProblemEnded,

@@ -47,7 +47,7 @@ pub(crate) fn no_answer(port: u16, error: &StreamError, is_heard: bool) -> Strin
     };
     if is_heard {
         format!(
-            "{seen}, although its gossip arrives over UDP; let the port through its firewall, and through the cloud's if there is one (docs/firewall.md)"
+            "{seen}, although its gossip arrives over UDP; let the port through its firewall, and through the cloud's if there is one (docs/host.md)"
         )
     } else {
         format!(

@@ -1,4 +1,4 @@
-//! `docs/nomad.md`, with a server on n1 and clients on both nodes.
+//! The section on Nomad in `docs/docker.md`, with a server on n1 and clients on both nodes.
 
 use std::{env, fs, path::PathBuf};
 
@@ -124,7 +124,7 @@ impl<'a> Nomad<'a> {
 
 /// Returns the page's first job, with an image that exists.
 fn shop() -> Result<String> {
-    Ok(example("nomad.md", r#"job "shop""#)?.replace("nginx", "web:blue"))
+    Ok(example("docker.md", r#"job "shop""#)?.replace("nginx", "web:blue"))
 }
 
 /// Adds a line to the task of a job.
@@ -192,7 +192,7 @@ fn namespaces_names_and_other_drivers_work() -> Result<()> {
 
     // The application ends unless its first lookup and its first connection work, and Nomad would not start it again in time.
     let job = |name: &str, group: &str| format!("job \"{name}\" {{\n{group}\n}}\n");
-    let api = example("nomad.md", r#"group "api""#)?;
+    let api = example("docker.md", r#"group "api""#)?;
     nomad.submit(
         "",
         &job(
@@ -246,7 +246,7 @@ fn namespaces_names_and_other_drivers_work() -> Result<()> {
     // The driver `exec` would copy all of `/usr` for each task.
     cluster.apply(0, r#"services: {files: {ports: ["8070:8070"]}}"#)?;
     let program = binary()?.display().to_string();
-    let files = example("nomad.md", r#"group "files""#)?
+    let files = example("docker.md", r#"group "files""#)?
         .replace(r#""exec""#, r#""raw_exec""#)
         .replace("/usr/bin/portolan", &program)
         .replace("/usr/bin/python3", &program)

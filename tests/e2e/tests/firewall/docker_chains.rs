@@ -1,4 +1,4 @@
-//! A client gets in if Docker alone would let it in, and if no rule drops the port by name (docs/firewall.md). The
+//! A client gets in if Docker alone would let it in, and if no rule drops the port by name (docs/host.md). The
 //! tests create Docker's chains as Docker does, with both back ends of iptables.
 
 use anyhow::{Context, Result, ensure};

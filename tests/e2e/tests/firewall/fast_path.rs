@@ -1,4 +1,4 @@
-//! The fast path with a node's own firewall. docs/firewall.md describes the behaviour.
+//! The fast path with a node's own firewall. docs/host.md describes the behaviour.
 
 use std::fs;
 

@@ -36,7 +36,7 @@ mount -t tmpfs -o size=256k,mode=755 state var/lib/portolan
 dd if=/dev/zero of=var/lib/portolan/ballast || true
 ";
 
-/// The command of docs/operate.md for a disk that was read-only when the unit started.
+/// The command of docs/troubleshooting.md for a disk that was read-only when the unit started.
 const WRITABLE_AGAIN: &str = r#"
 nsenter --mount --target "$(systemctl show --value -p MainPID portolan)" \
     mount -o remount,bind,rw /var/lib/portolan

@@ -26,7 +26,7 @@ fn haproxy_passes_tls_on_and_leaves_a_cordoned_node_out() -> Result<()> {
     cluster.wait_served("web", 1)?;
 
     let balancer = cluster.lab.client("lb2")?;
-    let section = example("deployments.md", "option httpchk")?
+    let section = example("operate.md", "option httpchk")?
         .replace("10.0.0.1", &cluster.node(0).ipv4().to_string())
         .replace("10.0.0.2", &cluster.node(1).ipv4().to_string());
     let config = balancer.dir().join("haproxy.cfg");
@@ -59,7 +59,7 @@ fn prometheus_accepts_the_job_and_the_alerts() -> Result<()> {
     let mut config = fs::read_to_string("/etc/prometheus/prometheus.yml")?;
     // Each line without indentation is a key of the packaged file, and the following lines go below that key.
     let mut end = 0;
-    for line in example("monitoring.md", "job_name")?.split_inclusive('\n') {
+    for line in example("operate.md", "job_name")?.split_inclusive('\n') {
         if line.starts_with(' ') {
             config.insert_str(end, line);
         } else {
@@ -84,7 +84,7 @@ fn ufw_opens_the_ports_of_the_profile() -> Result<()> {
     let dir = cluster.file(0, "ufw");
     node.run(["cp", "-r", "/etc/ufw", &text(&dir)])?;
     fs::copy(deploy("ufw/portolan"), dir.join("applications.d/portolan"))?;
-    let commands = example("firewall.md", "ufw allow")?;
+    let commands = example("host.md", "ufw allow")?;
     let allow = commands.lines().find_map(|line| line.strip_prefix("# ufw ")).context("no ufw")?;
     let script = format!("mount --bind \"$0\" /etc/ufw && ufw {allow} && ufw --force enable");
     node.run(["unshare", "--mount", "sh", "-c", &script, &text(&dir)])?;

@@ -1,4 +1,4 @@
-//! Clusters in which each node has its own key, as docs/identity.md describes them.
+//! Clusters in which each node has its own key, as docs/security.md describes them.
 
 mod removal;
 mod restore;

@@ -1,4 +1,4 @@
-//! Checks the table "Kernels" of docs/compatibility.md on the running kernel.
+//! Checks the table "Kernels" of docs/limits.md on the running kernel.
 //!
 //! `make test` runs this check on the machine's own kernel, and `make test-kernels` on Debian's kernels in virtual
 //! machines.
@@ -114,7 +114,7 @@ fn has_plane(cluster: &Cluster, plane: Plane) -> Result<()> {
         let fast = &status["planes"][1];
         ensure!(
             fast["serving"] == (plane == Plane::Ebpf),
-            "docs/compatibility.md promises {plane:?} for this kernel, and n{} says: {fast:#}",
+            "docs/limits.md promises {plane:?} for this kernel, and n{} says: {fast:#}",
             node + 1
         );
     }

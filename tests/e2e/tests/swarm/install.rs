@@ -162,7 +162,7 @@ fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     says(&sh(manager, INSTALL)?, &["is up to date", &image, "runs on 2 of 2 nodes"])?;
     ensure!(containers(engines)? == running, "agents have restarted");
 
-    // docs/shared-key.md reads the key in this way.
+    // docs/security.md reads the key in this way.
     let pid = "$(docker inspect -f '{{.State.Pid}}' $(docker ps -qf name=portolan_agent))";
     let key = cluster.file(0, "key");
     sh(manager, &format!("cmp /proc/{pid}/root/etc/portolan.key {}", key.display()))?;

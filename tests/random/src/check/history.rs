@@ -180,7 +180,7 @@ impl History {
     }
 }
 
-/// Returns true if an outage of a service is its own, and the agents receive all its clients.
+/// Returns true if an outage of a service is its own, and the agents receive all its clients (`docs/operate.md#history`).
 fn is_counted(state: &State, name: Name) -> bool {
     !state.has(name, Setting::HostMode)
         && !state.has(name, Setting::ShortHold)

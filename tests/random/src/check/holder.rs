@@ -53,7 +53,8 @@ fn best_nodes(state: &State) -> Vec<usize> {
     if is_undecided { possible } else { with_task }
 }
 
-/// Returns true if the step may give a possible holder one of the reasons in addresses.md, "When it moves".
+/// Returns true if the step may give a possible holder one of the reasons in `docs/addresses.md#when-it-moves` or
+/// `docs/limits.md#floating-addresses`.
 fn may_lose(change: Transition, holder: usize) -> bool {
     let node = &change.after.nodes[holder];
     let is_disturbed = match *change.step {

@@ -59,7 +59,7 @@ fn addresses_of_tasks(scene: Scene, name: Name) -> Option<BTreeSet<IpAddr>> {
     let due: BTreeSet<IpAddr> = active
         .filter_map(|(id, _)| scene.places.addresses.get(&Target::Task(*id)).copied())
         .collect();
-    // If no task is fit, DNS may answer with the others. It names a task with `--address` by that address.
+    // If no task is fit, DNS may answer with the others. It names a task with `--address` by that address (docs/networks.md#answers).
     let is_unknown = own.into_iter().any(|(_, task)| {
         task.is_external || task.is_mute || task.weight == 0 || due.is_empty() && task.is_sick
     });

@@ -15,7 +15,8 @@ use crate::{
     violation::{Check, Subject},
 };
 
-/// The time for which an error may outlast its cause. The agent judges its clients by half a minute.
+/// The time for which an error may outlast its cause. The agent judges its clients by half a minute
+/// (`docs/limits.md#when-a-service-is-down`).
 const LINGERING: Duration = Duration::from_secs(90);
 
 /// The causes of errors, each with the time at which it was last there.
@@ -54,7 +55,7 @@ impl Causes {
     fn all_have_causes(&self, scene: Scene, errors: &[&Value]) -> Result<()> {
         for error in errors {
             let code = error["code"].as_str().unwrap_or_default();
-            // A container of `docker run` stops with its node's Docker.
+            // A container of `docker run` stops with its node's Docker (docs/limits.md#when-a-service-is-down).
             let is_stopped_container = code == "service_out_of_rotation"
                 && error["subject"] == "service plain"
                 && (0..NODES)
@@ -75,7 +76,7 @@ impl Causes {
 
 fn dead_ports_are_named(scene: Scene, errors: &[&Value]) -> Result<()> {
     let state = scene.change.after;
-    // In the last release, only a canary itself has the error.
+    // In the last release, only a canary itself has the error (docs/limits.md#when-a-service-is-down).
     let is_known = |name: Name| {
         state.canary_share(name).is_none() || state.nodes.iter().all(|node| !node.is_previous)
     };

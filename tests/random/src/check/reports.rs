@@ -111,7 +111,7 @@ fn explain_calls(scene: Scene, node: usize, thorough: bool) -> Result<()> {
             continue;
         };
         let has_changed = scene.before.get(&route).is_none_or(|old| old.bars != allowed.bars);
-        // `explain` judges a service together with its canary.
+        // `explain` judges a service together with its canary (docs/rules.md#check-a-rule).
         let has_canary = [caller, callee]
             .iter()
             .any(|id| scene.change.after.canary_share(id.service()).is_some());

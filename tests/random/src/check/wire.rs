@@ -52,7 +52,7 @@ impl Wire {
         }
         self.has_seen_request |= clear.is_some();
         let states = [scene.change.before, scene.change.after];
-        // Docker's networks are in clear text to and from a node that has no agent.
+        // Docker's networks are in clear text to and from a node that has no agent (docs/limits.md#encryption-without-an-agent).
         if states
             .iter()
             .all(|state| state.is_encrypted && (state.away.is_none() || !state.is_swarm()))

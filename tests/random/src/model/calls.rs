@@ -56,7 +56,7 @@ impl State {
             return Outcomes::any_of(tasks, manual::CANARY);
         }
         if tasks.iter().any(|id| self.tasks[id].is_mute) {
-            return Outcomes::any_of(self.tasks_behind(name), manual::WATCHED_TASKS);
+            return Outcomes::any_of(self.tasks_behind(name), manual::NOT_LISTENING);
         }
         if self.is_swarm() && route.target == Target::Vip(name) {
             // Docker's own balancer may stand in, which knows neither Portolan's options nor its drains.

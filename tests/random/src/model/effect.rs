@@ -159,7 +159,7 @@ impl State {
                 require(self.has_group(group) && !self.bans.contains_key(&group))
             }
             Step::Unban(group, _) => self.bans.remove(&group).map(drop),
-            // A list skips the ranges to which a node has a route.
+            // A list skips the ranges to which a node has a route (docs/clients.md#block-lists).
             Step::List(group) => {
                 require(group != Some(Group::Vpn) && mem::replace(&mut self.listed, group) != group)
             }
@@ -241,7 +241,7 @@ impl State {
                 id.service() == *name && id.node() != 0 && !self.nodes[id.node()].is_drained
             })
         };
-        // A new worker relies on the signers for the floating address (workers.md, "While the signers are away").
+        // A new worker relies on the signers for the floating address (docs/security.md#while-the-signers-are-away).
         node != 0
             || self.services.keys().all(has_copy)
                 && !(self.has_new_worker && self.floating().is_some())
@@ -280,7 +280,7 @@ impl State {
         })
     }
 
-    /// Notes for each service without a task whether its clients wait.
+    /// Notes for each service without a task whether its clients wait (docs/limits.md#what-a-hold-does-not-cover).
     fn follow_holds(&mut self, before: &Self, step: &Step) {
         for name in Name::ALL {
             let Some(earlier) = self.services.get(&name).map(|service| service.holding) else {

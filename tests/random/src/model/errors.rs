@@ -81,7 +81,7 @@ impl State {
             !(service.has(Setting::Unpublished)
                 || self.is_swarm() && service.has(Setting::HostMode))
         });
-        // Outside a Swarm nothing says how many tasks a service should have.
+        // Outside a Swarm nothing says how many tasks a service should have (docs/limits.md#when-a-service-is-down).
         let is_wanted = if self.is_swarm() {
             self.services
                 .iter()
@@ -89,7 +89,7 @@ impl State {
         } else {
             self.tasks_behind(name).any(|id| self.has_agent(id.node()))
         };
-        // troubleshooting.md, "When a service is down": the agent cannot see the UDP sockets of an external task.
+        // The agent cannot see the UDP sockets of an external task (docs/limits.md#when-a-service-is-down).
         let may_serve_udp = !self.has(name, Setting::TcpOnly)
             && self.tasks_behind(name).any(|id| self.is_active(id) && self.tasks[&id].is_external);
         is_published && is_wanted && !may_serve_udp && !self.has_serving_task(name)

@@ -44,8 +44,7 @@ impl State {
                 .iter()
                 .zip(&self.nodes)
                 .all(|(old, new)| old.is_drained == new.is_drained);
-        let mut either =
-            Outcomes::any_of(tasks, manual::STOP_AGENT).or(now.clone()).or(knew.clone());
+        let mut either = Outcomes::any_of(tasks, manual::NO_AGENT).or(now.clone()).or(knew.clone());
         if enters || route.is_call() {
             either.bars = now.bars.intersection(&knew.bars).copied().collect();
             if !either.bars.is_empty() {
@@ -154,6 +153,7 @@ impl State {
             Some(Setting::AllowIpv4Friends) => is_friend && route.ip == Ip::V4,
             Some(_) => false,
         };
+        // These ports ignore `INPUT` (docs/host.md#close-a-port).
         let is_forwarded_by_docker =
             route.service().is_none_or(|name| self.is_swarm() && self.has(name, Setting::HostMode));
         let drops = |rule: &Firewall| match rule {
@@ -223,11 +223,11 @@ impl State {
         // Until the agent skips a task that does not listen, the relay passes its clients on to the others.
         if is_fast && !service.has_proxy_protocol() && mute.iter().any(|id| self.needs_relay(*id)) {
             outcomes.served.values_mut().for_each(|sight| *sight = Sight::Either);
-            outcomes.exception = Some(manual::WATCHED_TASKS);
+            outcomes.exception = Some(manual::NOT_LISTENING);
         }
         if is_blind {
             // The relay passes a refused datagram on to another task.
-            outcomes = outcomes.or(Outcomes::any_of(listening.clone(), manual::WATCHED_TASKS));
+            outcomes = outcomes.or(Outcomes::any_of(listening.clone(), manual::NOT_LISTENING));
         }
         if outcomes.served.is_empty() {
             let is_plain =
@@ -252,7 +252,7 @@ impl State {
             && !matches!(route.client, Client::Host(_))
         {
             if !outcomes.is_fast() {
-                outcomes.may_fail(manual::RELAY_FIREWALL);
+                outcomes.may_fail(manual::CLOSE_A_PORT);
             }
             outcomes.served.retain(|_, sight| matches!(sight, Sight::Own | Sight::Either));
         }

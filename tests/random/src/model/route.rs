@@ -173,7 +173,7 @@ impl State {
         routes
     }
 
-    /// Returns true if a route has no frontend of Portolan, so that no option for flows applies to it.
+    /// Returns true if a route has no frontend of Portolan, so that no option for flows applies to it (docs/limits.md#ports-that-docker-serves).
     pub(crate) fn is_dockers(&self, route: Route) -> bool {
         match route.target {
             Target::Port(name, _) => {

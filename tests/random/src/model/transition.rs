@@ -55,10 +55,10 @@ impl Transition<'_> {
                     && self.after.is_dockers(route)
                     && self.after.outcomes(route).bars == [Bar::Firewall].into() =>
             {
-                Some(manual::AS_WITH_DOCKER)
+                Some(manual::RESTRICTION_GAPS)
             }
             Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
-                Some(manual::RESTRICTION_LIMITS)
+                Some(manual::AFTER_BOOT)
             }
             // The planes need no table for their restrictions.
             Step::Tamper(node, ..)
@@ -74,7 +74,7 @@ impl Transition<'_> {
             {
                 let is_proxied = route.ip == Ip::V6 || route.group().is_none();
                 (is_proxied && route.target == Target::Port(id.service(), Entry::Node(id.node())))
-                    .then_some(manual::RESTRICTION_LIMITS)
+                    .then_some(manual::RESTRICTION_GAPS)
             }
             _ => None,
         }
@@ -97,7 +97,7 @@ impl Transition<'_> {
         let is_harmed = match *self.step {
             Step::BriefBan(group) => route.group() == Some(group),
             // The agent skips a task only once that has refused twice, and a process on a node gets no retry. Nor does a retry
-            // go to the side of a canary whose share is 0.
+            // go to the side of a canary whose share is 0 (docs/limits.md#tasks-that-do-not-listen).
             Step::StartTask(id, task)
                 if task.is_mute
                     && (matches!(route.client, Client::Host(_))
@@ -111,7 +111,7 @@ impl Transition<'_> {
             Step::Update(name) => {
                 route.service().is_some_and(|called| self.update_harms(route, name, called))
             }
-            // A move of the address interrupts its clients.
+            // A move of the address interrupts its clients (docs/limits.md#floating-addresses).
             _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
                 self.may_move_address()
             }
@@ -146,7 +146,7 @@ impl Transition<'_> {
         outcomes
     }
 
-    /// Returns true if the update of one service may fail a client of another, or of the same.
+    /// Returns true if the update of one service may fail a client of another, or of the same ([`manual::HOLD_LIMITS`]).
     fn update_harms(&self, route: Route, updated: Name, called: Name) -> bool {
         if !self.before.is_side_of(updated, called) {
             return false;
@@ -234,7 +234,7 @@ impl Transition<'_> {
             fate
         } else if is_udp && self.before.outcomes(route) != self.after.outcomes(route) {
             // A datagram does not show that its flow has begun earlier.
-            Fate::MayEnd(manual::FLOATING_FLOWS)
+            Fate::MayEnd(manual::TASK_CHANGES)
         } else if is_udp
             && self.after.is_swarm()
             && matches!(
@@ -305,7 +305,7 @@ impl Transition<'_> {
             {
                 Some(Fate::Ends(manual::CLOSE_A_PORT))
             }
-            Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::RELAY_FIREWALL)),
+            Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::CLOSE_A_PORT)),
             _ => is_stranger.then_some(Fate::MayEnd(manual::CLOSE_A_PORT)),
         }
     }
@@ -343,28 +343,26 @@ impl Transition<'_> {
             Step::RemoveTask(id)
             | Step::DrainTask(id)
             | Step::LoseTask(id)
-            | Step::KillTask(id) => {
-                (task == Some(id) || caller == Some(id), manual::TAKE_TASKS_OUT)
-            }
-            Step::Mute(id, true) => (task == Some(id), manual::HOLD_LIMITS),
+            | Step::KillTask(id) => (task == Some(id) || caller == Some(id), manual::TASK_CHANGES),
+            Step::Mute(id, true) => (task == Some(id), manual::TASK_CHANGES),
             Step::Sick(id, true) if self.after.has(id.service(), Setting::DockerHealth) => {
-                (task == Some(id) || caller == Some(id), manual::HOLD_LIMITS)
+                (task == Some(id) || caller == Some(id), manual::TASK_CHANGES)
             }
             Step::Update(name) | Step::Remove(name) => (
                 ends.map(TaskId::service).chain(route.service()).any(|other| other == name),
-                manual::HOLD_LIMITS,
+                manual::TASK_CHANGES,
             ),
-            Step::Detach => (matches!(route.client, Client::Attached(_)), manual::TAKE_TASKS_OUT),
+            Step::Detach => (matches!(route.client, Client::Attached(_)), manual::TASK_CHANGES),
             Step::Rerun(node) => (
                 flow.server == Server::Container(node) || route.client == Client::Container(node),
-                manual::HOLD_LIMITS,
+                manual::TASK_CHANGES,
             ),
-            Step::Drain(node, true) => (is_balanced && server_node == node, manual::TAKE_TASKS_OUT),
+            Step::Drain(node, true) => (is_balanced && server_node == node, manual::TASK_CHANGES),
             Step::Set(name, setting) | Step::Unset(name, setting)
                 if route.service() == Some(name) =>
             {
                 let key = if route.is_call() { "endpoint_mode" } else { "ports" };
-                (setting.key() == key && is_balanced, manual::PORTS)
+                (setting.key() == key && is_balanced, manual::TASK_CHANGES)
             }
             Step::Tamper(node, Table::Overlay | Table::Gate | Table::Swarm | Table::All, _) => {
                 (passes(node), manual::CHANGED_TABLES)
@@ -372,17 +370,16 @@ impl Transition<'_> {
             Step::TamperInTask(..) => (self.is_call_of_step(route), manual::CHANGED_TABLES),
             Step::MoveNetwork(_) => (task.is_some(), manual::MOVE_NETWORK),
             Step::Restart(node) | Step::Crash(node) | Step::Halt(node, Absence::Killed) => {
-                (is_relayed_by(node), manual::STOP_AGENT)
+                (is_relayed_by(node), manual::NO_AGENT)
             }
             Step::SwitchPlane(node)
             | Step::Reboot(node)
             | Step::Reinstall(node)
-            | Step::Halt(node, _) => (passes(node), manual::STOP_AGENT),
+            | Step::Halt(node, _) => (passes(node), manual::NO_AGENT),
             // The returning agent catches up with all that has happened.
-            Step::Resume => (
-                self.before.away.as_ref().is_some_and(|away| passes(away.node)),
-                manual::STOP_AGENT,
-            ),
+            Step::Resume => {
+                (self.before.away.as_ref().is_some_and(|away| passes(away.node)), manual::NO_AGENT)
+            }
             _ => return None,
         };
         is_hit.then_some(heading)

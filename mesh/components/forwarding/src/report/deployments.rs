@@ -71,7 +71,7 @@ impl Report<'_> {
             gaps.push((
                 "the calls by name on Docker's networks, which IPVS balances on this node"
                     .to_owned(),
-                "set `docker_vips = \"always\"` (docs/between-services.md)",
+                "set `docker_vips = \"always\"` (docs/swarm.md)",
             ));
         }
         let gaps = gaps.into_iter().map(|(gap, remedy)| (gap, remedy.to_owned()));

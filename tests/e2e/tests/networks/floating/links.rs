@@ -1,4 +1,4 @@
-//! The switches, routers and kernels of the table in docs/addresses.md.
+//! The switches, routers and kernels of `docs/limits.md#floating-addresses`.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,4 @@
-//! Restricted workers outside a Swarm, as docs/workers.md describes them.
+//! Restricted workers outside a Swarm, as docs/security.md describes them.
 
 use std::{
     fs,

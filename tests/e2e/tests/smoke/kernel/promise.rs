@@ -1,4 +1,4 @@
-//! The table of kernels in docs/compatibility.md.
+//! The table of kernels in docs/limits.md.
 
 use std::{fs, path::Path};
 
@@ -12,12 +12,12 @@ const COLUMNS: [&str; 4] =
 /// The first two numbers of a kernel's release.
 type Version = (u32, u32);
 
-/// Returns the plane that docs/compatibility.md promises for the running kernel.
+/// Returns the plane that docs/limits.md promises for the running kernel.
 ///
 /// # Errors
 /// Fails if the table does not have the expected form, or begins with a later kernel.
 pub(crate) fn promised() -> Result<Plane> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/compatibility.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/limits.md");
     let page = fs::read_to_string(&page).with_context(|| page.display().to_string())?;
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     plane_of(&page, version(&release)?)
@@ -25,11 +25,11 @@ pub(crate) fn promised() -> Result<Plane> {
 
 /// Returns the plane for a kernel. A row of the table counts for all kernels before the next row's first one.
 fn plane_of(page: &str, kernel: Version) -> Result<Plane> {
-    let rows = rows(page).context("the table \"Kernels\" of docs/compatibility.md")?;
+    let rows = rows(page).context("the table \"Kernels\" of docs/limits.md")?;
     let mut older = rows.iter().rev().filter(|(from, _)| *from <= kernel);
     let (_, plane) = older
         .next()
-        .with_context(|| format!("docs/compatibility.md promises nothing for kernel {kernel:?}"))?;
+        .with_context(|| format!("docs/limits.md promises nothing for kernel {kernel:?}"))?;
     Ok(*plane)
 }
 
