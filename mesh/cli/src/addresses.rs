@@ -27,9 +27,9 @@ pub(crate) enum AddressCommand {
     /// List the addresses, like `portolan addresses`
     #[command(alias = "list")]
     Ls(Listing),
-    /// Add a floating address, or replace its settings. One ready node holds it, and it moves when that node fails
+    /// Add a floating address, or replace its settings. One ready node owns it, and it moves when that node fails
     #[command(
-        after_help = "Changes nothing if another machine has the address, or if no node can hold it.\n\n\
+        after_help = "Changes nothing if another machine has the address, or if no node can take it.\n\n\
                             Example: portolan address add 192.0.2.100"
     )]
     Add {
@@ -40,7 +40,7 @@ pub(crate) enum AddressCommand {
         /// a routing daemon
         #[arg(long, default_value = "arp", value_parser = mode())]
         mode: AddressMode,
-        /// The nodes that may hold it [default: all]
+        /// The nodes that may own it [default: all]
         #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
         nodes: Vec<String>,
         /// Let only the ports answer there that name the address, such as 192.0.2.100:443:443

@@ -83,7 +83,7 @@ pub(crate) enum Command {
     /// List the networks, or change the subnet of a network
     #[command(subcommand)]
     Network(NetworkCommand),
-    /// List the floating addresses and the nodes that hold them
+    /// List the floating addresses and the nodes that own them
     #[command(after_help = "Example: portolan addresses")]
     Addresses(Listing),
     /// Add or remove a floating address of the cluster

@@ -80,11 +80,11 @@ base::define_metrics! {
     GOSSIP_HASH_MISMATCHES = Counter "portolan_gossip_hash_mismatches_total" []
         "Packets that showed different records on the sender, while neither side had recent changes. An exchange over TCP follows.";
     GOSSIP_OWNERS = Gauge "portolan_gossip_owners" []
-        "Nodes whose records this node holds.";
+        "Nodes whose records this node stores.";
     GOSSIP_RECORDS = Gauge "portolan_gossip_records" []
-        "Records held, including recently deleted ones.";
+        "Stored records, including recently deleted ones.";
     GOSSIP_TABLE_BYTES = Gauge "portolan_gossip_table_bytes" []
-        "Size of all keys and values held.";
+        "Size of all stored keys and values.";
     GOSSIP_REJECTED = Counter "portolan_gossip_rejected_records_total" []
         "Records of this node that were not published because they were too long or too many.";
     GOSSIP_QUEUE = Gauge "portolan_gossip_queue_changes" []

@@ -6,9 +6,9 @@ use crate::report::Report;
 
 base::define_metrics! {
     ADDRESS_HOLDERS = Gauge "portolan_address_holders" ["address", "mode"]
-        "The nodes that hold a floating address, as this node knows them.";
+        "The nodes that own a floating address, as this node knows them.";
     ADDRESS_HELD = Gauge "portolan_address_held" ["address"]
-        "1 while this node holds the floating address.";
+        "1 while this node owns the floating address.";
     ADDRESS_MOVED = Gauge "portolan_address_last_move_timestamp_seconds" ["address", "holder", "reason"]
         "The time at which a floating address came to its holder, with the reason.";
     ADDRESS_PROBLEMS = Gauge "portolan_address_problems" ["address"]

@@ -45,7 +45,7 @@ base::define_metrics! {
     FAST_PATH_FLOW_TABLE = Gauge "portolan_fast_path_flow_table_entries" ["table"]
         "Entries in the fast path's flow tables. The agent counts them for each scrape. For large tables, the count can be ten seconds old.";
     FAST_PATH_FLOW_TABLE_SIZE = Gauge "portolan_fast_path_flow_table_max_entries" ["table"]
-        "The most entries that a flow table can hold.";
+        "The capacity of a flow table, in entries.";
     FAST_PATH_FLOOD_MODE = Gauge "portolan_fast_path_flood_mode" ["service", "port", "protocol"]
         "1 for each port that has been in flood mode in the last 20 s.";
     FAST_PATH_PACKETS = Counter "portolan_fast_path_packets_total" ["reason"]
