@@ -5,7 +5,7 @@ use std::{
     fmt,
 };
 
-use crate::model::{State, Transition};
+use crate::model::Transition;
 
 /// The steps of some runs, and the features that they have brought together.
 #[derive(Debug, Default)]
@@ -21,11 +21,21 @@ impl Coverage {
     pub(crate) fn add(&mut self, change: Transition, holds_clients: bool) {
         self.steps += 1;
         self.holding_steps += usize::from(holds_clients);
-        let mut features = features(change.after);
-        features.insert(format!("{}!", change.step.kind()));
+        let mut features = features(change);
         while let Some(first) = features.pop_first() {
             self.pairs.entry(first).or_default().extend(features.iter().cloned());
         }
+    }
+
+    /// Returns the number of pairs that a step would bring together for the first time.
+    pub(crate) fn count_new(&self, change: Transition) -> usize {
+        let mut features = features(change);
+        let mut new = 0;
+        while let Some(first) = features.pop_first() {
+            let met = self.pairs.get(&first);
+            new += met.map_or(features.len(), |met| features.difference(met).count());
+        }
+        new
     }
 
     pub(crate) fn merge(&mut self, other: Self) {
@@ -61,7 +71,9 @@ impl fmt::Display for Coverage {
     }
 }
 
-fn features(state: &State) -> BTreeSet<String> {
+/// Returns the kind of a step, and the features that are in use after it.
+fn features(change: Transition) -> BTreeSet<String> {
+    let state = change.after;
     let mut nodes = state.nodes.iter();
     let flags = [
         ("attachment", state.attached.is_some()),
@@ -97,5 +109,5 @@ fn features(state: &State) -> BTreeSet<String> {
         .iter()
         .flat_map(|node| &node.firewall)
         .map(|rule| format!("firewall_{rule:?}").to_lowercase());
-    flags.chain(options).chain(firewall).collect()
+    flags.chain(options).chain(firewall).chain([format!("{}!", change.step.kind())]).collect()
 }

@@ -4,9 +4,14 @@ mod fitting;
 
 use std::collections::BTreeSet;
 
-use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{
+    RngExt, SeedableRng,
+    rngs::SmallRng,
+    seq::{IndexedRandom, SliceRandom},
+};
 
 use crate::{
+    coverage::Coverage,
     known::Judge,
     model::{
         Absence, Damage, Firewall, Floating, Group, NODES, Name, Network, Setting, Setup, State,
@@ -120,11 +125,12 @@ pub(crate) struct Traces<'a> {
     machine: Machine,
     judge: &'a Judge,
     novelty: Novelty,
+    coverage: Coverage,
 }
 
 impl<'a> Traces<'a> {
     pub(crate) fn new(machine: Machine, judge: &'a Judge) -> Self {
-        Self { machine, judge, novelty: Novelty::default() }
+        Self { machine, judge, novelty: Novelty::default(), coverage: Coverage::default() }
     }
 
     /// Draws a trace. Each seed uses a part of the features, so that rare pairs of them meet often.
@@ -152,6 +158,7 @@ impl<'a> Traces<'a> {
         let mut choices = 0;
         let mut urgent = drawer
             .urgent_step()
+            .or_else(|| self.rare_step(drawer, candidates))
             .or_else(|| drawer.holding_step())
             .or_else(|| drawer.fitting_step());
         // A blind draw also repeats a step in another state, which the pairs do not tell apart.
@@ -171,9 +178,26 @@ impl<'a> Traces<'a> {
             }
         }
         let (step, after) = best;
-        self.novelty.note(Transition { before: &drawer.state, step: &step, after: &after });
+        let change = Transition { before: &drawer.state, step: &step, after: &after };
+        self.novelty.note(change);
+        self.coverage.add(change, false);
         drawer.state = after;
         step
+    }
+
+    /// Sometimes returns the step that brings the most features together for the first time, whatever its weight and cost. By those
+    /// alone, a reboot or a rest would come once in a thousand steps, and meet few features.
+    fn rare_step(&self, drawer: &mut Drawer, candidates: &[(u32, Candidate)]) -> Option<Step> {
+        if !drawer.chance(0.25) {
+            return None;
+        }
+        let mut steps: Vec<Step> =
+            candidates.iter().map(|(_, candidate)| candidate(drawer)).collect();
+        steps.shuffle(&mut drawer.random);
+        steps.into_iter().max_by_key(|step| {
+            let (after, _) = drawer.state.after(step)?;
+            Some(self.coverage.count_new(Transition { before: &drawer.state, step, after: &after }))
+        })
     }
 }
 

@@ -255,3 +255,13 @@ fn a_tenth_of_the_steps_hold_a_client() {
     println!("{holding} of 1,000 steps hold a client");
     assert!(holding >= 100);
 }
+
+#[test]
+fn a_thousand_steps_have_several_of_each_costly_kind() {
+    let in_namespaces = DRAWN.iter().filter(|trace| trace.setup.world == WorldKind::Namespaces);
+    let kinds: Vec<String> = in_namespaces.flat_map(|trace| &trace.steps).map(Step::kind).collect();
+    for kind in ["crash", "reboot", "reinstall", "rest", "restart", "switch_plane"] {
+        let count = kinds.iter().filter(|drawn| *drawn == kind).count();
+        assert!(count >= 4, "{count} steps of the kind {kind}");
+    }
+}

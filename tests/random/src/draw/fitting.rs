@@ -33,7 +33,10 @@ pub(super) fn steps(state: &State, name: Name) -> Vec<Vec<Step>> {
                 rule.allowed().filter(|other| *other != name).map(starts).unwrap_or_default()
             }
             Setting::Health => tasks.iter().map(|id| Step::Sick(*id, true)).collect(),
-            Setting::Address => vec![Step::Set(name, Setting::AddressExclusive)],
+            Setting::Address => vec![
+                Step::Set(name, Setting::AddressExclusive),
+                Step::Set(name, Setting::AddressNodes),
+            ],
             // These hide all other options from the clients.
             Setting::AllowNobody | Setting::Unpublished | Setting::AtFloating
                 if name != Name::Next =>
