@@ -34,7 +34,9 @@ pub(crate) fn check(scene: Scene, prober: &mut Prober, turn: usize) -> Result<()
         if is_sampled && !is_by_load {
             scene.eventually(|| shares(scene, prober, route, name, allowed))?;
         }
+        // The agent counts the connections (docs/limits.md#a-node-without-an-agent).
         if is_by_load
+            && route.entry().is_some_and(|node| state.has_agent(node))
             && is_friend
             && route.protocol == Protocol::Tcp
             && allowed.has_one_plane()
