@@ -130,6 +130,8 @@ pub struct SwarmService {
     pub is_rolled_back: bool,
     /// True if an update stops the only replica before it starts the next one.
     pub stops_only_replica: bool,
+    /// True if the Swarm replaces no task that has ended, as for a migration or a backup.
+    pub runs_once: bool,
     /// The image of its tasks.
     pub image: String,
     /// Its changes to the image's health check.

@@ -37,7 +37,7 @@ base::define_metrics! {
     SERVICE_HEALTHY_TASKS = Gauge "portolan_service_healthy_tasks" ["service"]
         "Tasks of the service on all nodes that take new flows.";
     SERVICE_DOWN = Gauge "portolan_service_down" ["service"]
-        "1 if the service should serve clients, and neither it nor a canary has a healthy task that listens and keeps running, otherwise 0.";
+        "1 if the service should serve clients, and neither it nor a canary that can stand in has a healthy task that listens and keeps running, otherwise 0.";
     SERVICE_OUTAGE_SECONDS = Counter "portolan_service_outage_seconds_total" ["service"]
         "Time for which the service's published ports were down. An outage is added when it ends.";
 

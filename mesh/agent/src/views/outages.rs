@@ -21,12 +21,15 @@ const FLAPS: u32 = 3;
 const NAMED: usize = 3;
 
 impl Facts {
-    /// Returns true if a service is down, or has only tasks that keep exiting.
+    /// Returns true if a service is down, or if the Swarm keeps none of its tasks running and no canary stands in.
     pub(crate) fn is_down(&self, view: &ServiceView) -> bool {
         let snapshot = &self.cx.snapshot;
-        let lasts = |side: &ServiceView| !self.is_crash_looping(side) && self.has_own_task(side);
+        // Docker forgets the name of a service without tasks, and leads none of its own ports to a canary.
+        let has_frontends = !view.ports.is_empty() || !view.service.networks.is_empty();
+        let lasts = |side: &ServiceView| !self.cannot_run(side) && self.has_own_task(side);
         snapshot.service_state(view).is_down()
-            || snapshot.sides(view).any(|side| self.is_crash_looping(side))
+            || !has_frontends && self.cannot_run(view)
+            || snapshot.sides(view).any(|side| self.cannot_run(side))
                 && !snapshot.sides(view).any(lasts)
     }
 
@@ -44,8 +47,8 @@ impl Facts {
                 ServiceState::OnLastResort => Code::ServiceOnLastResort,
                 ServiceState::NoTask if self.is_being_replaced(view) => return None,
                 ServiceState::NoTask | ServiceState::NeverListened => Code::ServiceOutOfRotation,
-                // Only a canary's tasks keep exiting.
-                ServiceState::Serving if self.is_down(view) => Code::ServiceOutOfRotation,
+                // Only a canary's tasks fail.
+                ServiceState::Serving | ServiceState::Idle if self.is_down(view) => Code::ServiceOutOfRotation,
                 // The probes report a closed port.
                 _ => return None,
             };

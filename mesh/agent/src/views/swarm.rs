@@ -36,6 +36,7 @@ pub(crate) struct SwarmReport {
 /// A service of the Swarm.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts, which other versions read")]
 struct ServiceReport {
     wanted: Option<usize>,
     running: Option<usize>,
@@ -44,6 +45,8 @@ struct ServiceReport {
     failure: Option<String>,
     is_crash_looping: bool,
     stops_only_replica: bool,
+    /// True if the Swarm wants tasks, and replaces those that fail. A manager of 0.5 does not tell.
+    should_keep_running: bool,
     /// The ports in host mode, which Docker serves.
     host_ports: Vec<PublishedPort>,
 }
@@ -63,6 +66,7 @@ impl Facts {
                 failure: service.failure.clone(),
                 is_crash_looping: service.is_crash_looping,
                 stops_only_replica: service.stops_only_replica,
+                should_keep_running: service.wanted > Some(0) && !service.runs_once,
                 host_ports: Vec::new(),
             };
             services.extend(service.id.parse::<ServiceId>().ok().map(|id| (id, report)));
@@ -188,8 +192,14 @@ impl Facts {
     }
 
     /// Returns true if each task of a service runs only for a moment.
-    pub(super) fn is_crash_looping(&self, view: &ServiceView) -> bool {
+    fn is_crash_looping(&self, view: &ServiceView) -> bool {
         self.report_of(view).is_some_and(|report| report.is_crash_looping)
+    }
+
+    /// Returns true if the tasks of a service keep exiting, or if the Swarm wants one and has an error instead.
+    pub(super) fn cannot_run(&self, view: &ServiceView) -> bool {
+        let is_wanted = self.report_of(view).is_some_and(|report| report.should_keep_running);
+        self.is_crash_looping(view) || is_wanted && self.failing_tasks(view).is_some()
     }
 
     /// Returns true if no agent reports a task of a service, although the Swarm is not known to have none.

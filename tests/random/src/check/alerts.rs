@@ -9,7 +9,9 @@ use crate::{
 };
 
 pub(crate) fn check(scene: Scene, node: usize) -> Result<()> {
-    scene.eventually(|| alerts(scene, node))
+    let state = scene.change.after;
+    let needs_manager = state.services.keys().any(|name| state.is_unscheduled(*name));
+    scene.eventually(|| alerts(scene, if needs_manager { 0 } else { node }))
 }
 
 fn alerts(scene: Scene, node: usize) -> Result<()> {
@@ -24,15 +26,13 @@ fn alerts(scene: Scene, node: usize) -> Result<()> {
         |name: Name| value(&format!("portolan_service_down{{service=\"{name}\"}}")) == Some(1);
     // The last release has another alert.
     for &name in state.services.keys().filter(|_| !state.nodes[node].is_previous) {
-        let is_right = if state.is_dead(name) {
-            is_paged(name)
-        } else {
-            !state.has_serving_task(name) || !is_paged(name)
-        };
+        let is_dead = state.is_dead(name) || node == 0 && state.is_unscheduled(name);
+        let is_right =
+            if is_dead { is_paged(name) } else { !state.is_served(name) || !is_paged(name) };
         let text = || {
             format!(
                 "is {}, and its alert says the opposite",
-                if state.is_dead(name) { "dead" } else { "served" }
+                if is_dead { "dead" } else { "served" }
             )
         };
         scene.require(Check::Alerts, Subject::Service(name), is_right, text)?;

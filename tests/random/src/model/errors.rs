@@ -77,10 +77,6 @@ impl Cause {
 impl State {
     /// Returns true if a service should have a task at its ports, and has none that takes clients.
     pub(crate) fn is_dead(&self, name: Name) -> bool {
-        let is_published = self.services.get(&name).is_some_and(|service| {
-            !(service.has(Setting::Unpublished)
-                || self.is_swarm() && service.has(Setting::HostMode))
-        });
         // Outside a Swarm nothing says how many tasks a service should have (docs/limits.md#when-a-service-is-down).
         let is_wanted = if self.is_swarm() {
             self.services
@@ -92,7 +88,31 @@ impl State {
         // The agent cannot see the UDP sockets of an external task (docs/limits.md#when-a-service-is-down).
         let may_serve_udp = !self.has(name, Setting::TcpOnly)
             && self.tasks_behind(name).any(|id| self.is_active(id) && self.tasks[&id].is_external);
-        is_published && is_wanted && !may_serve_udp && !self.has_serving_task(name)
+        self.has_ports(name) && is_wanted && !may_serve_udp && !self.has_serving_task(name)
+    }
+
+    /// Returns true if a manager knows that a service without ports of Portolan's gets no task. No canary stands in for that.
+    pub(crate) fn is_unscheduled(&self, name: Name) -> bool {
+        self.is_swarm()
+            && self.away.is_none()
+            && !self.has_ports(name)
+            && !self.has(name, Setting::Dnsrr)
+            && self.services[&name].wanted > 0
+            && self.tasks.keys().all(|id| id.service() != name)
+    }
+
+    /// Returns true if some task takes a service's clients and callers. Docker's own ports and names need a task of the service itself.
+    pub(crate) fn is_served(&self, name: Name) -> bool {
+        let has_own_task = self.tasks.keys().any(|id| id.service() == name && self.is_active(*id));
+        self.has_serving_task(name) && (!self.is_swarm() || self.has_ports(name) || has_own_task)
+    }
+
+    /// Returns true if a service has ports that Portolan serves.
+    fn has_ports(&self, name: Name) -> bool {
+        self.services.get(&name).is_some_and(|service| {
+            !(service.has(Setting::Unpublished)
+                || self.is_swarm() && service.has(Setting::HostMode))
+        })
     }
 
     /// Returns the facts of this state that justify errors.
@@ -114,7 +134,7 @@ impl State {
                 && self.services[&Name::Next].get("from").is_some();
             add(
                 Cause::Outage(name),
-                !self.has_serving_task(name)
+                !self.is_served(name)
                     || tasks.iter().any(|task| task.is_mute)
                     || breaks_ipv6
                     || has_refusing_canary

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use forwarding::{VipsStatus, planes::PlanesStats};
 use portolan_docker::{EngineLink, EngineState, EngineView, LabelPolicy, Observed, observed::read};
-use portolan_model::{Catalog, DockerAddress, NodeState, Record, Service};
+use portolan_model::{Canary, Catalog, DockerAddress, NodeState, Record, Service};
 use serde_json::{Value, json};
 
 use super::*;
@@ -88,6 +88,36 @@ fn nodes_that_are_new_drained_down_or_renamed_are_no_problem() {
     let member = members.find(|member| member.name == "n2").unwrap();
     (member.name, member.addr) = ("other".to_owned(), "192.0.2.2:7946".parse().unwrap());
     assert_eq!(manager(renamed, &[], web(3, 3), None).swarm_problems().count(), 0);
+}
+
+#[test]
+fn a_service_that_is_only_called_by_name_is_down_if_it_cannot_run_whatever_its_canary_does() {
+    let is_down = |facts: &Facts| facts.is_down(facts.cx.snapshot.find_service("web").unwrap());
+    assert!(is_down(&manager(named(None), &[], web(1, 0), Some("no suitable node"))));
+    assert!(!is_down(&manager(named(None), &[], web(1, 0), None)), "it has finished");
+    let mut job = web(1, 0);
+    job["Spec"]["Mode"] = json!({"ReplicatedJob": {}});
+    assert!(!is_down(&manager(named(None), &[], job, Some("exit (1)"))));
+    let mut migration = web(1, 0);
+    migration["Spec"]["TaskTemplate"] = json!({"RestartPolicy": {"Condition": "none"}});
+    assert!(!is_down(&manager(named(None), &[], migration, Some("exit (1)"))));
+
+    let canary = Some(Canary { of: "web".to_owned(), share: 0 });
+    let task = portolan_fixtures::task("t1", Some("next"), 1, "10.208.1.2", TaskState::Healthy);
+    let records = [
+        portolan_fixtures::node("n1", NodeState::Up),
+        Record::Service(Service::new("web".parse().unwrap())),
+        Record::Service(Service { canary, ..Service::new("next".parse().unwrap()) }),
+        Record::Task(task),
+    ];
+    let facts = testing::facts();
+    let mut catalog = Catalog::new(facts.cx.snapshot.me);
+    catalog.set_owner(facts.cx.snapshot.me, true, records);
+    let facts = manager(facts.with_catalog(&mut catalog), &[], web(1, 0), Some("exit (3)"));
+    let view = facts.cx.snapshot.find_service("web").unwrap();
+    assert_eq!(facts.cx.snapshot.sides(view).count(), 2);
+    assert!(is_down(&facts));
+    assert!(facts.outage(view).unwrap().is_error());
 }
 
 #[test]

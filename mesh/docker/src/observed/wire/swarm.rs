@@ -83,6 +83,13 @@ struct UpdateConfig {
 struct TaskTemplate {
     container_spec: ContainerSpec,
     networks: Vec<Target>,
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    condition: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -158,6 +165,7 @@ impl From<Service> for SwarmService {
             is_rolled_back: update_status.state.starts_with("rollback_"),
             stops_only_replica: spec.mode.replicated.replicas == Some(1)
                 && spec.update_config.order != "start-first",
+            runs_once: template.restart_policy.condition == "none",
             image: template.container_spec.image,
             health_config: template.container_spec.healthcheck,
             labels: spec.labels,
