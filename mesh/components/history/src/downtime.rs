@@ -48,7 +48,7 @@ pub(crate) fn follow(all: &mut Downtimes, before: &Snapshot, after: &Snapshot, n
             continue;
         }
         let downtime = all.entry(view.service.id.clone()).or_default();
-        if now_ms > downtime.ended_ms + SERIES_PAUSE_MS {
+        if downtime.since_ms.is_none() && now_ms > downtime.ended_ms + SERIES_PAUSE_MS {
             downtime.in_series = 0;
         }
         if !nodes.is_empty() || downtime.since_ms.is_none() {
@@ -87,4 +87,39 @@ pub(crate) fn touched<'a>(
     let owners = of_tasks.chain(changed).flat_map(ServiceView::port_owners);
     let ids: BTreeSet<&ServiceId> = owners.map(|service| &service.id).collect();
     ids.into_iter().filter_map(|id| after.services.get(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_fixtures::{context, node, task, web};
+    use portolan_model::{Catalog, NodeState, Record, TaskState};
+
+    use super::*;
+
+    fn snapshot(state: TaskState) -> Snapshot {
+        let me = context().snapshot.me;
+        let task = Record::Task(task("t1", Some("web"), 1, "10.208.1.2", state));
+        let mut catalog = Catalog::new(me);
+        catalog.set_owner(me, true, [node("n1", NodeState::Up), Record::Service(web()), task]);
+        catalog.snapshot(true)
+    }
+
+    #[test]
+    fn a_series_of_outages_ends_only_after_a_minute_of_service() {
+        let mut all = Downtimes::new();
+        let mut before = snapshot(TaskState::Healthy);
+        for (second, state, in_series) in [
+            (0, TaskState::Unhealthy, 0),
+            (1, TaskState::Healthy, 1),
+            (56, TaskState::Unhealthy, 1),
+            (62, TaskState::Starting, 1),
+            (63, TaskState::Healthy, 2),
+            (124, TaskState::Unhealthy, 0),
+        ] {
+            let after = snapshot(state);
+            follow(&mut all, &before, &after, second * 1000);
+            assert_eq!(all[&web().id].in_series, in_series, "at {second} s");
+            before = after;
+        }
+    }
 }
