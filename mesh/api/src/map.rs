@@ -97,6 +97,9 @@ pub struct ClusterMap {
     pub rows: Vec<MapRow>,
     /// The nodes whose calls are missing.
     pub missing: Vec<Unanswered>,
+    /// The name of each valid canary, with that of the service whose connections it shares.
+    #[serde(default)]
+    pub canaries: BTreeMap<String, String>,
 }
 
 impl ClusterMap {
@@ -119,10 +122,11 @@ impl ClusterMap {
                 }
             }
         }
-        Self { rows: rows.into_values().collect(), missing }
+        Self { rows: rows.into_values().collect(), missing, canaries: BTreeMap::new() }
     }
 
-    /// Returns the lists `from` and `to` of each service that allow the calls that were not refused.
+    /// Returns the lists `from` and `to` of each service that allow the calls that were not refused. A service and its
+    /// canaries get the same lists, because either side may have to take all connections.
     pub fn labels(&self) -> BTreeMap<String, BTreeMap<&'static str, String>> {
         let mut all: BTreeMap<&String, BTreeMap<Side, BTreeSet<String>>> = BTreeMap::new();
         for row in self.rows.iter().filter(|it| it.connections + it.would_refuse > 0) {
@@ -135,10 +139,16 @@ impl ClusterMap {
                 if own.starts_with('(') {
                     continue;
                 }
-                let peers =
-                    row.outside.iter().chain([other]).filter_map(|it| it.parse::<Rule>().ok());
+                let own = self.canaries.get(own).unwrap_or(own);
+                let peers = row.outside.iter().chain([other]).chain(self.canaries.get(other));
+                let peers = peers.filter_map(|peer| peer.parse::<Rule>().ok());
                 let rules = peers.map(|rule| Rule { ports, ..rule }.to_string());
                 all.entry(own).or_default().entry(side).or_default().extend(rules);
+            }
+        }
+        for (canary, primary) in &self.canaries {
+            if let Some(lists) = all.get(primary).cloned() {
+                all.insert(canary, lists);
             }
         }
         let lists = |mut lists: BTreeMap<Side, BTreeSet<String>>| {
@@ -172,6 +182,16 @@ impl ClusterMap {
                 all.insert(format!(
                     "the lists open all ports from {from} to {to}, because {cause}"
                 ));
+            }
+            for (canary, primary) in
+                [from, to].into_iter().filter_map(|end| self.canaries.get_key_value(end))
+            {
+                all.insert(format!(
+                    "the lists also allow {primary} the calls to and from its canary {canary}"
+                ));
+            }
+            if row.refused > 0 {
+                all.insert(format!("rules have refused some calls from {from} to {to}, and the lists allow all of them"));
             }
             if row.outside.len() >= MapRow::MAX_OUTSIDE {
                 all.insert(format!(
@@ -220,10 +240,44 @@ mod tests {
             connections: 1,
             ..MapRow::default()
         });
-        ClusterMap { rows: rows.collect(), missing: Vec::new() }
+        ClusterMap { rows: rows.collect(), ..ClusterMap::default() }
             .label_warnings()
             .into_iter()
             .collect()
+    }
+
+    fn call(from: &str, to: &str) -> MapRow {
+        MapRow {
+            from: from.into(),
+            to: to.into(),
+            port: 80,
+            protocol: "tcp".into(),
+            connections: 1,
+            ..MapRow::default()
+        }
+    }
+
+    #[test]
+    fn the_labels_let_either_side_of_a_canary_take_all_connections() {
+        for busy in ["web", "next"] {
+            let rows = vec![call("proxy", busy), call(busy, "db")];
+            let canaries = [("next".into(), "web".into())].into();
+            let map = ClusterMap { rows, canaries, missing: Vec::new() };
+            assert_eq!(map.label_warnings().len(), usize::from(busy == "next"));
+            let labels = map.labels();
+            assert_eq!(labels["web"], [("from", "proxy:80".into()), ("to", "db:80".into())].into());
+            assert_eq!(labels["next"], labels["web"]);
+            assert!(
+                labels["proxy"]["to"].contains("web:80") && labels["db"]["from"].contains("web:80")
+            );
+        }
+    }
+
+    #[test]
+    fn labels_that_would_lift_a_refusal_come_with_a_warning() {
+        let rows = vec![MapRow { refused: 1, ..call("proxy", "db") }];
+        let warnings = ClusterMap { rows, ..ClusterMap::default() }.label_warnings();
+        assert!(warnings.first().unwrap().contains("refused some calls from proxy to db"));
     }
 
     #[test]

@@ -20,6 +20,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use base::{Inputs, LinkChanges, Tasks, now_ms, publish};
 use peers::{Peers, Request};
 use portolan_api::{ClusterMap, NodeMap, Problem};
+use portolan_model::Snapshot;
 use sandboxes::Sandboxes;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -54,6 +55,7 @@ impl Request for MapRequest {
 #[derive(Clone)]
 pub struct ServiceMap {
     node: String,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
     peers: Peers,
     queries: mpsc::Sender<oneshot::Sender<NodeMap>>,
     findings: watch::Receiver<Findings>,
@@ -80,7 +82,13 @@ impl ServiceMap {
         let (queries, inbox) = mpsc::channel(16);
         let (sender, findings) = watch::channel(Findings::default());
         tasks.add_endless(TASK, follow(inputs.clone(), sandboxes.clone(), policies, inbox, sender));
-        Self { node: inputs.config.name.clone(), peers: peers.clone(), queries, findings }
+        Self {
+            node: inputs.config.name.clone(),
+            snapshots: inputs.snapshots.clone(),
+            peers: peers.clone(),
+            queries,
+            findings,
+        }
     }
 
     /// Returns this node's part of the map.
@@ -98,7 +106,14 @@ impl ServiceMap {
     /// Collects the map of all members.
     pub async fn of_cluster(&self) -> ClusterMap {
         let (own, others) = tokio::join!(self.of_node(), self.peers.ask_all(&MapRequest));
-        ClusterMap::merge([(self.node.clone(), Ok(own))].into_iter().chain(others))
+        let mut map = ClusterMap::merge([(self.node.clone(), Ok(own))].into_iter().chain(others));
+        let snapshot = self.snapshots.borrow().clone();
+        for primary in snapshot.services.values() {
+            for canary in snapshot.sides(primary).skip(1) {
+                map.canaries.insert(canary.service.name.clone(), primary.service.name.clone());
+            }
+        }
+        map
     }
 
     /// Returns the latest findings.

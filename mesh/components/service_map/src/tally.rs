@@ -54,6 +54,8 @@ struct Taken {
     open: BTreeMap<u64, [u64; 3]>,
     /// The volume of those that have closed since, which the kernel counts once more.
     twice: [u64; 3],
+    /// The counters at the first reading, which may be those of an earlier agent.
+    inherited: Option<CallCounts>,
     name: Naming,
     changed: Option<Instant>,
 }
@@ -116,6 +118,7 @@ pub(super) struct Tally {
     rows: Rows,
     calls: BTreeMap<Call, Taken>,
     refusals: BTreeMap<(TaskId, Refused), (u64, Naming)>,
+    has_read: bool,
     pub direct_calls: DirectCalls,
 }
 
@@ -135,6 +138,11 @@ impl Tally {
                 || open.contains_key(call)
                 || !is_listed(call) && !taken.open.is_empty()
         });
+        if !std::mem::replace(&mut self.has_read, true) {
+            for (call, counts) in &reading.counted {
+                self.calls.entry(*call).or_default().inherited = Some(*counts);
+            }
+        }
         let mut idle = Vec::new();
         for call in reading.counted.keys().chain(open.keys()).collect::<BTreeSet<_>>() {
             let taken = self.calls.entry(*call).or_default();
@@ -160,6 +168,9 @@ impl Tally {
             let named = earlier.map_or_else(|| names.of_call(call), Named::Pair);
             if let Some(pair) = taken.name.decide(named, has_connected, (now, reading.now_ms)) {
                 let news = taken.advance(counts, sockets);
+                // The earlier agent knew this destination, which has ended since.
+                let is_over = counts == taken.inherited && !open.contains_key(call);
+                let pair = pair.filter(|pair| !is_over || pair.to != MapRow::UNKNOWN);
                 if let Some(pair) = pair.filter(|_| news != CallCounts::default()) {
                     self.rows.of(&pair, now).add(&pair, call.is_incoming, &news);
                     self.direct_calls.note(&pair, call.port, &news, &taken.counts, now);

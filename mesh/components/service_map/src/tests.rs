@@ -202,8 +202,8 @@ fn idle_counters_leave_the_kernel_and_stay_in_the_map() {
     assert!(node.kernel.counters.is_empty());
 }
 
-#[test]
-fn no_call_is_booked_to_the_next_holder_of_an_address() {
+/// Returns a node whose container is on Docker's bridge.
+fn on_bridge() -> Node {
     let mut node = Node::new(1, 0);
     let subnet = Subnet {
         scope: Scope::Node,
@@ -212,6 +212,22 @@ fn no_call_is_booked_to_the_next_holder_of_an_address() {
         is_ingress: false,
     };
     Arc::make_mut(&mut node.state.sandboxes)[0].network.subnets.push(subnet);
+    node
+}
+
+#[test]
+fn a_new_agent_does_not_show_earlier_calls_to_a_task_that_has_ended() {
+    let mut node = on_bridge();
+    node.call(0, 1);
+    node.calls();
+    node.call(0, 2);
+    node.calls();
+    assert_eq!(node.calls(), ["c0 (unknown) 2"]);
+}
+
+#[test]
+fn no_call_is_booked_to_the_next_holder_of_an_address() {
+    let mut node = on_bridge();
     node.give_address_to(Some("first"));
     node.call(0, 1);
     node.give_address_to(None);
