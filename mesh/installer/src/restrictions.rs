@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
-use portolan_api::{EntranceRow, ServiceRow};
+use portolan_api::{AddressRow, EntranceRow, ServiceRow};
 use portolan_command::client::Client;
 use portolan_docker::{DesiredState, LabelPolicy, Observed, observed::read_list, translate};
 use portolan_model::{PublishedPort, Restrictions, Service};
@@ -31,7 +31,7 @@ const MAX_PORTS: usize = 256;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeChanges {
-    /// Sentences about bans, containers and stack files.
+    /// Sentences about floating addresses, bans, containers and stack files.
     lines: Vec<String>,
     /// The ports of the Swarm's services that have no rule of Swarm's mesh, such as `*:80/tcp`.
     ports_without_mesh: BTreeSet<String>,
@@ -94,21 +94,33 @@ pub(super) async fn name_changes(
     Ok(())
 }
 
-/// Asks this node's agent for the changes that the Swarm does not know: those of bans, containers, stack files and Docker's rules.
+/// Asks this node's agent for the changes that the Swarm does not know: those of floating addresses, bans, containers, stack files and Docker's rules.
 pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChanges {
     let client = client.clone().with_timeout(AGENT_TIMEOUT);
-    let (entrances, services) = tokio::join!(
+    let (addresses, entrances, services) = tokio::join!(
+        client.get::<Vec<AddressRow>>("/v1/addresses"),
         client.get::<Vec<EntranceRow>>("/v1/entrances"),
         client.get::<Vec<ServiceRow>>("/v1/services")
     );
     let (Ok(entrances), Ok(services)) = (entrances, services) else {
-        let line = "the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer";
+        let line = "the floating addresses, and the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer";
         return NodeChanges { lines: vec![line.to_owned()], ..NodeChanges::default() };
     };
     let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
     let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
     let has = |row: &EntranceRow, name| row.restrictions.iter().any(|it| it.name == name);
-    let mut lines = BTreeSet::new();
+    let mut lines: BTreeSet<String> = match addresses {
+        Ok(rows) => rows
+            .iter()
+            .map(|row| {
+                format!(
+                    "address {}: no node answers at this floating address any more",
+                    row.address
+                )
+            })
+            .collect(),
+        Err(_) => ["any floating addresses end; the agent does not list them".to_owned()].into(),
+    };
     for row in &entrances {
         if has(row, "bans") {
             lines.insert("all bans and block lists end".to_owned());
@@ -258,6 +270,12 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
                 continue;
             };
             lines.push(format!("service {}: {port} {change}", service.name));
+        }
+        if let Some(canary) = &service.canary {
+            lines.push(format!(
+                "service {}: it stops being a canary of {}",
+                service.name, canary.of
+            ));
         }
         if service.rules.as_ref().is_some_and(|rules| !rules.audit) {
             lines.push(format!("service {}: its rules end, so all calls pass", service.name));

@@ -306,7 +306,7 @@ impl World {
             WorldKind::Namespaces => {
                 (0..NODES).rev().try_for_each(|node| self.leave_clean(state, node))
             }
-            WorldKind::Swarm => self.uninstall_swarm(),
+            WorldKind::Swarm => self.uninstall_swarm(state),
         }
     }
 

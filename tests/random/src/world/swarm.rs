@@ -341,8 +341,16 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn uninstall_swarm(&self) -> Result<()> {
-        installation::sh(self.cluster.engine(0)?, "$PORTOLAN swarm uninstall")?;
+    pub(super) fn uninstall_swarm(&self, state: &State) -> Result<()> {
+        let printed = installation::sh(self.cluster.engine(0)?, "$PORTOLAN swarm uninstall 2>&1")?;
+        ensure!(
+            printed.contains("this floating address") == state.floating().is_some(),
+            "{printed}"
+        );
+        ensure!(
+            state.canary_share(Name::Web).is_none() || printed.contains("a canary of web"),
+            "{printed}"
+        );
         (0..NODES).try_for_each(|node| installation::is_clean(self.cluster.engine(node)?))
     }
 }
