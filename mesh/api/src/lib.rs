@@ -343,7 +343,7 @@ pub struct ServiceRow {
     /// ` (host, by Docker)` if Docker itself serves them. A worker of the Swarm asks a manager for
     /// the latter.
     pub ports: Vec<String>,
-    /// True if IPv6 clients should reach its tasks at the tasks' own IPv6 addresses.
+    /// True if IPv6 clients should reach its tasks at the tasks' own IPv6 addresses, by its option or by `ipv6_clients`.
     pub ipv6: bool,
     /// The number of tasks that take new flows.
     pub healthy: usize,

@@ -109,16 +109,19 @@ impl Facts {
     /// Returns all services, sorted by name.
     pub(crate) fn services(&self) -> Vec<ServiceRow> {
         let mut unserved = self.forwarding().unserved();
+        let with_ipv6 = self.forwarding().services_with_ipv6();
         let views = self.cx.snapshot.services.iter();
         let mut rows: Vec<ServiceRow> = views
-            .map(|(id, view)| self.service(view, unserved.remove(id).unwrap_or_default()))
+            .map(|(id, view)| {
+                self.service(view, unserved.remove(id).unwrap_or_default(), with_ipv6.contains(id))
+            })
             .chain(self.unserved_services())
             .collect();
         rows.sort_by_cached_key(|row| natural_key(&row.name));
         rows
     }
 
-    fn service(&self, view: &ServiceView, unserved: Vec<String>) -> ServiceRow {
+    fn service(&self, view: &ServiceView, unserved: Vec<String>, has_ipv6: bool) -> ServiceRow {
         let service = &view.service;
         let vips = service.networks.iter().filter_map(|n| Some((n.name.to_string(), n.vip?)));
         let ports = view.ports.iter().map(|port| match port.mode {
@@ -137,7 +140,7 @@ impl Facts {
             },
             vips: vips.chain(self.docker_vips(view)).collect(),
             ports: ports.collect(),
-            ipv6: service.ipv6,
+            ipv6: service.ipv6 || has_ipv6,
             healthy: self.count(view, TaskState::Healthy),
             tasks: view.tasks.len(),
             wanted: self.wanted_tasks(view),

@@ -71,6 +71,8 @@ fn wait_for_proxy(cluster: &Cluster) -> Result<()> {
                 rows(&status["ports"]).any(|it| it["active"] == 2 && it["ipv6"] == "ebpf"),
                 "{status:#}"
             );
+            let services = ask(cluster.engine(node)?, "services")?;
+            ensure!(rows(&services).any(|service| service["ipv6"] == true), "{services:#}");
             Ok(Some(()))
         })
     })

@@ -1,14 +1,23 @@
 //! The plane that serves the IPv6 clients of a port, and the reason.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use base::service_problem;
 use portolan_api::{Code, Problem};
+use portolan_model::ServiceId;
 use portolan_plane::{Backend, BackendState, FrontendAddress, FrontendSpec, PlaneKind};
 
 use super::Report;
 
 impl Report<'_> {
+    /// Returns the services with a port whose IPv6 clients this node's fast path carries.
+    pub fn services_with_ipv6(&self) -> BTreeSet<ServiceId> {
+        let fast_path = Some(PlaneKind::Ebpf.to_string());
+        let frontends = self.status.planes.iter().flat_map(|planes| planes.frontends.values());
+        let carried = frontends.filter(|status| self.port(&status.spec).ipv6 == fast_path);
+        carried.map(|status| status.spec.service.clone()).collect()
+    }
+
     /// Returns the plane that serves new flows of IPv6 clients, or `None` if the port takes none.
     /// `plane` serves the port's other clients. The second value is the reason why the relay serves
     /// IPv6 clients although the service wants the fast path.
