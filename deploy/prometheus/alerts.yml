@@ -30,13 +30,13 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} nodes report the error {{ $labels.code }}; `portolan problems` shows the remedy"
+          summary: "The error {{ $labels.code }} is reported by {{ $value }} of the nodes; `portolan problems` shows the remedy"
       - alert: PortolanWarning
         expr: count by (job, code) (portolan_node_findings{severity="warning"})
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: "{{ $value }} nodes report the warning {{ $labels.code }}; `portolan problems` shows the remedy"
+          summary: "The warning {{ $labels.code }} is reported by {{ $value }} of the nodes; `portolan problems` shows the remedy"
       # Start the node's agent, or run `portolan problems`, which says what the other nodes see of it.
       - alert: PortolanMemberDown
         expr: >-

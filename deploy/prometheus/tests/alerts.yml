@@ -105,7 +105,7 @@ tests:
         alertname: PortolanError
         exp_alerts:
           - exp_labels: {severity: warning, job: portolan, code: port_not_served}
-            exp_annotations: {summary: "2 nodes report the error port_not_served; `portolan problems` shows the remedy"}
+            exp_annotations: {summary: "The error port_not_served is reported by 2 of the nodes; `portolan problems` shows the remedy"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 50m

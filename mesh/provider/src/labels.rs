@@ -167,11 +167,14 @@ fn read_options(at: &At<'_>, service: &mut Service) {
             field.error("unknown label", instead(field.name, &known, "use"));
             // A typo in the name of a restriction must not open the service. Beside the real label, it must not widen that.
             let meant = restrictions::key_like(field.name, &field.value);
-            if let Some(key) = meant.filter(|key| !given.contains(key)) {
+            let meant = meant.filter(|key| !given.contains(key));
+            if let Some(key) = meant {
                 field.value.add_effect(&format!("so it counts as {LABEL_PREFIX}{key}"));
                 restrictions::read(key, &field.value, service);
             }
             if let Some(side) = rules::side_like(field.name) {
+                let lead = if meant.is_some() { "and" } else { "so it counts" };
+                field.value.add_effect(&format!("{lead} as {LABEL_PREFIX}{}", side.key()));
                 rules::read(&field.value, side, service);
             }
         }

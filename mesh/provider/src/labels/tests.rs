@@ -262,7 +262,7 @@ fn a_wrong_rule_is_named_and_opens_nothing() {
         ("portolan.from", &long, 52, "more than 512 characters"),
         ("portolan.from.api", "80", 0, "write a string"),
         ("portolan.form", "api", 1, "did you mean from?"),
-        ("portolan.FROM", "api", 1, "unknown label"),
+        ("portolan.FROM", "api", 1, "unknown label, so it counts as portolan.from"),
         ("portolan.allow-from", "api", 1, "unknown label"),
     ] {
         let labels = [(name, text), ("portolan.policy", "audti")];
