@@ -247,6 +247,13 @@ impl State {
             && listening.iter().any(|id| self.tasks[id].is_ipv4_only);
         if route.ip == Ip::V6 && breaks_promise {
             outcomes = outcomes.or(Outcomes::any_of(listening, manual::IPV6));
+        } else if breaks_promise && listening.len() > 1 {
+            // All clients avoid a task that has refused one, however near it is.
+            let others = self.with_share(name, listening).into_iter();
+            for id in others {
+                outcomes.served.entry(Server::Task(id)).or_insert_with(|| sight(id));
+            }
+            outcomes.exception = Some(manual::IPV6);
         }
         if self.nodes[node].firewall.contains(&Firewall::DefaultDrop)
             && !matches!(route.client, Client::Host(_))
@@ -296,7 +303,9 @@ impl State {
         let mut tasks = self.with_share(name, active).into_iter();
         let has_address = |id: TaskId| !self.needs_relay(id);
         match self.services[&name].get("ipv6") {
-            Some(Setting::Ipv6(is_wanted)) => is_wanted && tasks.all(has_address),
+            Some(Setting::Ipv6(is_wanted)) => {
+                is_wanted && tasks.all(|id| !self.tasks[&id].is_external)
+            }
             _ => {
                 self.setup.ipv6_auto
                     && tasks.all(|id| {

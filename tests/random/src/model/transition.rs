@@ -225,7 +225,7 @@ impl Transition<'_> {
             let stays_fast = flow.is_fast
                 && self.before.outcomes(route).is_fast()
                 && self.after.outcomes(route).is_fast();
-            if stays_fast && !is_udp {
+            if stays_fast && !is_udp && !has(Setting::HostMode) {
                 Fate::Survives
             } else {
                 Fate::MayEnd(manual::FLOATING_FLOWS)
