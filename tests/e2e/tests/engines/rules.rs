@@ -23,6 +23,9 @@ services:
     deploy: {update_config: {order: start-first, monitor: 1s}, placement: {constraints: [node.hostname==n2]}}
   cache:
     image: redis:7
+    # After SIGTERM, Redis would end before the agents learn of the signal. It ignores this one.
+    stop_signal: SIGHUP
+    stop_grace_period: 2s
     networks: [proxy]
     deploy: {update_config: {order: start-first, monitor: 1s}, placement: {constraints: [node.hostname==n1]}}
 ";
@@ -182,8 +185,11 @@ fn two_stacks_share_a_network() -> Result<()> {
     // Neither an update of either side nor a new agent refuses an allowed caller.
     let mut cluster = cluster;
     let clients = Load::start(&cluster.client, &page, LoadOptions::per_second(20))?;
-    for name in ["shop_api", "shop_cache"] {
+    for (node, name) in [(1, "shop_api"), (0, "shop_cache")] {
         cluster.docker(0, &format!("service update -q --no-resolve-image --force {name}"))?;
+        // The command may return before the old task has ended, and a killed agent could not report that end.
+        container(&cluster, node, name)?;
+        cluster.wait_healthy_everywhere(name, 1)?;
     }
     for node in 0..2 {
         cluster.kill_agent(node)?;
