@@ -16,9 +16,13 @@ This page has the usage and the options of every command. `make docs` generates 
 /// Returns the sections of a command and of those below it. A command that only groups others gets none of its own.
 fn sections(command: &Command, depth: usize) -> String {
     let is_group = depth > 0 && command.is_subcommand_required_set();
-    let own = if is_group { String::new() } else { section(command, depth) };
-    let below = command.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
-    below.fold(own, |text, it| text + &sections(it, depth + 1))
+    let mut text = if is_group { String::new() } else { section(command, depth) };
+    for subcommand in command.get_subcommands() {
+        if !subcommand.is_hide_set() && subcommand.get_name() != "help" {
+            text += &sections(subcommand, depth + 1);
+        }
+    }
+    text
 }
 
 /// Returns the help of one command, without its examples and the options that most commands have.

@@ -133,8 +133,9 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     let (mut shown, served): (Vec<_>, Vec<_>) =
         ports.iter().partition(|port| port.problem.is_some());
     shown.extend(served);
+    shown.truncate(SHOWN);
     let mut table = Table::new(["PORT", "SERVICE", "TASKS", "DRAINING", "SERVED BY", "PROBLEM"]);
-    for port in shown.iter().take(SHOWN) {
+    for port in &shown {
         table.row([
             port.frontend.clone(),
             port.service.clone(),
@@ -148,11 +149,11 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     if ports.len() > SHOWN {
         let _ = writeln!(text, "and {} more: portolan services", ports.len() - SHOWN);
     }
-    plane_reasons(text, ports);
+    plane_reasons(text, &shown);
 }
 
 /// Lists the reasons for the ports' planes, each once. In a cell, one of them would make all rows too wide for a terminal.
-fn plane_reasons(text: &mut String, ports: &[PortRow]) {
+fn plane_reasons(text: &mut String, ports: &[&PortRow]) {
     let mut by_reason = BTreeMap::<String, Vec<&str>>::new();
     for port in ports {
         if port.plane_reason.is_some() || port.ipv6_reason.is_some() {

@@ -228,14 +228,18 @@ impl Snapshot {
     fn expects_task(&self, view: &ServiceView) -> bool {
         let is_of_engine = view.service.is_of_swarm() || view.service.is_of_labels();
         // The ports that Docker serves go on answering on a drained node.
-        let has_frontends = !view.ports.is_empty() || !view.service.networks.is_empty();
         is_of_engine && !view.ports.is_empty() && !view.declared_by.is_empty()
             || self.tasks_behind(view).next().is_some()
-            || has_frontends && self.nodes_of_drained_tasks(view).next().is_some()
+            || view.has_frontends() && self.nodes_of_drained_tasks(view).next().is_some()
     }
 }
 
 impl ServiceView {
+    /// Returns false if only Docker's own names and ports lead to the service.
+    pub fn has_frontends(&self) -> bool {
+        !self.ports.is_empty() || !self.service.networks.is_empty()
+    }
+
     /// Returns the port of a task to which one number of a published port leads.
     pub fn target_in(&self, task: &TaskView, port: &PublishedPort, number: u16) -> u16 {
         let own = self.service.port_in(task.task.labels.as_ref(), port);

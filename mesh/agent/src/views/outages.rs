@@ -24,11 +24,10 @@ impl Facts {
     /// Returns true if a service is down, or if the Swarm keeps none of its tasks running and no canary stands in.
     pub(crate) fn is_down(&self, view: &ServiceView) -> bool {
         let snapshot = &self.cx.snapshot;
-        // Docker forgets the name of a service without tasks, and leads none of its own ports to a canary.
-        let has_frontends = !view.ports.is_empty() || !view.service.networks.is_empty();
         let lasts = |side: &ServiceView| !self.cannot_run(side) && self.has_own_task(side);
+        // Docker forgets the name of a service without tasks, and leads none of its own ports to a canary.
         snapshot.service_state(view).is_down()
-            || !has_frontends && self.cannot_run(view)
+            || !view.has_frontends() && self.cannot_run(view)
             || snapshot.sides(view).any(|side| self.cannot_run(side))
                 && !snapshot.sides(view).any(lasts)
     }
