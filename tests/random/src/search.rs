@@ -158,6 +158,11 @@ impl Search {
             format!("{failing}\n{failure}\n\n{}", failure.details),
         )?;
 
+        if self.machine.has_modules {
+            // The files of a virtual machine end with it.
+            println!("{}", failure.details);
+        }
+
         let fails_alike = |candidate: &Trace| {
             run(candidate, &self.judge, false)
                 .failure

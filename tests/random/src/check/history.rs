@@ -28,6 +28,9 @@ pub(crate) struct History {
     outages: usize,
     /// The outages that all agents have seen from their beginning.
     ongoing: BTreeMap<Name, Outage>,
+    /// The number of clients that have come to an updated service until the step had settled. Its new task may get connections
+    /// only after the agents have agreed, so the first rounds can be held too.
+    clients_of_update: u64,
     has_tampered: bool,
 }
 
@@ -99,6 +102,9 @@ impl History {
             .into_iter()
             .filter(|name| before.has_serving_task(*name) && !after.has_serving_task(*name));
         self.outages += usize::from(lost.clone().count() > 0 || matches!(step, Step::Update(_)));
+        if let Step::Update(name) = *step {
+            self.clients_of_update = count_admitted(scene, prober, name);
+        }
         for name in lost.filter(|name| {
             step.task().is_some()
                 && is_counted(after, *name)
@@ -141,10 +147,11 @@ impl History {
             && is_counted(after, name)
         {
             let targets = watch.patient.iter().map(|(id, _)| prober.get(*id).route.target);
-            let clients = targets
+            let patient = targets
                 .filter(|target| matches!(target, Target::Port(other, _) if *other == name))
-                .count() as u64;
-            if clients > 20 {
+                .count();
+            if patient > 20 {
+                let clients = self.clients_of_update;
                 let due = format!("has served all its {clients} clients");
                 require_counts(scene, Check::OutageCounts, name, since, &due, |counts| {
                     (1..=clients).contains(&counts.held)
@@ -155,11 +162,7 @@ impl History {
             }
         }
         for (name, mut outage) in std::mem::take(&mut self.ongoing) {
-            let admitted = prober.all().filter(|probe| {
-                matches!(probe.route.target, Target::Port(other, _) if other == name)
-                    && scene.after.get(&probe.route).is_some_and(|allowed| allowed.bars.is_empty())
-            });
-            outage.clients += admitted.count() as u64;
+            outage.clients += count_admitted(scene, prober, name);
             if matches!(step, Step::StartTask(..)) && after.has_serving_task(name) {
                 require_counts(
                     scene,
@@ -178,6 +181,15 @@ impl History {
         }
         Ok(())
     }
+}
+
+/// Returns the number of clients that the ports of a service have let in during this step.
+fn count_admitted(scene: Scene, prober: &Prober, name: Name) -> u64 {
+    let admitted = prober.all().filter(|probe| {
+        matches!(probe.route.target, Target::Port(other, _) if other == name)
+            && scene.after.get(&probe.route).is_some_and(|allowed| allowed.bars.is_empty())
+    });
+    admitted.count() as u64
 }
 
 /// Returns true if an outage of a service is its own, and the agents receive all its clients (`docs/operate.md#history`).
