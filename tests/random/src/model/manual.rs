@@ -31,6 +31,7 @@ headings! {
     RELAYED = "limits.md#what-goes-through-the-relay",
     REQUIRED = "clients.md#require-the-clients-address",
     RESTRICTION_GAPS = "limits.md#where-restrictions-apply",
+    RULE_GAPS = "security.md#what-rules-do-not-stop",
     RULES = "limits.md#network-policy",
     TASK_CHANGES = "limits.md#tasks-that-end-or-change",
 }
