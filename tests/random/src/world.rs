@@ -341,7 +341,7 @@ impl World {
     pub(crate) fn describe(&mut self, state: &State) -> String {
         let mut parts = Vec::from_iter(state.is_swarm().then(|| self.cluster.docker_state()));
         for node in state.nodes_with_agent() {
-            for command in ["status", "tasks", "addresses"] {
+            for command in ["status", "tasks", "addresses", "events"] {
                 parts.push(match self.try_cli(node, command) {
                     Ok(output) => output.stdout + &output.stderr,
                     Err(error) => format!("{error:#}"),

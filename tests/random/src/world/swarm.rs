@@ -90,11 +90,11 @@ impl World {
                 if !after.tasks.contains_key(&id) {
                     self.wait_containers(after)?;
                 }
-                self.manage(&format!(
-                    "service scale -d {}={}",
-                    id.service(),
-                    after.services[&id.service()].wanted
-                ))?;
+                // A needless update could strand the pending task, and its renewal would end a hold.
+                let [old, new] = [before, after].map(|state| state.services[&id.service()].wanted);
+                if old != new {
+                    self.manage(&format!("service scale -d {}={new}", id.service()))?;
+                }
             }
             Step::KillTask(id) => {
                 let old = ended(id)?.context("no container")?;
@@ -151,7 +151,7 @@ impl World {
         self.wait_containers(after)
     }
 
-    /// Replaces the pending tasks of a service if they get no node although there is one. Docker 20.10 may never schedule a
+    /// Replaces the pending tasks of a service if they get no node although there is one. Docker may never schedule a
     /// task whose service was updated while it waited.
     fn renew_pending_tasks(&self, state: &State, name: Name) -> Result<()> {
         let due = state.running().filter(|(id, _)| id.service() == name).count();
