@@ -64,7 +64,10 @@ impl Scene<'_> {
 
     /// Repeats a check until it passes. The deadline is generous, because this test judges no speed.
     fn eventually(&self, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-        let is_slow = self.change.after.is_swarm() || *self.change.step == Step::Rest;
+        // A virtual machine stretches all deadlines already, and each of its seconds costs the host ten.
+        let state = self.change.after;
+        let is_slow =
+            state.is_swarm() && !state.setup.has_modules || *self.change.step == Step::Rest;
         let deadline = Duration::from_secs(if is_slow { 100 } else { 30 });
         wait_until(deadline, "the cluster agrees with the model", || check().map(Some))
     }

@@ -106,7 +106,7 @@ impl Search {
 
     /// Runs all traces, also after a failure. Returns the names of those that have failed.
     fn run_all(&self, traces: Vec<(String, Trace)>, replays: usize) -> Result<Vec<String>> {
-        let is_verbose = traces.len() == 1;
+        let is_verbose = traces.len() == 1 || self.jobs == 1;
         let queue = Mutex::new(traces.into_iter());
         let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
         let work = || -> Result<(Coverage, Vec<String>)> {

@@ -37,13 +37,16 @@ pub(crate) struct Watch {
     guarded_nearby: Vec<Route>,
     open: Vec<Route>,
     held: Vec<Route>,
+    interval: Duration,
     /// The clients that have to be served, each with its check.
     pub patient: Vec<(ProbeId, Check)>,
 }
 
 impl Watch {
     pub(crate) fn new(change: Transition, before: &Expectations, after: &Expectations) -> Self {
-        let mut watch = Self::default();
+        // In a virtual machine, the usual rate would take half of the CPU.
+        let interval = INTERVAL * if change.after.setup.has_modules { 4 } else { 1 };
+        let mut watch = Self { interval, ..Self::default() };
         for (&route, new) in after {
             let old = before.get(&route);
             if is_closed(change, route, old, new)
@@ -104,7 +107,7 @@ impl Watch {
             if let Some(route) = pick(&self.open) {
                 self.patient.extend(prober.launch(places, route)?.map(|id| (id, Check::StaysOpen)));
             }
-            prober.drive(INTERVAL * (1 + start.elapsed().as_secs() as u32 / 2).min(20))?;
+            prober.drive(self.interval * (1 + start.elapsed().as_secs() as u32 / 2).min(20))?;
             while let Some(id) =
                 impatient.pop_front_if(|id| prober.get(*id).launched.elapsed() > FORBIDDEN_TIMEOUT)
             {

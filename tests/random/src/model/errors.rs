@@ -1,6 +1,7 @@
 //! The errors that a cluster has to report, and those that it may.
 
 use super::{
+    Absence,
     route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
     state::{Firewall, Group, NODES, State},
@@ -13,6 +14,8 @@ use super::{
 pub(crate) enum Cause {
     /// A node has no agent.
     AgentAway,
+    /// Docker's networks are encrypted, except to a drained node (`docs/limits.md#encryption-without-an-agent`).
+    DrainedInClearText,
     /// Some clients of this service get no task.
     Outage(Name),
     /// This service asks for something that the cluster cannot give it.
@@ -65,6 +68,7 @@ impl Cause {
                 ],
                 Some(name),
             ),
+            Self::DrainedInClearText => (&["docker_pair_in_clear_text"], None),
             Self::HiddenClients(name) => (&["client_address_unavailable"], Some(name)),
             Self::ClosedRelay => (&["port_not_served", "port_test_fails"], None),
             Self::HostPortAtAddress => (&["address_failed"], None),
@@ -120,6 +124,11 @@ impl State {
         let mut causes = Vec::new();
         let mut add = |cause, applies: bool| causes.extend(applies.then_some(cause));
         add(Cause::AgentAway, self.away.is_some());
+        add(
+            Cause::DrainedInClearText,
+            self.is_encrypted
+                && (0..NODES).any(|node| self.absence(node) == Some(Absence::DockerDrained)),
+        );
         add(
             Cause::ClosedRelay,
             self.nodes.iter().any(|node| node.firewall.contains(&Firewall::DefaultDrop)),

@@ -304,7 +304,7 @@ impl State {
         let has_address = |id: TaskId| !self.needs_relay(id);
         match self.services[&name].get("ipv6") {
             Some(Setting::Ipv6(is_wanted)) => {
-                is_wanted && tasks.all(|id| !self.tasks[&id].is_external)
+                is_wanted && tasks.all(|id| self.tasks[&id].is_mute || !self.tasks[&id].is_external)
             }
             _ => {
                 self.setup.ipv6_auto
