@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{Code, Problem};
-use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, Snapshot};
+use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, NodeState, Snapshot};
 
 use super::{Report, is_public};
 
@@ -71,7 +71,7 @@ impl Report<'_> {
         if self.cx.snapshot.own_docker_part().phase < DockerPhase::Sending {
             let own = self.cx.snapshot.node(&me).filter(|_| !remotes.is_empty());
             return own
-                .map(|own| problem("all other nodes", self.why_plain(&me, own)))
+                .map(|own| problem("all other nodes", why_plain(&self.cx.snapshot, &me, own)))
                 .into_iter()
                 .collect();
         }
@@ -83,7 +83,7 @@ impl Report<'_> {
                 node.underlay == *address || peers.get(id).is_some_and(|(own, _)| own == address)
             });
             if let Some((id, node)) = member {
-                return problem(&node.name, self.why_plain(id, node));
+                return problem(&node.name, why_plain(&self.cx.snapshot, id, node));
             }
             let mut listed = self.cx.known().into_iter().flat_map(|known| &known.observed.nodes);
             let name = listed.find(|node| node.ready && node.address == Some(*address));
@@ -92,20 +92,6 @@ impl Report<'_> {
             problem(&name, ("that node has no agent in this cluster", "start one there"))
         });
         plain.collect()
-    }
-
-    /// Returns the cause and the remedy.
-    fn why_plain(&self, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
-        if self.cx.snapshot.away.contains_key(id) {
-            return (
-                "that node is drained, or its agent has ended",
-                "activate the node, or start its agent",
-            );
-        }
-        node.docker_part().and_then(|part| unfit(part.unfit?)).unwrap_or((
-            "the switch has not finished, as when the tunnel to some node does not answer",
-            "`portolan encryption` on both nodes shows the tunnel",
-        ))
     }
 
     /// Describes the nodes that one end expects in the tunnel, and the other does not reach there.
@@ -135,6 +121,22 @@ impl Report<'_> {
             Some(Problem::new(Code::DockerPairCutOff, "encryption", observed).remedy(remedy))
         })
     }
+}
+
+/// Returns the reason why a node is in clear text, and the remedy.
+fn why_plain(snapshot: &Snapshot, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
+    // An agent announces clear text while it is still a member, and the history keeps the first reason.
+    if snapshot.away.contains_key(id) || snapshot.is_drained(id) || node.state == NodeState::Leaving
+    {
+        return (
+            "that node is drained, or its agent has ended",
+            "activate the node, or start its agent",
+        );
+    }
+    node.docker_part().and_then(|part| unfit(part.unfit?)).unwrap_or((
+        "the switch has not finished, as when the tunnel to some node does not answer",
+        "`portolan encryption` on both nodes shows the tunnel",
+    ))
 }
 
 /// Returns the cause and the remedy, or `None` for a node that has nothing to encrypt.
@@ -169,4 +171,26 @@ pub(crate) fn unfit_nodes(snapshot: &Snapshot, is_complete: bool) -> Vec<String>
         lines.push("no node is in a Docker Swarm; leave out --docker".to_owned());
     }
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_model::Placement;
+
+    use super::*;
+
+    #[test]
+    fn the_tunnel_is_not_blamed_for_a_member_whose_agent_is_ending() {
+        let mut snapshot = Snapshot::clone(&portolan_fixtures::context().snapshot);
+        let id = NodeId::of_name("n2");
+        let node = Node::clone(&snapshot.nodes[&id]);
+        assert!(why_plain(&snapshot, &id, &node).0.contains("tunnel"));
+
+        let leaving = Node { state: NodeState::Leaving, ..node.clone() };
+        assert!(why_plain(&snapshot, &id, &leaving).0.contains("its agent has ended"));
+
+        let placement = Placement { node: node.name.clone(), zone: None, is_drained: true };
+        snapshot.placements.insert(id, placement.into());
+        assert!(why_plain(&snapshot, &id, &node).0.contains("is drained"));
+    }
 }
