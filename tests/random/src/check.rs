@@ -64,7 +64,7 @@ impl Scene<'_> {
 
     /// Repeats a check until it passes. The deadline is generous, because this test judges no speed.
     fn eventually(&self, mut check: impl FnMut() -> Result<()>) -> Result<()> {
-        // A virtual machine stretches all deadlines already, and each of its seconds costs the host ten.
+        // In a virtual machine, `PORTOLAN_TEST_SLOWNESS` stretches all deadlines already.
         let state = self.change.after;
         let is_slow =
             state.is_swarm() && !state.setup.has_modules || *self.change.step == Step::Rest;

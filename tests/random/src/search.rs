@@ -160,7 +160,11 @@ impl Search {
 
         if self.machine.has_modules {
             // The files of a virtual machine end with it.
-            println!("{}", failure.details);
+            println!("{}\n{name}: its trace is:\n{failing}", failure.details);
+            println!(
+                "Save it in the checkout, and replay it with: make test-kernels KERNELS=model MODEL_TRACE=FILE"
+            );
+            return Ok(());
         }
 
         let fails_alike = |candidate: &Trace| {

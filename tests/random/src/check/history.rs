@@ -8,9 +8,10 @@ use portolan_e2e::rows;
 use super::{Scene, watch::Watch};
 use crate::{
     model::{
-        Cause, Damage, Effect, Name, Setting, State, Step, Table, Target, Transition, Unserved,
+        Cause, Damage, Effect, Name, Protocol, Setting, State, Step, Table, Target, Transition,
+        Unserved,
     },
-    probe::Prober,
+    probe::{Probe, Prober},
     violation::{Check, Subject},
 };
 
@@ -28,8 +29,8 @@ pub(crate) struct History {
     outages: usize,
     /// The outages that all agents have seen from their beginning.
     ongoing: BTreeMap<Name, Outage>,
-    /// The number of clients that have come to an updated service until the step had settled. Its new task may get connections
-    /// only after the agents have agreed, so the first rounds can be held too.
+    /// The number of TCP clients that have come to an updated service until the step had settled. Its new task may get connections
+    /// only after the agents have agreed, so the clients of `settle` can be held too.
     clients_of_update: u64,
     has_tampered: bool,
 }
@@ -103,7 +104,9 @@ impl History {
             .filter(|name| before.has_serving_task(*name) && !after.has_serving_task(*name));
         self.outages += usize::from(lost.clone().count() > 0 || matches!(step, Step::Update(_)));
         if let Step::Update(name) = *step {
-            self.clients_of_update = count_admitted(scene, prober, name);
+            let tcp =
+                admitted(scene, prober, name).filter(|probe| probe.route.protocol == Protocol::Tcp);
+            self.clients_of_update = tcp.count() as u64;
         }
         for name in lost.filter(|name| {
             step.task().is_some()
@@ -152,7 +155,7 @@ impl History {
                 .count();
             if patient > 20 {
                 let clients = self.clients_of_update;
-                let due = format!("has served all its {clients} clients");
+                let due = format!("had {clients} clients, and should have failed none");
                 require_counts(scene, Check::OutageCounts, name, since, &due, |counts| {
                     (1..=clients).contains(&counts.held)
                 })?;
@@ -162,7 +165,7 @@ impl History {
             }
         }
         for (name, mut outage) in std::mem::take(&mut self.ongoing) {
-            outage.clients += count_admitted(scene, prober, name);
+            outage.clients += admitted(scene, prober, name).count() as u64;
             if matches!(step, Step::StartTask(..)) && after.has_serving_task(name) {
                 require_counts(
                     scene,
@@ -183,13 +186,12 @@ impl History {
     }
 }
 
-/// Returns the number of clients that the ports of a service have let in during this step.
-fn count_admitted(scene: Scene, prober: &Prober, name: Name) -> u64 {
-    let admitted = prober.all().filter(|probe| {
+/// Returns the clients that the ports of a service have let in during this step.
+fn admitted<'a>(scene: Scene, prober: &'a Prober, name: Name) -> impl Iterator<Item = &'a Probe> {
+    prober.all().filter(move |probe| {
         matches!(probe.route.target, Target::Port(other, _) if other == name)
             && scene.after.get(&probe.route).is_some_and(|allowed| allowed.bars.is_empty())
-    });
-    admitted.count() as u64
+    })
 }
 
 /// Returns true if an outage of a service is its own, and the agents receive all its clients (`docs/operate.md#history`).

@@ -60,8 +60,13 @@ impl Causes {
                 && error["subject"] == "service plain"
                 && (0..NODES)
                     .any(|node| scene.change.after.absence(node) == Some(Absence::DockerStopped));
+            let observed = error["observed"].as_str().unwrap_or_default();
+            let names_node = |node: usize| observed.contains(&format!(" n{}", node + 1));
             let has_cause = is_stopped_container
-                || self.0.keys().any(|cause| cause.justifies(code, |name| concerns(error, name)));
+                || self
+                    .0
+                    .keys()
+                    .any(|cause| cause.justifies(code, |name| concerns(error, name), names_node));
             let text = || format!("has no cause: {}: {}", error["subject"], error["observed"]);
             scene.require(
                 Check::NoFalseError,

@@ -14,8 +14,8 @@ use super::{
 pub(crate) enum Cause {
     /// A node has no agent.
     AgentAway,
-    /// Docker's networks are encrypted, except to a drained node (`docs/limits.md#encryption-without-an-agent`).
-    DrainedInClearText,
+    /// Docker's networks are encrypted, except to this drained node (`docs/limits.md#encryption-without-an-agent`).
+    DrainedInClearText(usize),
     /// Some clients of this service get no task.
     Outage(Name),
     /// This service asks for something that the cluster cannot give it.
@@ -32,7 +32,12 @@ pub(crate) enum Cause {
 
 impl Cause {
     /// Returns true if the fact justifies an error with this code. `concerns` says if the error is about a service.
-    pub(crate) fn justifies(self, code: &str, concerns: impl Fn(Name) -> bool) -> bool {
+    pub(crate) fn justifies(
+        self,
+        code: &str,
+        concerns: impl Fn(Name) -> bool,
+        names_node: impl Fn(usize) -> bool,
+    ) -> bool {
         let (codes, service): (&[&str], _) = match self {
             Self::AgentAway => (
                 &[
@@ -68,7 +73,9 @@ impl Cause {
                 ],
                 Some(name),
             ),
-            Self::DrainedInClearText => (&["docker_pair_in_clear_text"], None),
+            Self::DrainedInClearText(node) => {
+                return code == "docker_pair_in_clear_text" && names_node(node);
+            }
             Self::HiddenClients(name) => (&["client_address_unavailable"], Some(name)),
             Self::ClosedRelay => (&["port_not_served", "port_test_fails"], None),
             Self::HostPortAtAddress => (&["address_failed"], None),
@@ -124,11 +131,10 @@ impl State {
         let mut causes = Vec::new();
         let mut add = |cause, applies: bool| causes.extend(applies.then_some(cause));
         add(Cause::AgentAway, self.away.is_some());
-        add(
-            Cause::DrainedInClearText,
-            self.is_encrypted
-                && (0..NODES).any(|node| self.absence(node) == Some(Absence::DockerDrained)),
-        );
+        for node in 0..NODES {
+            let is_drained = self.absence(node) == Some(Absence::DockerDrained);
+            add(Cause::DrainedInClearText(node), self.is_encrypted && is_drained);
+        }
         add(
             Cause::ClosedRelay,
             self.nodes.iter().any(|node| node.firewall.contains(&Firewall::DefaultDrop)),

@@ -60,7 +60,7 @@ impl Transition<'_> {
             // Docker starts a container before the agent can give it a filter.
             Step::StartTask(..) | Step::Update(_) | Step::KillTask(_)
                 if self.after.is_swarm()
-                    && self.is_call_to_step(route)
+                    && self.may_call_new_task(route)
                     && self.after.outcomes(route).bars == [Bar::From].into() =>
             {
                 Some(manual::RULE_GAPS)
@@ -91,13 +91,23 @@ impl Transition<'_> {
     /// Returns true if a call comes from or goes to the service that the step changes.
     pub(crate) fn is_call_of_step(&self, route: Route) -> bool {
         let is_caller = |name| matches!(route.client, Client::Task(id) if id.service() == name);
-        self.is_call_to_step(route) || route.is_call() && self.step.service().is_some_and(is_caller)
+        let is_callee =
+            |name| route.service().is_some_and(|called| self.after.is_side_of(name, called));
+        route.is_call()
+            && self.step.service().is_some_and(|name| is_caller(name) || is_callee(name))
     }
 
-    /// Returns true if a call goes to the service that the step changes.
-    fn is_call_to_step(&self, route: Route) -> bool {
-        let ends = self.step.service().zip(route.service());
-        route.is_call() && ends.is_some_and(|(name, called)| self.after.is_side_of(name, called))
+    /// Returns true if a call may go to the task that the step starts or replaces.
+    fn may_call_new_task(&self, route: Route) -> bool {
+        match route.target {
+            Target::Vip(called) => {
+                self.step.service().is_some_and(|name| self.after.is_side_of(name, called))
+            }
+            Target::Task(id) => {
+                self.step.task() == Some(id) || *self.step == Step::Update(id.service())
+            }
+            _ => false,
+        }
     }
 
     /// Returns true if a new TCP client has to be served at any time during the step.

@@ -90,7 +90,7 @@ impl World {
                 if !after.tasks.contains_key(&id) {
                     self.wait_containers(after)?;
                 }
-                // A needless update could strand the pending task, and its renewal would end a hold.
+                // A needless update could strand the pending task, and `renew_pending_tasks` would then end a hold.
                 let [old, new] = [before, after].map(|state| state.services[&id.service()].wanted);
                 if old != new {
                     self.manage(&format!("service scale -d {}={new}", id.service()))?;

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{Code, Problem};
-use portolan_model::{DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, NodeState, Snapshot};
+use portolan_model::{
+    Deployment, DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, NodeState, Snapshot,
+};
 
 use super::{Report, is_public};
 
@@ -71,7 +73,12 @@ impl Report<'_> {
         if self.cx.snapshot.own_docker_part().phase < DockerPhase::Sending {
             let own = self.cx.snapshot.node(&me).filter(|_| !remotes.is_empty());
             return own
-                .map(|own| problem("all other nodes", why_plain(&self.cx.snapshot, &me, own)))
+                .map(|own| {
+                    problem(
+                        "all other nodes",
+                        why_plain(&self.cx.snapshot, &me, own, Deployment::current()),
+                    )
+                })
                 .into_iter()
                 .collect();
         }
@@ -83,7 +90,10 @@ impl Report<'_> {
                 node.underlay == *address || peers.get(id).is_some_and(|(own, _)| own == address)
             });
             if let Some((id, node)) = member {
-                return problem(&node.name, why_plain(&self.cx.snapshot, id, node));
+                return problem(
+                    &node.name,
+                    why_plain(&self.cx.snapshot, id, node, Deployment::current()),
+                );
             }
             let mut listed = self.cx.known().into_iter().flat_map(|known| &known.observed.nodes);
             let name = listed.find(|node| node.ready && node.address == Some(*address));
@@ -124,10 +134,16 @@ impl Report<'_> {
 }
 
 /// Returns the reason why a node is in clear text, and the remedy.
-fn why_plain(snapshot: &Snapshot, id: &NodeId, node: &Node) -> (&'static str, &'static str) {
+fn why_plain(
+    snapshot: &Snapshot,
+    id: &NodeId,
+    node: &Node,
+    deployment: Deployment,
+) -> (&'static str, &'static str) {
     // An agent announces clear text while it is still a member, and the history keeps the first reason.
-    if snapshot.away.contains_key(id) || snapshot.is_drained(id) || node.state == NodeState::Leaving
-    {
+    let is_ending = node.state == NodeState::Leaving
+        || deployment == Deployment::Service && snapshot.is_drained(id);
+    if is_ending || snapshot.away.contains_key(id) {
         return (
             "that node is drained, or its agent has ended",
             "activate the node, or start its agent",
@@ -184,13 +200,19 @@ mod tests {
         let mut snapshot = Snapshot::clone(&portolan_fixtures::context().snapshot);
         let id = NodeId::of_name("n2");
         let node = Node::clone(&snapshot.nodes[&id]);
-        assert!(why_plain(&snapshot, &id, &node).0.contains("tunnel"));
+        assert!(why_plain(&snapshot, &id, &node, Deployment::Service).0.contains("tunnel"));
 
         let leaving = Node { state: NodeState::Leaving, ..node.clone() };
-        assert!(why_plain(&snapshot, &id, &leaving).0.contains("its agent has ended"));
+        assert!(
+            why_plain(&snapshot, &id, &leaving, Deployment::Process)
+                .0
+                .contains("its agent has ended")
+        );
 
         let placement = Placement { node: node.name.clone(), zone: None, is_drained: true };
         snapshot.placements.insert(id, placement.into());
-        assert!(why_plain(&snapshot, &id, &node).0.contains("is drained"));
+        assert!(why_plain(&snapshot, &id, &node, Deployment::Service).0.contains("is drained"));
+        // A drain does not end a systemd unit.
+        assert!(why_plain(&snapshot, &id, &node, Deployment::Process).0.contains("tunnel"));
     }
 }
