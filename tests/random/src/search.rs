@@ -151,13 +151,6 @@ impl Search {
             Trace { setup: trace.setup.clone(), steps: trace.steps[..failure.steps].to_vec() };
         let last = failing.steps.last().map(|step| serde_json::json!(step)).unwrap_or_default();
         println!("{name}: FAILED at step {}, {last}\n  {failure}", failure.steps);
-        let folder = variable("MODEL_OUTPUT")?.unwrap_or_else(|| root().join("target/model"));
-        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-        fs::write(
-            folder.join(format!("{name}.log")),
-            format!("{failing}\n{failure}\n\n{}", failure.details),
-        )?;
-
         if self.machine.has_modules {
             // The files of a virtual machine end with it.
             println!("{}\n{name}: its trace is:\n{failing}", failure.details);
@@ -166,6 +159,13 @@ impl Search {
             );
             return Ok(());
         }
+
+        let folder = variable("MODEL_OUTPUT")?.unwrap_or_else(|| root().join("target/model"));
+        fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+        fs::write(
+            folder.join(format!("{name}.log")),
+            format!("{failing}\n{failure}\n\n{}", failure.details),
+        )?;
 
         let fails_alike = |candidate: &Trace| {
             run(candidate, &self.judge, false)

@@ -44,7 +44,7 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn new(change: Transition, before: &Expectations, after: &Expectations) -> Self {
-        // In a virtual machine, the usual rate would take half of the CPU.
+        // A virtual machine is about four times slower.
         let interval = INTERVAL * if change.after.setup.has_modules { 4 } else { 1 };
         let mut watch = Self { interval, ..Self::default() };
         for (&route, new) in after {

@@ -1,10 +1,9 @@
 //! The errors that a cluster has to report, and those that it may.
 
 use super::{
-    Absence,
     route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
-    state::{Firewall, Group, NODES, State},
+    state::{Absence, Firewall, Group, NODES, State},
     step::Step,
     transition::Transition,
 };
