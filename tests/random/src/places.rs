@@ -1,7 +1,7 @@
 //! The namespaces and addresses behind the model's routes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::File,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
@@ -70,5 +70,30 @@ pub(crate) fn source(group: Group, ip: Ip, number: usize) -> IpAddr {
         (Group::Strangers, Ip::V4) => [198, 19, high, low].into(),
         (Group::Regular, Ip::V4) => [203, 0, 113, 7].into(),
         (Group::Vpn, Ip::V4) => [198, 19, 128 + high, low].into(),
+    }
+}
+
+/// Returns the first client from a number on that is not in `spent`. The addresses repeat after 32,000 numbers, which a long trace reaches.
+pub(crate) fn unspent_source(
+    group: Group,
+    ip: Ip,
+    number: usize,
+    spent: &BTreeSet<IpAddr>,
+) -> IpAddr {
+    let mut candidates = (number..=number + spent.len()).map(|number| source(group, ip, number));
+    candidates.find(|address| !spent.contains(address)).unwrap_or_else(|| source(group, ip, number))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_client_does_not_inherit_the_spent_rate_of_an_early_one() {
+        let early = source(Group::Vpn, Ip::V4, 7);
+        let late = |spent| unspent_source(Group::Vpn, Ip::V4, 32_007, &spent);
+
+        assert_eq!(late(BTreeSet::new()), early);
+        assert_ne!(late(BTreeSet::from([early])), early);
     }
 }

@@ -1,7 +1,7 @@
 //! The clients. One thread drives all their sockets, each in its own network namespace.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     fs::File,
     io::{self, ErrorKind, Read},
@@ -20,7 +20,7 @@ use rustix::{
 use socket2::{Domain, Socket, Type};
 
 use crate::{
-    model::{Flow, Outcomes, Protocol, Route, Server, Sight, Unserved},
+    model::{Flow, Group, Outcomes, Protocol, Route, Server, Sight, Unserved},
     places::{self, Places},
 };
 
@@ -74,6 +74,8 @@ pub(crate) struct Header {
 pub(crate) struct Prober {
     probes: BTreeMap<ProbeId, Probe>,
     next_id: ProbeId,
+    /// The addresses that a check has used again and again. They may have no rate left, so no new client gets them.
+    spent: BTreeSet<IpAddr>,
     home: File,
     arrivals: File,
     /// The last line of `arrivals`, if it is not complete yet.
@@ -86,6 +88,7 @@ impl Prober {
         Ok(Self {
             probes: BTreeMap::new(),
             next_id: 0,
+            spent: BTreeSet::new(),
             home: File::open("/proc/thread-self/ns/net")?,
             arrivals: File::open(arrivals)?,
             partial_line: String::new(),
@@ -102,16 +105,28 @@ impl Prober {
 
     /// Sends a new client on a route. Returns `None` if the client or its target has no place.
     pub(crate) fn launch(&mut self, places: &Places, route: Route) -> Result<Option<ProbeId>> {
-        self.launch_from(places, route, self.next_source(route))
+        self.connect(places, route, self.next_source(route))
     }
 
     /// Returns the address of the next client outside the cluster.
     pub(crate) fn next_source(&self, route: Route) -> Option<IpAddr> {
-        route.group().map(|group| places::source(group, route.ip, self.next_id))
+        route
+            .group()
+            .map(|group| places::unspent_source(group, route.ip, self.next_id, &self.spent))
     }
 
     /// Like [`Prober::launch`], from a given address.
     pub(crate) fn launch_from(
+        &mut self,
+        places: &Places,
+        route: Route,
+        source: Option<IpAddr>,
+    ) -> Result<Option<ProbeId>> {
+        self.spent.extend(source.filter(|_| route.group() != Some(Group::Regular)));
+        self.connect(places, route, source)
+    }
+
+    fn connect(
         &mut self,
         places: &Places,
         route: Route,
@@ -140,7 +155,7 @@ impl Prober {
             // An open flow has the port.
             Err(error) if error.kind() == ErrorKind::AddrInUse && port != 0 => {
                 self.next_id += 1;
-                return self.launch_from(places, route, source);
+                return self.connect(places, route, source);
             }
             bound => bound.with_context(|| format!("cannot bind {own}"))?,
         }
