@@ -73,14 +73,15 @@ pub(crate) fn source(group: Group, ip: Ip, number: usize) -> IpAddr {
     }
 }
 
-/// Returns the first client from a number on that is not in `spent`. The addresses repeat after 32,000 numbers, which a long trace reaches.
+/// Like [`source`], but returns no client in `spent`. The addresses repeat after 32,000 numbers, which a long trace reaches.
 pub(crate) fn unspent_source(
     group: Group,
     ip: Ip,
     number: usize,
     spent: &BTreeSet<IpAddr>,
 ) -> IpAddr {
-    let mut candidates = (number..=number + spent.len()).map(|number| source(group, ip, number));
+    // A large stride leaves the next addresses to the next clients.
+    let mut candidates = (0..=spent.len()).map(|skips| source(group, ip, number + skips * 7919));
     candidates.find(|address| !spent.contains(address)).unwrap_or_else(|| source(group, ip, number))
 }
 

@@ -74,7 +74,7 @@ pub(crate) struct Header {
 pub(crate) struct Prober {
     probes: BTreeMap<ProbeId, Probe>,
     next_id: ProbeId,
-    /// The addresses that a check has used again and again. They may have no rate left, so no new client gets them.
+    /// The addresses that a check has chosen. They may have used up their rate limit, so no new client gets them.
     spent: BTreeSet<IpAddr>,
     home: File,
     arrivals: File,
@@ -115,7 +115,7 @@ impl Prober {
             .map(|group| places::unspent_source(group, route.ip, self.next_id, &self.spent))
     }
 
-    /// Like [`Prober::launch`], from a given address.
+    /// Like [`Prober::launch`], from a given address, which no new client gets afterwards.
     pub(crate) fn launch_from(
         &mut self,
         places: &Places,
