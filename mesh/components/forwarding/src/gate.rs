@@ -108,7 +108,7 @@ impl Gate {
             return BTreeSet::new();
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
-        let (mut known, is_always_needed) = (HashMap::new(), has_links_for_the_kernel(node));
+        let (mut known, is_always_needed) = (HashMap::new(), has_clients_for_the_kernel(node));
         for (frontend, spec) in planes.desired_state() {
             let address = match frontend.address {
                 FrontendAddress::Node => None,
@@ -322,11 +322,12 @@ fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
     }
 }
 
-/// Returns true if the fast path leaves all clients of some link to the kernel, which forwards their packets.
-fn has_links_for_the_kernel(node: &NodeNetwork) -> bool {
+/// Returns true if the fast path leaves containers or clients of a VPN to the kernel, which forwards their packets.
+fn has_clients_for_the_kernel(node: &NodeNetwork) -> bool {
     let mut forwarding = node.cards.iter().filter(|(_, interface)| interface.forwards());
-    forwarding
-        .any(|(name, interface)| interface.has_containers || node.without_ethernet.contains(name))
+    forwarding.any(|(name, interface)| {
+        node.forwards_ipsec || interface.has_containers || node.without_ethernet.contains(name)
+    })
 }
 
 /// Returns the node's addresses that clients can dial.

@@ -40,6 +40,8 @@ pub struct NodeNetwork {
     pub has_stamps: bool,
     /// The links without Ethernet headers that have an address: tunnels such as `wg0` and `ppp0`.
     pub without_ethernet: BTreeSet<String>,
+    /// True if the node has an IPsec policy for forwarded packets. Clients of an IPsec tunnel need one to reach the gate.
+    pub forwards_ipsec: bool,
     /// The way in which the kernel treats packets from the links in `outside` and `without_ethernet`.
     pub cards: BTreeMap<String, Card>,
     /// The gate. The node gets one once it has the fast path and one of these links forwards.

@@ -48,11 +48,12 @@ impl Overlay {
         self.needs_repair = repair::is_needed(&links, &addresses, &self.known, &self.programmed)
             || self.tunnel_link.is_damaged(&links, &addresses);
         let mut node_network = NodeNetwork::new(&links, &addresses, &self.known, &self.config);
-        let has_ipsec = ipsec::protects_incoming().unwrap_or(true);
+        let ipsec = ipsec::policies().unwrap_or(ipsec::Policies::UNKNOWN);
         // Only the kernel knows which packets have passed IPsec.
-        if self.tunnel.setting.stage == Stage::On || has_ipsec {
+        if self.tunnel.setting.stage == Stage::On || ipsec.incoming {
             node_network.tunnel = None;
         }
+        node_network.forwards_ipsec = ipsec.forwarded;
         node_network.encryption.clone_from(&self.tunnel);
         node_network.resolver = self.config.node_address;
         let subnets = node_address::container_subnets(&links, &addresses, self.config.underlay);
@@ -65,7 +66,8 @@ impl Overlay {
         );
         let forwards = node_network.cards.values().any(Card::forwards);
         let gate = self.follow_gate(&links, forwards);
-        node_network.gate = gate.map(|gate| GateLinks { has_ipsec_clients: has_ipsec, ..gate });
+        node_network.gate =
+            gate.map(|gate| GateLinks { has_ipsec_clients: ipsec.incoming, ..gate });
         self.read_next(&links);
         node_network.addresses.clone_from(&self.addresses);
         Ok(node_network)

@@ -296,3 +296,34 @@ fn the_gate_lasts_as_long_as_the_lease_and_then_gives_way_to_a_listener() -> Res
     ensure!(echoes(&taken, 5).is_err(), "the gate still takes the listener's port");
     cluster.ask(web, Protocol::Tcp).map(drop)
 }
+
+/// This kernel may lack ESP, so `kernels::encryption::ipsec_clients` has the real clients.
+#[test]
+fn an_ipsec_tunnel_opens_the_gate_on_a_node_without_containers() -> Result<()> {
+    let mut cluster = Cluster::prepare("gate", Options::nodes(1).plane(Plane::Ebpf))?;
+    let policy = |direction: &str| {
+        format!(
+            "ip xfrm policy add src 198.18.0.0/16 dir {direction} tmpl src 10.77.0.99 dst 10.77.0.11 proto esp mode tunnel"
+        )
+    };
+    cluster.node(0).set_sysctl("net.ipv4.ip_forward", "1")?;
+    run(cluster.node(0), &[&policy("in")])?;
+    cluster.start_agent(0)?;
+    cluster.wait_ready()?;
+    cluster.apply(0, STACK)?;
+    let _task = cluster.whoami("web", 0, "web")?;
+    cluster.wait_served("web", 1)?;
+    let n1 = cluster.node(0);
+    let has_gate = || {
+        let listed = n1.output(["nft", "list table inet portolan_gate"])?;
+        anyhow::Ok(listed.stdout.contains("8080"))
+    };
+    ensure!(!has_gate()?, "the gate takes clients that the kernel would not forward");
+
+    run(n1, &[&policy("fwd")])?;
+
+    wait_until(PATIENCE, "the gate has the port", || Ok(has_gate()?.then_some(())))?;
+    cluster.ask(n1.at(8080), Protocol::Tcp)?;
+    ensure!(cluster.counter(0, "gate_flow")? == 0, "a client without IPsec takes the gate");
+    Ok(())
+}
