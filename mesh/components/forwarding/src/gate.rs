@@ -108,7 +108,8 @@ impl Gate {
             return BTreeSet::new();
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
-        let (mut known, is_always_needed) = (HashMap::new(), has_clients_for_the_kernel(node));
+        let mut known = HashMap::new();
+        let is_always_needed = has_clients_for_the_kernel(node);
         for (frontend, spec) in planes.desired_state() {
             let address = match frontend.address {
                 FrontendAddress::Node => None,
