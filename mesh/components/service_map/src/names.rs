@@ -141,6 +141,15 @@ impl Names {
                 rules: policies.get(&sandbox.id).cloned(),
                 ..sandbox.workload(snapshot)
             };
+            // A task's record is removed before its sandbox, and its last calls are still to be read.
+            if workload.name() == sandbox.id.as_str()
+                && !snapshot.tasks.contains_key(&sandbox.id)
+                && let Some(local) = self.locals.get_mut(&sandbox.id)
+                && local.workload.service.is_some()
+            {
+                local.seen = now;
+                continue;
+            }
             let network = sandbox.network.completed(snapshot, &workload);
             self.locals.insert(sandbox.id.clone(), Local { workload, network, seen: now });
             self.cookies.extend(netns.cookie.map(|it| (it, sandbox.id.clone())));

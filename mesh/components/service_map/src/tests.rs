@@ -266,3 +266,19 @@ fn a_pod_keeps_its_address_when_a_container_joins_it() {
     node.call(0, 80);
     assert_eq!(node.calls(), ["c0 app 80"]);
 }
+
+#[test]
+fn the_last_calls_of_a_removed_task_have_the_name_of_its_service() {
+    let mut node = Node::new(0, 0);
+    let snapshot = Arc::clone(&node.state.snapshot);
+    let task = &snapshot.tasks.values().find(|view| view.node == snapshot.me).unwrap().task;
+    let without_container =
+        sandboxes::Sandbox { record: None, ..sandbox(task.id.as_str(), 0, None) };
+    node.state.sandboxes = Arc::new(vec![without_container]);
+    node.map_after(Duration::ZERO);
+
+    node.call(0, 80);
+    Arc::make_mut(&mut node.state.snapshot).tasks.remove(&task.id);
+    let rows = node.map_after(READ_INTERVAL).rows;
+    assert_eq!(rows.iter().map(|row| &row.from).collect::<Vec<_>>(), ["web"]);
+}
