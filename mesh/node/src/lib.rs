@@ -98,8 +98,6 @@ pub struct Node {
     max_records: u32,
     /// The first published ports at which clients cannot connect to this node.
     unserved: Vec<(Protocol, u16)>,
-    /// The published ports at which tasks do not listen.
-    closed: BTreeMap<TaskId, Vec<ClosedPorts>>,
     auto_ipv6: bool,
     /// The default of the option `hold`.
     hold_ms: u32,
@@ -166,7 +164,6 @@ impl Node {
             port_limit: None,
             max_records: u32::MAX,
             unserved: Vec::new(),
-            closed: BTreeMap::new(),
             auto_ipv6: false,
             hold_ms: 0,
             successions: BTreeMap::new(),
@@ -297,8 +294,10 @@ impl Node {
     }
 
     /// Stores the published ports at which tasks do not listen.
-    pub fn set_closed(&mut self, closed: BTreeMap<TaskId, Vec<ClosedPorts>>) {
-        self.closed = closed;
+    pub fn set_closed(&mut self, mut closed: BTreeMap<TaskId, Vec<ClosedPorts>>) {
+        for task in self.state.tasks.values_mut() {
+            task.closed = closed.remove(&task.id).unwrap_or_default();
+        }
     }
 
     /// Publishes the names and addresses of this node's containers.
@@ -476,7 +475,7 @@ impl Node {
             state: self.task_state(task),
             weight: task.weight,
             docker: task.docker.as_ref().map_or_else(Vec::new, |docker| docker.addresses.clone()),
-            closed: self.closed.get(&task.id).cloned().unwrap_or_default(),
+            closed: task.closed.clone(),
             labels: labels.or_else(|| task.targets()),
             listeners: self.published_listeners(task),
             awaits_port: self.task_state(task) == TaskState::Starting

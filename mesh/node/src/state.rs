@@ -53,6 +53,9 @@ pub struct LocalTask {
     /// restart of the agent.
     #[serde(default)]
     pub healthy: Option<bool>,
+    /// The published ports at which the task does not listen. The next agent must not send clients there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub closed: Vec<portolan_model::ClosedPorts>,
     /// The sockets that were last found. The next agent must not take the task's IPv6 address away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listeners: Option<portolan_model::Listeners>,
@@ -84,6 +87,7 @@ impl LocalTask {
             file: None,
             docker: None,
             healthy: None,
+            closed: Vec::new(),
             listeners: None,
             has_ipv6: false,
             ports: Vec::new(),

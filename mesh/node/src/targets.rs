@@ -42,8 +42,9 @@ impl Node {
         }
         // The declaration may have come later than the task for which it is meant. Only a single TCP port shows that, by refusing.
         let was_never_open = |port: &PublishedPort| {
-            let mut closed = self.closed.get(&task.id).into_iter().flatten();
-            closed.any(|it| (it.first..=it.last).contains(&port.target) && !it.has_stopped)
+            task.closed
+                .iter()
+                .any(|it| (it.first..=it.last).contains(&port.target) && !it.has_stopped)
         };
         let tcp =
             service.ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.count == 1);

@@ -333,6 +333,14 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
         let has_ipset = |node: usize| change.after.nodes[node].firewall.contains(&Firewall::Ipset);
         check == Check::StaysOpen && change.step.restarted_node().is_some_and(has_ipset)
     })),
+    // A new agent forgets that a task does not listen, and sends it clients for 5 s.
+    mended(passing("restart_forgets_closed_port", |change, check, subject| {
+        let is_restart = *change.step == Step::Resume || change.step.restarted_node().is_some();
+        let has_mute_task =
+            |name| change.after.tasks_behind(name).any(|id| change.after.tasks[&id].is_mute);
+        let is_restriction = matches!(check, Check::StaysClosed | Check::StaysVisible);
+        is_restart && !is_restriction && service_of(subject).is_some_and(has_mute_task)
+    })),
 ];
 
 fn route_of(subject: &Subject) -> Option<Route> {

@@ -125,6 +125,9 @@ impl Probes {
                 "the test of published ports",
                 port_test::follow(probes.clone(), tasks.ends()),
             );
+        } else {
+            // Clears the closed ports that the last agent stored, because without the test nothing else would.
+            sender.send_replace(Closed::new());
         }
         probes
     }

@@ -46,8 +46,12 @@ pub(crate) async fn follow(
     closed: watch::Sender<Closed>,
     ends: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut ports = Ports::default();
     let looking = async {
+        // The runner's first snapshot has the tasks as the last agent stored them.
+        let first = snapshots.wait_for(|it| !it.nodes.is_empty()).await;
+        let Ok(mut ports) = first.map(|snapshot| Ports::inherit(&snapshot)) else { return };
+        // The snapshot lacks drained tasks, so even an empty result has to replace the stored one.
+        closed.send_replace(ports.closed());
         loop {
             let begun = Instant::now();
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
@@ -74,12 +78,19 @@ fn mark_tasks_without_udp(
     snapshot: &Snapshot,
     inventories: &watch::Receiver<Inventory>,
 ) {
-    let sandboxes = Arc::clone(&inventories.borrow().all);
+    let inventory = inventories.borrow().clone();
+    // Until a new agent has found its tasks' namespaces, the last finding holds.
+    for (id, ranges) in closed.iter_mut().filter(|(id, _)| inventory.sandbox_of(id).is_none()) {
+        for ports in ranges {
+            let last = snapshot.tasks.get(id).and_then(|view| view.task.closed_at(ports.first));
+            ports.lacks_udp = last.is_some_and(|it| it.lacks_udp);
+        }
+    }
     let publishes_udp = |id: &TaskId| {
         let view = snapshot.services.get(snapshot.tasks.get(id)?.task.service.as_ref()?)?;
         Some(view.task_ports().any(|port| port.protocol == Protocol::Udp))
     };
-    for sandbox in sandboxes.iter() {
+    for sandbox in inventory.all.iter() {
         let mut ports = closed.get_mut(&sandbox.id).into_iter().flatten();
         if let Some(never_opened) = ports.find(|ports| !ports.were_open)
             && publishes_udp(&sandbox.id) == Some(true)
@@ -101,6 +112,8 @@ struct Ports {
     opened: BTreeSet<(ServiceId, u16)>,
     /// The ranges with a port that stayed closed at the start of their task. The server opens these on demand, as FTP does.
     on_demand: BTreeSet<Key>,
+    /// The findings of the last agent. They are kept until the catalog is complete, because until then a task's service may be unknown.
+    inherited: Closed,
     next_round: Option<Instant>,
 }
 
@@ -120,6 +133,14 @@ struct Port {
 }
 
 impl Ports {
+    /// Starts with the closed ports in the records of this node's tasks.
+    fn inherit(snapshot: &Snapshot) -> Self {
+        let own = snapshot.tasks.values().filter(|view| view.node == snapshot.me);
+        let with_closed = own.map(|view| &view.task).filter(|task| !task.closed.is_empty());
+        let inherited = with_closed.map(|task| (task.id.clone(), task.closed.clone())).collect();
+        Self { inherited, ..Self::default() }
+    }
+
     /// Tries the ports that are due, and returns the closed ones. `send` returns the replies to some SYNs.
     async fn step<F: Future<Output = Vec<Reply>>>(
         &mut self,
@@ -147,21 +168,30 @@ impl Ports {
                 for (_, target) in published.pairs() {
                     let (key, address) = ((task.id.clone(), target), (endpoint.ip, target).into());
                     let known = before.remove(&key).filter(|port| port.address == address);
+                    let mut ranges = self.inherited.get(&task.id).into_iter().flatten();
+                    let inherited = ranges.find(|it| (it.first..=it.last).contains(&target));
+                    if inherited.is_some_and(|it| it.were_open) {
+                        self.opened.insert((view.service.id.clone(), target));
+                    }
                     self.all.entry(key).or_insert_with(|| {
                         known.unwrap_or_else(|| Port {
                             address,
                             service: view.service.id.clone(),
                             range: (published.count > 1).then_some(published.target),
                             begun: None,
-                            has_listened: false,
+                            has_listened: inherited.is_some_and(|it| it.has_stopped),
                             last: None,
-                            is_closed: false,
+                            is_closed: inherited.is_some(),
                             due: now,
                         })
                     });
                 }
             }
         }
+        self.inherited.retain(|id, _| {
+            !snapshot.synced
+                && snapshot.tasks.get(id).is_some_and(|view| view.task.state == TaskState::Healthy)
+        });
         self.on_demand.retain(|key| self.all.contains_key(key));
         self.opened.retain(|(service, _)| snapshot.services.contains_key(service));
         if self.next_round.is_none_or(|at| at <= now) {
@@ -216,7 +246,10 @@ impl Ports {
             let was_open = self.opened.contains(&(port.service.clone(), *number));
             tasks.entry(task).or_default().push((*number, was_open, port.has_listened));
         }
-        tasks.into_iter().map(|(task, ports)| (task.clone(), ClosedPorts::join(ports))).collect()
+        let mut closed = self.inherited.clone();
+        closed.retain(|id, _| self.all.keys().all(|(tested, _)| tested != id));
+        closed.extend(tasks.into_iter().map(|(id, ports)| (id.clone(), ClosedPorts::join(ports))));
+        closed
     }
 }
 
@@ -263,6 +296,44 @@ mod tests {
         assert!(is_closed_after_a_minute(&snapshot, Reply::Unsent).await);
         let without_task = Snapshot::empty(snapshot.me);
         assert!(!is_closed_after_a_minute(&without_task, Refused).await);
+    }
+
+    #[tokio::test]
+    async fn a_port_that_the_last_agent_found_closed_stays_so_until_it_accepts() {
+        let mut now = Instant::now();
+        let mut look = async |ports: &mut Ports, snapshot: &Snapshot, reply| {
+            now += ROUND_INTERVAL;
+            ports.step(|syns| std::future::ready(vec![reply; syns.len()]), snapshot, now).await
+        };
+        let complete = portolan_fixtures::context().snapshot;
+        let mut incomplete = Snapshot { synced: false, ..Snapshot::clone(&complete) };
+        incomplete.services.clear();
+        for first_reply in [Accepted, Refused] {
+            let mut last_agent = Ports::default();
+            for reply in [first_reply, Refused, Refused] {
+                look(&mut last_agent, &complete, reply).await;
+            }
+            let stored = last_agent.closed();
+            assert!(!stored.is_empty());
+
+            let mut ports = Ports { inherited: stored.clone(), ..Ports::default() };
+            assert_eq!(look(&mut ports, &incomplete, Refused).await, stored);
+            assert_eq!(look(&mut ports, &complete, Refused).await, stored);
+            assert_eq!(look(&mut ports, &complete, Accepted).await, Closed::new());
+            assert_eq!(look(&mut ports, &incomplete, Accepted).await, Closed::new());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_agent_reports_even_an_empty_result() {
+        let mut drained = Snapshot::clone(&portolan_fixtures::context().snapshot);
+        drained.tasks.clear();
+        let snapshots = watch::Sender::new(Arc::new(drained));
+        let inventories = watch::Sender::default();
+        let (sender, mut closed) = watch::channel(Closed::new());
+        let ends = CancellationToken::new();
+        tokio::spawn(follow(snapshots.subscribe(), inventories.subscribe(), sender, ends));
+        tokio::time::timeout(ROUND_INTERVAL, closed.changed()).await.unwrap().unwrap();
     }
 
     #[test]
