@@ -185,14 +185,9 @@ impl Prober {
         socket: Socket,
         phase: Phase,
     ) -> ProbeId {
-        let probe = Probe {
-            route,
-            source,
-            phase,
-            arrival: None,
-            launched: Instant::now(),
-            socket: Some(socket),
-        };
+        // In a task, a UDP socket that could not connect would look like that of a server.
+        let socket = (!matches!(phase, Phase::Failed(_))).then_some(socket);
+        let probe = Probe { route, source, phase, arrival: None, launched: Instant::now(), socket };
         self.next_id += 1;
         self.probes.insert(self.next_id, probe);
         self.next_id
