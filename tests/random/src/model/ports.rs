@@ -145,7 +145,7 @@ impl State {
         }
     }
 
-    fn bars(&self, route: Route, node: usize, allow: Option<Setting>) -> BTreeSet<Bar> {
+    pub(super) fn bars(&self, route: Route, node: usize, allow: Option<Setting>) -> BTreeSet<Bar> {
         let is_friend = matches!(route.group(), Some(Group::Friends | Group::Vpn));
         let is_allowed = match allow {
             None => true,

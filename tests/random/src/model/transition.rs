@@ -45,6 +45,7 @@ impl Transition<'_> {
     pub(crate) fn gap(&self, route: Route) -> Option<Heading> {
         let is_dockers = matches!(route.target, Target::DockerPort(_));
         match *self.step {
+            _ if self.may_pass_other_firewall(route) => Some(manual::FLOATING_FLOWS),
             // When Docker sets up a network, it deletes its jump to `DOCKER-USER`, and inserts it again.
             Step::Create(..)
             | Step::StartTask(..)
@@ -329,6 +330,14 @@ impl Transition<'_> {
             Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::CLOSE_A_PORT)),
             _ => is_stranger.then_some(Fate::MayEnd(manual::CLOSE_A_PORT)),
         }
+    }
+
+    /// Returns true if only a firewall keeps a client from the floating address, which may briefly be on a node without that rule.
+    fn may_pass_other_firewall(&self, route: Route) -> bool {
+        matches!(route.target, Target::Port(_, Entry::Floating))
+            && self.may_move_address()
+            && self.after.outcomes(route).bars == [Bar::Firewall].into()
+            && (0..NODES).any(|node| self.after.bars(route, node, None).is_empty())
     }
 
     /// Returns true if the floating address may go to another node, or away.
