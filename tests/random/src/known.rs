@@ -341,6 +341,15 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
         let is_restriction = matches!(check, Check::StaysClosed | Check::StaysVisible);
         is_restart && !is_restriction && service_of(subject).is_some_and(has_mute_task)
     })),
+    // A new agent takes the IPv6 address of a canary's task away until it has heard of the primary.
+    mended(passing("restart_detaches_canary", |change, check, subject| {
+        let is_restart = *change.step == Step::Resume || change.step.restarted_node().is_some();
+        let is_to_primary = |route: Route| route.ip == Ip::V6 && route.service() == Some(Name::Web);
+        is_restart
+            && matches!(check, Check::RightTask | Check::StaysOpen)
+            && change.after.canary_share(Name::Web).is_some()
+            && route_of(subject).is_some_and(is_to_primary)
+    })),
 ];
 
 fn route_of(subject: &Subject) -> Option<Route> {
