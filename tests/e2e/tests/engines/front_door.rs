@@ -32,6 +32,12 @@ fn an_operator_finds_and_bans_clients_of_traefik() -> Result<()> {
         --entrypoints.web.transport.lifecycle.requestacceptgracetimeout=1s --accesslog.filepath=/log/access.log --accesslog.addinternals",
     )?;
     wait_for_proxy(&cluster)?;
+    wait_until(PATIENCE, "both tasks have loaded their routers", || {
+        let url = format!("{}/ping", cluster.node(0).at(80));
+        let load = Load::start(&cluster.client, &url, LoadOptions::per_second(50))?;
+        load.wait_answers(4, PATIENCE)?;
+        load.stop()?.without_failures().map(Some)
+    })?;
     let ordinary = [cluster.node(0).at(80), cluster.node(0).at_v6(80)]
         .map(|to| Load::start(&cluster.client, &format!("{to}/ping"), LoadOptions::per_second(10)));
     let ordinary = ordinary.into_iter().collect::<Result<Vec<_>>>()?;
