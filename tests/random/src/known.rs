@@ -335,17 +335,19 @@ if route.service() == Some(*name) && ["plane", "proxy_protocol", "ipv6"].contain
     })),
     // A new agent forgets that a task does not listen, and sends it clients for 5 s.
     mended(passing("restart_forgets_closed_port", |change, check, subject| {
-        let is_restart = *change.step == Step::Resume || change.step.restarted_node().is_some();
-        let has_mute_task =
-            |name| change.after.tasks_behind(name).any(|id| change.after.tasks[&id].is_mute);
+        let has_mute_task = |name| {
+            change
+                .after
+                .tasks_behind(name)
+                .any(|id| change.after.tasks[&id].is_mute && gets_new_agent(change, id))
+        };
         let is_restriction = matches!(check, Check::StaysClosed | Check::StaysVisible);
-        is_restart && !is_restriction && service_of(subject).is_some_and(has_mute_task)
+        !is_restriction && service_of(subject).is_some_and(has_mute_task)
     })),
     // A new agent takes the IPv6 address of a canary's task away until it has heard of the primary.
     mended(passing("restart_detaches_canary", |change, check, subject| {
-        let is_restart = *change.step == Step::Resume || change.step.restarted_node().is_some();
         let is_to_primary = |route: Route| route.ip == Ip::V6 && route.service() == Some(Name::Web);
-        is_restart
+        change.after.tasks_behind(Name::Next).any(|id| gets_new_agent(change, id))
             && matches!(check, Check::RightTask | Check::StaysOpen)
             && change.after.canary_share(Name::Web).is_some()
             && route_of(subject).is_some_and(is_to_primary)
@@ -362,6 +364,13 @@ fn route_of(subject: &Subject) -> Option<Route> {
 
 fn service_of(subject: &Subject) -> Option<Name> {
     if let Subject::Service(name) = subject { Some(*name) } else { route_of(subject)?.service() }
+}
+
+/// Returns true if the step starts an agent on a task's node.
+fn gets_new_agent(change: Transition, id: TaskId) -> bool {
+    let node = id.node();
+    change.after.has_agent(node)
+        && (!change.before.has_agent(node) || change.step.restarted_node() == Some(node))
 }
 
 fn has_drained_end(state: &State, route: Route) -> bool {

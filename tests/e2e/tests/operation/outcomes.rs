@@ -208,16 +208,18 @@ fn the_next_agent_knows_that_a_task_does_not_listen() -> Result<()> {
     let stack = "services: {web: {ports: ['8080:80', '8081:81']}}";
     let (mut cluster, [a1, a2]) = Cluster::with_web("relisten", Options::nodes(2), stack, [0, 1])?;
     let _listening = whoami_server(&a2.netns, "a2", 81)?;
+    let has_rotation = |status: &serde_json::Value, count: u32| {
+        rows(&status["ports"])
+            .any(|port| port["frontend"] == "*:8081/tcp" && port["active"] == count)
+    };
     let has_active = |cluster: &Cluster, count: u32| {
-        cluster.wait_for(0, "the rotation", &["status"], |status| {
-            rows(&status["ports"])
-                .any(|port| port["frontend"] == "*:8081/tcp" && port["active"] == count)
-        })
+        cluster.wait_for(0, "the rotation", &["status"], |status| has_rotation(status, count))
     };
     has_active(&cluster, 1)?;
     cluster.reload(0)?;
     let to = cluster.node(0).at(8081);
     let status = cluster.wait_for(0, "a status", &["status"], |_| true)?;
+    ensure!(has_rotation(&status, 1), "{status:#}");
     ensure!(status["findings"][0]["code"] == "task_not_listening", "{status:#}");
 
     // An agent without port tests would never see the port open again.

@@ -334,10 +334,18 @@ impl Transition<'_> {
 
     /// Returns true if only a firewall keeps a client from the floating address, which may briefly be on a node without that rule.
     fn may_pass_other_firewall(&self, route: Route) -> bool {
+        let restarts_holder = self
+            .step
+            .restarted_node()
+            .is_some_and(|node| self.before.possible_holders().contains(&node));
+        let spares_first = self.after.floating().is_some_and(|floating| floating.spares_first);
+        let mut candidates =
+            self.after.nodes_with_agent().filter(|node| *node != 0 || !spares_first);
         matches!(route.target, Target::Port(_, Entry::Floating))
+            && restarts_holder
             && self.may_move_address()
             && self.after.outcomes(route).bars == [Bar::Firewall].into()
-            && (0..NODES).any(|node| self.after.bars(route, node, None).is_empty())
+            && candidates.any(|node| self.after.bars(route, node, None).is_empty())
     }
 
     /// Returns true if the floating address may go to another node, or away.
