@@ -254,8 +254,7 @@ impl Transition<'_> {
             }
         } else if is_udp && let Some(fate) = self.fate_of_outside_datagrams(flow) {
             fate
-        } else if is_udp && self.before.outcomes(route) != self.after.outcomes(route) {
-            // A datagram does not show that its flow has begun earlier.
+        } else if is_udp && self.may_choose_again(flow) {
             Fate::MayEnd(manual::TASK_CHANGES)
         } else if is_udp
             && self.after.is_swarm()
@@ -271,6 +270,24 @@ impl Transition<'_> {
         } else {
             Fate::Survives
         }
+    }
+
+    /// Returns true if the step changes the tasks among which a UDP flow has been balanced ([`manual::TASK_CHANGES`]).
+    fn may_choose_again(&self, Flow { route, server, .. }: Flow) -> bool {
+        let is_hidden_change = match *self.step {
+            // New clients may already have gone to a nearer task.
+            Step::Sick(id, true) => {
+                server == Server::Task(id) && !matches!(route.target, Target::Task(_))
+            }
+            // At Docker's virtual addresses, the outcomes always have all tasks.
+            Step::Set(name, setting) | Step::Unset(name, setting) => {
+                self.after.is_swarm()
+                    && route.target == Target::Vip(name)
+                    && matches!(setting, Setting::LocalFirst | Setting::ZoneFirst)
+            }
+            _ => false,
+        };
+        is_hidden_change || self.before.outcomes(route) != self.after.outcomes(route)
     }
 
     /// Returns the fate of an outside client's UDP flow if the step changes an option or adds a task, while the flow's own task stays active.
