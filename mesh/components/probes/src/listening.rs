@@ -332,7 +332,8 @@ mod tests {
         let inventories = watch::Sender::default();
         let (sender, mut closed) = watch::channel(Closed::new());
         let ends = CancellationToken::new();
-        tokio::spawn(follow(snapshots.subscribe(), inventories.subscribe(), sender, ends));
+        let mut running = tokio::task::JoinSet::new();
+        running.spawn(follow(snapshots.subscribe(), inventories.subscribe(), sender, ends));
         tokio::time::timeout(ROUND_INTERVAL, closed.changed()).await.unwrap().unwrap();
     }
 
