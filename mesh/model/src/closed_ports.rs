@@ -33,6 +33,11 @@ impl ClosedPorts {
     /// The maximum length of [`Task::closed`].
     const MAX: usize = 16;
 
+    /// Returns true if a port is one of these.
+    pub fn contains(&self, port: u16) -> bool {
+        (self.first..=self.last).contains(&port)
+    }
+
     /// Joins ascending ports, each with its values of `were_open` and `has_stopped`. Leaves out those that do not fit into a record.
     pub fn join(ports: impl IntoIterator<Item = (u16, bool, bool)>) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
@@ -72,7 +77,7 @@ impl Task {
 
     /// Returns the entry of a TCP port if the task's node has found it closed.
     pub fn closed_at(&self, port: u16) -> Option<&ClosedPorts> {
-        self.closed.iter().find(|ports| (ports.first..=ports.last).contains(&port))
+        self.closed.iter().find(|ports| ports.contains(port))
     }
 }
 

@@ -42,9 +42,7 @@ impl Node {
         }
         // The declaration may have come later than the task for which it is meant. Only a single TCP port shows that, by refusing.
         let was_never_open = |port: &PublishedPort| {
-            task.closed
-                .iter()
-                .any(|it| (it.first..=it.last).contains(&port.target) && !it.has_stopped)
+            task.closed.iter().any(|closed| closed.contains(port.target) && !closed.has_stopped)
         };
         let tcp =
             service.ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.count == 1);

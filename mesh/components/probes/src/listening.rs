@@ -48,7 +48,7 @@ pub(crate) async fn follow(
 ) -> anyhow::Result<()> {
     let looking = async {
         // The runner's first snapshot has the tasks as the last agent stored them.
-        let first = snapshots.wait_for(|it| !it.nodes.is_empty()).await;
+        let first = snapshots.wait_for(|snapshot| !snapshot.nodes.is_empty()).await;
         let Ok(mut ports) = first.map(|snapshot| Ports::inherit(&snapshot)) else { return };
         // The snapshot lacks drained tasks, so even an empty result has to replace the stored one.
         closed.send_replace(ports.closed());
@@ -83,7 +83,7 @@ fn mark_tasks_without_udp(
     for (id, ranges) in closed.iter_mut().filter(|(id, _)| inventory.sandbox_of(id).is_none()) {
         for ports in ranges {
             let last = snapshot.tasks.get(id).and_then(|view| view.task.closed_at(ports.first));
-            ports.lacks_udp = last.is_some_and(|it| it.lacks_udp);
+            ports.lacks_udp = last.is_some_and(|finding| finding.lacks_udp);
         }
     }
     let publishes_udp = |id: &TaskId| {
@@ -169,8 +169,8 @@ impl Ports {
                     let (key, address) = ((task.id.clone(), target), (endpoint.ip, target).into());
                     let known = before.remove(&key).filter(|port| port.address == address);
                     let mut ranges = self.inherited.get(&task.id).into_iter().flatten();
-                    let inherited = ranges.find(|it| (it.first..=it.last).contains(&target));
-                    if inherited.is_some_and(|it| it.were_open) {
+                    let inherited = ranges.find(|ports| ports.contains(target));
+                    if inherited.is_some_and(|ports| ports.were_open) {
                         self.opened.insert((view.service.id.clone(), target));
                     }
                     self.all.entry(key).or_insert_with(|| {
@@ -179,7 +179,7 @@ impl Ports {
                             service: view.service.id.clone(),
                             range: (published.count > 1).then_some(published.target),
                             begun: None,
-                            has_listened: inherited.is_some_and(|it| it.has_stopped),
+                            has_listened: inherited.is_some_and(|ports| ports.has_stopped),
                             last: None,
                             is_closed: inherited.is_some(),
                             due: now,

@@ -212,20 +212,19 @@ fn the_next_agent_knows_that_a_task_does_not_listen() -> Result<()> {
         rows(&status["ports"])
             .any(|port| port["frontend"] == "*:8081/tcp" && port["active"] == count)
     };
-    let has_active = |cluster: &Cluster, count: u32| {
-        cluster.wait_for(0, "the rotation", &["status"], |status| has_rotation(status, count))
+    let skips_task = |status: &serde_json::Value| {
+        has_rotation(status, 1) && status["findings"][0]["code"] == "task_not_listening"
     };
-    has_active(&cluster, 1)?;
+    cluster.wait_for(0, "the closed port", &["status"], skips_task)?;
     cluster.reload(0)?;
     let to = cluster.node(0).at(8081);
     let status = cluster.wait_for(0, "a status", &["status"], |_| true)?;
-    ensure!(has_rotation(&status, 1), "{status:#}");
-    ensure!(status["findings"][0]["code"] == "task_not_listening", "{status:#}");
+    ensure!(skips_task(&status), "{status:#}");
 
     // An agent without port tests would never see the port open again.
     cluster.kill_agent(0)?;
     let _late = whoami_server(&a1.netns, "a1", 81)?;
     cluster.start_agent_with(0, &["--port-tests=false"])?;
-    has_active(&cluster, 2)?;
+    cluster.wait_for(0, "both tasks", &["status"], |status| has_rotation(status, 2))?;
     cluster.answered_by(to, Protocol::Tcp, "a1")
 }

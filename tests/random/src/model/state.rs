@@ -286,12 +286,15 @@ impl State {
         self.added_address.or(declared)
     }
 
+    /// Returns the nodes that can take the floating address, including drained ones.
+    pub(super) fn address_candidates(&self) -> Vec<usize> {
+        let Some(floating) = self.floating() else { return Vec::new() };
+        self.nodes_with_agent().filter(|node| *node != 0 || !floating.spares_first).collect()
+    }
+
     /// Returns the nodes of which one holds the floating address.
     pub(crate) fn possible_holders(&self) -> Vec<usize> {
-        let Some(floating) = self.floating() else { return Vec::new() };
-        let candidates =
-            self.nodes_with_agent().filter(|node| *node != 0 || !floating.spares_first);
-        let candidates: Vec<usize> = candidates.collect();
+        let candidates = self.address_candidates();
         let is_fit = |node: &usize| !self.nodes[*node].is_drained && !self.nodes[*node].is_cordoned;
         let fit: Vec<usize> = candidates.iter().copied().filter(is_fit).collect();
         if fit.is_empty() { candidates } else { fit }

@@ -355,9 +355,7 @@ impl Transition<'_> {
             .step
             .restarted_node()
             .is_some_and(|node| self.before.possible_holders().contains(&node));
-        let spares_first = self.after.floating().is_some_and(|floating| floating.spares_first);
-        let mut candidates =
-            self.after.nodes_with_agent().filter(|node| *node != 0 || !spares_first);
+        let mut candidates = self.after.address_candidates().into_iter();
         matches!(route.target, Target::Port(_, Entry::Floating))
             && restarts_holder
             && self.may_move_address()
