@@ -31,7 +31,7 @@ pub struct ClosedPorts {
 
 impl ClosedPorts {
     /// The maximum length of [`Task::closed`].
-    const MAX: usize = 16;
+    pub const MAX: usize = 16;
 
     /// Returns true if a port is one of these.
     pub fn contains(&self, port: u16) -> bool {

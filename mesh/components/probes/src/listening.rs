@@ -129,6 +129,8 @@ struct Port {
     /// The last answer, and the time since which it has been the same.
     last: Option<(Reply, Instant)>,
     is_closed: bool,
+    /// True once the port has accepted or refused a SYN of this agent.
+    has_answered: bool,
     due: Instant,
 }
 
@@ -182,6 +184,7 @@ impl Ports {
                             has_listened: inherited.is_some_and(|ports| ports.has_stopped),
                             last: None,
                             is_closed: inherited.is_some(),
+                            has_answered: false,
                             due: now,
                         })
                     });
@@ -216,6 +219,7 @@ impl Ports {
         let Some(port) = self.all.get_mut(key) else { return };
         let since = port.last.filter(|(last, _)| *last == reply).map_or(now, |(_, since)| since);
         port.last = Some((reply, since));
+        port.has_answered |= matches!(reply, Reply::Accepted | Reply::Refused);
         let (lasted, age) = (now - since, now - *port.begun.get_or_insert(now));
         let is_unsettled = match reply {
             Reply::Accepted => {
@@ -232,6 +236,11 @@ impl Ports {
                 lasted < RECHECK_WINDOW
                     && range.is_none_or(|range| !self.on_demand.contains(&range))
             }
+            // An agent whose SYNs do not get through would otherwise keep the previous agent's finding for ever.
+            Reply::Silent | Reply::Unsent if !port.has_answered && age >= RECHECK_WINDOW => {
+                port.is_closed = false;
+                false
+            }
             Reply::Silent | Reply::Unsent => false,
         };
         port.due = self.next_round.filter(|_| !is_unsettled).unwrap_or(now + RECHECK_INTERVAL);
@@ -246,9 +255,18 @@ impl Ports {
             let was_open = self.opened.contains(&(port.service.clone(), *number));
             tasks.entry(task).or_default().push((*number, was_open, port.has_listened));
         }
-        let mut closed = self.inherited.clone();
-        closed.retain(|id, _| self.all.keys().all(|(tested, _)| tested != id));
-        closed.extend(tasks.into_iter().map(|(id, ports)| (id.clone(), ClosedPorts::join(ports))));
+        let mut closed: Closed =
+            tasks.into_iter().map(|(id, ports)| (id.clone(), ClosedPorts::join(ports))).collect();
+        for (id, ranges) in &self.inherited {
+            let is_untested = |ports: &&ClosedPorts| {
+                !self.all.keys().any(|(task, port)| task == id && ports.contains(*port))
+            };
+            for ports in ranges.iter().filter(is_untested) {
+                let of_task = closed.entry(id.clone()).or_default();
+                of_task.push(*ports);
+                of_task.truncate(ClosedPorts::MAX);
+            }
+        }
         closed
     }
 }
@@ -271,6 +289,7 @@ mod tests {
             has_listened: false,
             last: None,
             is_closed: false,
+            has_answered: false,
             due: begin,
         };
         let mut ports = Ports { all: [(key.clone(), port)].into(), ..Ports::default() };
@@ -322,6 +341,37 @@ mod tests {
             assert_eq!(look(&mut ports, &complete, Accepted).await, Closed::new());
             assert_eq!(look(&mut ports, &incomplete, Accepted).await, Closed::new());
         }
+    }
+
+    #[tokio::test]
+    async fn an_inherited_closed_port_is_forgotten_without_an_answer() {
+        let snapshot = portolan_fixtures::context().snapshot;
+        let mut now = Instant::now();
+        let mut look = async |ports: &mut Ports, reply| {
+            now += RECHECK_WINDOW;
+            ports.step(|syns| std::future::ready(vec![reply; syns.len()]), &snapshot, now).await
+        };
+        let mut last_agent = Ports::default();
+        look(&mut last_agent, Refused).await;
+        let stored = look(&mut last_agent, Refused).await;
+        assert!(!stored.is_empty());
+
+        for (first_reply, expected) in [(Silent, &Closed::new()), (Refused, &stored)] {
+            let mut ports = Ports { inherited: stored.clone(), ..Ports::default() };
+            assert_eq!(look(&mut ports, first_reply).await, stored);
+            assert_eq!(look(&mut ports, Reply::Unsent).await, *expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_closed_port_of_an_unknown_primary_is_kept_beside_the_ports_of_the_canary() {
+        let complete = portolan_fixtures::context().snapshot;
+        let incomplete = Snapshot { synced: false, ..Snapshot::clone(&complete) };
+        let stored = Closed::from([("t1".parse().unwrap(), ClosedPorts::join([(99, true, true)]))]);
+        let mut ports = Ports { inherited: stored.clone(), ..Ports::default() };
+        let accept = |syns: Vec<Syn>| std::future::ready(vec![Accepted; syns.len()]);
+        assert_eq!(ports.step(accept, &incomplete, Instant::now()).await, stored);
+        assert_eq!(ports.step(accept, &complete, Instant::now()).await, Closed::new());
     }
 
     #[tokio::test]
