@@ -151,13 +151,7 @@ impl Node {
     /// applies only if neither the container has a HEALTHCHECK nor the service a health check. The
     /// result is empty if the task is known to be ready, or if that cannot be found out.
     pub fn awaited_ports(&self, task: &LocalTask) -> Vec<u16> {
-        let unchecked = task.docker.as_ref().is_some_and(|docker| !docker.checked);
-        let service = task.service.as_ref();
-        let view = service.and_then(|id| self.snapshot.services.get(id));
-        let Some(view) = view.filter(|_| unchecked && task.healthy != Some(true)) else {
-            return Vec::new();
-        };
-        if view.service.health.is_some() {
+        if !self.must_listen_first(task) {
             return Vec::new();
         }
         // Some tools publish every port for both protocols. A server that has the UDP port may never open the other.
@@ -167,6 +161,20 @@ impl Node {
         let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
         let targets: Vec<u16> = targets.take(TRIED).collect();
         if targets.iter().all(|it| udp.contains(it)) { Vec::new() } else { targets }
+    }
+
+    /// Returns true if a task has [`Self::awaited_ports`], or may have some once its primary is known.
+    pub(crate) fn awaits_port(&self, task: &LocalTask) -> bool {
+        !self.awaited_ports(task).is_empty()
+            || self.must_listen_first(task) && self.awaits_primary(&task.id)
+    }
+
+    /// Returns true for a container that has no health check and has not been ready yet.
+    fn must_listen_first(&self, task: &LocalTask) -> bool {
+        let view = task.service.as_ref().and_then(|id| self.snapshot.services.get(id));
+        task.docker.as_ref().is_some_and(|docker| !docker.checked)
+            && task.healthy != Some(true)
+            && view.is_some_and(|view| view.service.health.is_none())
     }
 
     /// Returns the reason why Docker or the task itself keeps a task of this node out of rotation.

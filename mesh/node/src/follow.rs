@@ -100,7 +100,7 @@ impl Node {
     pub(crate) fn trust_unchecked(&mut self) {
         let snapshot = std::sync::Arc::clone(&self.snapshot);
         let tasks = self.state.tasks.values();
-        let awaited = tasks.filter(|task| !self.awaited_ports(task).is_empty());
+        let awaited = tasks.filter(|task| self.awaits_port(task));
         let awaited: BTreeSet<TaskId> = awaited.map(|task| task.id.clone()).collect();
         let unchecked = |id: &ServiceId| {
             let view = snapshot.services.get(id);

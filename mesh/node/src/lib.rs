@@ -482,7 +482,7 @@ impl Node {
                 && self.state.draining_since_ms.is_none()
                 && self.is_attached(&task.id)
                 && task.docker.as_ref().is_some_and(|it| it.reason.is_none())
-                && !self.awaited_ports(task).is_empty(),
+                && self.awaits_port(task),
         };
         // A task with many networks may have no room for them, and must still be published.
         let is_too_long = |record: &Task| Record::Task(record.clone()).encode().is_err();
@@ -515,7 +515,7 @@ impl Node {
         if let Some(state @ (TaskState::Starting | TaskState::Unhealthy)) = docker {
             return state;
         }
-        if !self.awaited_ports(task).is_empty() {
+        if self.awaits_port(task) {
             return TaskState::Starting;
         }
         match (self.health_check(task), task.healthy) {

@@ -57,9 +57,12 @@ impl Node {
         .then(|| task.listeners.clone().unwrap_or_default())
     }
 
-    /// Returns the same for the task's record.
+    /// Returns the sockets for a task's record. Until a restarted agent knows a canary's primary, these are the stored ones.
     pub(crate) fn published_listeners(&self, task: &LocalTask) -> Option<Listeners> {
-        let mut listeners = self.listeners(task)?;
+        let uses_stored =
+            self.auto_ipv6 && self.ipv6 && task.has_ipv6 && self.awaits_primary(&task.id);
+        let stored = task.listeners.as_ref().filter(|_| uses_stored);
+        let mut listeners = self.listeners(task).or_else(|| stored.cloned())?;
         if self.lacking_ipv6.contains(&task.id) {
             listeners.ipv6.clear();
         }

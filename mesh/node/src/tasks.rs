@@ -299,6 +299,15 @@ impl Node {
             .collect()
     }
 
+    /// Returns true for a canary's task until a restarted agent has heard of the primary, or its catalog is complete.
+    pub fn awaits_primary(&self, id: &TaskId) -> bool {
+        let service = self.state.tasks.get(id).and_then(|task| task.service.as_ref());
+        let Some(view) = service.and_then(|service| self.snapshot.services.get(service)) else {
+            return false;
+        };
+        !self.snapshot.synced && view.service.canary.is_some() && view.links.primary.is_none()
+    }
+
     /// Returns the ports at which a task serves clients outside, true if these include IPv6 clients, and the idle
     /// timeout of their UDP flows.
     fn served(&self, task: &LocalTask) -> (BTreeSet<PortRange>, bool, u32) {

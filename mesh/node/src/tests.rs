@@ -6,6 +6,7 @@ use portolan_provider::{Stack, StackNetwork};
 
 use super::{tasks::TaskError, *};
 
+mod canary;
 mod change;
 mod docker;
 mod docker_encryption;

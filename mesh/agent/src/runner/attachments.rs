@@ -106,8 +106,9 @@ impl Runner {
         for (id, place) in &wanted {
             let is_there =
                 self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place));
+            // Attached without its primary's ports, a canary's task would lose its IPv6 address and its rules for UDP replies.
             let stays =
-                is_there || self.attachments.inherited.contains(id) && self.awaits_primary(id);
+                is_there || self.attachments.inherited.contains(id) && self.node.awaits_primary(id);
             if self.attachments.busy.contains(id) || stays && self.node.is_attached(id) {
                 continue;
             }
@@ -151,17 +152,6 @@ impl Runner {
         for id in gone.cloned().collect::<Vec<_>>() {
             self.detach(id);
         }
-    }
-
-    /// Returns true for a canary's task while a new agent has yet to hear of the primary. Attached without the primary's ports,
-    /// the task would lose its IPv6 address and its rules for UDP replies.
-    fn awaits_primary(&self, id: &TaskId) -> bool {
-        let snapshot = self.node.snapshot();
-        let service = self.node.state().tasks.get(id).and_then(|task| task.service.as_ref());
-        let view = service.and_then(|service| snapshot.services.get(service));
-        !snapshot.synced
-            && view
-                .is_some_and(|view| view.service.canary.is_some() && view.links.primary.is_none())
     }
 
     /// Returns true if a task is about to get its first link at a place, and its service or its own labels have rules that refuse calls.

@@ -279,7 +279,7 @@ impl Transition<'_> {
             Step::Sick(id, true) => {
                 server == Server::Task(id) && !matches!(route.target, Target::Task(_))
             }
-            // At Docker's virtual addresses, the outcomes always have all tasks.
+            // At Docker's virtual addresses, the model allows any task, so `outcomes` hides the change.
             Step::Set(name, setting) | Step::Unset(name, setting) => {
                 self.after.is_swarm()
                     && route.target == Target::Vip(name)
