@@ -133,6 +133,7 @@ impl Transition<'_> {
             Step::Update(name) => {
                 route.service().is_some_and(|called| self.update_harms(route, name, called))
             }
+            _ if self.takes_required_header(route, after) => true,
             // A move of the address interrupts its clients (docs/limits.md#floating-addresses).
             _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
                 self.may_move_address()
@@ -149,6 +150,12 @@ impl Transition<'_> {
             !is_caller_gone && (is_gentle || self.interruption(flow).is_none())
         };
         !is_harmed && before.served.iter().all(survives)
+    }
+
+    /// Returns true if the step removes the PROXY header that lets the relay serve a client ([`manual::RELAYED`]).
+    fn takes_required_header(&self, route: Route, after: &Outcomes) -> bool {
+        let Step::Unset(name, setting) = *self.step else { return false };
+        setting.key() == "proxy_protocol" && route.service() == Some(name) && after.guards_address
     }
 
     /// Returns the outcomes of a client that has been held since before the step. It may keep the way to the last tasks.
