@@ -4,6 +4,7 @@ mod adopt;
 mod allow;
 mod backends;
 mod bans;
+mod caretaker;
 mod carrier;
 mod choice;
 mod clients;
@@ -61,6 +62,7 @@ use sweep::Sweep;
 use totals::Totals;
 use verdicts::Rechecks;
 
+pub use caretaker::Caretaker;
 pub use gate::Intake;
 pub use lease::Lease;
 pub use open::{OpenOptions, Predecessor};

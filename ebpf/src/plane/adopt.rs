@@ -192,7 +192,7 @@ fn balancing(flags: u32) -> Balancing {
     }
 }
 
-fn frontend(key: FrontendKey, label: &FrontendLabel) -> Frontend {
+pub(super) fn frontend(key: FrontendKey, label: &FrontendLabel) -> Frontend {
     let ip = read_address(key.ip);
     let network = read_text(&label.network).parse();
     Frontend {

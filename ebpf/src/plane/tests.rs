@@ -8,6 +8,7 @@ mod attached;
 mod budget;
 mod bytes;
 mod callers;
+mod caretaker;
 mod changes;
 mod choices;
 mod clients;

@@ -15,6 +15,7 @@ use portolan_e2e::{
     stream::{PacedStream, connect, echo, echo_server},
 };
 use portolan_testbed::{Load, LoadOptions, Protocol, Signal, binary, wait_until};
+use serde_json::Value;
 
 const STACK: &str = "
 services:
@@ -253,4 +254,30 @@ fn an_nft_that_hangs_stops_neither_gossip_nor_the_ports() -> Result<()> {
     ensure!(cluster.metric(0, "portolan_cluster_nodes", &[])? > 1.5, "a member is gone");
     fs::remove_file(nft)?;
     cluster.cli(0, &["verify"]).map(drop)
+}
+
+#[test]
+fn a_drained_task_is_avoided_while_a_new_agent_loads_its_fast_path() -> Result<()> {
+    // The loader waits for ever if the file with the kernel's types is a pipe.
+    let script = r#"[ -p "$dir/types" ] || exec "$@"
+        exec unshare -m sh -c 'mount --bind "$0" /sys/kernel/btf/vmlinux && exec "$@"' "$dir/types" "$@""#;
+    let options = under_shell(2, script).plane(Plane::Ebpf);
+    let stack = "services: {web: {ports: ['8080:80'], x-portolan: {drain: 10m}}}";
+    let (mut cluster, [_staying, drained]) = Cluster::with_web("loading", options, stack, [0, 1])?;
+    cluster.kill_agent(0)?;
+    cluster.node(0).run(["mkfifo".as_ref(), cluster.file(0, "types").as_os_str()])?;
+    cluster.start_agent(0)?;
+    let is_loading = |status: &Value| status.to_string().contains("is loading its programs");
+    cluster.wait_for(0, "the loading begins", &["status"], is_loading)?;
+
+    cluster.cli(1, &["task", "drain", &drained.id])?;
+    wait_until(PATIENCE, "only the other task gets clients", || {
+        for _ in 0..10 {
+            let task = cluster.ask(cluster.node(0).at(8080), Protocol::Tcp)?;
+            ensure!(task == "a1", "{task} answers");
+        }
+        Ok(Some(()))
+    })?;
+    ensure!(is_loading(&cluster.json(0, &["status"])?), "the new programs have taken over");
+    cluster.kill_agent(0)
 }

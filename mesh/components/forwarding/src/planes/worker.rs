@@ -7,13 +7,13 @@ use std::{
 };
 
 use portolan_config::Config;
-use portolan_ebpf::EbpfPlane;
+use portolan_ebpf::{Caretaker, EbpfPlane};
 use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot, with_causes};
 use portolan_netfilter::{UserChain, Watch};
 use portolan_overlay::{Looks, NodeNetwork};
 use portolan_plane::{
-    BanList, ClientStats, DataPlane, FrontendSpec, HoldSettings, PlaneKind, Planes,
+    BanList, ClientStats, DataPlane, FrontendSpec, HoldSettings, OpError, PlaneKind, Planes,
 };
 use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
@@ -68,6 +68,8 @@ pub(super) struct Worker {
     planes: Planes<Relay, EbpfPlane>,
     canary_tasks: CanaryTasks,
     fast: FastPath,
+    /// `None` unless the programs of an earlier agent still choose the tasks.
+    caretaker: Option<Caretaker>,
     snapshot: Arc<Snapshot>,
     overlay: watch::Receiver<OverlayStatus>,
     status: watch::Sender<Option<PlanesStatus>>,
@@ -102,6 +104,9 @@ impl Worker {
             }),
             canary_tasks: CanaryTasks::default(),
             fast: FastPath::new(config),
+            caretaker: Caretaker::open(&config.bpf_dir)
+                .inspect_err(warn_of_old_tasks)
+                .unwrap_or_default(),
             snapshot,
             overlay,
             status,
@@ -149,6 +154,9 @@ impl Worker {
             // A new fast path gets the bans before its frontends. `Request::ConfirmBans` reports a failure.
             drop(self.apply_bans());
             self.serve(pass.work);
+            if let Err(error) = self.steer_old_programs(pass.work) {
+                warn_of_old_tasks(&error);
+            }
             self.fast.settle(&mut self.planes);
             if pass.configures {
                 self.planes.follow_reach();
@@ -277,6 +285,21 @@ impl Worker {
         self.cut_off_relayed();
         self.firewall.lead_to(self.planes.relay().detours(), self.node_network().as_ref());
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
+    }
+
+    /// Keeps the programs of an earlier agent away from tasks that have left the rotation. Gives up after an error.
+    fn steer_old_programs(&mut self, work: Work) -> Result<(), OpError> {
+        let Some(mut caretaker) = self.caretaker.take() else { return Ok(()) };
+        if self.planes.fast_path().is_some() || self.fast.is_absent() {
+            return caretaker.end();
+        }
+        if work == Work::Update && self.planes.is_synced() {
+            caretaker.follow(self.planes.desired_state())?;
+        } else {
+            caretaker.renew()?;
+        }
+        self.caretaker = Some(caretaker);
+        Ok(())
     }
 
     /// Ends the relay's flows that a new rule would stop if Docker carried them. Call this once the relay refuses their clients.
@@ -411,6 +434,13 @@ impl Worker {
             changed
         });
     }
+}
+
+fn warn_of_old_tasks(error: &OpError) {
+    tracing::warn!(
+        error = with_causes(error),
+        "cannot update the last agent's fast path; new connections may go to drained tasks until the new programs are loaded"
+    );
 }
 
 fn flows_of(plane: &impl DataPlane, filter: &FlowFilter) -> Vec<ServiceFlow> {
