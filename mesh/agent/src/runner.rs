@@ -380,6 +380,7 @@ impl Runner {
             self.node.set_synced(base::now_ms());
         }
         self.node.set_roles(&view.admitted.roles);
+        self.node.set_departed(view.departed.keys().copied().collect());
         self.node.remember_only(|node| view.admitted.contains(node));
         self.gossip_records.apply_to(view, self.node.catalog());
     }

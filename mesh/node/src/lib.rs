@@ -112,6 +112,8 @@ pub struct Node {
     ended: BTreeSet<TaskId>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
+    /// The nodes that have left the cluster, according to gossip.
+    departed: BTreeSet<NodeId>,
     /// True once the catalog is complete, so that a missing record means a removed one.
     settled: bool,
     /// The state of each task's attachment.
@@ -174,6 +176,7 @@ impl Node {
             boot: None,
             ended: BTreeSet::new(),
             synced_ms: None,
+            departed: BTreeSet::new(),
             settled: false,
             attach,
             given: BTreeMap::new(),
@@ -225,6 +228,11 @@ impl Node {
     /// Notes that gossip has had its first exchange.
     pub fn set_synced(&mut self, now_ms: u64) {
         self.synced_ms.get_or_insert(now_ms);
+    }
+
+    /// Sets the nodes that have left the cluster. A restarted agent does not wait for their records.
+    pub fn set_departed(&mut self, departed: BTreeSet<NodeId>) {
+        self.departed = departed;
     }
 
     /// Returns true if gossip has had its first exchange. From then on this node may replace its
@@ -404,15 +412,16 @@ impl Node {
             .collect()
     }
 
-    /// Marks the catalog as complete once every remembered member has published its records, or
+    /// Marks the catalog as complete once every remembered member has published its records or has left, or
     /// after [`MISSED_MS`]. The first gossip exchange is not enough: all agents may have been
     /// restarted at once, and the other node may have known nothing yet.
     fn settle(&mut self, now_ms: u64) {
         let Some(synced_ms) = self.synced_ms.filter(|_| !self.settled) else {
             return;
         };
-        let here = |name: &String| self.snapshot.nodes.contains_key(&NodeId::of_name(name));
-        let all = self.state.nodes.iter().all(here);
+        let mut remembered = self.state.nodes.iter().map(|name| NodeId::of_name(name));
+        let all = remembered
+            .all(|id| self.snapshot.nodes.contains_key(&id) || self.departed.contains(&id));
         if all || now_ms.saturating_sub(synced_ms) >= MISSED_MS {
             self.settled = true;
             self.revision = None;

@@ -313,3 +313,18 @@ fn after_a_restart_nothing_is_missing_before_every_node_of_before_has_told() {
     assert!(alone.snapshot().synced, "who is gone is not waited for");
     assert_eq!(alone.state().nodes, BTreeSet::from(["n1".to_owned()]));
 }
+
+#[test]
+fn a_restarted_agent_does_not_wait_for_a_node_that_has_left() {
+    let mut nodes = [node("n1"), node("n2"), node("n3")];
+    exchange(&mut nodes, NOW);
+
+    let mut again = restarted("n1", nodes[0].state().clone());
+    again.set_departed([nodes[1].identity.id].into());
+    again.refresh(NOW);
+    assert!(!again.snapshot().synced, "n3 is still a member");
+    again.catalog().set_owner(nodes[2].identity.id, true, nodes[2].records(NOW));
+    again.refresh(NOW);
+    assert!(again.snapshot().synced);
+    assert!(again.state().missing.contains_key("n2"), "it may return with old declarations");
+}
