@@ -1,7 +1,8 @@
 //! The clients that come while a step lasts.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
+    io::ErrorKind,
     time::{Duration, Instant},
 };
 
@@ -11,7 +12,7 @@ use super::{Expectations, Scene};
 use crate::{
     model::{Client, Outcomes, Route, Step, Target, Transition, Unserved},
     places::Places,
-    probe::{Probe, ProbeId, Prober},
+    probe::{Phase, Probe, ProbeId, Prober},
     violation::{Check, Subject},
 };
 
@@ -27,6 +28,8 @@ const HEAD_START: Duration = Duration::from_millis(200);
 const SERVED_TIMEOUT: Duration = Duration::from_secs(40);
 /// The time after which a draining task gets no new client, on a busy machine.
 const DRAIN_DELAY: Duration = Duration::from_millis(4500);
+/// The time for which the fast path may lag behind the relay, on a busy machine.
+const FAST_PATH_DELAY: Duration = Duration::from_secs(1);
 
 /// The routes that a step must not change, and the clients that were sent on them.
 #[derive(Default)]
@@ -139,9 +142,18 @@ impl Watch {
         let ids: Vec<ProbeId> = awaited.map(|(id, _)| *id).collect();
         prober.wait_for(&ids, SERVED_TIMEOUT)?;
         prober.read_arrivals()?;
+        let mut first_resets = BTreeMap::new();
         for (id, check) in &self.patient {
             let probe = prober.get(*id);
             let mut allowed = scene.after[&probe.route].clone();
+            if probe.phase == Phase::Failed(ErrorKind::ConnectionReset)
+                && scene.change.takes_required_header(probe.route, &allowed)
+            {
+                let first = *first_resets.entry(probe.route).or_insert(probe.launched);
+                if probe.launched < first + FAST_PATH_DELAY {
+                    continue;
+                }
+            }
             let is_draining =
                 matches!(scene.change.step, Step::DrainTask(_) | Step::Drain(_, true))
                     && !scene.change.after.setup.has_modules

@@ -133,7 +133,6 @@ impl Transition<'_> {
             Step::Update(name) => {
                 route.service().is_some_and(|called| self.update_harms(route, name, called))
             }
-            _ if self.takes_required_header(route, after) => true,
             // A move of the address interrupts its clients (docs/limits.md#floating-addresses).
             _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
                 self.may_move_address()
@@ -153,7 +152,7 @@ impl Transition<'_> {
     }
 
     /// Returns true if the step removes the PROXY header that lets the relay serve a client ([`manual::RELAYED`]).
-    fn takes_required_header(&self, route: Route, after: &Outcomes) -> bool {
+    pub(crate) fn takes_required_header(&self, route: Route, after: &Outcomes) -> bool {
         let Step::Unset(name, setting) = *self.step else { return false };
         setting.key() == "proxy_protocol" && route.service() == Some(name) && after.guards_address
     }
