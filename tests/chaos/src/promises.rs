@@ -13,6 +13,8 @@ pub(crate) const PROMISES: Promises = Promises { may_end, may_fail, is_right, mi
 
 /// The service whose only task decides whether a node is ready.
 const LONE: usize = 2;
+/// The time from the signal for a reload until the new agent knows the cluster, on a busy machine.
+const RELOAD: Duration = seconds(3);
 
 /// Returns the nodes that have left and returned while the `nft` of another one hung. Their routes wait there.
 fn unrouted<'a>(
@@ -42,6 +44,23 @@ fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     })
 }
 
+/// Returns true if a client's node may not know yet that a task of the fast path is gone, because it had no agent during
+/// the drain (docs/limits.md#a-node-without-an-agent).
+fn has_missed_drain(attempt: &Attempt, absence: &Event, events: &[Event]) -> bool {
+    let entry = attempt.way.entry;
+    let back = match absence.fault {
+        Fault::Reload if absence.node == entry => absence.begun + RELOAD,
+        _ if absence.stops_agent(entry) => absence.until + NOTICE,
+        _ => return false,
+    };
+    let is_missed = |task: &Event| {
+        task.fault == Fault::ExtraTask && task.node < FAST_NODES && task.until <= attempt.began
+    };
+    attempt.way.service != LONE
+        && attempt.began <= back
+        && during(events, absence.begun, absence.begun, seconds(1)).any(is_missed)
+}
+
 fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     let (way, (_, _, tasks)) = (attempt.way, SERVICES[attempt.way.service]);
     let faults = during(events, attempt.began, at, NOTICE);
@@ -62,6 +81,7 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
         !way.is_local && event.hides(way.entry)
             || attempt.kind != Kind::Datagram && event.sabotages(way)
             || event.stops_agent(way.entry) && (!is_fast || event.fault == Fault::Leave)
+            || way.is_local && is_fast && has_missed_drain(attempt, event, events)
             || is_new && !is_fast && event.fault == Fault::NoGossip && event.node == way.entry
             || separates && (attempt.began <= event.begun + late || cannot_retry && is_stale)
             || attempt.kind == Kind::Datagram
