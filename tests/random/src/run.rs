@@ -163,7 +163,7 @@ impl<'a> Run<'a> {
         self.turn += 1;
         let expected_before = std::mem::replace(&mut self.expected, check::expectations(&after));
         let began = Instant::now();
-        let since = UNIX_EPOCH.elapsed()?.as_secs();
+        let since = UNIX_EPOCH.elapsed()?.as_secs_f64();
 
         let mut watch = watch::Watch::new(change, &expected_before, &self.expected);
         coverage.add(change, watch.holds_clients(change));

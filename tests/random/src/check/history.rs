@@ -57,7 +57,7 @@ impl History {
         scene: Scene,
         effect: Effect,
         node: usize,
-        since: u64,
+        since: f64,
     ) -> Result<()> {
         let Some(code) = event_of(scene.change).filter(|_| effect == Effect::Done) else {
             return Ok(());
@@ -139,7 +139,7 @@ impl History {
         scene: Scene,
         watch: &Watch,
         prober: &Prober,
-        since: u64,
+        since: f64,
     ) -> Result<()> {
         let Transition { after, step, .. } = scene.change;
         if self.outages > LISTED_OUTAGES {
@@ -206,7 +206,7 @@ fn require_counts(
     scene: Scene,
     check: Check,
     name: Name,
-    since: u64,
+    since: f64,
     due: &str,
     is_right: impl Fn(Counts) -> bool,
 ) -> Result<()> {
