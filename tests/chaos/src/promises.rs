@@ -13,8 +13,8 @@ pub(crate) const PROMISES: Promises = Promises { may_end, may_fail, is_right, mi
 
 /// The service whose only task decides whether a node is ready.
 const LONE: usize = 2;
-/// The time from the signal for a reload until the new agent knows the cluster, on a busy machine.
-const RELOAD: Duration = seconds(3);
+/// The time from a start or a reload until the new agent knows the cluster, on a busy machine.
+const CATCH_UP: Duration = seconds(3);
 
 /// Returns the nodes that have left and returned while the `nft` of another one hung. Their routes wait there.
 fn unrouted<'a>(
@@ -49,8 +49,9 @@ fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
 fn has_missed_drain(attempt: &Attempt, absence: &Event, events: &[Event]) -> bool {
     let entry = attempt.way.entry;
     let back = match absence.fault {
-        Fault::Reload if absence.node == entry => absence.begun + RELOAD,
-        _ if absence.stops_agent(entry) => absence.until + NOTICE,
+        Fault::Reload if absence.node == entry => absence.begun + CATCH_UP,
+        Fault::Pause if absence.node == entry => absence.until + seconds(1),
+        _ if absence.ends_agent(entry) => absence.until + CATCH_UP,
         _ => return false,
     };
     let is_missed = |task: &Event| {

@@ -269,6 +269,9 @@ fn a_drained_task_is_avoided_while_a_new_agent_loads_its_fast_path() -> Result<(
     cluster.start_agent(0)?;
     let is_loading = |status: &Value| status.to_string().contains("is loading its programs");
     cluster.wait_for(0, "the loading begins", &["status"], is_loading)?;
+    for task in ["a1", "a2"] {
+        cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, task)?;
+    }
 
     cluster.cli(1, &["task", "drain", &drained.id])?;
     wait_until(PATIENCE, "only the other task gets clients", || {

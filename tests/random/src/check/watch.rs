@@ -149,7 +149,7 @@ impl Watch {
             if probe.phase == Phase::Failed(ErrorKind::ConnectionReset)
                 && scene.change.takes_required_header(probe.route, &allowed)
             {
-                let first = *first_resets.entry(probe.route).or_insert(probe.launched);
+                let first = *first_resets.entry(probe.route.entry()).or_insert(probe.launched);
                 if probe.launched < first + FAST_PATH_DELAY {
                     continue;
                 }
