@@ -155,12 +155,18 @@ impl History {
                 .count();
             if patient > 20 {
                 let clients = self.clients_of_update;
-                let due = format!("had {clients} clients, and should have failed none");
+                // The count goes on for a moment, and the new task may refuse some clients, such as those of IPv6.
+                let unserved = admitted(scene, prober, name)
+                    .filter(|probe| !scene.after[&probe.route].is_open())
+                    .filter(|probe| probe.answer().is_none())
+                    .count() as u64;
+                let due =
+                    format!("had {clients} clients, and should have failed at most {unserved}");
                 require_counts(scene, Check::OutageCounts, name, since, &due, |counts| {
                     (1..=clients).contains(&counts.held)
                 })?;
                 require_counts(scene, Check::NoFalseFailure, name, since, &due, |counts| {
-                    counts.failed == 0
+                    counts.failed <= unserved
                 })?;
             }
         }
