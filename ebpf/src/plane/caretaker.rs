@@ -70,7 +70,7 @@ impl Caretaker {
         }))
     }
 
-    /// Ejects the backends that take no flows in the desired state, and ends the ejection of all others. The state has to
+    /// Ejects the backends that take no flows in the desired state, and ends its own ejections of others. The state has to
     /// be complete.
     ///
     /// # Errors
