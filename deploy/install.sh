@@ -148,6 +148,7 @@ else
     settings="${settings}docker_vips = \"always\"
 ipv6_clients = \"auto\"
 hold = \"30s\"
+ingress_calls = \"deny\"
 "
     [ -z "$join" ] || settings="${settings}join = [\"$join\"]
 "

@@ -59,6 +59,7 @@ impl World {
             capabilities: None,
             boot: None,
             is_cordoned: false,
+            ingress_calls: None,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,
@@ -89,6 +90,12 @@ impl World {
             network: network_name(name),
             slices: vec![Slice { prefix, claimed_ms: 1 }],
         }));
+        self
+    }
+
+    #[cfg(test)]
+    pub(crate) fn container(&mut self, container: portolan_model::Container) -> &mut Self {
+        self.records.push(Record::Container(container));
         self
     }
 

@@ -77,7 +77,9 @@ impl Zones {
             let mut scope = self.among(zones.collect(), false);
             // A network that is not known yet may be internal.
             scope.incomplete = scope.networks.len() < networks.len();
-            if !networks.is_empty() && scope.networks.iter().all(|zone| zone.internal) {
+            let is_internal =
+                !networks.is_empty() && scope.networks.iter().all(|zone| zone.internal);
+            if is_internal || self.internal_clients.contains(&client) {
                 scope.others = Others::Deny;
             }
             return Some(scope);
@@ -93,6 +95,7 @@ impl Zones {
         let further = zone.also_on.get(&client).into_iter().flatten();
         let further: Vec<_> = further.filter_map(|name| self.networks.get(name)).collect();
         let others = match zone.internal {
+            _ if self.internal_clients.contains(&client) => Others::Deny,
             false => Others::Forward,
             true if further.iter().any(|zone| !zone.internal) => Others::Refuse,
             true => Others::Deny,

@@ -103,6 +103,7 @@ fn node(n: u8) -> [Record; 2] {
         capabilities: None,
         boot: None,
         is_cordoned: false,
+        ingress_calls: None,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

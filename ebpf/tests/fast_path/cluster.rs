@@ -163,6 +163,7 @@ impl Cluster {
                 capabilities: None,
                 boot: None,
                 is_cordoned: false,
+                ingress_calls: None,
                 addresses: Vec::new(),
                 unserved: Vec::new(),
                 local: None,

@@ -222,6 +222,7 @@ pub(super) fn node(config: &Config, state: LocalState, port_limit: PortLimit) ->
     Node::new(identity, state)
         .with_zone(config.zone.clone())
         .with_auto_ipv6(config.auto_ipv6 && config.plane != PlaneChoice::Relay)
+        .with_ingress_calls(config.ingress_calls)
         .with_hold(config.hold_ms)
         .with_boot(machine::boot())
         .with_port_limit(port_limit)

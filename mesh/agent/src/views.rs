@@ -136,6 +136,7 @@ impl Facts {
             overlay_mtu: self.components.forwarding.overlay.mtu,
             ports: self.forwarding().ports(),
             hidden_clients: self.entrances().hidden_clients(),
+            open_on_ingress: self.cx.snapshot.open_on_ingress(),
             counts: Counts {
                 nodes: self.cx.snapshot.nodes.len(),
                 networks: self.cx.snapshot.networks.len(),

@@ -174,6 +174,9 @@ pub struct Status {
     /// The entrances that hide clients' addresses, or that are closed for that reason.
     #[serde(default)]
     pub hidden_clients: Vec<HiddenClients>,
+    /// The services whose tasks can call each other over `ingress` without a rule.
+    #[serde(default)]
+    pub open_on_ingress: Vec<String>,
 }
 
 /// The connections that a node balances, at most ten seconds ago. A UDP flow counts as a connection.

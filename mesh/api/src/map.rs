@@ -218,7 +218,7 @@ pub struct CallVerdict {
     pub to: String,
     /// The port, such as `5432/tcp`.
     pub port: String,
-    /// True if no rule drops the call.
+    /// True if a network connects both ends, and no rule drops the call.
     pub allowed: bool,
     /// True if the packet filter of an end is unknown. `allowed` then follows from the declared rules.
     #[serde(default)]

@@ -9,8 +9,8 @@ use crate::{encryption, hidden_clients};
 
 /// The highest number of ports and of problems to show. Further ones are only counted.
 const SHOWN: usize = 15;
-/// The highest number of ports that are named beside one reason.
-const PORTS_IN_LINE: usize = 4;
+/// The highest number of ports or services that are named in one line.
+const NAMES_IN_LINE: usize = 4;
 
 pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     let mut text = String::new();
@@ -88,6 +88,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     ports(&mut text, &status.ports, paint);
     hidden_clients::sections(&mut text, status, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
+    open_on_ingress(&mut text, &status.open_on_ingress, paint);
     problems(&mut text, &status.problems, paint);
     warnings(&mut text, &status.findings, paint);
     text
@@ -161,7 +162,7 @@ fn plane_reasons(text: &mut String, ports: &[&PortRow]) {
         }
     }
     for (reason, frontends) in by_reason {
-        let _ = writeln!(text, "\nAt {}\n  {reason}", shorten(&frontends, PORTS_IN_LINE));
+        let _ = writeln!(text, "\nAt {}\n  {reason}", shorten(&frontends, NAMES_IN_LINE));
     }
 }
 
@@ -172,6 +173,19 @@ pub(crate) fn plane(port: &PortRow) -> String {
         (None, Some(reason)) => format!("{}, but the relay serves IPv6: {reason}", port.plane),
         (None, None) => port.plane.clone(),
     }
+}
+
+fn open_on_ingress(text: &mut String, services: &[String], paint: Paint) {
+    if services.is_empty() {
+        return;
+    }
+    let names: Vec<&str> = services.iter().map(String::as_str).collect();
+    let _ = writeln!(
+        text,
+        "\n{}\n  {}\n  To isolate them, set ingress_calls to deny on all nodes (docs/networks.md)",
+        paint.title("These services can call each other over the network ingress"),
+        shorten(&names, NAMES_IN_LINE)
+    );
 }
 
 pub(crate) fn problems(text: &mut String, problems: &[String], paint: Paint) {
@@ -232,6 +246,7 @@ mod tests {
             traffic: Some(Traffic { open: 3, period_s: 60, new: 120, failed: 2 }),
             waiting_for: vec![],
             hidden_clients: vec![],
+            open_on_ingress: vec!["blog".into(), "shop".into()],
             is_starting: false,
             served_elsewhere: vec![],
             not_ready: Some(vec![]),
@@ -279,6 +294,7 @@ mod tests {
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
         assert!(lines.iter().all(|line| line.len() <= 80), "{screen}");
         assert_eq!(screen.matches("relay: PROXY protocol").count(), 1, "{screen}");
+        assert!(screen.contains("over the network ingress\n  blog, shop\n"), "{screen}");
         assert!(lines.contains(&"and 6 more: portolan services"), "{screen}");
         let end = "\n1 problem\n  port 80/tcp is held\n\n1 warning\n  odd\n";
         assert!(screen.ends_with(end), "{screen}");

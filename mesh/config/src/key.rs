@@ -109,6 +109,8 @@ keys! {
         "UDP port of WireGuard, for `portolan encryption on` [default: 7949]";
     IngressSubnet: "ingress_subnet", Text, "IP/BITS",
         "Subnet of the ingress network in a new cluster [default: 10.208.0.0/12, or another that no node uses]";
+    IngressCalls: "ingress_calls", Text, "allow|deny",
+        "Whether this node's tasks may call and be called over the ingress network [default: deny for Swarm tasks, otherwise allow]";
     AddressCommand: "address_command", Text, "FILE",
         "Program that leads a floating address of the mode command to this node; it gets the address and the node's name";
     Stack: "stack", List, "FILE",

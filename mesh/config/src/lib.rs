@@ -24,7 +24,7 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_docker::LabelPolicy;
 use portolan_identity::Token;
-use portolan_model::PlaneChoice;
+use portolan_model::{IngressCalls, PlaneChoice};
 
 pub use flags::Flags;
 pub use identity::{ClusterSettings, IDENTITY_COPY, IDENTITY_FILE};
@@ -93,6 +93,8 @@ pub struct Config {
     pub docker_vips: VipChoice,
     /// True if tasks that listen on `[::]` see their IPv6 clients without the option `ipv6`.
     pub auto_ipv6: bool,
+    /// Whether tasks may call each other over `ingress`. With `None`, only the tasks of a Swarm may not.
+    pub ingress_calls: Option<IngressCalls>,
     /// The default of the option `hold` of services, in milliseconds.
     pub hold_ms: u32,
     /// The containers' labels that Portolan obeys.

@@ -125,6 +125,8 @@ impl Reader {
             wireguard_port: self.one(ConfigKey::WireguardPort, 7949, value::port),
             ingress_subnet: self
                 .one(ConfigKey::IngressSubnet, None, |text| value::subnet(text).map(Some)),
+            ingress_calls: self
+                .one(ConfigKey::IngressCalls, None, |text| value::ingress_calls(text).map(Some)),
             address_command: self
                 .one(ConfigKey::AddressCommand, None, |text| value::absolute(text).map(Some)),
             stacks: self.stacks(machine),

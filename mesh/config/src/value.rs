@@ -10,7 +10,7 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_docker::LabelSource;
 use portolan_identity::Token;
-use portolan_model::{PlaneChoice, TaskId};
+use portolan_model::{IngressCalls, PlaneChoice, TaskId};
 use portolan_provider::LABEL_PREFIX;
 
 use super::{
@@ -294,6 +294,15 @@ pub(crate) fn ipv6_clients(text: &str) -> Parsed<bool> {
         "auto" => Ok(true),
         "declared" => Ok(false),
         _ => Err(choice(text, "value", &["declared", "auto"])),
+    }
+}
+
+/// Parses whether tasks may call each other over `ingress`.
+pub(crate) fn ingress_calls(text: &str) -> Parsed<IngressCalls> {
+    match text {
+        "allow" => Ok(IngressCalls::Allow),
+        "deny" => Ok(IngressCalls::Deny),
+        _ => Err(choice(text, "value", &["allow", "deny"])),
     }
 }
 

@@ -113,12 +113,13 @@ impl Spec {
         self.set(&format!("/Labels/{ENCRYPTION_LABEL}"), Some(json!(wants.to_string())));
     }
 
-    /// Lets the agents serve Docker's virtual addresses beside IPVS, keep the addresses of IPv6 clients, and hold clients. The
-    /// stack file lacks this, because an upgrade gains its variables.
+    /// Lets the agents serve Docker's virtual addresses beside IPVS, keep the addresses of IPv6 clients, hold clients, and
+    /// isolate all tasks on `ingress`. The stack file lacks this, because an upgrade gains its variables.
     pub(super) fn set_new_defaults(&mut self) {
         self.push(ENV, json!("PORTOLAN_DOCKER_VIPS=always"));
         self.push(ENV, json!("PORTOLAN_IPV6_CLIENTS=auto"));
         self.push(ENV, json!("PORTOLAN_HOLD=30s"));
+        self.push(ENV, json!("PORTOLAN_INGRESS_CALLS=deny"));
     }
 
     /// Returns the names of the only services that the agents take over, as their label has them.

@@ -35,6 +35,8 @@ pub enum Capability {
     Deployments = 11,
     /// The agent obeys a restriction of the workers.
     Roles = 12,
+    /// The node drops the calls from and to its tasks that `ingress` does not allow, and publishes [`Node::ingress_calls`].
+    IngressIsolation = 13,
 }
 
 impl Capability {
@@ -53,6 +55,7 @@ impl Capability {
         Self::BlockLists,
         Self::Deployments,
         Self::Roles,
+        Self::IngressIsolation,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

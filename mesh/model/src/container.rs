@@ -6,7 +6,10 @@ use std::net::IpAddr;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{FirstCheck, NetworkName, Record, Rules, ServiceId, TaskId};
+use crate::{FirstCheck, NetworkName, Ports, Record, Rules, ServiceId, TaskId};
+
+/// The most entries of [`Container::private_ports`] in a record. More become one range that covers them all.
+const MAX_PRIVATE_PORTS: usize = 16;
 
 /// The containers for which an address has the same meaning.
 #[derive(
@@ -71,6 +74,16 @@ pub struct Container {
     #[n(9)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_check: Option<FirstCheck>,
+    /// True if it has engine networks, and all of them are internal.
+    #[n(10)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_internal: bool,
+    /// The container's ports that its engine publishes with an allow list, or only at loopback addresses.
+    #[n(11)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub private_ports: Vec<Ports>,
 }
 
 impl Container {
@@ -87,6 +100,8 @@ impl Container {
             has_own_kernel: false,
             project_services: Vec::new(),
             first_check: None,
+            is_internal: false,
+            private_ports: Vec::new(),
         }
     }
 
@@ -118,6 +133,12 @@ impl Container {
     #[must_use]
     pub fn shortened(&self) -> Self {
         let mut short = self.clone();
+        if short.private_ports.len() > MAX_PRIVATE_PORTS {
+            let first = short.private_ports.iter().map(|ports| ports.first).min().unwrap_or(0);
+            let last = short.private_ports.iter().map(|ports| ports.last).max().unwrap_or(u16::MAX);
+            short.private_ports = vec![Ports { first, last, protocol: None }];
+        }
+
         while Record::Container(short.clone()).encode().is_err() {
             let has_dropped = short.first_check.take().is_some()
                 || short.rules.take().is_some()

@@ -19,6 +19,7 @@ mod encryption;
 mod first_check;
 mod floating;
 mod id;
+mod ingress;
 mod ipv6;
 mod labelled;
 mod link;
@@ -55,6 +56,9 @@ pub use floating::{
     ServiceAddresses, Shortfall, parse_floating, parse_link,
 };
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
+pub use ingress::{
+    IngressCalls, IngressGrant, IngressPolicy, IngressVerdict, Isolation, OpenCalls,
+};
 pub use ipv6::{ipv6_of, ipv6_prefix};
 pub use labelled::{Exposure, Labelled};
 pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};

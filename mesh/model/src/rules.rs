@@ -129,13 +129,18 @@ pub enum Target {
 }
 
 /// The ports that a rule allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
 pub struct Ports {
     /// The lowest port.
+    #[n(0)]
     pub first: u16,
     /// The highest port.
+    #[n(1)]
     pub last: u16,
     /// `None` for both TCP and UDP.
+    #[n(2)]
     pub protocol: Option<Protocol>,
 }
 

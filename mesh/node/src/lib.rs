@@ -40,9 +40,9 @@ use std::{
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 use portolan_model::{
-    Capability, Catalog, ClosedPorts, Container, HealthCheck, Labelled, NetworkName, NodeId,
-    NodeSlices, NodeState, Protocol, PublishedPort, Record, Roles, ServiceId, Snapshot, Task,
-    TaskId, TaskState,
+    Capability, Catalog, ClosedPorts, Container, HealthCheck, IngressCalls, Labelled, NetworkName,
+    NodeId, NodeSlices, NodeState, Protocol, PublishedPort, Record, Roles, ServiceId, Snapshot,
+    Task, TaskId, TaskState,
 };
 
 pub use declare::{DeclareError, PortLimit};
@@ -99,6 +99,7 @@ pub struct Node {
     /// The first published ports at which clients cannot connect to this node.
     unserved: Vec<(Protocol, u16)>,
     auto_ipv6: bool,
+    ingress_calls: Option<IngressCalls>,
     /// The default of the option `hold`.
     hold_ms: u32,
     /// The services of labels whose last containers have ended.
@@ -167,6 +168,7 @@ impl Node {
             max_records: u32::MAX,
             unserved: Vec::new(),
             auto_ipv6: false,
+            ingress_calls: None,
             hold_ms: 0,
             successions: BTreeMap::new(),
             lacking_ipv6: BTreeSet::new(),
@@ -255,6 +257,13 @@ impl Node {
     /// Sets whether other nodes may rely on this node's fast path.
     pub fn set_fast_path(&mut self, fast_path: bool) {
         self.fast_path = fast_path;
+    }
+
+    /// Sets the node's `ingress_calls`.
+    #[must_use]
+    pub const fn with_ingress_calls(mut self, setting: Option<IngressCalls>) -> Self {
+        self.ingress_calls = setting;
+        self
     }
 
     /// Sets whether tasks on this node can have IPv6 addresses.
@@ -383,6 +392,7 @@ impl Node {
             boot: self.boot,
             addresses: self.addresses.clone(),
             is_cordoned: self.state.is_cordoned,
+            ingress_calls: self.ingress_calls,
         });
         let attaches = self.state.slices.iter().map(|(network, held)| {
             Record::NodeSlices(NodeSlices { network: network.clone(), slices: held.slices.clone() })

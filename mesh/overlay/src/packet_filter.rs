@@ -4,6 +4,7 @@
 //! link they come through. The `nft` program changes it in one transaction, and only if the rules differ.
 
 pub(crate) mod exclusive;
+pub(crate) mod ingress;
 mod mask;
 pub(crate) mod rules;
 pub(crate) mod senders;
@@ -24,6 +25,7 @@ use portolan_netfilter::{Desired, Error, Exceptions, Patch, Table, Watch, remova
 use crate::{
     OverlayError, netlink,
     packet_filter::{
+        ingress::Inherited,
         rules::Rules,
         senders::{SenderFilter, Senders},
         tunnel::DropHistory,
@@ -34,6 +36,7 @@ const TABLE: &str = "inet portolan_overlay";
 const NON_MEMBER: &str = "non_member";
 const MISDIRECTED: &str = "misdirected";
 const FORGED_SOURCE: &str = "forged_source";
+const ISOLATED: &str = "isolated";
 const CLEAR_TEXT: &str = "clear_text";
 /// The set of the addresses to which a packet in clear text was dropped lately.
 const DIVERTED: &str = "diverted";
@@ -60,12 +63,16 @@ pub struct Counters {
     pub forged_source_packets: u64,
     /// VXLAN packets that should have taken the tunnel, and were about to leave the node in clear text.
     pub clear_text_packets: u64,
+    /// Packets of forbidden calls between tasks on `ingress`.
+    pub isolated_packets: u64,
 }
 
 /// The packet filter, as it was last programmed.
 #[derive(Debug)]
 pub(crate) struct PacketFilter {
     table: Table,
+    /// The isolation of `ingress` that the table had when the agent started.
+    pub(crate) inherited: Inherited,
     exceptions: Exceptions,
     /// The DNS server's address for containers.
     node_address: Option<Ipv4Addr>,
@@ -89,8 +96,15 @@ pub(crate) struct PacketFilter {
 impl PacketFilter {
     /// Creates a packet filter that is not yet programmed.
     pub(crate) fn new(watch: Watch, node_address: Option<Ipv4Addr>) -> Self {
+        let table = Table::new(&[TABLE]);
+        let inherited = match table.packets([ISOLATED]) {
+            Ok(_) => Inherited::Policy,
+            Err(_) if table.exists() => Inherited::NoIsolation,
+            Err(_) => Inherited::Nothing,
+        };
         Self {
-            table: Table::new(&[TABLE]),
+            table,
+            inherited,
             exceptions: Exceptions::new(watch),
             node_address,
             applied: None,
@@ -198,8 +212,11 @@ impl PacketFilter {
 
     /// Returns the counters. If they cannot be read, returns the last ones.
     pub(crate) fn counters(&mut self) -> Counters {
-        let counted = self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE, CLEAR_TEXT]);
-        if let Ok([non_member_packets, misdirected_packets, forged, clear_text_packets]) = counted
+        let counted =
+            self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE, CLEAR_TEXT, ISOLATED]);
+        if let Ok(
+            [non_member_packets, misdirected_packets, forged, clear_text_packets, isolated_packets],
+        ) = counted
             && let Ok(of_tasks) = self.sender_filter.forged_packets()
         {
             let forged_source_packets = forged + of_tasks;
@@ -208,6 +225,7 @@ impl PacketFilter {
                 misdirected_packets,
                 forged_source_packets,
                 clear_text_packets,
+                isolated_packets,
             };
         }
         self.counters

@@ -74,6 +74,22 @@ fn a_container_that_is_a_task_gets_the_names_of_its_networks() {
 }
 
 #[test]
+fn no_query_of_a_container_on_internal_engine_networks_is_forwarded() {
+    let mut world = world();
+    world.container(portolan_model::Container {
+        addresses: vec![(portolan_model::Scope::Node, TASK.parse().unwrap())],
+        is_internal: true,
+        ..portolan_model::Container::new("web-1".parse().unwrap())
+    });
+    let prod = clients(&["prod"]);
+    for client in [TASK, "10.96.0.11"] {
+        assert_eq!(ask(&world, &prod, client, "www.example.com."), "Deny");
+        assert_eq!(ask(&world, &prod, client, "web."), "10.96.0.100");
+    }
+    assert_eq!(ask(&world, &prod, "10.96.0.12", "www.example.com."), "Forward");
+}
+
+#[test]
 fn the_names_of_other_networks_go_before_those_of_ingress() {
     let world = world();
     let both = clients(&["ingress", "prod"]);

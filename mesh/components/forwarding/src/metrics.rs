@@ -117,6 +117,7 @@ impl Report<'_> {
         to.add(&OVERLAY_DROPPED, &["misdirected"], dropped.misdirected_packets);
         to.add(&OVERLAY_DROPPED, &["forged_source"], dropped.forged_source_packets);
         to.add(&OVERLAY_DROPPED, &["clear_text"], dropped.clear_text_packets);
+        to.add(&OVERLAY_DROPPED, &["isolated"], dropped.isolated_packets);
     }
 }
 

@@ -15,6 +15,7 @@ use sandboxes::NetnsError;
 use crate::{
     inspect::{FilterState, FiltersRequest, NodeFilters, SandboxFilter},
     resolve::{has_address, is_ingress},
+    route::{Host, Route},
 };
 
 /// The address that stands for `internet` (RFC 5737). Nothing is sent to it.
@@ -84,6 +85,7 @@ impl<'a> Calls<'a> {
             request.peers.extend(
                 other.addresses_for(owner).into_iter().chain(other.host_address(self.snapshot)),
             );
+            request.peers.extend(other.workload().and_then(ingress_address));
         }
         all
     }
@@ -100,13 +102,23 @@ impl<'a> Calls<'a> {
                 unknown: false,
                 reasons: Vec::new(),
             };
+            let route = self.route(from, to, answers);
+            verdict.reasons.extend(route.reason(&verdict.from, &verdict.to));
+            if !route.is_open() {
+                self.refuse(&route, to, answers, &mut verdict);
+                if !all.contains(&verdict) {
+                    all.push(verdict);
+                }
+                continue;
+            }
+
             let mut is_surely_refused = false;
             for (own, side, other) in [(from, Side::To, to), (to, Side::From, from)] {
                 let End::Workload(owner) = own else { continue };
                 let mut filter = self.filter(owner, answers);
                 let allows = self.judge(
                     (owner, side),
-                    other,
+                    (other, &route),
                     filter.clone().ok().flatten(),
                     &mut verdict.reasons,
                 );
@@ -134,6 +146,38 @@ impl<'a> Calls<'a> {
         all
     }
 
+    /// Finds the network between two containers. Any other pair of ends counts as connected.
+    fn route(&self, from: &End, to: &End, answers: &Answers) -> Route {
+        let (Some(from), Some(to)) = (from.workload(), to.workload()) else { return Route::Direct };
+        if from.place.is_none() || to.place.is_none() || from.place == to.place {
+            return Route::Direct;
+        }
+        let [caller, destination] = [from, to].map(|workload| Host {
+            workload,
+            subnets: answer(workload, answers).map_or(&[], |filter| &filter.subnets),
+            is_on_node: workload.addresses.is_empty() || self.is_process(workload),
+            routes_bridges: workload.node().is_some_and(
+                |node| matches!(answers.get(&node), Some(Ok(node)) if node.routes_bridges),
+            ),
+        });
+        let ingress = self.snapshot.ingress_verdict(self.directory, from, to, self.port);
+        Route::between(caller, destination, ingress)
+    }
+
+    /// Completes the verdict on a call that no network carries.
+    fn refuse(&self, route: &Route, to: &End, answers: &Answers, verdict: &mut CallVerdict) {
+        verdict.allowed = false;
+        verdict.unknown = *route == Route::MaybeRouted;
+
+        let filter = to.workload().and_then(|to| answer(to, answers));
+        for port in filter.iter().flat_map(|filter| &filter.published) {
+            verdict.reasons.push(format!(
+                "{} can still connect to the published port {port}/{} like any other client",
+                verdict.from, self.port.0
+            ));
+        }
+    }
+
     /// Returns `None` for a service without tasks and for a process of a node, and the reason if the filter is unknown.
     fn filter<'b>(
         &self,
@@ -159,7 +203,7 @@ impl<'a> Calls<'a> {
     fn judge(
         &self,
         (owner, side): (&Workload, Side),
-        other: &End,
+        (other, route): (&End, &Route),
         filter: Option<&SandboxFilter>,
         reasons: &mut Vec<String>,
     ) -> bool {
@@ -190,15 +234,22 @@ impl<'a> Calls<'a> {
                 .find(|it| it.ports.contains(self.port) && covers(&it.peer, peer))
                 .cloned(),
         };
-        let is_free = other.workload().is_none()
+        // On `ingress`, a container's filter cannot tell a caller from the client of a published port.
+        let is_on_ingress = matches!(route, Route::Ingress(_));
+        let is_free = (other.workload().is_none() || is_on_ingress && side == Side::From)
             && if side == Side::To {
                 self.port.1 == 53
             } else {
                 filter.map_or_else(|| self.is_published(owner), |it| !it.published.is_empty())
             };
-        let allows = filter
-            .and_then(|it| in_kernel(self.snapshot, it, (owner, side), other))
-            .unwrap_or(rule.is_some() || is_free);
+        let in_kernel = filter.and_then(|filter| match (other, &filter.state) {
+            (End::Workload(other), FilterState::Allows { from, to }) if is_on_ingress => {
+                let listed = if side == Side::From { from } else { to };
+                Some(is_free || listed.contains(&ingress_address(other)?))
+            }
+            _ => in_kernel(self.snapshot, filter, (owner, side), other),
+        });
+        let allows = in_kernel.unwrap_or(rule.is_some() || is_free);
         let has = match (&rule, allows) {
             (Some(rule), true) => format!("has {rule}"),
             (Some(rule @ Rule { peer: Peer::Internet, .. }), false) => {
@@ -260,10 +311,6 @@ impl<'a> Calls<'a> {
         verdict: &mut CallVerdict,
     ) {
         let (Some(node), Some(_)) = (from.node(), to.node()) else { return };
-        if has_address(from) && has_address(to) && End::Workload(from).addresses_for(to).is_empty()
-        {
-            verdict.reasons.push("they share no network".to_owned());
-        }
         let Ok(Some(filter @ SandboxFilter { state: FilterState::Allows { .. }, .. })) =
             self.filter(to, answers)
         else {
@@ -287,6 +334,16 @@ impl<'a> Calls<'a> {
             ));
         }
     }
+}
+
+/// Returns what a workload's node has reported about it.
+fn answer<'a>(workload: &Workload, answers: &'a Answers) -> Option<&'a SandboxFilter> {
+    let (id, node) = workload.place.as_ref()?;
+    answers.get(node)?.as_ref().ok()?.sandboxes.get(id)
+}
+
+fn ingress_address(workload: &Workload) -> Option<IpAddr> {
+    workload.addresses.iter().find(|(scope, _)| is_ingress(scope)).map(|(_, ip)| *ip)
 }
 
 /// Returns true if a filter's list has the other end of a call. Returns `None` without a filter, or if that end has no task.

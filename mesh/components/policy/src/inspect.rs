@@ -6,7 +6,7 @@ use std::{
 };
 
 use peers::Request;
-use portolan_model::{Ports, Protocol, Rules, Side, Target, TaskId};
+use portolan_model::{Ports, Protocol, Rules, Side, Subnet, Target, TaskId};
 use sandboxes::NetnsError;
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,9 @@ pub struct NodeFilters {
     pub(crate) sandboxes: BTreeMap<TaskId, SandboxFilter>,
     /// False if the agent fails to serve Docker's virtual addresses.
     pub(crate) serves_vips: bool,
+    /// True if the engine may route between its bridge networks, as Podman does.
+    #[serde(default)]
+    pub(crate) routes_bridges: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,6 +51,9 @@ pub(crate) struct SandboxFilter {
     pub published: BTreeSet<u16>,
     /// True if `from` refuses all calls to its virtual address.
     pub is_behind_ipvs: bool,
+    /// The sandbox's subnets. An agent of 0.6 sends none.
+    #[serde(default)]
+    pub subnets: Vec<Subnet>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,7 +79,7 @@ impl FiltersRequest {
             .sandboxes
             .iter()
             .filter_map(|id| Some((id.clone(), self.inspect(kernel, status.sandboxes.get(id)?))));
-        NodeFilters { sandboxes: known.collect(), serves_vips }
+        NodeFilters { sandboxes: known.collect(), serves_vips, routes_bridges: false }
     }
 
     fn inspect(&self, kernel: &impl Kernel, it: &Enforcement) -> SandboxFilter {
@@ -129,6 +135,13 @@ impl FiltersRequest {
             it.network.published.iter().filter(|it| Ports::targets_of(it).contains(self.port));
         let published =
             published.map(|it| it.published.saturating_add(self.port.1 - it.target)).collect();
-        SandboxFilter { state, rules, gateways, published, is_behind_ipvs: it.is_behind_ipvs }
+        SandboxFilter {
+            state,
+            rules,
+            gateways,
+            published,
+            is_behind_ipvs: it.is_behind_ipvs,
+            subnets: it.network.subnets.clone(),
+        }
     }
 }

@@ -15,6 +15,7 @@ mod kernel;
 mod memory;
 mod problems;
 mod resolve;
+mod route;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -145,7 +146,12 @@ impl Policy {
     /// Answers for this node's filters. `serves_vips` is false if the agent fails to serve Docker's virtual addresses.
     pub fn inspect(&self, request: &FiltersRequest, serves_vips: bool) -> NodeFilters {
         let status = Arc::clone(&self.status.borrow());
-        block_in_place(|| request.answer(&*self.kernel, &status, serves_vips))
+        let cx = self.inputs.context();
+        let mut containers = cx.known().into_iter().flat_map(|known| &known.observed.containers);
+        NodeFilters {
+            routes_bridges: containers.any(|container| container.of_podman),
+            ..block_in_place(|| request.answer(&*self.kernel, &status, serves_vips))
+        }
     }
 
     /// Judges the calls of a caller to `DESTINATION:PORT`, with the help of their nodes.

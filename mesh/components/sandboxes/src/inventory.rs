@@ -104,6 +104,9 @@ impl Sandbox {
             own.project_services.extend(other.project_services);
         }
         own.addresses.extend(other.addresses);
+        // A container that joins another one's namespace has no networks and no ports of its own.
+        own.is_internal |= other.is_internal;
+        own.private_ports.extend(other.private_ports);
         own.first_check = own
             .first_check
             .into_iter()

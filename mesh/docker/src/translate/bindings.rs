@@ -5,9 +5,9 @@
 //! publishes nothing. Even with `nat`, the direct way is open before Docker 28, on the network's trusted interfaces, and
 //! with the daemon's `allow-direct-routing`, which its API does not show.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use portolan_model::{DirectPort, PortBindings};
+use portolan_model::{DirectPort, PortBindings, Ports, Restrictions};
 
 use crate::observed::{Binding, Container, DockerNetwork};
 
@@ -57,6 +57,26 @@ pub(super) fn of(container: &Container, networks: &[DockerNetwork]) -> PortBindi
     all.direct.dedup();
     all.unknown.dedup();
     all
+}
+
+/// Returns the container's ports that the engine publishes with an allow list, or only at loopback addresses.
+pub(super) fn private_ports(container: &Container, restrictions: &Restrictions) -> Vec<Ports> {
+    let mut private = BTreeSet::new();
+    let mut public = BTreeSet::new();
+    for binding in &container.bindings {
+        let (protocol, target, address) = match *binding {
+            Binding::OnNode { binding, target } => (binding.protocol, target, binding.address),
+            Binding::Routed { protocol, target, .. } => (protocol, target, None),
+            Binding::Unknown(_) => continue,
+        };
+        let port = Ports { first: target, last: target, protocol: Some(protocol) };
+        if restrictions.allow.is_empty() && !address.is_some_and(|ip| ip.is_loopback()) {
+            public.insert(port);
+        } else {
+            private.insert(port);
+        }
+    }
+    private.difference(&public).copied().collect()
 }
 
 /// Returns the container's addresses on bridges, each with true if the network's options let outside clients reach it.

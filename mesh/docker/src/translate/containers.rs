@@ -108,6 +108,7 @@ pub(super) fn named(
         project.clone().is_some_and(|it| observed.compose_services.contains(&(it, name.clone())))
     };
     let project_services = listed.filter(is_of_project).collect();
+    let restrictions = own_restrictions(container).unwrap_or_default();
     Some(NamedContainer {
         record: Record {
             id: task::id(container)?,
@@ -128,15 +129,25 @@ pub(super) fn named(
                 is_pending: container.health == Some(Health::Starting),
             }),
             has_own_kernel: OWN_KERNELS.iter().any(|it| container.runtime.contains(it)),
+            is_internal: is_internal(container, observed),
+            private_ports: bindings::private_ports(container, &restrictions),
         },
         place: task::place(container)?,
         network: NetworkContext { subnets, published: container.published.clone() },
         swarm_rules,
         bindings: bindings::of(container, &observed.networks),
-        restrictions: own_restrictions(container).unwrap_or_default(),
+        restrictions,
         is_placeholder: container.name.starts_with("nomad_init_")
             || container.name.ends_with("-infra"),
     })
+}
+
+/// Returns true if the engine gives a container networks, but no way out of them.
+fn is_internal(container: &Container, observed: &Observed) -> bool {
+    let is_internal =
+        |id: &String| observed.networks.iter().any(|network| network.id == *id && network.internal);
+    !container.networks.is_empty()
+        && container.networks.iter().all(|endpoint| is_internal(&endpoint.id))
 }
 
 fn own_restrictions(container: &Container) -> Option<Restrictions> {

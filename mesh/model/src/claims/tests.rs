@@ -193,6 +193,7 @@ fn used(ranges: &[&str]) -> Snapshot {
             capabilities: None,
             boot: None,
             is_cordoned: false,
+            ingress_calls: None,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

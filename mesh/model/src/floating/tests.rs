@@ -15,6 +15,7 @@ fn node(name: &str) -> Record {
         capabilities: None,
         boot: None,
         is_cordoned: false,
+        ingress_calls: None,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

@@ -6,7 +6,7 @@ use ipnetwork::{IpNetwork, Ipv4Network};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Encryption, NodeState, Protocol, cbor};
+use crate::{Encryption, IngressCalls, NodeState, Protocol, cbor};
 
 /// A node of the cluster. Every node publishes exactly one such record.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
@@ -90,6 +90,10 @@ pub struct Node {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_cordoned: bool,
+    /// The node's `ingress_calls`, if it is set.
+    #[n(17)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress_calls: Option<IngressCalls>,
 }
 
 impl Node {

@@ -13,6 +13,8 @@ fn container(name: &str, last: u8, started_ms: u64) -> Container {
         addresses: vec![(Scope::of_docker("back"), [10, 0, 1, last].into())],
         rules: None,
         has_own_kernel: false,
+        is_internal: false,
+        private_ports: Vec::new(),
         first_check: None,
         project_services: Vec::new(),
     }

@@ -77,6 +77,7 @@ fn node() -> impl Strategy<Value = Record> {
             capabilities: None,
             boot: None,
             is_cordoned: false,
+            ingress_calls: None,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

@@ -32,6 +32,7 @@ fn node(name: &str, state: NodeState) -> Record {
         capabilities: None,
         boot: None,
         is_cordoned: false,
+        ingress_calls: None,
         addresses: Vec::new(),
         unserved: Vec::new(),
         local: None,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portolan_model::{Snapshot, Stage, TUNNEL_RANGE};
+use portolan_model::{IngressPolicy, Snapshot, Stage, TUNNEL_RANGE};
 
 use super::Overlay;
 use crate::{
@@ -18,6 +18,7 @@ use crate::{
     },
     packet_filter::{
         exclusive::Exclusive,
+        ingress::IngressRules,
         rules::{Open, Rules},
         senders,
         tunnel::TunnelRules,
@@ -68,6 +69,7 @@ impl Overlay {
         rules.members.extend(&desired.members);
         (rules.lasting, rules.exclusive) =
             (desired::lasting_flows(snapshot), Exclusive::of(snapshot));
+        rules.ingress.policy = IngressPolicy::of(snapshot);
         let processes = desired.networks.values().flat_map(|network| &network.processes);
         rules.open.processes.extend(processes);
         let rules = rules.sparing(&underlay.addresses);
@@ -187,7 +189,8 @@ impl Overlay {
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 
-    /// Returns the packet filter for networks that are known. Other members and the node's own processes are missing.
+    /// Returns the packet filter for networks that are known. Other members, the node's own processes and the
+    /// calls on `ingress` are missing.
     pub(super) fn filter_rules(&self, vnis: BTreeSet<u32>) -> Rules {
         let known = || vnis.iter().filter_map(|vni| Some((*vni, self.known.get(vni)?)));
         let gateways = known().map(|(_, network)| network.gateway);
@@ -205,6 +208,10 @@ impl Overlay {
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
             exclusive: Exclusive::default(),
+            ingress: IngressRules {
+                policy: IngressPolicy::default(),
+                inherited: self.filter.inherited,
+            },
             resolver_port: self.config.resolver_port,
             vip_sockets: self.config.vip_sockets,
             bridge_filters: self.filter.has_bridge_filters(),

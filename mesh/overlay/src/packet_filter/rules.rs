@@ -16,6 +16,7 @@
 //! that are tasks themselves. Tasks can also ping the node's addresses on their network. The filter rejects
 //! everything else, such as other servers on the node and the node's addresses on other links. It recognises the
 //! relay's sockets by `IP_TRANSPARENT` (ip(7)), because other processes may listen on all addresses and on any port.
+//! On `ingress`, [`super::ingress`] decides which tasks and processes a task may call.
 //!
 //! **Processes** on the node can talk to tasks. For TCP, the filter only rejects connections that a task opens. For
 //! UDP, the set `asked` contains the addresses and ports of each flow that the node began, for a minute after the
@@ -64,6 +65,7 @@ use portolan_netfilter::list;
 use super::{
     CLEAR_TEXT, FLOW_SECONDS, FORGED_SOURCE, MISDIRECTED, NON_MEMBER, TABLE,
     exclusive::Exclusive,
+    ingress::IngressRules,
     mask::AddressMask,
     tunnel::{TunnelRules, egress_script},
 };
@@ -76,7 +78,7 @@ use crate::{
 const FIRST: i32 = i32::MIN;
 
 /// The chains without a hook whose rules each transaction replaces.
-const CHAINS: &str = "others to_vip to_relay from_network to_other_network into_network to_own vxlan_packets \
+const CHAINS: &str = "others to_vip to_relay from_network from_ingress routed to_other_network into_network to_own vxlan_packets \
     from_container outer marks from_task to_task to_self to_resolver to_node_address to_overlay from_overlay queries \
     answers listened from_wireguard";
 
@@ -111,6 +113,7 @@ pub(crate) struct Rules {
     /// The tasks whose UDP flows outlast the set `asked`, by the seconds for which they are remembered.
     pub(crate) lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>>,
     pub(crate) exclusive: Exclusive,
+    pub(crate) ingress: IngressRules,
 }
 
 /// The node's addresses that tasks can reach, by what answers there.
@@ -166,6 +169,7 @@ impl Rules {
         let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
         let from_overlay = mask.map(AddressMask::source).unwrap_or_default();
         let exclusive = if complete && self.exclusive.is_empty() { "" } else { "jump exclusive" };
+        let from_ingress = self.ingress.entry(complete);
         let mut script = format!("add table {TABLE}\n");
         if complete {
             let _ = writeln!(script, "flush table {TABLE}");
@@ -208,6 +212,7 @@ table {TABLE} {{
 }}
 "
         );
+        script += &self.ingress.script(complete);
         for chain in CHAINS.split_whitespace() {
             let _ = writeln!(script, "add chain {TABLE} {chain}\nflush chain {TABLE} {chain}");
         }
@@ -267,7 +272,20 @@ table {TABLE} {{
     iifname != ptvx meta mark set iifname map @bridges
     meta mark . ip saddr != @ranges counter name {FORGED_SOURCE} drop
     meta mark . ip daddr != @ranges goto to_other_network
+    {from_ingress}
     meta mark set 0
+    goto routed
+  }}
+  chain from_ingress {{
+    meta mark set 0
+    ip saddr @ingress_nodes goto routed
+    ip daddr @ingress_nodes goto routed
+    fib daddr type local goto to_own
+    iifname ptvx fib daddr oifname "ptbr*" goto between_tasks
+    iifname != ptvx fib daddr oifname "pt*" goto between_tasks
+    {refused}
+  }}
+  chain routed {{
     # This must precede the next lookups, which fail for packets that TPROXY has given to a socket (seen on 6.18).
     fib daddr type local goto to_own
     iifname ptvx fib daddr oifname "ptbr*" accept
@@ -346,7 +364,8 @@ table {TABLE} {{
     socket transparent 1 accept
     # Without a port for the DNS server, queries arrive here.
     meta l4proto {{ tcp, udp }} th dport 53 ip daddr @resolvers accept
-    ip daddr @processes accept
+    ip daddr @processes ip daddr != @ingress_nodes accept
+    ip daddr @processes ip saddr @ingress_nodes accept
     # Other nodes probe this one here, so these packets are not counted.
     tcp dport {PROBE_PORT} reject with tcp reset
     {from_lasting}
@@ -355,6 +374,7 @@ table {TABLE} {{
     # This includes virtual addresses, because the bridge has them.
     icmp type echo-request fib daddr . iif type local accept
     icmp type echo-request ip daddr @resolvers accept
+    ip daddr @processes jump calls
     # The answers are those of a port where nobody listens.
     counter name {MISDIRECTED}
     meta l4proto tcp reject with tcp reset
@@ -520,6 +540,7 @@ mod tests {
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
             exclusive: Exclusive::default(),
+            ingress: IngressRules::default(),
         }
     }
 

@@ -279,7 +279,8 @@ fn within(end: &str, range: &IpNetwork) -> String {
     format!("{} {end} {range}", if range.is_ipv4() { "ip" } else { "ip6" })
 }
 
-fn ports(ports: Ports) -> String {
+/// Returns the condition of `nft` for a packet's destination port. It is empty for [`Ports::ALL`].
+pub(crate) fn ports(ports: Ports) -> String {
     let protocol = ports
         .protocol
         .map_or_else(|| "meta l4proto { tcp, udp } th".to_owned(), |it| it.to_string());

@@ -10,8 +10,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_model::{
-    EndpointMode, MacAddress, Network, NetworkName, NetworkView, Node as NodeRecord, NodeId,
-    NodeState, Slice, Snapshot, TaskId, claims,
+    Endpoint, EndpointMode, MacAddress, Network, NetworkName, NetworkView, Node as NodeRecord,
+    NodeId, NodeState, Slice, Snapshot, Standing, Task, TaskId, TaskState, TaskView, claims,
 };
 use portolan_netfilter::Watch;
 use portolan_overlay::{
@@ -21,6 +21,10 @@ use portolan_testbed::{Lab, Namespace, Node, wait_until};
 
 /// The node address of all nodes.
 pub(crate) const NODE_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
+
+/// The addresses on `ingress` at which the tests' tasks call each other.
+const CALLERS: [&str; 6] =
+    ["10.208.1.2", "10.208.1.3", "10.208.1.5", "10.208.1.77", "10.208.2.2", "10.208.22.2"];
 
 type Job = Box<dyn FnOnce(&mut Overlay) + Send>;
 
@@ -148,6 +152,7 @@ impl Cluster {
                     capabilities: None,
                     boot: None,
                     is_cordoned: false,
+                    ingress_calls: None,
                     addresses: Vec::new(),
                     unserved: Vec::new(),
                     local: None,
@@ -165,7 +170,38 @@ impl Cluster {
         for n in 1..=count {
             cluster.slice("ingress", n, &format!("10.208.{n}.0/24"));
         }
+        CALLERS.iter().for_each(|address| cluster.allow_calls(address));
         Ok(cluster)
+    }
+
+    /// Adds the record of an attachment at an address on `ingress`. Without one, that address takes part in no calls.
+    fn allow_calls(&mut self, address: &str) {
+        let endpoint =
+            Endpoint { network: NetworkName::ingress(), ip: ip(address).into(), mac: None };
+        let task = Task {
+            id: format!("at-{address}").parse().unwrap(),
+            service: None,
+            slot: 0,
+            endpoints: vec![endpoint],
+            state: TaskState::Healthy,
+            weight: 1,
+            docker: Vec::new(),
+            closed: Vec::new(),
+            labels: None,
+            listeners: None,
+            awaits_port: false,
+        };
+        // Each node counts it as its own, whichever has the address.
+        for node in 1..=self.nodes.len() {
+            let task = Task { id: format!("{}-{node}", task.id).parse().unwrap(), ..task.clone() };
+            let view = TaskView {
+                node: id(node),
+                state: task.state,
+                standing: Standing::Normal,
+                task: Arc::new(task),
+            };
+            self.world.tasks.insert(view.task.id.clone(), view);
+        }
     }
 
     pub(crate) fn restart(&mut self, n: usize) -> Result<()> {

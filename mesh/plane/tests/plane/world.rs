@@ -42,6 +42,7 @@ impl World {
             capabilities: None,
             boot: None,
             is_cordoned: false,
+            ingress_calls: None,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

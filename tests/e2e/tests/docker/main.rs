@@ -11,6 +11,7 @@ mod dns;
 mod gateway_modes;
 mod global_service;
 mod identity;
+mod isolation;
 mod labels;
 mod names;
 mod next_swarm;
@@ -41,6 +42,7 @@ fn a_swarm_is_followed() -> Result<()> {
         .check(verbs::ports_are_added_and_removed)
         .check(verbs::all_kinds_of_services_are_served)
         .check(stacks::a_stack_counts_its_hits)
+        .check(isolation::the_stacks_of_a_swarm_stay_apart)
         .check(timing::dockers_changes_appear_on_every_node_at_once)
         .check(reports::ordinary_events_log_no_warning)
         .check(reports::faults_of_the_swarm_are_reported)
@@ -81,6 +83,7 @@ fn engines_without_a_swarm() -> Result<()> {
     Shared::new(|| start("plain", 2, Machines::Engines, Plane::Ebpf))
         .check(plain::labels_publish_on_every_node)
         .check(plain::containers_of_two_engines_find_each_other_by_name)
+        .check(isolation::internal_networks_and_loopback_ports_stay_closed)
         .check(plain::containers_come_and_go_under_load)
         .check(plain::a_container_joins_and_leaves_networks_under_load)
         .end()

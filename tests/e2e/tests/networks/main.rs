@@ -6,6 +6,7 @@ mod cards;
 mod east_west;
 mod floating;
 mod hardening;
+mod ingress;
 mod isolation;
 mod nat;
 mod node_dns;

@@ -313,6 +313,7 @@ impl World {
                     gateways: Vec::new(),
                     published: [].into(),
                     is_behind_ipvs: false,
+                    subnets: Vec::new(),
                 },
             )
         };
@@ -323,6 +324,7 @@ impl World {
                 NodeFilters {
                     sandboxes: request.sandboxes.into_iter().map(open).collect(),
                     serves_vips: true,
+                    routes_bridges: false,
                 }
             };
             (node, Ok(answer))

@@ -40,6 +40,7 @@ fn world() -> Snapshot {
             capabilities: None,
             boot: None,
             is_cordoned: false,
+            ingress_calls: None,
             addresses: Vec::new(),
             unserved: Vec::new(),
             local: None,

@@ -1,0 +1,155 @@
+//! The rules that keep the tasks on `ingress` apart. [`IngressPolicy`] says which calls pass.
+//!
+//! They run before connection tracking, which a node may not have. So TCP segments other than a SYN, and ICMP, pass if
+//! either task may call the other. The set `called` remembers UDP calls, so that their replies pass.
+
+use std::{collections::BTreeSet, fmt::Write as _};
+
+use ipnetwork::Ipv4Network;
+use portolan_model::{INGRESS_VNI, IngressPolicy};
+use portolan_netfilter::list;
+
+use super::{ISOLATED, TABLE};
+use crate::tasks::policy::ports;
+
+/// How long replies to a UDP call pass after the caller's last datagram, in seconds.
+const REPLY_SECONDS: u32 = 180;
+/// The maximum number of UDP calls in the set `called`.
+const MAX_CALLS: u32 = 1 << 16;
+
+/// What the table contained when the agent started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Inherited {
+    /// There was no table.
+    #[default]
+    Nothing,
+    /// An earlier agent's policy. It stays until the snapshot is complete.
+    Policy,
+    /// A table of 0.6, which isolates nothing. An incomplete snapshot may lack nodes whose relays reach this node's tasks,
+    /// so the isolation begins with the first complete one.
+    NoIsolation,
+}
+
+/// The isolation of the tasks on `ingress`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct IngressRules {
+    pub(crate) policy: IngressPolicy,
+    pub(crate) inherited: Inherited,
+}
+
+impl IngressRules {
+    /// Returns the rule that sends the packets of `ingress` to the chain `from_ingress`, while they still have their mark.
+    pub(super) fn entry(&self, complete: bool) -> String {
+        if self.is_enforced(complete) {
+            format!("meta mark {INGRESS_VNI} goto from_ingress")
+        } else {
+            String::new()
+        }
+    }
+
+    /// Returns the commands that create the chains `between_tasks` and `calls`. The first decides on a packet from one task
+    /// to another. The second accepts an allowed call, and otherwise returns.
+    pub(super) fn script(&self, complete: bool) -> String {
+        let reply = "ip saddr . udp sport . ip daddr . udp dport";
+        let expected_reply = "ip daddr . udp dport . ip saddr . udp sport";
+        let mut script = format!(
+            "add counter {TABLE} {ISOLATED}
+add set {TABLE} ingress_nodes {{ typeof ip saddr; }}
+add set {TABLE} called {{
+  type ipv4_addr . inet_service . ipv4_addr . inet_service
+  size {MAX_CALLS}; flags dynamic,timeout; timeout {REPLY_SECONDS}s;
+}}
+add chain {TABLE} calls
+add chain {TABLE} related
+"
+        );
+        for chain in ["between_tasks", "allowed_call", "refused_call"] {
+            let _ = writeln!(script, "add chain {TABLE} {chain}\nflush chain {TABLE} {chain}");
+        }
+
+        // A full set ends the rule that updates it, so the verdict has a rule of its own.
+        let _ = write!(
+            script,
+            "table {TABLE} {{
+  chain between_tasks {{
+    ip frag-off & 0x1fff != 0 accept
+    {reply} @called accept
+    tcp flags & (syn | ack) != syn jump related
+    meta l4proto icmp jump related
+    jump calls
+    goto refused_call
+  }}
+  chain allowed_call {{
+    update @called {{ {expected_reply} }}
+    accept
+  }}
+  chain refused_call {{
+    counter name {ISOLATED} drop
+  }}
+}}
+"
+        );
+
+        if complete {
+            let _ = writeln!(script, "flush set {TABLE} ingress_nodes");
+        }
+        if let Some(nodes) = list(&self.policy.nodes).filter(|_| self.is_enforced(complete)) {
+            let _ = writeln!(script, "add element {TABLE} ingress_nodes {nodes}");
+        }
+        if complete || self.inherited == Inherited::Nothing {
+            script += &self.calls();
+        }
+        script
+    }
+
+    fn is_enforced(&self, complete: bool) -> bool {
+        complete || self.inherited != Inherited::NoIsolation
+    }
+
+    /// Returns the commands that replace the rules of the chains `calls` and `related`.
+    fn calls(&self) -> String {
+        let mut script = format!("flush chain {TABLE} calls\nflush chain {TABLE} related\n");
+
+        // Grants come first, because they also open private ports.
+        for grant in &self.policy.grants {
+            if let Some((callers, destinations)) =
+                list(&grant.callers).zip(list(&grant.destinations))
+            {
+                script += &allow(&callers, &destinations, &ports(grant.ports));
+            }
+        }
+
+        let open = &self.policy.open;
+        for (private, destinations) in &open.private_ports {
+            let Some(destinations) = list(destinations) else { continue };
+            let private = ports(*private);
+            let _ = writeln!(
+                script,
+                "add rule {TABLE} calls ip daddr {destinations} {private} goto refused_call"
+            );
+        }
+        if let Some((callers, destinations)) = ranges(&open.callers).zip(ranges(&open.destinations))
+        {
+            script += &allow(&callers, &destinations, "");
+        }
+        script
+    }
+}
+
+fn allow(callers: &str, destinations: &str, ports: &str) -> String {
+    format!(
+        "add rule {TABLE} calls ip saddr {callers} ip daddr {destinations} {ports} goto allowed_call
+add rule {TABLE} related ip saddr {callers} ip daddr {destinations} accept
+add rule {TABLE} related ip saddr {destinations} ip daddr {callers} accept
+"
+    )
+}
+
+/// Formats slices and single addresses as a set. `nft` refuses overlapping elements, which occur while two nodes claim one slice.
+fn ranges(all: &BTreeSet<Ipv4Network>) -> Option<String> {
+    let mut sorted: Vec<_> =
+        all.iter().map(|range| (range.network(), range.prefix(), range)).collect();
+    sorted.sort();
+    sorted.dedup_by(|(next, ..), (.., kept)| kept.contains(*next));
+    list(sorted.iter().map(|(network, prefix, _)| format!("{network}/{prefix}")))
+}
