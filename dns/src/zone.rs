@@ -38,7 +38,7 @@ pub(crate) struct Zones {
     subnets: Vec<Ipv4Network>,
     /// The addresses of this node.
     own: BTreeSet<IpAddr>,
-    /// The addresses of this node's containers that have only internal engine networks.
+    /// The addresses of the containers that have only internal engine networks.
     internal_clients: BTreeSet<IpAddr>,
     ttls: Ttls,
 }

@@ -71,7 +71,7 @@ pub struct Counters {
 #[derive(Debug)]
 pub(crate) struct PacketFilter {
     table: Table,
-    /// The isolation of `ingress` that the table had when the agent started.
+    /// The isolation of `ingress` that the table already has.
     pub(crate) inherited: Inherited,
     exceptions: Exceptions,
     /// The DNS server's address for containers.

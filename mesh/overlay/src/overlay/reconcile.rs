@@ -18,7 +18,7 @@ use crate::{
     },
     packet_filter::{
         exclusive::Exclusive,
-        ingress::IngressRules,
+        ingress::{IngressRules, Inherited},
         rules::{Open, Rules},
         senders,
         tunnel::TunnelRules,
@@ -63,6 +63,9 @@ impl Overlay {
         // call below reports the errors.
         if let Some(ways) = self.tunnel.docker.as_ref().filter(|_| self.filter.is_in_force()) {
             drop(self.docker_routes.ensure(&mut self.netlink, Some(ways), false));
+        }
+        if snapshot.synced {
+            self.filter.inherited = Inherited::Policy;
         }
         // Program the filter before the networks, so that none is unprotected for a moment.
         let mut rules = self.filter_rules(vnis);

@@ -17,13 +17,13 @@ const REPLY_SECONDS: u32 = 180;
 /// The maximum number of UDP calls in the set `called`.
 const MAX_CALLS: u32 = 1 << 16;
 
-/// What the table contained when the agent started.
+/// What the table has from earlier, which decides what an incomplete snapshot may change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Inherited {
     /// There was no table.
     #[default]
     Nothing,
-    /// An earlier agent's policy. It stays until the snapshot is complete.
+    /// The policy of an earlier agent or of a complete snapshot. Only a complete snapshot replaces it.
     Policy,
     /// A table of 0.6, which isolates nothing. An incomplete snapshot may lack nodes whose relays reach this node's tasks,
     /// so the isolation begins with the first complete one.

@@ -73,12 +73,20 @@ pub(crate) fn internal_networks_and_loopback_ports_stay_closed(
     ensure!(explained.contains("80/tcp: refused"), "{explained}");
 
     // The test's nodes have no resolver, so a forwarded query fails in another way.
-    let is_denied = |from: &Namespace| {
+    let is_denied = |from: &Namespace, server: &str| {
         let answer =
-            from.run(["dig", "+time=10", "+tries=1", "@169.254.77.53", "www.example.com"])?;
+            from.run(["dig", "+time=10", "+tries=1", &format!("@{server}"), "www.example.com"])?;
         anyhow::Ok(answer.stdout.contains("status: NXDOMAIN"))
     };
-    ensure!(is_denied(&vault.netns)? && !is_denied(&api.netns)?);
+    let networks = cluster.json(0, &["networks"])?;
+    let ingress = rows(&networks).find(|row| row["name"] == "ingress").context("no ingress")?;
+    let slices =
+        rows(&ingress["slices"]).filter_map(|slice| slice[1][0].as_str()?.split('/').next());
+    let servers: Vec<&str> = slices.chain(["169.254.77.53"]).collect();
+    ensure!(servers.len() == 3, "{servers:?}");
+    for server in servers {
+        ensure!(is_denied(&vault.netns, server)? && !is_denied(&api.netns, server)?, "{server}");
+    }
 
     cluster.docker(0, "rm -f api vault admin panel site")?;
     cluster.docker(0, "network rm sealed front").map(drop)
