@@ -247,6 +247,7 @@ impl Runner {
                     let inventory = self.wires.inventory.borrow_and_update();
                     if inventory.is_complete {
                         self.node.set_containers(inventory.all.iter().filter_map(|it| it.record.as_ref()));
+                        self.node.set_sharers(inventory.sharers());
                     }
                 }
                 Ok(()) = self.wires.listeners.changed() => {

@@ -182,7 +182,7 @@ fn open_on_ingress(text: &mut String, services: &[String], paint: Paint) {
     let names: Vec<&str> = services.iter().map(String::as_str).collect();
     let _ = writeln!(
         text,
-        "\n{}\n  {}\n  To isolate them, set ingress_calls to deny on all nodes (docs/networks.md)",
+        "\n{}\n  {}\n  To isolate them, upgrade all agents and set ingress_calls to deny",
         paint.title("These services can call each other over the network ingress"),
         shorten(&names, NAMES_IN_LINE)
     );

@@ -25,11 +25,31 @@ impl Node {
         })
     }
 
+    /// Sets the containers that share a namespace, each with the record of that namespace.
+    pub fn set_sharers<'a>(&mut self, sharers: impl Iterator<Item = (&'a TaskId, &'a Container)>) {
+        let restrictions = |(id, namespace): (&TaskId, &Container)| {
+            let record = Container {
+                is_internal: namespace.is_internal,
+                private_ports: namespace.private_ports.clone(),
+                ..Container::new(id.clone())
+            };
+            (id.clone(), record.shortened())
+        };
+        self.sharers = sharers.map(restrictions).collect();
+    }
+
     /// Returns the records of the containers. Those for tasks come when a drain begins, so that other nodes have them at its end.
     pub(crate) fn container_records(&self) -> impl Iterator<Item = Container> {
         let containers = self.state.containers.iter();
         let mut all: BTreeMap<&TaskId, Container> =
             containers.map(|container| (&container.id, container.clone())).collect();
+
+        // A container's task takes no part in calls on `ingress` until its restrictions are known.
+        for (id, record) in self.sharers.iter().filter(|(id, _)| self.state.tasks.contains_key(*id))
+        {
+            all.entry(id).or_insert_with(|| record.clone());
+        }
+
         let draining = self.state.tasks.values().filter(|task| self.drained(task, u64::MAX));
         for task in draining.filter(|task| self.why_barred(task).is_none()) {
             let record = all.entry(&task.id).or_insert_with(|| Container::new(task.id.clone()));

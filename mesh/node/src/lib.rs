@@ -100,6 +100,8 @@ pub struct Node {
     unserved: Vec<(Protocol, u16)>,
     auto_ipv6: bool,
     ingress_calls: Option<IngressCalls>,
+    /// For each container that shares another one's namespace, the restrictions of that namespace.
+    sharers: BTreeMap<TaskId, Container>,
     /// The default of the option `hold`.
     hold_ms: u32,
     /// The services of labels whose last containers have ended.
@@ -169,6 +171,7 @@ impl Node {
             unserved: Vec::new(),
             auto_ipv6: false,
             ingress_calls: None,
+            sharers: BTreeMap::new(),
             hold_ms: 0,
             successions: BTreeMap::new(),
             lacking_ipv6: BTreeSet::new(),

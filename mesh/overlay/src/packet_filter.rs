@@ -97,11 +97,7 @@ impl PacketFilter {
     /// Creates a packet filter that is not yet programmed.
     pub(crate) fn new(watch: Watch, node_address: Option<Ipv4Addr>) -> Self {
         let table = Table::new(&[TABLE]);
-        let inherited = match table.packets([ISOLATED]) {
-            Ok(_) => Inherited::Policy,
-            Err(_) if table.exists() => Inherited::NoIsolation,
-            Err(_) => Inherited::Nothing,
-        };
+        let inherited = Inherited::read(&table);
         Self {
             table,
             inherited,

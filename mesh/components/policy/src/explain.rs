@@ -105,7 +105,7 @@ impl<'a> Calls<'a> {
             let route = self.route(from, to, answers);
             verdict.reasons.extend(route.reason(&verdict.from, &verdict.to));
             if !route.is_open() {
-                self.refuse(&route, to, answers, &mut verdict);
+                self.refuse([from, to], answers, &mut verdict);
                 if !all.contains(&verdict) {
                     all.push(verdict);
                 }
@@ -135,6 +135,7 @@ impl<'a> Calls<'a> {
                         .push(format!("the packet filter of {} is unknown: {why}", owner.name()));
                 }
             }
+            verdict.unknown |= route == Route::MaybeRouted;
             verdict.unknown &= !is_surely_refused;
             if let (End::Workload(from), End::Workload(to)) = (from, to) {
                 self.add_path(from, to, answers, &mut verdict);
@@ -152,22 +153,40 @@ impl<'a> Calls<'a> {
         if from.place.is_none() || to.place.is_none() || from.place == to.place {
             return Route::Direct;
         }
-        let [caller, destination] = [from, to].map(|workload| Host {
-            workload,
-            subnets: answer(workload, answers).map_or(&[], |filter| &filter.subnets),
-            is_on_node: workload.addresses.is_empty() || self.is_process(workload),
-            routes_bridges: workload.node().is_some_and(
-                |node| matches!(answers.get(&node), Some(Ok(node)) if node.routes_bridges),
-            ),
+        let [caller, destination] = [from, to].map(|workload| {
+            let filter = answer(workload, answers);
+            let node = workload.node().and_then(|node| answers.get(&node)?.as_ref().ok());
+            let routes_bridges = node.is_some_and(|node| node.routes_bridges);
+            // A rootless container of Podman has no address of its own, and calls through its node.
+            let has_no_network =
+                filter.is_some_and(|filter| filter.has_own_netns) && !routes_bridges;
+            Host {
+                workload,
+                subnets: filter.map_or(&[], |filter| &filter.subnets),
+                is_on_node: workload.addresses.is_empty() && !has_no_network
+                    || self.is_process(workload),
+                routes_bridges,
+            }
         });
         let ingress = self.snapshot.ingress_verdict(self.directory, from, to, self.port);
         Route::between(caller, destination, ingress)
     }
 
     /// Completes the verdict on a call that no network carries.
-    fn refuse(&self, route: &Route, to: &End, answers: &Answers, verdict: &mut CallVerdict) {
+    fn refuse(&self, [from, to]: [&End; 2], answers: &Answers, verdict: &mut CallVerdict) {
         verdict.allowed = false;
-        verdict.unknown = *route == Route::MaybeRouted;
+        for end in [from, to].into_iter().filter_map(End::workload) {
+            // Such a container shares another one's namespace, and may have that one's networks.
+            let is_unlisted =
+                |node| matches!(answers.get(&node), Some(Ok(_))) && answer(end, answers).is_none();
+            if end.node().is_some_and(is_unlisted) && !self.is_process(end) {
+                verdict.unknown = true;
+                verdict.reasons.push(format!(
+                    "the networks of {} are unknown: its node does not list it",
+                    end.name()
+                ));
+            }
+        }
 
         let filter = to.workload().and_then(|to| answer(to, answers));
         for port in filter.iter().flat_map(|filter| &filter.published) {

@@ -54,6 +54,9 @@ pub(crate) struct SandboxFilter {
     /// The sandbox's subnets. An agent of 0.6 sends none.
     #[serde(default)]
     pub subnets: Vec<Subnet>,
+    /// True if the sandbox is known to have a network namespace of its own.
+    #[serde(default)]
+    pub has_own_netns: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -142,6 +145,7 @@ impl FiltersRequest {
             published,
             is_behind_ipvs: it.is_behind_ipvs,
             subnets: it.network.subnets.clone(),
+            has_own_netns: it.filter.is_ok(),
         }
     }
 }

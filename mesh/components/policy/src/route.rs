@@ -34,26 +34,36 @@ pub(crate) struct Host<'a> {
 impl Route {
     /// `ingress` is the verdict there, if both ends are on `ingress`.
     pub(crate) fn between(from: Host, to: Host, ingress: Option<IngressVerdict>) -> Self {
-        let has_own_network = from.workload.addresses.iter().any(|(scope, _)| !is_ingress(scope));
-        if from.is_on_node || to.is_on_node && has_own_network {
+        // Portolan's networks lead to no address of a node outside them.
+        let has_way_out =
+            from.workload.addresses.iter().any(|(scope, _)| !matches!(scope, Scope::Own(_)))
+                || from.subnets.iter().any(|subnet| subnet.scope == Scope::Node);
+        if from.is_on_node || to.is_on_node && has_way_out {
             return Self::Direct;
         }
 
         let subnets = || from.subnets.iter().chain(to.subnets);
         let is_dockers_ingress =
             |scope: &Scope| subnets().any(|subnet| subnet.is_ingress && subnet.scope == *scope);
+        // An agent of 0.6 reports no subnets, so any bridge of that node may be the caller's.
+        let is_unreported = from.subnets.is_empty() && !from.workload.addresses.is_empty();
         let is_on_bridge = |ip: IpAddr| {
             let mut bridges = from.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
-            from.subnets.is_empty() || bridges.any(|subnet| subnet.address.contains(ip))
+            is_unreported || bridges.any(|subnet| subnet.address.contains(ip))
         };
 
         let mut may_be_routed = false;
-        for (scope, ip) in &to.workload.addresses {
+        // The record of a task that no engine runs has only its addresses on Portolan's networks.
+        let bridges = to.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
+        let recorded = to.workload.addresses.iter().map(|(scope, ip)| (scope, *ip));
+        for (scope, ip) in
+            recorded.chain(bridges.map(|subnet| (&subnet.scope, subnet.address.ip())))
+        {
             if is_ingress(scope) || is_dockers_ingress(scope) {
                 continue;
             }
             if to.workload.shares(scope, from.workload) {
-                if *scope != Scope::Node || is_on_bridge(*ip) {
+                if *scope != Scope::Node || is_on_bridge(ip) {
                     return Self::Direct;
                 }
                 may_be_routed |= to.routes_bridges
@@ -67,12 +77,12 @@ impl Route {
         }
     }
 
-    /// Returns true if a call is known to get through.
+    /// Returns true if a call may get through.
     pub(crate) const fn is_open(&self) -> bool {
         match self {
-            Self::Direct => true,
+            Self::Direct | Self::MaybeRouted => true,
             Self::Ingress(verdict) => verdict.passes(),
-            Self::MaybeRouted | Self::None => false,
+            Self::None => false,
         }
     }
 
@@ -98,7 +108,7 @@ impl Route {
                 "and their agents are too old to isolate tasks there; upgrade them".to_owned()
             }
             IngressVerdict::InternalCaller => {
-                format!("where {from} cannot call because all its engine networks are internal")
+                format!("where {from} cannot call because all its Docker or Podman networks are internal")
             }
             IngressVerdict::IsolatedCaller(isolation) => isolated(from, *isolation),
             IngressVerdict::IsolatedDestination(isolation) => isolated(to, *isolation),

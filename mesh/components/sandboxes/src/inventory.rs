@@ -44,6 +44,13 @@ impl Inventory {
         self.all.iter().find(|sandbox| sandbox.id == *id || sandbox.sharers.contains(id))
     }
 
+    /// Returns the containers that share another one's namespace, each with the record of that sandbox.
+    pub fn sharers(&self) -> impl Iterator<Item = (&TaskId, &Container)> {
+        self.all.iter().flat_map(|sandbox| {
+            sandbox.sharers.iter().filter_map(|id| Some((id, sandbox.record.as_ref()?)))
+        })
+    }
+
     /// Returns true if a namespace could not be entered.
     pub fn has_failures(&self) -> bool {
         self.all.iter().any(|it| matches!(it.netns, Err(NetnsError::Failed(_))))

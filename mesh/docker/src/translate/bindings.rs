@@ -76,7 +76,19 @@ pub(super) fn private_ports(container: &Container, restrictions: &Restrictions) 
             private.insert(port);
         }
     }
-    private.difference(&public).copied().collect()
+
+    let mut ports: Vec<Ports> = private.difference(&public).copied().collect();
+    ports.sort_by_key(|port| (port.protocol, port.first));
+    // The engine lists a range port by port.
+    ports.dedup_by(|next, range| {
+        let is_adjacent =
+            next.protocol == range.protocol && range.last.checked_add(1) == Some(next.first);
+        if is_adjacent {
+            range.last = next.last;
+        }
+        is_adjacent
+    });
+    ports
 }
 
 /// Returns the container's addresses on bridges, each with true if the network's options let outside clients reach it.

@@ -1,7 +1,8 @@
 //! Translates the isolation on `ingress` into the addresses that one node's packet filter needs.
 //!
-//! A call passes the filters of both nodes, and each judges its own end. So in a cluster without `from` on `ingress`, a
-//! node's filter does not change when a task of another node does. A node also judges the tasks of older agents.
+//! A call passes the filters of both nodes, and each judges its own end. So a node's filter usually does not change
+//! when a task of another node does. The exceptions are the ends of a `from`, the tasks of older agents, and the callers
+//! of a host process.
 
 use std::{
     cell::LazyCell,
@@ -41,7 +42,7 @@ pub struct IngressGrant {
 pub struct OpenCalls {
     /// The addresses that may call.
     pub callers: BTreeSet<Ipv4Network>,
-    /// The addresses that may be called.
+    /// The addresses that may be called. They include all callers.
     pub destinations: BTreeSet<Ipv4Network>,
     /// The ports that stay closed, each with the destinations that have them.
     pub private_ports: BTreeMap<Ports, BTreeSet<Ipv4Addr>>,
@@ -59,12 +60,14 @@ impl IngressPolicy {
             IpAddr::V6(_) => None,
         });
 
+        let mut policy = Self { nodes: nodes.collect(), ..Self::default() };
+
         let tasks: Vec<IngressTask> = IngressTask::all(snapshot).collect();
-        Self {
-            nodes: nodes.collect(),
-            grants: grants(snapshot, &tasks),
-            open: open_calls(snapshot, &tasks),
+        if tasks.iter().any(|task| task.node == snapshot.me) {
+            policy.grants = grants(snapshot, &tasks);
+            policy.open = open_calls(snapshot, &tasks);
         }
+        policy
     }
 }
 

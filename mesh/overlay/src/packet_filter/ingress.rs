@@ -1,21 +1,25 @@
 //! The rules that keep the tasks on `ingress` apart. [`IngressPolicy`] says which calls pass.
 //!
-//! They run before connection tracking, which a node may not have. So TCP segments other than a SYN, and ICMP, pass if
-//! either task may call the other. The set `called` remembers UDP calls, so that their replies pass.
+//! They run before connection tracking, which a node may not have. So TCP segments other than a SYN, and ICMP messages
+//! other than a ping, pass if either task may call the other. The set `called` remembers the UDP calls whose replies would
+//! not pass as calls of their own.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use ipnetwork::Ipv4Network;
 use portolan_model::{INGRESS_VNI, IngressPolicy};
-use portolan_netfilter::list;
+use portolan_netfilter::{Table, list};
 
 use super::{ISOLATED, TABLE};
 use crate::tasks::policy::ports;
 
 /// How long replies to a UDP call pass after the caller's last datagram, in seconds.
-const REPLY_SECONDS: u32 = 180;
-/// The maximum number of UDP calls in the set `called`.
-const MAX_CALLS: u32 = 1 << 16;
+const REPLY_SECONDS: u32 = 120;
+/// The maximum number of UDP calls in the set `called`. That is room for 2,000 new ones per second.
+const MAX_CALLS: u32 = 1 << 18;
+/// The comment of the rule that turns the isolation on. The next agent looks for it, because sets and counters also
+/// outlast a return to 0.6.
+const MARKER: &str = "isolates the tasks on ingress";
 
 /// What the table has from earlier, which decides what an incomplete snapshot may change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,6 +34,19 @@ pub(crate) enum Inherited {
     NoIsolation,
 }
 
+impl Inherited {
+    /// Reads the table that an earlier agent has left. The caller's thread must be in the node's namespace.
+    pub(super) fn read(table: &Table) -> Self {
+        match portolan_netfilter::comments(TABLE) {
+            Ok(comments) if comments.iter().any(|comment| comment == MARKER) => Self::Policy,
+            Ok(_) if table.exists() => Self::NoIsolation,
+            // A table that cannot be read may isolate, and must keep doing so.
+            Err(_) if table.exists() => Self::Policy,
+            _ => Self::Nothing,
+        }
+    }
+}
+
 /// The isolation of the tasks on `ingress`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct IngressRules {
@@ -41,7 +58,7 @@ impl IngressRules {
     /// Returns the rule that sends the packets of `ingress` to the chain `from_ingress`, while they still have their mark.
     pub(super) fn entry(&self, complete: bool) -> String {
         if self.is_enforced(complete) {
-            format!("meta mark {INGRESS_VNI} goto from_ingress")
+            format!("meta mark {INGRESS_VNI} goto from_ingress comment \"{MARKER}\"")
         } else {
             String::new()
         }
@@ -75,7 +92,7 @@ add chain {TABLE} related
     ip frag-off & 0x1fff != 0 accept
     {reply} @called accept
     tcp flags & (syn | ack) != syn jump related
-    meta l4proto icmp jump related
+    icmp type != echo-request jump related
     jump calls
     goto refused_call
   }}
@@ -90,7 +107,7 @@ add chain {TABLE} related
 "
         );
 
-        if complete {
+        if complete || self.inherited == Inherited::NoIsolation {
             let _ = writeln!(script, "flush set {TABLE} ingress_nodes");
         }
         if let Some(nodes) = list(&self.policy.nodes).filter(|_| self.is_enforced(complete)) {
@@ -128,8 +145,12 @@ add chain {TABLE} related
                 "add rule {TABLE} calls ip daddr {destinations} {private} goto refused_call"
             );
         }
-        if let Some((callers, destinations)) = ranges(&open.callers).zip(ranges(&open.destinations))
-        {
+
+        let Some(callers) = ranges(&open.callers) else { return script };
+        let _ =
+            writeln!(script, "add rule {TABLE} calls ip saddr {callers} ip daddr {callers} accept");
+        // The other destinations may not call, so only `called` and `related` let their replies pass.
+        if let Some(destinations) = ranges(&open.destinations) {
             script += &allow(&callers, &destinations, "");
         }
         script

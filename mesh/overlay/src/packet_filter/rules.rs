@@ -308,7 +308,10 @@ table {TABLE} {{
     tcp flags & (syn | ack) != syn accept
     {from} @asked accept
     meta l4proto icmp accept
-    ip daddr @processes accept
+    ip daddr @processes ip daddr != @ingress_nodes accept
+    ip daddr @processes ip saddr @ingress_nodes accept
+    # Docker's NAT would lead a forbidden call past the chain `from_task` if it were tracked.
+    ip daddr @processes @th,16,16 != 53 jump calls
     notrack
   }}
   chain vxlan_packets {{

@@ -69,8 +69,24 @@ pub(crate) fn internal_networks_and_loopback_ports_stay_closed(
             "{name}"
         );
     }
-    let explained = cluster.try_cli(1, &["explain", "vault", "site:80"])?.stdout;
-    ensure!(explained.contains("80/tcp: refused"), "{explained}");
+
+    cluster.docker(0, "run -d --name alone --network none busybox:testbed sleep 3600")?;
+    cluster.docker(0, "run -d --name other busybox:testbed sleep 3600")?;
+    for (from, to) in [("vault", "site:80"), ("alone", "site:80"), ("api", "other:80")] {
+        wait_until(PATIENCE, format!("explain refuses {from} to {to}"), || {
+            let explained = cluster.try_cli(1, &["explain", from, to])?.stdout;
+            ensure!(explained.contains("80/tcp: refused\n  they share no network"), "{explained}");
+            Ok(Some(()))
+        })?;
+    }
+    cluster.cli(1, &["explain", "other", "site:80"])?;
+
+    // A second task in a container's namespace keeps its calls too.
+    let sidecar = "--network container:site -l portolan.publish=8127:80 busybox:testbed sleep 3600";
+    cluster.docker(0, &format!("run -d --name sidecar {sidecar}"))?;
+    cluster.wait_for(1, "the sidecar is open", &["status"], |status| {
+        rows(&status["open_on_ingress"]).any(|name| name == "sidecar")
+    })?;
 
     // The test's nodes have no resolver, so a forwarded query fails in another way.
     let is_denied = |from: &Namespace, server: &str| {
@@ -88,7 +104,7 @@ pub(crate) fn internal_networks_and_loopback_ports_stay_closed(
         ensure!(is_denied(&vault.netns, server)? && !is_denied(&api.netns, server)?, "{server}");
     }
 
-    cluster.docker(0, "rm -f api vault admin panel site")?;
+    cluster.docker(0, "rm -f sidecar alone other api vault admin panel site")?;
     cluster.docker(0, "network rm sealed front").map(drop)
 }
 

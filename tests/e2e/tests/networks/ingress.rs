@@ -89,7 +89,6 @@ fn deny_isolates_tasks_and_keeps_their_clients(plane: Plane) -> Result<()> {
 
     cluster.apply(0, &with_db("from: 'blog:81/udp, shop:82, *'"))?;
     let verdicts = wait_allowed(&cluster, &members, &["blog db:81/udp", "shop db:82/tcp"])?;
-    tasks[0].netns.run(["ping", "-c1", "-W5", &db.to_string()])?;
 
     // The kernel keeps the isolation without an agent, and a new agent opens nothing while it starts.
     (0..2).try_for_each(|node| cluster.kill_agent(node))?;

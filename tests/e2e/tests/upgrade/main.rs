@@ -1,6 +1,7 @@
 //! Two versions of the agent in one cluster, as during an upgrade. Both may have the same version number.
 
 mod features;
+mod ingress;
 
 use std::{
     env,

@@ -314,6 +314,7 @@ impl World {
                     published: [].into(),
                     is_behind_ipvs: false,
                     subnets: Vec::new(),
+                    has_own_netns: true,
                 },
             )
         };
