@@ -227,9 +227,10 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     wanted.unserved.sort_by(|one, other| one.id.cmp(&other.id));
     let mut containers: Vec<Container> = Vec::new();
     for container in &observed.containers {
-        let mut judged = labels::judge(container, policy, &mut wanted.diagnostics);
+        let (mut judged, restrictions) = labels::judge(container, policy, &mut wanted.diagnostics);
         let rules = containers::take_rules(&mut judged, &container.labels, &mut wanted.diagnostics);
-        wanted.containers.extend(containers::named(&judged, rules, observed, &networks));
+        let named = containers::named(&judged, rules, restrictions, observed, &networks);
+        wanted.containers.extend(named);
         containers.push(judged);
     }
     wanted.containers.sort_by(|one, other| one.record.id.cmp(&other.record.id));

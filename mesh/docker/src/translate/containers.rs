@@ -60,6 +60,7 @@ pub(super) fn take_rules(
 pub(super) fn named(
     container: &Container,
     rules: Option<Rules>,
+    restrictions: Restrictions,
     observed: &Observed,
     networks: &Networks,
 ) -> Option<NamedContainer> {
@@ -108,7 +109,6 @@ pub(super) fn named(
         project.clone().is_some_and(|it| observed.compose_services.contains(&(it, name.clone())))
     };
     let project_services = listed.filter(is_of_project).collect();
-    let restrictions = own_restrictions(container).unwrap_or_default();
     Some(NamedContainer {
         record: Record {
             id: task::id(container)?,
@@ -148,12 +148,4 @@ fn is_internal(container: &Container, observed: &Observed) -> bool {
         |id: &String| observed.networks.iter().any(|network| network.id == *id && network.internal);
     !container.networks.is_empty()
         && container.networks.iter().all(|endpoint| is_internal(&endpoint.id))
-}
-
-fn own_restrictions(container: &Container) -> Option<Restrictions> {
-    let mut service = Service::new("restrictions".parse().ok()?);
-    let labels = container.labels.iter().map(|(name, text)| (&**name, &**text));
-    // The declaration of the container's service reports their problems.
-    Labels::apply(labels, "", &mut service);
-    Some(service.restrictions())
 }

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use portolan_provider::{LABEL_PREFIX, is_rule_label};
+use portolan_model::{Restrictions, Service};
+use portolan_provider::{Diagnostic, LABEL_PREFIX, Labels, is_rule_label};
 
 use super::Finding;
 use crate::{COMPOSE_PREFIX, SWARM_PREFIX, TASK_LABEL, compose::NUMBER_LABEL, observed::Container};
@@ -31,7 +32,7 @@ pub struct LabelPolicy {
 /// The origin of labels that count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LabelSource {
-    /// No labels, except those of rules.
+    /// No labels, except those of rules and restrictions.
     Off,
     /// Only labels that were set on the container itself.
     #[default]
@@ -40,12 +41,12 @@ pub enum LabelSource {
     Images,
 }
 
-/// Returns the container with only the labels that count, and reports the ignored ones.
+/// Returns the container with only the labels that count, and the restrictions for its ports. Reports the ignored labels.
 pub(super) fn judge(
     container: &Container,
     policy: &LabelPolicy,
     findings: &mut Vec<Finding>,
-) -> Container {
+) -> (Container, Restrictions) {
     let is_off = policy.source == LabelSource::Off && !container.of_swarm;
     // Refusing the image's labels is always allowed.
     let may_accept = container.of_swarm || !policy.ignores(IMAGE_LABELS);
@@ -69,13 +70,27 @@ pub(super) fn judge(
         })
         .collect();
     // The user may have set the same restriction as the image. Dropping it would open a port.
-    if labels.keys().any(|name| name.starts_with(LABEL_PREFIX)) {
+    let has_option = labels.keys().any(|name| name.starts_with(LABEL_PREFIX))
+        || is_off && ignored.iter().any(|(name, text)| is_own_option(container, name, text));
+    if has_option {
         labels.extend(ignored.extract_if(.., |name, text| {
             restricts(name, text) && (!is_off || is_rule_label(name))
         }));
     }
+
+    // Where labels must not make the container a task, they still restrict the ports that the engine publishes for it.
+    let is_image_unknown = container.image_labels.is_none() && !container.of_swarm;
+    let keeps_restrictions = is_image_unknown || is_off && (has_option || with_image);
+    let restricting: BTreeMap<_, _> = ignored
+        .extract_if(.., |name, text| keeps_restrictions && restricts_clients(name, text))
+        .collect();
+    let source = format!("container {}", container.name);
+    // The declaration of the container's service reports the problems of the other labels.
+    let (_, wrong) = read_restrictions(&restricting, &source);
+    findings.extend(wrong.into_iter().map(|diagnostic| Finding { service: None, diagnostic }));
+    let (restrictions, _) = read_restrictions(labels.iter().chain(&restricting), &source);
+
     let mut complain = |message: &str, remedy: &str| {
-        let source = format!("container {}", container.name);
         findings.push(Finding::new(None, &source, "", message, remedy));
     };
     let ignored = named(ignored.keys().filter(|name| name.starts_with(LABEL_PREFIX)));
@@ -95,7 +110,7 @@ pub(super) fn judge(
         } else if container.image_labels.is_none() {
             complain(
                 &format!(
-                    "its image was removed, so Portolan cannot tell which labels come from the image, and ignores them all: {ignored}"
+                    "its image was removed, so Portolan cannot tell which labels come from the image, and ignores these: {ignored}"
                 ),
                 "run it again from an image that exists; until then it keeps only a service that it already had",
             );
@@ -120,7 +135,7 @@ pub(super) fn judge(
             "run it without the labels com.docker.swarm.*",
         );
     }
-    Container { labels, ..container.clone() }
+    (Container { labels, ..container.clone() }, restrictions)
 }
 
 /// Returns true if a container's labels are ignored only because its image is unknown.
@@ -156,6 +171,28 @@ fn restricts(name: &str, text: &str) -> bool {
     matches!(name, "portolan.allow" | "portolan.from" | "portolan.to")
         || (name.replace('-', "_") == "portolan.client_address" && text.trim() != "preferred")
         || (name == "portolan.enable" && text.trim() == "false")
+}
+
+/// Returns true if a label keeps clients from published ports. A misspelled or unreadable one does so too.
+fn restricts_clients(name: &String, text: &String) -> bool {
+    let (restrictions, _) = read_restrictions([(name, text)], "");
+    !restrictions.is_none()
+}
+
+/// Returns the restrictions in some labels, and the problems of all of these labels. `source` names the container.
+fn read_restrictions<'a>(
+    labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+    source: &str,
+) -> (Restrictions, Vec<Diagnostic>) {
+    let Ok(id) = "restrictions".parse() else { return Default::default() };
+    let mut service = Service::new(id);
+    let labels = labels.into_iter().map(|(name, text)| (name.as_str(), text.as_str()));
+    let read = Labels::apply(labels, source, &mut service);
+    (service.restrictions(), read.wrong)
+}
+
+fn is_own_option(container: &Container, name: &str, text: &str) -> bool {
+    name.starts_with(LABEL_PREFIX) && is_own(container, name, text)
 }
 
 /// Returns true if a label was set on the container itself. A label that has the same value in the

@@ -214,6 +214,55 @@ fn rules_and_names_count_while_labels_are_off() {
 }
 
 #[test]
+fn restrictions_count_while_labels_are_off_and_declare_nothing() {
+    let off =
+        |image: Value, typed: Value| with_source(&with_guest(&image, &typed), LabelSource::Off);
+    let restrictions = json!({
+        "portolan.allow": "10.0.0.0/8", "portolan.client-address": "required", "portolan.client_rate": "5/s",
+    });
+
+    let wanted = off(json!({}), restrictions.clone());
+    assert!(!is_task(&wanted, "guest"));
+    assert_eq!(services(&wanted), "");
+    assert_eq!(diagnostics_of_guest(&wanted), [""; 0]);
+    let container = guest(wanted);
+    assert_eq!(container.record.service, None);
+    assert_eq!(container.restrictions.allow, ["10.0.0.0/8".parse().unwrap()]);
+    assert!(container.restrictions.requires_client_address);
+    assert!(container.restrictions.limits.rate.is_some());
+
+    // An image's restrictions count only beside a label of the container, which may repeat them.
+    assert!(guest(off(restrictions.clone(), json!({}))).restrictions.is_none());
+    let beside = off(restrictions, json!({"portolan.publish": "80:80"}));
+    assert_eq!(guest(beside).restrictions, container.restrictions);
+}
+
+#[test]
+fn a_faulty_restriction_shuts_clients_out_while_labels_are_off() {
+    for typed in [json!({"portolan.allow": "office"}), json!({"portolan.alow": "10.0.0.0/8"})] {
+        let wanted = with_source(&with_guest(&json!({}), &typed), LabelSource::Off);
+        let told = diagnostics_of_guest(&wanted);
+        assert!(told.len() == 1 && !told[0].contains("labels are off"), "{told:?}");
+        assert!(!guest(wanted).restrictions.allows([203, 0, 113, 9].into()), "{typed}");
+    }
+}
+
+#[test]
+fn an_allow_list_outlives_the_image_of_its_container() {
+    let mut engine = with_guest(&json!({}), &json!({"portolan.allow": "10.0.0.0/8"}));
+    engine["inspect"]["e"]["ImageLabels"] = Value::Null;
+    for source in [LabelSource::Off, LabelSource::Containers] {
+        let wanted = with_source(&engine, source);
+        assert!(!is_task(&wanted, "guest"));
+        assert_eq!(guest(wanted).restrictions.allow.len(), 1, "{source:?}");
+    }
+}
+
+fn diagnostics_of_guest(wanted: &DesiredState) -> Vec<String> {
+    diagnostics(wanted).into_iter().filter(|told| told.starts_with("container guest")).collect()
+}
+
+#[test]
 fn a_container_of_compose_keeps_its_name_without_its_image_if_it_can_prove_it() {
     let mut engine = with_guest(&json!({}), &of_compose("shop"));
     engine["inspect"]["e"]["ImageLabels"] = Value::Null;
