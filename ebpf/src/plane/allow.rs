@@ -80,10 +80,11 @@ impl EbpfPlane {
 
     /// Returns the clients on a list, for one more frontend.
     pub(super) fn adopt_list(&mut self, id: u32) -> Clients {
-        self.lists.0.get_mut(&id).map_or_else(Clients::none, |list| {
-            list.users += 1;
-            list.clients.clone()
-        })
+        // An empty list has no entries in the kernel. Its number is taken nevertheless.
+        let empty = || List { clients: Clients::none(), users: 0 };
+        let list = self.lists.0.entry(id).or_insert_with(empty);
+        list.users += 1;
+        list.clients.clone()
     }
 
     /// Removes all lists that no frontend uses.
@@ -150,12 +151,10 @@ impl EbpfPlane {
     }
 }
 
-/// Returns a list as it is in the map. A list of everyone has no entries, because the programs do not check it.
+/// Returns a list as it is in the map. Even a list of everyone has entries: one that excludes only mapped addresses is read
+/// back as that, and its frontends still look it up.
 fn entries(clients: &Clients) -> Entries {
     let mut entries = Entries::new();
-    if *clients == Clients::all() {
-        return entries;
-    }
     let (listed, others) = (clients.prefixes(), Clients::all().less(clients).prefixes());
     for whole in Clients::all().prefixes() {
         let version = if whole.is_ipv4() { 4 } else { 6 };

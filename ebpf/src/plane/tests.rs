@@ -3,6 +3,7 @@
 //! its own.
 
 mod accepting;
+mod adoption;
 mod agent;
 mod attached;
 mod budget;
