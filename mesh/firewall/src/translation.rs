@@ -4,7 +4,7 @@
 //!
 //! The Swarm and the engine tell which ports are theirs. The node's rules only tell whether Docker translates one at the moment.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use portolan_model::Protocol;
 use serde_json::Value;
@@ -16,8 +16,10 @@ use crate::{Clients, Family};
 pub struct Translation {
     /// The published port.
     pub port: (Protocol, u16),
-    /// The new destination, or `None` in the chain that Docker before 29.8 has for nothing but its mesh.
-    to: Option<SocketAddr>,
+    /// The new destination.
+    to: SocketAddr,
+    /// True in the chain that Docker before 29.8 has for nothing but its mesh.
+    is_in_mesh_chain: bool,
     /// True for a rule of iptables. With its `nftables` back end, Docker balances without IPVS.
     is_of_iptables: bool,
 }
@@ -25,17 +27,22 @@ pub struct Translation {
 impl Translation {
     /// Returns true if the rule leads to Swarm's mesh, which has an address in `gateway` and expects the published port.
     pub fn leads_to_mesh(&self, gateway: &Clients) -> bool {
-        self.to.is_none_or(|to| to.port() == self.port.1 && gateway.contains(to.ip()))
+        self.is_in_mesh_chain || self.target_in(gateway).is_some()
+    }
+
+    /// Returns the new address if it is in `gateway`, and the rule keeps the port.
+    pub fn target_in(&self, gateway: &Clients) -> Option<IpAddr> {
+        (self.to.port() == self.port.1 && gateway.contains(self.to.ip())).then(|| self.to.ip())
     }
 
     /// Returns true if a rule that leads to the mesh is a dead end without IPVS. Docker before 29.8 writes no rule then.
     pub const fn needs_ipvs(&self) -> bool {
-        self.is_of_iptables && self.to.is_some()
+        self.is_of_iptables && !self.is_in_mesh_chain
     }
 
     /// Returns the IP version of the packets that the rule translates.
     pub fn family(&self) -> Family {
-        if self.to.is_some_and(|to| to.is_ipv6()) { Family::V6 } else { Family::V4 }
+        Family::of(self.to.ip())
     }
 
     /// Returns the translations in the output of `iptables-save`.
@@ -46,7 +53,8 @@ impl Translation {
             let to = value("--to-destination")?.parse().ok()?;
             Some(Self {
                 port,
-                to: (value("-A")? != "DOCKER-INGRESS").then_some(to),
+                to,
+                is_in_mesh_chain: value("-A")? == "DOCKER-INGRESS",
                 is_of_iptables: true,
             })
         })
@@ -73,7 +81,7 @@ impl Translation {
             let to = statements().find_map(|statement| statement.get("dnat"))?;
             let to =
                 SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-            Some(Self { port, to: Some(to), is_of_iptables: false })
+            Some(Self { port, to, is_in_mesh_chain: false, is_of_iptables: false })
         };
         rules.filter_map(translation).collect()
     }

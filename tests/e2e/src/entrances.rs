@@ -1,6 +1,8 @@
 //! The table of restrictions and entrances, on the first node of a Swarm. Each restriction is tried at each kind of port, over
 //! both IP versions and protocols, at rest and while the agent restarts.
 
+mod balancer;
+
 use std::{
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpStream, UdpSocket},
@@ -13,6 +15,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use portolan_testbed::{Node, Protocol, wait_until};
 
 use crate::{Cluster, PATIENCE, rows};
+
+pub use balancer::try_balancer;
 
 /// The wait for an answer. A client that gets none counts as shut out.
 const TIMEOUT: Duration = Duration::from_millis(700);

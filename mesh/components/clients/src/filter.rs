@@ -33,7 +33,7 @@ pub(crate) struct Scope {
     pub bridges: BTreeSet<String>,
     /// The ports at which a proxy of the engine accepts clients.
     pub ports: Vec<PortMatch>,
-    /// The published ports at the containers' own addresses.
+    /// The published ports at the own addresses of containers and of Swarm's balancer.
     pub direct: Vec<PortMatch>,
 }
 

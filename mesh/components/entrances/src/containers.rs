@@ -26,6 +26,9 @@ pub(crate) const LINGER_PERIOD: Duration = Duration::from_mins(1);
 #[serde(default)]
 pub(crate) struct ContainerPorts {
     containers: BTreeMap<TaskId, Published>,
+    /// The last known addresses of Swarm's balancer on `docker_gwbridge`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    balancer: BTreeSet<IpAddr>,
 }
 
 /// The published ports of one container.
@@ -81,6 +84,21 @@ impl ContainerPorts {
             !is_empty && !is_over
         });
         self.containers.extend(running);
+    }
+
+    /// Returns the addresses of Swarm's balancer. While none are `found`, the last ones stay, so that the packet filter is in
+    /// place before Docker opens a port there. Docker may have given one of those to a container.
+    pub(crate) fn update_balancer(
+        &mut self,
+        found: BTreeSet<IpAddr>,
+        inventory: &Inventory,
+    ) -> &BTreeSet<IpAddr> {
+        if !found.is_empty() {
+            self.balancer = found;
+        }
+        let holders = address_holders(inventory);
+        self.balancer.retain(|address| !holders.contains_key(address));
+        &self.balancer
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {

@@ -10,7 +10,7 @@ use std::{
 use forwarding::planes::PlanesStatus;
 use ipnetwork::IpNetwork;
 use portolan_firewall::{Clients, Family};
-use portolan_model::Protocol;
+use portolan_model::{Protocol, Restrictions};
 use portolan_netfilter::{Table, list};
 
 use crate::list::{Carrier, Entrance, Role};
@@ -44,6 +44,10 @@ enum Action {
     AllowForwarded(Vec<IpNetwork>),
     /// The same for a container's own address. The containers on its bridge are no clients.
     AllowRouted(Vec<IpNetwork>),
+    /// The same for the address of Swarm's balancer, where the containers on its bridge are clients too.
+    AllowAtBalancer(Vec<IpNetwork>),
+    /// Refuse all clients that connect to that address.
+    CloseBalancer,
     /// Keep all clients from the listeners on the node.
     CloseListener(Closure),
     /// Keep all clients from Swarm's mesh.
@@ -157,7 +161,8 @@ impl Rules {
 
     /// Returns the definition of the table. It has only the hooks that it needs, because each costs every packet.
     pub(crate) fn script(&self) -> String {
-        let [mut prerouting, mut routed, mut forward, mut input] = [const { String::new() }; 4];
+        let [mut prerouting, mut routed, mut forward, mut balancer, mut input] =
+            [const { String::new() }; 5];
         // Writing to a string does not fail.
         for ((action, destination), ports) in &self.groups {
             let at = PortMatch { destination: *destination, ports: ports.clone() };
@@ -172,6 +177,10 @@ impl Rules {
                     at.before_nat(),
                     at.drop_others(allow)
                 ),
+                Action::AllowAtBalancer(allow) => {
+                    writeln!(balancer, "{at} {}", at.drop_others(allow))
+                }
+                Action::CloseBalancer => writeln!(balancer, "{at} {}", Closure::Refuse),
                 Action::CloseMesh(closure) => {
                     writeln!(forward, "oifname docker_gwbridge {} {closure}", at.before_nat())
                 }
@@ -214,6 +223,14 @@ impl Rules {
                 "ct state != new accept\nct status & dnat == 0 accept\n".to_owned(),
                 forward,
             ),
+            // The clients that Docker forwards from the node's addresses have passed the other chains.
+            (
+                "balancer",
+                "forward priority -10".to_owned(),
+                "oifname != docker_gwbridge accept\nct state established,related accept\nct status dnat accept\n"
+                    .to_owned(),
+                balancer,
+            ),
             (
                 "listeners",
                 format!("input priority {END_OF_INPUT}"),
@@ -238,6 +255,10 @@ impl Rules {
 /// Returns the actions by which the restrictions of an entrance hold. [`crate::verdict::judge`] relies on them.
 fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
     let asked = &entrance.owner.restrictions;
+    if entrance.carrier == Carrier::SwarmBalancer {
+        return balancer_action(asked).into_iter().collect();
+    }
+
     let mut all = Vec::new();
     if !asked.allow.is_empty() && !entrance.carrier.is_plane() {
         let allow = asked.allow.clone();
@@ -256,9 +277,22 @@ fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
     all
 }
 
+/// Returns the action at the address of Swarm's balancer. Limits close it, because nothing could count its clients.
+fn balancer_action(asked: &Restrictions) -> Option<Action> {
+    if asked.requires_client_address || !asked.limits.is_none() {
+        return Some(Action::CloseBalancer);
+    }
+    (!asked.allow.is_empty()).then(|| Action::AllowAtBalancer(asked.allow.clone()))
+}
+
 impl Action {
     const fn refuses(&self) -> bool {
-        matches!(self, Self::CloseListener(Closure::Refuse) | Self::CloseMesh(Closure::Refuse))
+        matches!(
+            self,
+            Self::CloseBalancer
+                | Self::CloseListener(Closure::Refuse)
+                | Self::CloseMesh(Closure::Refuse)
+        )
     }
 }
 

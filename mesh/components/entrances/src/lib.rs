@@ -110,9 +110,12 @@ impl Status {
         PortMatch::of(self.list.iter().filter(has_proxy))
     }
 
-    /// Returns the published ports at the containers' own addresses.
+    /// Returns the published ports at the own addresses of containers and of Swarm's balancer.
     pub fn direct_ports(&self) -> Vec<PortMatch> {
-        PortMatch::of(self.list.iter().filter(|entrance| entrance.carrier == Carrier::DockerRoute))
+        let is_direct = |entrance: &&Entrance| {
+            matches!(entrance.carrier, Carrier::DockerRoute | Carrier::SwarmBalancer)
+        };
+        PortMatch::of(self.list.iter().filter(is_direct))
     }
 }
 
@@ -149,16 +152,16 @@ impl Follower {
         let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
         let inventory = self.inventory.borrow_and_update().clone();
         self.containers.update(&inventory, &snapshot, Instant::now());
-        publish(&self.file, self.containers.clone());
         let awaits_engine = !inventory.is_complete && self.is_engine_expected();
         let (list, rules, is_synced) = {
             // The planes' thread waits while this is borrowed, so `nft` runs afterwards.
             let planes = self.planes.borrow_and_update();
             let Some(planes) = planes.as_ref() else { return };
-            let list = list::entrances(planes, &snapshot, &self.containers);
+            let list = list::entrances(planes, &snapshot, &inventory, &mut self.containers);
             let rules = Rules::new(&list, planes, self.inputs.config.dns_address);
             (list, rules, planes.is_synced)
         };
+        publish(&self.file, self.containers.clone());
         self.filter.apply(rules, is_synced);
         if awaits_engine && self.containers.is_empty() && self.status.borrow().is_none() {
             return;

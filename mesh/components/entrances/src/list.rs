@@ -7,6 +7,7 @@ use forwarding::planes::PlanesStatus;
 use portolan_firewall::Family;
 use portolan_model::{PortBinding, Protocol, PublishMode, Service, Snapshot};
 use portolan_plane::{Frontend, FrontendAddress, FrontendStatus, Server};
+use sandboxes::Inventory;
 
 use crate::{
     containers::{ContainerPorts, Published},
@@ -36,6 +37,8 @@ pub(crate) enum Carrier {
         has_proxy_protocol: bool,
     },
     SwarmMesh,
+    /// The node's route to the address that the mesh's balancer has on `docker_gwbridge`.
+    SwarmBalancer,
     /// A DNAT rule of the engine, as for `docker run -p` and for ports in host mode.
     DockerNat,
     /// `docker-proxy`, or the forwarder of a rootless engine.
@@ -59,11 +62,12 @@ pub(crate) enum Role {
     Failed,
 }
 
-/// Returns all entrances of this node.
+/// Returns all entrances of this node, and notes the address of Swarm's balancer in `containers`.
 pub(crate) fn entrances(
     planes: &PlanesStatus,
     snapshot: &Snapshot,
-    containers: &ContainerPorts,
+    inventory: &Inventory,
+    containers: &mut ContainerPorts,
 ) -> Vec<Entrance> {
     let mut all = Vec::new();
     for status in planes.frontends.values().filter(|it| it.spec.frontend.is_published()) {
@@ -80,6 +84,9 @@ pub(crate) fn entrances(
     for view in with_ports.filter(|it| snapshot.declaration(&it.service.id) == Some(it)) {
         add_docker_ports(&mut all, &view.service, planes, &frontends, &bound);
     }
+
+    let balancer = containers.update_balancer(find_balancer(&all, planes), inventory);
+    add_balancer(&mut all, balancer);
     all
 }
 
@@ -230,6 +237,33 @@ fn add_docker_ports(
     }
 }
 
+/// Returns the addresses to which Docker now forwards the mesh's ports among `all`.
+fn find_balancer(all: &[Entrance], planes: &PlanesStatus) -> BTreeSet<IpAddr> {
+    let ports: BTreeSet<_> = of_mesh(all).map(|mesh| (mesh.protocol, mesh.port)).collect();
+    let targets = planes.gateway_targets.iter().filter(|(port, _)| ports.contains(port));
+    targets.map(|(_, address)| *address).collect()
+}
+
+/// Adds the mesh's ports at the addresses of its balancer, which serves any client with a route.
+fn add_balancer(all: &mut Vec<Entrance>, addresses: &BTreeSet<IpAddr>) {
+    let mut added = Vec::new();
+    for address in addresses {
+        let meshes = of_mesh(all).filter(|mesh| mesh.family == Family::of(*address));
+        added.extend(meshes.map(|mesh| Entrance {
+            address: Some(*address),
+            carrier: Carrier::SwarmBalancer,
+            // Docker's API does not show whether it drops routed clients.
+            role: Role::Possible,
+            ..mesh.clone()
+        }));
+    }
+    all.append(&mut added);
+}
+
+fn of_mesh(all: &[Entrance]) -> impl Iterator<Item = &Entrance> {
+    all.iter().filter(|entrance| entrance.carrier == Carrier::SwarmMesh)
+}
+
 /// Returns the IP versions of the clients of an address, or of all addresses.
 fn families(address: Option<IpAddr>) -> impl Iterator<Item = Family> {
     Family::BOTH.into_iter().filter(move |it| address.is_none_or(|ip| Family::of(ip) == *it))
@@ -254,7 +288,7 @@ impl Carrier {
         match self {
             Self::FastPath | Self::DockerNat | Self::DockerRoute => false,
             Self::Relay { has_proxy_protocol } => !has_proxy_protocol,
-            Self::SwarmMesh | Self::DockerProxy => true,
+            Self::SwarmMesh | Self::SwarmBalancer | Self::DockerProxy => true,
         }
     }
 
@@ -268,7 +302,7 @@ impl Carrier {
         match self {
             Self::FastPath => ("ebpf", "the fast path"),
             Self::Relay { .. } => ("relay", "the relay"),
-            Self::SwarmMesh => ("swarm_mesh", "Swarm's mesh"),
+            Self::SwarmMesh | Self::SwarmBalancer => ("swarm_mesh", "Swarm's mesh"),
             Self::DockerNat => ("docker_nat", "Docker's NAT rule"),
             Self::DockerProxy => ("docker_proxy", "docker-proxy"),
             Self::DockerRoute => ("docker_route", "the route to the container"),

@@ -22,6 +22,7 @@ struct Node {
     containers: ContainerPorts,
     behind: Server,
     translated: BTreeSet<(Family, (Protocol, u16))>,
+    gateway_targets: BTreeSet<((Protocol, u16), IpAddr)>,
     filter: FilterState,
     now: Instant,
 }
@@ -34,6 +35,7 @@ impl Node {
             containers: ContainerPorts::default(),
             behind: Server::Plane(PlaneKind::Relay),
             translated: BTreeSet::new(),
+            gateway_targets: BTreeSet::new(),
             filter: FilterState::Current,
             now: Instant::now(),
         }
@@ -85,6 +87,7 @@ impl Node {
         fake.step();
         let mut planes =
             PlanesStatus { translated: self.translated.clone(), ..PlanesStatus::default() };
+        planes.gateway_targets.clone_from(&self.gateway_targets);
         planes.fast.serves = true;
         planes.frontends = fake.frontends();
         planes.frontends.retain(|frontend, _| frontend.port == 8080);
@@ -94,7 +97,7 @@ impl Node {
         }
         let status = Status {
             is_pending: false,
-            list: list::entrances(&planes, &self.cx.snapshot, &self.containers),
+            list: list::entrances(&planes, &self.cx.snapshot, &inventory, &mut self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
             unknown_ports: self.containers.unknown(),
             bridge_subnets: containers::bridge_subnets(&inventory),
@@ -235,6 +238,37 @@ fn an_allow_list_covers_the_address_that_docker_does_not_report() {
     let script = node.script();
     assert!(script.contains("ip daddr 172.18.0.4 tcp dport { 5433 }"), "{script}");
     assert!(!script.contains("10.0.1.5"), "{script}");
+}
+
+#[test]
+fn an_allow_list_covers_the_address_of_swarms_balancer_until_a_container_has_it() {
+    let mut node = Node::new();
+    node.behind = Server::Docker;
+    node.change_web(|web| web.allow = vec!["192.0.2.0/24".parse().unwrap()]);
+    node.gateway_targets = BTreeSet::from([
+        ((Protocol::Tcp, 8080), "172.18.0.2".parse().unwrap()),
+        // This is a container's port in host mode.
+        ((Protocol::Tcp, 5432), "172.18.0.4".parse().unwrap()),
+    ]);
+    let rule = "ip daddr 172.18.0.2 tcp dport { 8080 } ip saddr != { 192.0.2.0/24 } counter drop";
+    assert!(node.script().contains(rule), "{}", node.script());
+    assert!(!node.script().contains("172.18.0.4"));
+    assert_eq!(node.closed_to(STRANGER), ["*:8080/tcp of web"]);
+
+    // The next agent starts before Docker has written its rules.
+    node.containers = serde_json::from_value(serde_json::json!(node.containers)).unwrap();
+    node.gateway_targets.clear();
+    assert!(node.script().contains(rule));
+
+    let mut next = portolan_fixtures::sandbox("next", 3, None);
+    next.network.subnets = vec![Subnet {
+        scope: Scope::Node,
+        address: "172.18.0.2/16".parse().unwrap(),
+        gateway: None,
+        is_ingress: false,
+    }];
+    node.sandboxes = vec![next];
+    assert!(!node.script().contains("172.18.0.2"));
 }
 
 #[test]

@@ -88,9 +88,18 @@ impl Watcher {
         let Some((reading, node)) = &self.known else {
             return Vec::new();
         };
-        let gateway = node.containers.iter().filter(|link| link.name == GATEWAY_BRIDGE);
-        let gateway = gateway.map(|link| link.clients.clone()).collect();
+        let gateway = gateway_subnets(node);
         reading.translations.iter().filter(|rule| rule.leads_to_mesh(&gateway)).collect()
+    }
+
+    /// Returns the ports that the node forwards to the same port on Docker's gateway bridge, each with the address there.
+    pub(crate) fn gateway_targets(&self) -> BTreeSet<(Port, IpAddr)> {
+        let Some((reading, node)) = &self.known else {
+            return BTreeSet::new();
+        };
+        let gateway = gateway_subnets(node);
+        let rules = reading.translations.iter();
+        rules.filter_map(|rule| Some((rule.port, rule.target_in(&gateway)?))).collect()
     }
 
     /// Returns the ports that a rule of the node translates.
@@ -169,6 +178,11 @@ pub(crate) fn clean() -> Result<(), String> {
     let chain = UserChain::default().install(&BTreeSet::new(), reader.reading());
     let tables = detours::Tables::new().table.remove();
     chain.and(tables).map_err(|error| error.to_string())
+}
+
+fn gateway_subnets(node: &Node) -> Clients {
+    let gateway = node.containers.iter().filter(|link| link.name == GATEWAY_BRIDGE);
+    gateway.map(|link| link.clients.clone()).collect()
 }
 
 /// The subnets of the node's links, by name.

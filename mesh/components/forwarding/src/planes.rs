@@ -7,6 +7,7 @@ mod worker;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     thread::JoinHandle,
     time::Instant,
@@ -114,6 +115,8 @@ pub struct PlanesStatus {
     pub overload: Overload,
     /// The ports whose destination a rule of the node replaces, as Docker's rules do.
     pub translated: BTreeSet<(Family, (Protocol, u16))>,
+    /// The ports that such a rule forwards to the same port on `docker_gwbridge`, each with the address there.
+    pub gateway_targets: BTreeSet<((Protocol, u16), IpAddr)>,
     /// True if the kernel has IPVS, so that Swarm's mesh may take a port of the Swarm's services at any moment.
     pub has_ipvs: bool,
     /// False while `frontends` may be incomplete, because the node has not heard from the cluster.

@@ -3,12 +3,15 @@
 
 use std::{
     io::{Write, read_to_string},
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, PATIENCE, Plane, on_both_planes, stream::connect};
+use portolan_e2e::{
+    Cluster, Machines, PATIENCE, Plane, answers::whoami_server, entrances::try_balancer, links,
+    on_both_planes, stream::connect,
+};
 use portolan_testbed::{Protocol, Signal, binary, http_get, wait_until};
 use serde_json::Value;
 
@@ -67,6 +70,45 @@ fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane
         "the next agent took a connection of Swarm's mesh"
     );
     Ok(())
+}
+
+#[test]
+fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
+    let mut cluster = start("balancer", 1, Machines::Swarm, Plane::Ebpf)?;
+    cluster.docker(0, "service create -d --name web -p 8080:80 -p 8080:80/udp web:blue")?;
+    cluster.wait_served("web", 1)?;
+
+    // A namespace on Docker's bridge stands in for the balancer, with the rules that Docker has for one.
+    let gateway = "network inspect -f '{{(index .IPAM.Config 0).Gateway}}' docker_gwbridge";
+    let gateway: Ipv4Addr = cluster.docker(0, gateway)?.trim().parse()?;
+    let address = Ipv4Addr::from_bits(gateway.to_bits() + 200);
+    let balancer = cluster.lab.task("balancer")?;
+    let node = cluster.node(0);
+    links::wire((node, "balancer"), (&balancer, "eth1"))?;
+    links::run(
+        &balancer,
+        &[
+            &format!("ip address add {address}/24 dev eth1"),
+            &format!("ip route add default via {gateway}"),
+        ],
+    )?;
+    let _server = whoami_server(&balancer, "mesh", 8080)?;
+    // Docker may have created the chain.
+    node.output("iptables -t nat -N DOCKER-INGRESS".split(' '))?;
+    let translation = format!("--dport 8080 -j DNAT --to-destination {address}:8080");
+    links::run(
+        node,
+        &[
+            "ip link set balancer master docker_gwbridge",
+            &format!("iptables -I FORWARD -d {address} -j ACCEPT"),
+            &format!("iptables -I FORWARD -s {address} -j ACCEPT"),
+            &format!("iptables -t nat -I DOCKER-INGRESS -p tcp {translation}"),
+            &format!("iptables -t nat -I DOCKER-INGRESS -p udp {translation}"),
+            "iptables -t nat -I PREROUTING -m addrtype --dst-type LOCAL -j DOCKER-INGRESS",
+        ],
+    )?;
+
+    try_balancer(&mut cluster, address)
 }
 
 /// Docker 29.8 opens a port of its mesh as it does for a container on the gateway's bridge. So a green one stands for the mesh.

@@ -71,6 +71,22 @@ fn each_restriction_holds_beside_ipvs_or_is_reported() -> Result<()> {
 
 #[test]
 #[ignore = "needs a kernel with IPVS: `make test-kernels` runs it on one"]
+fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
+    load_ipvs()?;
+    let options = Options::nodes(1).on(Machines::Swarm).plane(Plane::Ebpf);
+    let mut cluster = Cluster::start("balancer", options)?;
+    cluster.load_images()?;
+    cluster.docker(0, "service create -d --name web -p 8080:80 -p 8080:80/udp web:blue")?;
+    cluster.wait_served("web", 1)?;
+
+    let format = r#"{{(index .Containers "ingress-sbox").IPv4Address}}"#;
+    let subnet = cluster.docker(0, &format!("network inspect -f '{format}' docker_gwbridge"))?;
+    let (address, _) = subnet.split_once('/').context("the balancer has no address")?;
+    portolan_e2e::entrances::try_balancer(&mut cluster, address.parse()?)
+}
+
+#[test]
+#[ignore = "needs a kernel with IPVS: `make test-kernels` runs it on one"]
 fn held_clients_do_not_fall_through_to_swarms_mesh() -> Result<()> {
     load_ipvs()?;
     let options = Options::nodes(2).on(Machines::Swarm).plane(Plane::Ebpf);

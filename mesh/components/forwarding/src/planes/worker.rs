@@ -418,6 +418,7 @@ impl Worker {
             fast: self.fast.status(&self.planes),
             overload: self.overload.clone(),
             translated: self.firewall.translated(),
+            gateway_targets: self.firewall.gateway_targets(),
             has_ipvs: has_ipvs(),
             is_synced: self.planes.is_synced(),
             firewall_problems: self
