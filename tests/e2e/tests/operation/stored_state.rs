@@ -2,6 +2,7 @@
 //! release listed with it. From 5d6d6446 on, it also has the identities, and the state of a second member. From
 //! 3b041830 on, it has bans and remembered rules. From 129f0d4d on, it has a journal of bans, block lists, an exemption,
 //! a canary, the ports of a container, events, a cordon, and restricted workers.
+//! From d89bc84c on, a task has closed ports.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
@@ -34,6 +35,7 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
         ("c872df73", true),
         ("3b041830", true),
         ("129f0d4d", true),
+        ("d89bc84c", true),
     ] {
         let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("stored").join(release);
         let states = &["state", "state-of-n2"][..=usize::from(has_identities)];
