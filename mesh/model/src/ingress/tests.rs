@@ -22,6 +22,7 @@ const DENY: Agent = Agent::New(Some(IngressCalls::Deny));
 
 /// A service with one task. It publishes its port 80.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 struct App {
     node: usize,
     is_of_swarm: bool,

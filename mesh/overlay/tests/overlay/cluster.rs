@@ -170,7 +170,9 @@ impl Cluster {
         for n in 1..=count {
             cluster.slice("ingress", n, &format!("10.208.{n}.0/24"));
         }
-        CALLERS.iter().for_each(|address| cluster.allow_calls(address));
+        for address in CALLERS {
+            cluster.allow_calls(address);
+        }
         Ok(cluster)
     }
 
