@@ -105,7 +105,7 @@ check: lint ## Run the lints and the unit tests, which need no root
 
 .PHONY: test-all
 test-all: root ## Run the lints and all tiers, which takes hours
-	@.ci/deps build demo lint fuzz test engines kernels machines packages
+	@.ci/deps build demo lint fuzz test engines parity kernels machines packages
 	@tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines >/dev/null
 	@MAKE='$(MAKE)' .ci/stages test lint lint-workflow $(TIERS) \
 	    $(foreach tier,docker swarm engines nft second-day,'test-$(tier) TEST_DOCKER=newest') \
@@ -154,6 +154,19 @@ test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machin
 	@.ci/deps build demo test kernels
 	@PORTOLAN_DOCKER_PATH=$$($(DOCKER_PATH)) || exit; export PORTOLAN_DOCKER_PATH; \
 	    tests/kernels/run $(or $(CARGO_TARGET_DIR),target)/kernels $(KERNELS)
+
+# tests/parity/README.md explains the variables PARITY_*, which make passes on to the test.
+.PHONY: test-parity
+test-parity: root ## Compare Portolan with Docker alone on a Swarm with IPVS, in a virtual machine, and store Docker's answers
+	@.ci/deps build demo test kernels parity
+	@PORTOLAN_DOCKER_PATH=$$($(DOCKER_PATH)) || exit; export PORTOLAN_DOCKER_PATH; \
+	    $(MAKE) --no-print-directory build && CARGO='$(CARGO)' tests/parity/run $(or $(CARGO_TARGET_DIR),target)/kernels
+
+.PHONY: test-parity-quick
+test-parity-quick: TIER_OPTIONS = --no-capture
+test-parity-quick: root ## Compare Portolan with Docker's stored answers, in network namespaces
+	@.ci/deps build demo test parity-quick
+	@$(RUN_TIER)
 
 .PHONY: demo-arm64
 demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulated machine
@@ -253,9 +266,10 @@ lint: ## Check format, clippy, docs and scripts
 	    tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
 	    tests/docker-path tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	shellcheck -x -P SCRIPTDIR tests/parity/run tests/parity/servers/*/start tests/parity/servers/*/ask
 	.ci/format-c
 	$(CARGO) fmt --all --check
-	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs tests/random/images/server.rs
+	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs tests/random/images/server.rs tests/parity/images/probe.rs
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
 	@$(CARGO) tree --locked --quiet --depth 0 --manifest-path tests/fuzz/libfuzzer/Cargo.toml >/dev/null \

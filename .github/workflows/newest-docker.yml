@@ -23,6 +23,7 @@ jobs:
           - test-swarm
           - test-engines
           - test-second-day
+          - test-parity-quick
           - test-upgrade
           - test-kernels KERNELS=install
     runs-on: ubuntu-24.04

@@ -54,6 +54,8 @@ jobs:
           - test-chaos
           - test-model MODEL_TRACE=tests/random/traces
           - test-second-day TEST_DOCKER=newest
+          - test-parity-quick TEST_DOCKER=newest
+          - test-parity PARITY_SUBJECTS=matrix,inside,sockets
           - test-load
           - test-packages
           - test-kernels KERNELS=install

@@ -96,6 +96,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("portolan-e2e", &["portolan-testbed"]),
     ("portolan-chaos", &["portolan-testbed", "portolan-e2e"]),
     ("portolan-random", &["portolan-testbed", "portolan-e2e"]),
+    ("portolan-parity", &["portolan-testbed", "portolan-e2e"]),
     (
         "portolan-fuzz",
         &[

@@ -1,0 +1,23 @@
+//! Runs the same scenarios on Docker alone and with Portolan, and fails wherever Portolan is worse.
+//!
+//! No scenario says what is right. Each subject has containers, a way to observe them, and an order on its answers.
+//! The expected answers are Docker's. The crate's README explains how to run and extend the test.
+
+mod answers;
+mod carrier;
+mod changes;
+mod container;
+mod exceptions;
+mod inside;
+mod matrix;
+mod netns;
+mod networks;
+mod report;
+mod run;
+mod servers;
+mod settings;
+mod sockets;
+mod workload;
+mod world;
+
+pub use run::{compare_with_stored_answers, compare_with_swarm};

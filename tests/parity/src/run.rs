@@ -1,0 +1,298 @@
+//! The course of a run: Docker alone, the installation on the same Swarm, and the replacement of all containers.
+
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Result, ensure};
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use crate::{
+    answers::{self, Answers, Difference, Selection, WORKS},
+    changes::{self, Change},
+    exceptions::Verdict,
+    inside, matrix,
+    report::Report,
+    servers::Catalogue,
+    settings::{self, Subject, stretched},
+    sockets,
+    workload::Workload,
+    world::World,
+};
+
+/// How long a failing question is asked again. A server may still be starting, or a node may not know its task yet.
+const RETRY_WINDOW: Duration = Duration::from_secs(20);
+/// How often a failing question is asked at least, however long that takes.
+const ATTEMPTS: usize = 3;
+
+/// Compares Portolan with a Swarm that has IPVS, and prints Docker's answers for storing.
+pub fn compare_with_swarm() -> Result<()> {
+    ensure!(Path::new("/proc/net/ip_vs").exists(), "IPVS is not loaded: run `make test-parity`");
+    let subjects = Subject::selected()?;
+    let mut report = Report::new()?;
+
+    compare_steady_state(&mut report, &subjects, Reference::Observed)?;
+    // A drain or a restart would disturb the other subjects' containers, so the changes get their own Swarm.
+    if subjects.contains(&Subject::Changes) {
+        compare_changes(&mut report)?;
+    }
+    report.finish()
+}
+
+/// Compares Portolan with Docker's stored answers. This leaves out the changes and most servers, and needs no IPVS.
+pub fn compare_with_stored_answers() -> Result<()> {
+    let subjects = Subject::selected()?;
+    ensure!(subjects != [Subject::Changes], "the changes need IPVS: run `make test-parity`");
+    let mut report = Report::new()?;
+
+    compare_steady_state(&mut report, &subjects, Reference::Stored)?;
+    report.finish()
+}
+
+/// Where Docker's answers come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reference {
+    Observed,
+    Stored,
+}
+
+/// A subject that is observed while nothing changes.
+enum Scenario {
+    Matrix,
+    Inside,
+    Sockets,
+    Servers(Catalogue),
+}
+
+impl Scenario {
+    fn new(subject: Subject, reference: Reference) -> Result<Option<Self>> {
+        Ok(Some(match subject {
+            Subject::Matrix => Self::Matrix,
+            Subject::Inside => Self::Inside,
+            Subject::Sockets => Self::Sockets,
+            Subject::Servers => Self::Servers(Catalogue::load(reference == Reference::Stored)?),
+            Subject::Changes => return Ok(None),
+        }))
+    }
+
+    fn subject(&self) -> Subject {
+        match self {
+            Self::Matrix => Subject::Matrix,
+            Self::Inside => Subject::Inside,
+            Self::Sockets => Subject::Sockets,
+            Self::Servers(_) => Subject::Servers,
+        }
+    }
+
+    fn workloads(&self) -> Vec<Workload> {
+        match self {
+            Self::Matrix => matrix::workloads(),
+            Self::Inside => inside::workloads(),
+            Self::Sockets => sockets::workloads(),
+            Self::Servers(catalogue) => catalogue.workloads(),
+        }
+    }
+
+    fn observe(&self, world: &World, is_selected: Selection) -> Result<Answers> {
+        match self {
+            Self::Matrix => matrix::observe(world, is_selected),
+            Self::Inside => inside::observe(world, is_selected),
+            Self::Sockets => sockets::observe(world, is_selected),
+            Self::Servers(catalogue) => catalogue.observe(world, is_selected),
+        }
+    }
+
+    fn judge(&self, docker: &Answers, portolan: &Answers) -> Result<Vec<Difference>> {
+        match self {
+            Self::Matrix => matrix::judge(docker, portolan),
+            Self::Inside => inside::judge(docker, portolan),
+            Self::Sockets | Self::Servers(_) => answers::failures(docker, portolan),
+        }
+    }
+
+    /// Asks all questions, and then repeats those that `unsettled` returns, until there are none or the time is over.
+    fn observe_until_settled(
+        &self,
+        world: &World,
+        mut unsettled: impl FnMut(&Answers) -> Result<BTreeSet<String>>,
+    ) -> Result<Answers> {
+        let mut answers = self.observe(world, &|_| true)?;
+        let deadline = Instant::now() + stretched(RETRY_WINDOW);
+
+        for attempt in 1.. {
+            let questions = unsettled(&answers)?;
+            if questions.is_empty() || attempt >= ATTEMPTS && Instant::now() > deadline {
+                break;
+            }
+            for (question, later) in
+                self.observe(world, &|question| questions.contains(question))?
+            {
+                let answer = match (self, answers.get(&question)) {
+                    (Self::Matrix, Some(earlier)) => matrix::merge(earlier, later),
+                    _ => later,
+                };
+                answers.insert(question, answer);
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Observes Docker alone. `may_work` selects the servers and sockets that are worth waiting for.
+    fn observe_docker(&self, world: &World, may_work: impl Fn(&str) -> bool) -> Result<Answers> {
+        let mut previous = Answers::new();
+        let answers = self.observe_until_settled(world, |answers| {
+            let mut questions: BTreeSet<String> = answers.keys().cloned().collect();
+            match self {
+                // Nothing says what the matrix should be, so it is complete once a repetition adds no path.
+                Self::Matrix if answers::lines(answers).ne(answers::lines(&previous)) => {}
+                Self::Matrix | Self::Inside => questions.clear(),
+                Self::Sockets | Self::Servers(_) => questions.retain(|question| {
+                    may_work(question) && answers.get(question).is_some_and(|it| it.value != WORKS)
+                }),
+            }
+            previous.clone_from(answers);
+            Ok(questions)
+        })?;
+
+        if matches!(self, Self::Matrix) {
+            matrix::check_controls(&answers)?;
+        }
+        Ok(answers)
+    }
+
+    /// Returns Docker's answers for a run without the virtual machine.
+    ///
+    /// Docker's versions differ in their firewall rules and resolver files. So wherever the matrix and the inside view
+    /// need no IPVS, the engine under test gives its own answer.
+    fn stored_reference(&self, world: &World) -> Result<Answers> {
+        let mut stored = answers::stored(self.subject())?;
+        let needs_ipvs = match self {
+            Self::Matrix => matrix::needs_ipvs,
+            Self::Inside => inside::needs_ipvs,
+            Self::Sockets => return Ok(stored),
+            Self::Servers(_) => {
+                // This only waits for the servers, which have to start before the installation.
+                let works =
+                    |question: &str| stored.get(question).is_some_and(|it| it.value == WORKS);
+                self.observe_docker(world, works)?;
+                return Ok(stored);
+            }
+        };
+
+        let mut observed = self.observe_docker(world, |_| true)?;
+        if world.has_ipvs {
+            return Ok(observed);
+        }
+        observed.retain(|question, _| !needs_ipvs(question));
+        stored.retain(|question, _| needs_ipvs(question) && !question.contains(matrix::BALANCER));
+        stored.append(&mut observed);
+        Ok(stored)
+    }
+
+    fn compare(
+        &self,
+        report: &mut Report,
+        title: &str,
+        world: &World,
+        docker: &Answers,
+    ) -> Result<()> {
+        let subject = self.subject();
+        let portolan = self.observe_until_settled(world, |answers| {
+            let mut differences = self.judge(docker, answers)?;
+            // Asking again cannot close a path, and would only wait for a known bug.
+            differences.retain(|difference| {
+                !difference.change.starts_with("opens")
+                    && matches!(report.verdict(subject, difference), Verdict::Worse(_))
+            });
+            Ok(differences.into_iter().map(|difference| difference.question).collect())
+        })?;
+
+        report.answers(title, subject, &portolan);
+        report.differences(title, subject, &self.judge(docker, &portolan)?);
+        Ok(())
+    }
+}
+
+fn compare_steady_state(
+    report: &mut Report,
+    subjects: &[Subject],
+    reference: Reference,
+) -> Result<()> {
+    let scenarios =
+        subjects.iter().filter_map(|subject| Scenario::new(*subject, reference).transpose());
+    let scenarios = scenarios.collect::<Result<Vec<_>>>()?;
+    if scenarios.is_empty() {
+        return Ok(());
+    }
+
+    raise_file_limit()?;
+    let mut world = World::start(scenarios.iter().flat_map(Scenario::workloads).collect())?;
+    report.progress(&format!("{} containers run", world.workloads.len()));
+
+    let mut references = Vec::new();
+    for scenario in &scenarios {
+        let docker = match reference {
+            Reference::Observed => scenario.observe_docker(&world, |_| true)?,
+            Reference::Stored => scenario.stored_reference(&world)?,
+        };
+        report.answers("Docker alone", scenario.subject(), &docker);
+        if reference == Reference::Observed {
+            Report::export(scenario.subject(), &docker);
+        }
+        references.push(docker);
+    }
+    if settings::is_docker_only() {
+        return Ok(());
+    }
+
+    world.load_portolan()?;
+    world.install()?;
+    report.progress("Portolan is installed");
+    for (scenario, docker) in scenarios.iter().zip(&references) {
+        scenario.compare(report, "running containers", &world, docker)?;
+    }
+
+    world.replace()?;
+    report.progress("the containers are replaced");
+    for (scenario, docker) in scenarios.iter().zip(&references) {
+        scenario.compare(report, "new containers", &world, docker)?;
+    }
+    Ok(())
+}
+
+fn compare_changes(report: &mut Report) -> Result<()> {
+    let mut world = World::start(changes::workloads())?;
+    let observe_all = |world: &mut World, title: &str, with_portolan: bool| -> Result<Answers> {
+        let mut all = Answers::new();
+        for change in Change::ALL {
+            let mut answers = changes::observe(world, change, with_portolan)?;
+            report.answers(title, Subject::Changes, &answers);
+            all.append(&mut answers);
+        }
+        Ok(all)
+    };
+
+    let first = observe_all(&mut world, "Docker alone", false)?;
+    let second = observe_all(&mut world, "Docker again", false)?;
+    if settings::is_docker_only() {
+        return Ok(());
+    }
+
+    world.load_portolan()?;
+    let portolan = observe_all(&mut world, "with Portolan", true)?;
+    report.differences(
+        "under load",
+        Subject::Changes,
+        &changes::judge(&[first, second], &portolan)?,
+    );
+    Ok(())
+}
+
+/// The matrix has thousands of sockets open at a time.
+fn raise_file_limit() -> Result<()> {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    Ok(setrlimit(Resource::Nofile, limit)?)
+}

@@ -1,0 +1,7 @@
+//! The part of the comparison that CI can afford.
+
+#[test]
+#[ignore = "needs root and Docker: `make test-parity-quick` runs it"]
+fn portolan_is_no_worse_than_dockers_stored_answers() -> anyhow::Result<()> {
+    portolan_parity::compare_with_stored_answers()
+}
