@@ -14,7 +14,46 @@ pub(crate) struct Intended {
     patterns: &'static [&'static str],
 }
 
-const INTENDED: &[Intended] = &[];
+const INTENDED: &[Intended] = &[
+    Intended {
+        difference: "A task sees the client's address, and not that of Swarm's balancer",
+        reason: "Logs, rate limits and address rules in your servers need it",
+        patterns: &["inside: inside-task: the address of a client: the client's own"],
+    },
+    Intended {
+        difference: "A Swarm's published ports also answer IPv6 clients",
+        reason: "You published the port on all of the node's addresses, and `docker run -p` serves IPv6 too",
+        patterns: &["matrix: * at port of n* on the LAN (IPv6): opens 80/*"],
+    },
+    Intended {
+        difference: "A port of `portolan.publish` answers on every node",
+        reason: "That is what the label is for. To keep a port on one node, name that node's address in the label",
+        patterns: &["matrix: * -> plain-web at port of n1 on *: opens 80/*"],
+    },
+    Intended {
+        difference: "A machine with a route to Docker's bridge cannot reach a port of `portolan.publish` at the container's address",
+        reason: "Clients use the published port. Docker 28 closed the same path for `-p`",
+        patterns: &["matrix: neighbour of n2 -> plain-web at bridge: closes *"],
+    },
+    Intended {
+        difference: "`portolan.allow` and `portolan.from` refuse the clients and callers that they do not name, including a node's own processes",
+        reason: "You asked for it, and Docker ignores these labels",
+        patterns: &[
+            "matrix: process on n* -> shop-db at port of *: closes *",
+            "matrix: process on n2 -> api at docker_gwbridge: closes 9000/*",
+        ],
+    },
+    Intended {
+        difference: "A caller that `portolan.from` names gets in over Portolan's network `ingress`, even without a shared network",
+        reason: "You allowed that caller by name",
+        patterns: &["matrix: blog-web -> api at *a foreign address*: opens *"],
+    },
+    Intended {
+        difference: "A node's own processes reach all ports of published tasks on other nodes, at their addresses on Portolan's `ingress`",
+        reason: "The relay and the health checks connect from there. With Docker, these processes already reach all ports of their own node's containers",
+        patterns: &["matrix: process on n* at *a foreign address*: opens *"],
+    },
+];
 
 /// A bug that is not fixed yet. Its switch is on unless `PARITY_STRICT` names it.
 #[derive(Debug)]
@@ -23,12 +62,48 @@ pub(crate) struct Known {
     patterns: &'static [&'static str],
 }
 
-const KNOWN: &[Known] = &[];
+const KNOWN: &[Known] = &[
+    Known {
+        switch: "dnsmasq",
+        patterns: &["servers: dnsmasq-single-*: fails", "servers: dnsmasq-bind-*: fails"],
+    },
+    Known { switch: "coturn", patterns: &["servers: coturn-*: fails"] },
+    Known {
+        switch: "second-default-route",
+        patterns: &["inside: *: the default routes: a foreign address, *"],
+    },
+    Known {
+        switch: "listed-address",
+        patterns: &[
+            "inside: *: the first address: a foreign address",
+            "inside: *: the newest interface's address: a foreign address",
+            "inside: *: the listed addresses: a foreign address, *",
+        ],
+    },
+    Known {
+        switch: "write-after-close",
+        patterns: &[
+            "sockets: a client -> sockets-relayed: a write fails after *: fails: the writes succeed",
+            "sockets: a process on the node -> *: a write fails after *: fails: the writes succeed",
+        ],
+    },
+    Known {
+        switch: "stopping-task",
+        patterns: &[
+            "changes: rolling update: abrupt through *",
+            "changes: scale-down: abrupt through *",
+            "changes: drain: abrupt through *",
+        ],
+    },
+];
 
 /// How a run treats a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    Intended { difference: &'static str, reason: &'static str },
+    Intended {
+        difference: &'static str,
+        reason: &'static str,
+    },
     Known(&'static str),
     /// The run fails. The difference may be a known one whose switch is off.
     Worse(Option<&'static str>),

@@ -9,7 +9,7 @@ use crate::{
     container::Container,
     networks::{FOREIGN, LAN},
     workload::{Kind, PUBLIC_PORT, Workload},
-    world::{World, ask_peer},
+    world::{World, wait_for_peer},
 };
 
 /// The question whose answer depends on who carries the published port.
@@ -76,7 +76,7 @@ pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> 
         let port = workload.ports.first().filter(|_| world.serves(&workload));
         if let Some((port, _)) = port.filter(|_| is_selected(&question)) {
             let server = world.cluster.node(0).at(*port);
-            let peer = world.client().enter(|| ask_peer(server, "who"))?;
+            let peer = wait_for_peer(&world.client(), server)?;
             let is_real = peer == world.cluster.client.ipv4();
             let value = if is_real { "the client's own" } else { world.networks.name(peer) };
             answers.insert(question, Answer::new(value));

@@ -75,9 +75,14 @@ pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> 
 pub(crate) fn judge(docker: &Answers, portolan: &Answers) -> Result<Vec<Difference>> {
     check_controls(portolan)?;
     order::differences(docker, portolan, |source, target| {
-        // The list cannot apply to a node's processes, which reach every container of their node anyway.
+        // A node's processes reach every port of the node's containers anyway.
         target == RESTRICTED && source != CLIENT && !source.starts_with("process")
     })
+}
+
+/// Returns true for a question about a container's address on a stack's network, which every Docker answers alike.
+pub(crate) fn is_on_overlay(question: &str) -> bool {
+    question.ends_with(" at shop") || question.ends_with(" at blog")
 }
 
 /// A namespace from which calls are made.

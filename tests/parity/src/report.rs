@@ -76,7 +76,9 @@ impl Report {
 
         for (verdict, lines) in groups {
             let heading = match verdict {
-                Verdict::Intended { difference, reason } => format!("intended: {difference}. {reason}"),
+                Verdict::Intended { difference, reason } => {
+                    format!("intended: {difference}. {reason}")
+                }
                 Verdict::Known(switch) => format!("known: {switch}"),
                 Verdict::Worse(Some(switch)) => format!("WORSE: {switch}"),
                 Verdict::Worse(None) => "WORSE".to_owned(),

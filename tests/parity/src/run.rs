@@ -139,21 +139,23 @@ impl Scenario {
         Ok(answers)
     }
 
-    /// Observes Docker alone. `may_work` selects the servers and sockets that are worth waiting for.
-    fn observe_docker(&self, world: &World, may_work: impl Fn(&str) -> bool) -> Result<Answers> {
+    /// Observes Docker alone. `is_premature` selects the answers that may only mean that something is still starting.
+    fn observe_docker(
+        &self,
+        world: &World,
+        is_premature: impl Fn(&str, &str) -> bool,
+    ) -> Result<Answers> {
         let mut previous = Answers::new();
         let answers = self.observe_until_settled(world, |answers| {
-            let mut questions: BTreeSet<String> = answers.keys().cloned().collect();
-            match self {
-                // Nothing says what the matrix should be, so it is complete once a repetition adds no path.
-                Self::Matrix if answers::lines(answers).ne(answers::lines(&previous)) => {}
-                Self::Matrix | Self::Inside => questions.clear(),
-                Self::Sockets | Self::Servers(_) => questions.retain(|question| {
-                    may_work(question) && answers.get(question).is_some_and(|it| it.value != WORKS)
-                }),
-            }
+            // Nothing says what the matrix should be, so it is complete once a repetition adds no path.
+            let is_growing = matches!(self, Self::Matrix)
+                && answers::lines(answers).ne(answers::lines(&previous));
             previous.clone_from(answers);
-            Ok(questions)
+
+            let unsettled = answers
+                .iter()
+                .filter(|(question, answer)| is_growing || is_premature(question, &answer.value));
+            Ok(unsettled.map(|(question, _)| question.clone()).collect())
         })?;
 
         if matches!(self, Self::Matrix) {
@@ -162,26 +164,37 @@ impl Scenario {
         Ok(answers)
     }
 
+    /// Returns Docker's answers on a kernel with IPVS.
+    fn observed_reference(&self, world: &World) -> Result<Answers> {
+        let can_fail = matches!(self, Self::Sockets | Self::Servers(_));
+        self.observe_docker(world, |_, value| can_fail && value != WORKS)
+    }
+
     /// Returns Docker's answers for a run without the virtual machine.
     ///
     /// Docker's versions differ in their firewall rules and resolver files. So wherever the matrix and the inside view
     /// need no IPVS, the engine under test gives its own answer.
     fn stored_reference(&self, world: &World) -> Result<Answers> {
         let mut stored = answers::stored(self.subject())?;
+        let stored_value =
+            |question: &str| stored.get(question).map(|answer| answer.value.as_str());
         let needs_ipvs = match self {
             Self::Matrix => matrix::needs_ipvs,
             Self::Inside => inside::needs_ipvs,
             Self::Sockets => return Ok(stored),
             Self::Servers(_) => {
                 // This only waits for the servers, which have to start before the installation.
-                let works =
-                    |question: &str| stored.get(question).is_some_and(|it| it.value == WORKS);
-                self.observe_docker(world, works)?;
+                self.observe_docker(world, |question, value| {
+                    value != WORKS && stored_value(question) == Some(WORKS)
+                })?;
                 return Ok(stored);
             }
         };
 
-        let mut observed = self.observe_docker(world, |_| true)?;
+        // The engines need a moment to learn each other's containers.
+        let mut observed = self.observe_docker(world, |question, value| {
+            matrix::is_on_overlay(question) && stored_value(question) != Some(value)
+        })?;
         if world.has_ipvs {
             return Ok(observed);
         }
@@ -234,7 +247,7 @@ fn compare_steady_state(
     let mut references = Vec::new();
     for scenario in &scenarios {
         let docker = match reference {
-            Reference::Observed => scenario.observe_docker(&world, |_| true)?,
+            Reference::Observed => scenario.observed_reference(&world)?,
             Reference::Stored => scenario.stored_reference(&world)?,
         };
         report.answers("Docker alone", scenario.subject(), &docker);

@@ -16,7 +16,7 @@ use crate::{
     carrier::Carrier,
     netns::in_parallel,
     workload::{Kind, PUBLIC_PORT, Port, Workload},
-    world::{World, ask_peer},
+    world::{World, wait_for_peer},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> 
         let carrier = if world.is_engine_port(workload) {
             Carrier::Engine
         } else {
-            let peer = netns.enter(|| ask_peer(server, "who"))?;
+            let peer = wait_for_peer(&netns, server)?;
             Carrier::from_peer(&world.networks, peer, is_host_process)
         };
 

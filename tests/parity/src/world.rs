@@ -236,6 +236,13 @@ pub(crate) fn ask_peer(server: SocketAddr, request: &str) -> Result<IpAddr> {
     Ok(peer.parse()?)
 }
 
+/// Waits until the probe answers a namespace, and returns the peer address that it saw.
+pub(crate) fn wait_for_peer(from: &Netns, server: SocketAddr) -> Result<IpAddr> {
+    wait_until(CHANGE_TIMEOUT, format!("{server} answers"), || {
+        from.enter(|| ask_peer(server, "who")).map(Some)
+    })
+}
+
 fn inspect_networks(cluster: &Cluster) -> Result<Networks> {
     let inspect = |node| {
         let line = "docker network inspect $(docker network ls -q)";

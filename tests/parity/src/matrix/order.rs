@@ -150,15 +150,22 @@ pub(super) fn differences(
         } else {
             Reach::parse(reference(docker, question)?)
         };
-        if is_unlisted(source, target) {
+        let is_unlisted = is_unlisted(source, target);
+        if is_unlisted {
             expected = expected.as_if_unpublished();
         }
 
         let observed = Reach::parse(&answer.value);
-        let opened = observed.beyond(&expected);
+        let mut opened = observed.beyond(&expected);
+        if way.starts_with(PUBLISHED) {
+            // docker-proxy answers some datagrams from the wrong address. A right answer is no worse.
+            opened.0.retain(|port, _| !expected.0.contains_key(port));
+        }
         let mut closed = expected.beyond(&observed);
         closed.0.retain(|_, openness| *openness == Openness::Answered && !is_foreign);
-        for (verb, ports) in [("opens", opened), ("closes", closed)] {
+
+        let opens = if is_unlisted { "opens to an unlisted source" } else { "opens" };
+        for (verb, ports) in [(opens, opened), ("closes", closed)] {
             if !ports.0.is_empty() {
                 let change = format!("{verb} {}", ports.text());
                 differences.push(Difference::new(question, change, &expected.text()));
@@ -225,7 +232,7 @@ mod tests {
     #[test]
     fn an_unlisted_source_keeps_only_the_paths_to_unpublished_ports() {
         let both = [("shop", "80/tcp 9000/tcp"), ("port of n1 on the LAN", "80/tcp")];
-        assert_eq!(changes(&both, &both, true), ["opens 80/tcp"]);
+        assert_eq!(changes(&both, &both, true), ["opens to an unlisted source 80/tcp"]);
     }
 
     #[test]
