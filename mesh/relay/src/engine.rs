@@ -16,6 +16,7 @@ use crate::{
     client_table::ClientTable,
     flows::Flows,
     handover::Handover,
+    icmp::IcmpLimiter,
     pool::{BUFFER, Buffers, Pipes},
     quarantine::Quarantine,
     served::{Refusal, Served},
@@ -42,6 +43,7 @@ pub(crate) struct Engine {
     udp_flows: Admission,
     pub(crate) clients: Arc<ClientTable>,
     pub(crate) source_rotation: SourceRotation,
+    pub(crate) icmp_limiter: IcmpLimiter,
     /// The tokio tasks that read from listeners.
     pub(crate) listening: TaskTracker,
     /// The place for connections whose frontend closes. It is `None` unless the relay hands over.
@@ -67,6 +69,7 @@ impl Engine {
             buffers: Buffers::new(BUFFER),
             bursts: Buffers::new(2 * BUFFER),
             source_rotation: SourceRotation::default(),
+            icmp_limiter: IcmpLimiter::default(),
             listening: TaskTracker::new(),
             parking: Mutex::default(),
             resuming: CancellationToken::new(),

@@ -26,6 +26,7 @@ mod detour;
 mod engine;
 mod flows;
 mod handover;
+mod icmp;
 mod listener;
 mod pool;
 mod proxy_protocol;

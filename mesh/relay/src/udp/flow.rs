@@ -28,7 +28,7 @@ use crate::{
     engine::Engine,
     flows::{Direction, OpenFlow},
     handover::{Luggage, ParkedFlow, ParkedUpstream},
-    proxy_protocol,
+    icmp, proxy_protocol,
     quarantine::Fault,
     served::{LiveBackend, Refusal, Reserved, Route, Served, lock},
     sources,
@@ -355,9 +355,21 @@ impl UdpFlow {
         }
         if let Some(last) = state.refuser.take().filter(|_| refusal == Refusal::AllBackendsFailed) {
             last.count_failed(Protocol::Udp, Some(Fault::Refused), self.destination.port());
+            self.report_closed_port();
         }
         self.upstream_changed.notify_one();
         Err(refusal)
+    }
+
+    fn report_closed_port(&self) {
+        if !self.engine.icmp_limiter.allows(self.engine.now_ms()) {
+            return;
+        }
+
+        let is_virtual = matches!(self.replies, Replies::Own(_));
+        if let Err(error) = icmp::send_port_unreachable(self.client, self.destination, is_virtual) {
+            tracing::debug!(client = %self.client, %error, "cannot send an ICMP error");
+        }
     }
 
     fn connect(&self, route: &Route, reserved: Reserved) -> io::Result<Upstream> {

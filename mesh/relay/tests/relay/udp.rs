@@ -2,7 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -130,7 +131,7 @@ fn replies_leave_from_the_address_that_was_asked() {
         assert_eq!(ask(&client4, destination, b"x"), (b"a x".to_vec(), destination));
     }
     let destination: SocketAddr = format!("[::1]:{}", spec.frontend.port).parse().unwrap();
-    let client6 = client(std::net::Ipv6Addr::LOCALHOST);
+    let client6 = client(Ipv6Addr::LOCALHOST);
     assert_eq!(ask(&client6, destination, b"x"), (b"a x".to_vec(), destination));
 }
 
@@ -171,6 +172,25 @@ fn a_refused_datagram_goes_to_the_next_backend() {
     assert_eq!(answer(&client, at(&spec), b"2"), "b 2");
     assert_eq!(rig.stats().retries, 1);
     assert_eq!(rig.stats().backends[0].2.connect_failures, 1);
+}
+
+#[test]
+fn a_connected_client_learns_that_no_backend_listens() {
+    for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
+        let server = Server::start("a");
+        let mut rig = Rig::new();
+        let spec = spec(Protocol::Udp, &[server.address]);
+        rig.serve(&spec);
+
+        let client = client(ip);
+        let frontend = SocketAddr::new(ip, spec.frontend.port);
+        client.connect(frontend).unwrap();
+        assert_eq!(answer(&client, frontend, b"1"), "a 1");
+
+        drop(server);
+        client.send(b"2").unwrap();
+        assert_eq!(client.recv(&mut [0; 16]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    }
 }
 
 #[test]
