@@ -85,7 +85,11 @@ impl Change {
             Self::Drain => {
                 world.sh(0, "docker node update --availability drain n2")?;
                 wait_until(CHANGE_TIMEOUT, "the drained node is empty", || {
-                    Ok(world.sh(WORKER, "docker ps -q")?.is_empty().then_some(()))
+                    Ok(world
+                        .containers()?
+                        .iter()
+                        .all(|container| container.node != WORKER)
+                        .then_some(()))
                 })
             }
             Self::DockerRestart => {

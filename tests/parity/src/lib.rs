@@ -14,6 +14,7 @@ mod netns;
 mod networks;
 mod report;
 mod run;
+mod scenario;
 mod servers;
 mod settings;
 mod sockets;

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result};
 use portolan_testbed::output_within;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::settings::stretched;
 
@@ -17,6 +17,17 @@ const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// The path of a network namespace. An open handle would keep a container's links alive after its end.
 #[derive(Debug, Clone)]
 pub(crate) struct Netns(pub(crate) PathBuf);
+
+/// A route, as `ip -json` prints it.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Route {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    /// An address, a prefix or `default`.
+    pub(crate) dst: String,
+    pub(crate) dev: Option<String>,
+    pub(crate) gateway: Option<IpAddr>,
+}
 
 impl Netns {
     /// Runs a closure on a thread in the namespace.
@@ -40,8 +51,8 @@ impl Netns {
         })
     }
 
-    /// Returns the IPv4 and IPv6 routes of all tables, as `ip -json` prints them.
-    pub(crate) fn routes(&self) -> Result<Vec<Value>> {
+    /// Returns the IPv4 and IPv6 routes of all tables.
+    pub(crate) fn routes(&self) -> Result<Vec<Route>> {
         Ok(serde_json::from_str(&self.sh("ip -json route show table all")?)?)
     }
 
@@ -49,9 +60,9 @@ impl Netns {
     /// link-local IPv6 addresses are left out.
     pub(crate) fn addresses(&self) -> Result<Vec<IpAddr>> {
         let routes = self.routes()?;
-        let local = routes.iter().filter(|route| route["type"] == "local");
+        let local = routes.iter().filter(|route| route.kind.as_deref() == Some("local"));
         // A route to a whole prefix does not parse.
-        let addresses = local.filter_map(|route| route["dst"].as_str()?.parse().ok());
+        let addresses = local.filter_map(|route| route.dst.parse().ok());
         let is_routable = |address: &IpAddr| match address {
             IpAddr::V4(v4) => !v4.is_loopback(),
             IpAddr::V6(v6) => !v6.is_loopback() && !v6.is_unicast_link_local(),

@@ -93,18 +93,18 @@ impl Catalogue {
         let client = world.cluster.client.ipv4().into();
         let mut answers = Answers::new();
 
+        TrackedFlows::clear(&node, client)?;
         for batch in entries.chunks(BATCH) {
-            TrackedFlows::clear(&node, client)?;
-            let results = in_parallel(batch, |(workload, script)| ask(world, workload, script))?;
-            let flows = TrackedFlows::read(&node, client, &world.networks)?;
-
-            for ((workload, _), works) in batch.iter().zip(results) {
-                let mut answer = Answer::new(if works { WORKS } else { "fails" });
-                if works {
-                    answer.carriers = flows.carriers(workload.ports.iter().map(|(port, _)| *port));
+            answers.extend(in_parallel(batch, |(workload, script)| {
+                if !ask(world, workload, script)? {
+                    return Ok((workload.name.clone(), Answer::new("fails")));
                 }
-                answers.insert(workload.name.clone(), answer);
-            }
+
+                // This cannot wait for the other clients, because the entry of a reset connection expires in 10 s.
+                let flows = TrackedFlows::read(&node, client, &world.networks)?;
+                let carriers = flows.carriers(workload.ports.iter().map(|(port, _)| *port));
+                Ok((workload.name.clone(), Answer { value: WORKS.to_owned(), carriers }))
+            })?);
         }
         Ok(answers)
     }

@@ -128,17 +128,10 @@ impl World {
 
     /// Returns the running containers of all nodes, including the agents.
     pub(crate) fn containers(&self) -> Result<Vec<Container>> {
-        let list = "docker ps -q | xargs -r docker inspect -f '{{.Name}} {{.State.Pid}}'";
         let mut containers = Vec::new();
         for node in 0..NODES {
-            for line in self.sh(node, list)?.lines() {
-                let (name, pid) = line.split_once(' ').context("docker printed no pid")?;
-                // A task is called /SERVICE.SLOT.ID.
-                let name = name.trim_start_matches('/').split('.').next().unwrap_or_default();
-                containers.push(Container { name: name.to_owned(), node, pid: pid.parse()? });
-            }
+            containers.extend(Container::list(&self.cluster.engine(node)?.socket(), node)?);
         }
-        containers.retain(|container| container.pid != 0);
         Ok(containers)
     }
 

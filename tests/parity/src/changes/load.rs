@@ -38,7 +38,12 @@ pub(super) fn during(
 
     let (before, sent) = thread::scope(|scope| {
         let log = &log;
-        let clients = scope.spawn(move || client.enter(move || Ok(send(servers, log, &stopped))));
+        let clients = scope.spawn(move || {
+            client.enter(move || {
+                send(servers, log, &stopped);
+                Ok(())
+            })
+        });
         let before = log.wait_steady().and_then(|()| {
             let before = log.lengths();
             change()?;

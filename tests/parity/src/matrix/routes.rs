@@ -26,12 +26,12 @@ impl<'a> OwnRoutes<'a> {
     pub(super) fn add(netns: &'a Netns) -> Result<Self> {
         let mut routes = BTreeSet::new();
         for route in netns.routes()? {
-            let Some(link) = route["dev"].as_str().filter(|link| *link != "lo") else { continue };
-            if let Some(gateway) = route["gateway"].as_str() {
+            let Some(link) = route.dev.filter(|link| link != "lo") else { continue };
+            if let Some(gateway) = route.gateway {
                 let hop = format!("via {gateway} dev {link} onlink");
-                routes.insert(Route { is_ipv6: gateway.contains(':'), hop });
+                routes.insert(Route { is_ipv6: gateway.is_ipv6(), hop });
             }
-            let is_ipv6 = route["dst"].as_str().is_some_and(|prefix| prefix.contains(':'));
+            let is_ipv6 = route.dst.contains(':');
             routes.insert(Route { is_ipv6, hop: format!("dev {link}") });
         }
 

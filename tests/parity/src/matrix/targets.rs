@@ -11,7 +11,7 @@ use crate::{
     carrier::Carrier,
     container::Container,
     networks::LAN,
-    workload::{Port, Workload},
+    workload::Port,
     world::{CHANGE_TIMEOUT, NODES, Phase, World},
 };
 
@@ -145,12 +145,12 @@ fn virtual_addresses(world: &World) -> Result<Vec<(String, IpAddr)>> {
         Ok(())
     };
 
-    let services = world.workloads.iter().filter(|workload| Workload::is_service(workload));
+    let services = world.workloads.iter().filter(|workload| workload.is_service());
     let names: Vec<&str> = services.map(|workload| workload.name.as_str()).collect();
     let inspected = world.sh(0, &format!("docker service inspect {}", names.join(" ")))?;
     for service in rows(&serde_json::from_str(&inspected)?) {
         for vip in service.pointer("/Endpoint/VirtualIPs").into_iter().flat_map(rows) {
-            add(&service["Spec"]["Name"], &vip["Addr"])?;
+            add(service.pointer("/Spec/Name").unwrap_or(&Value::Null), &vip["Addr"])?;
         }
     }
 
