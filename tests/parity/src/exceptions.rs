@@ -21,6 +21,11 @@ const INTENDED: &[Intended] = &[
         patterns: &["inside: inside-task: the address of a client: the client's own"],
     },
     Intended {
+        difference: "A server that accepts only local clients, such as dnsmasq with `local-service`, refuses remote ones",
+        reason: "It now sees their real addresses, as it does behind `docker run -p`. Swarm's mesh made every client look local. In Pi-hole, choose the listening mode `ALL`",
+        patterns: &["servers: dnsmasq-local-task: fails"],
+    },
+    Intended {
         difference: "A Swarm's published ports also answer IPv6 clients",
         reason: "You published the port on all of the node's addresses, and `docker run -p` serves IPv6 too",
         patterns: &["matrix: * at port of n* on the LAN (IPv6): opens 80/*"],
@@ -68,6 +73,10 @@ const KNOWN: &[Known] = &[
         patterns: &["servers: dnsmasq-single-*: fails", "servers: dnsmasq-bind-*: fails"],
     },
     Known { switch: "coturn", patterns: &["servers: coturn-*: fails"] },
+    Known { switch: "bound-host-name", patterns: &["servers: node-*: fails"] },
+    Known { switch: "kill-switch", patterns: &["servers: vpn-kill-switch-*: fails"] },
+    Known { switch: "wg-quick", patterns: &["servers: wg-quick-*: fails"] },
+    Known { switch: "forwarded-port", patterns: &["servers: dnat-*: fails"] },
     Known {
         switch: "second-default-route",
         patterns: &["inside: *: the default routes: a foreign address, *"],
