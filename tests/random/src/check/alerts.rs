@@ -24,8 +24,7 @@ fn alerts(scene: Scene, node: usize) -> Result<()> {
     };
     let is_paged =
         |name: Name| value(&format!("portolan_service_down{{service=\"{name}\"}}")) == Some(1);
-    // The last release has another alert.
-    for &name in state.services.keys().filter(|_| !state.nodes[node].is_previous) {
+    for &name in state.services.keys() {
         let is_dead = state.is_dead(name) || node == 0 && state.is_unscheduled(name);
         let is_right =
             if is_dead { is_paged(name) } else { !state.is_served(name) || !is_paged(name) };

@@ -81,11 +81,7 @@ impl Causes {
 
 fn dead_ports_are_named(scene: Scene, errors: &[&Value]) -> Result<()> {
     let state = scene.change.after;
-    // In the last release, only a canary itself has the error (docs/limits.md#when-a-service-is-down).
-    let is_known = |name: Name| {
-        state.canary_share(name).is_none() || state.nodes.iter().all(|node| !node.is_previous)
-    };
-    for name in Name::ALL.into_iter().filter(|name| state.is_dead(*name) && is_known(*name)) {
+    for name in Name::ALL.into_iter().filter(|name| state.is_dead(*name)) {
         let is_named = errors.iter().any(|error| concerns(error, name));
         let text = || format!("has no task for its clients, and no error names it: {errors:?}");
         scene.require(Check::DeadPortReported, Subject::Service(name), is_named, text)?;
