@@ -174,7 +174,7 @@ demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulat
 	@tests/arm64/run $(or $(CARGO_TARGET_DIR),target)/arm64
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= 129f0d4d
+PREVIOUS ?= d89bc84c
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: previous-source
@@ -195,8 +195,8 @@ previous: previous-source build
 
 .PHONY: test-upgrade test-unsupported
 test-upgrade: ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
-test-unsupported: ## Check that agents of 0.4 are reported, and that their Swarm is not upgraded
-test-unsupported: PREVIOUS = 3b041830
+test-unsupported: ## Check that agents of 0.5 are reported, and that their Swarm is not upgraded
+test-unsupported: PREVIOUS = 129f0d4d
 test-upgrade test-unsupported: root
 	@.ci/deps build demo test
 	@$(MAKE) --no-print-directory previous PREVIOUS=$(PREVIOUS)

@@ -116,8 +116,6 @@ impl EbpfPlane {
                 Err(error) => predecessor = Predecessor::TooDifferent(error.to_string()),
             }
         }
-        // Only 0.5 has this map. If its pin stays, it merely takes memory.
-        drop(std::fs::remove_file(pins.join("held")));
         let mut maps = Maps::take(&mut object)?;
         let handover = if predecessor.pins().is_some() { HANDOVER_PREPARED } else { HANDOVER_DONE };
         // The programs of an earlier agent read these settings too, for example to encrypt. Their lease stays as it is,

@@ -45,7 +45,7 @@ enum IdentityCommand {
     Recover(NodeArgs),
     /// Let only signers change services, networks, rules and settings, as only managers do in a Swarm. Run this on a signer
     #[command(
-        after_help = "Changes nothing while workers declare something, or while an agent is older than 0.5. It names these.\n\n\
+        after_help = "Changes nothing while workers declare something, or while an agent is older than 0.6. It names these.\n\n\
                       Example: portolan identity restrict on"
     )]
     Restrict {

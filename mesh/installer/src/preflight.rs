@@ -221,12 +221,12 @@ pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Res
     Ok(())
 }
 
-/// Fails if the image is older than 0.5.
+/// Fails if the image is older than 0.6.
 fn refuse_unsupported_image(outcomes: &[(&Node, Outcome<Checked>)], image: &Image) -> Result<()> {
     for checked in outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()) {
         ensure!(
             !version::is_unsupported(&checked.version),
-            "{} has version {}, and this program installs only 0.5 and later; name a newer image with --image; {UNCHANGED}",
+            "{} has version {}, and this program installs only 0.6 and later; name a newer image with --image; {UNCHANGED}",
             image.name,
             checked.version
         );

@@ -45,7 +45,7 @@ struct ServiceReport {
     failure: Option<String>,
     is_crash_looping: bool,
     stops_only_replica: bool,
-    /// True if the Swarm wants tasks, and replaces those that fail. A manager of 0.5 does not tell.
+    /// True if the Swarm wants tasks, and replaces those that fail.
     should_keep_running: bool,
     /// The ports in host mode, which Docker serves.
     host_ports: Vec<PublishedPort>,

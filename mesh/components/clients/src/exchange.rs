@@ -80,17 +80,6 @@ impl Clients {
         response
     }
 
-    /// Returns the member that holds the fewest entries of block lists, if it holds fewer than this node.
-    ///
-    /// A member that does not answer must not stop the renewal of lists. It reports a list that it cannot apply when it is back.
-    pub(crate) async fn smallest_member(&self) -> Option<(ListCapacity, String)> {
-        let request = LedgerRequest { delta: Delta::default(), reply: Reply::Hashes };
-        let answers = self.ask_all(&request).await.into_iter();
-        let capacities =
-            answers.filter_map(|(name, answer)| Some((answer.ok()?.list_capacity, name)));
-        capacities.min().filter(|(capacity, _)| *capacity < ListCapacity::OWN)
-    }
-
     /// Fetches the buckets that differ from a member's, and then sends those that still differ. Each pass visits a bucket once,
     /// so no bucket can keep the others from their turn.
     pub(crate) async fn exchange(&self, member: &Member) -> Result<(), String> {

@@ -70,7 +70,7 @@ pub struct BlockListRequest {
     capacity: ListCapacity,
 }
 
-/// The most entries that an agent holds in all block lists together.
+/// The most entries that an agent holds in all block lists together. Agents of 0.6 assume 200,000 if a message omits it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ListCapacity(pub usize);
 
@@ -79,9 +79,8 @@ impl ListCapacity {
 }
 
 impl Default for ListCapacity {
-    /// Returns the capacity of 0.5, whose messages do not name it. No supported agent has less.
     fn default() -> Self {
-        Self(200_000)
+        Self::OWN
     }
 }
 
@@ -107,12 +106,8 @@ impl Content {
         Ok(Self { hash: hash(&text), addresses, text })
     }
 
-    /// Returns a part of the text. An agent gets none of a text that is too long for it, because it would fetch and discard that
-    /// every few seconds.
+    /// Returns a part of the text.
     pub(crate) fn page(&self, request: &BlockListRequest) -> Option<&str> {
-        if self.text.len() > request.capacity.0.saturating_mul(MAX_LINE) {
-            return None;
-        }
         let rest = self.text.get(request.offset..)?;
         Some(rest.get(..PAGE).unwrap_or(rest))
     }

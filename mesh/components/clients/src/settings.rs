@@ -14,7 +14,7 @@ use crate::{
     commands::{Change, is_wider},
     form::{check_form, check_text},
     ledger::{Delta, Ledger, ListVersion, SettingKind},
-    lists::{Content, ListCapacity, MAX_NAME, is_name},
+    lists::{Content, MAX_NAME, is_name},
 };
 
 const MAX_LISTS: usize = 100;
@@ -29,15 +29,6 @@ impl Clients {
     pub async fn replace_list(&self, request: &ReplaceBlockList) -> Result<BansChanged, String> {
         let (version, content) = block_in_place(|| prepare(request, &self.inputs.config.name))?;
         let content = Arc::new(content);
-        if exceeding_total(&self.ledger(), &version, ListCapacity::default()).is_some()
-            && let Some((capacity, member)) = self.smallest_member().await
-            && let Some(total) = exceeding_total(&self.ledger(), &version, capacity)
-        {
-            return Err(format!(
-                "the block lists would have {total} entries together, and the agent of {member} accepts {}, so nothing has changed; upgrade that agent, or shorten this list",
-                capacity.0
-            ));
-        }
         let delta = self.change(|ledger, now| {
             let delta = replace_list(ledger, version.clone(), now)?;
             self.contents.send_modify(|it| {
@@ -177,7 +168,7 @@ pub(crate) fn replace_list(
     new: ListVersion,
     now: u64,
 ) -> Result<Delta, String> {
-    if let Some(total) = exceeding_total(ledger, &new, ListCapacity::OWN) {
+    if let Some(total) = exceeding_total(ledger, &new) {
         return Err(format!(
             "the block lists would have {total} entries together, and a cluster holds {MAX_LIST_ENTRIES}, so nothing has changed; shorten this list, or remove another with `portolan unban --list`"
         ));
@@ -195,12 +186,12 @@ pub(crate) fn replace_list(
     Ok(delta)
 }
 
-/// Returns the entries of all lists with a new version of one, if that adds entries beyond a capacity.
-fn exceeding_total(ledger: &Ledger, new: &ListVersion, capacity: ListCapacity) -> Option<usize> {
+/// Returns the entries of all lists with a new version of one, if that adds entries beyond the limit.
+fn exceeding_total(ledger: &Ledger, new: &ListVersion) -> Option<usize> {
     let mut others = ledger.lists();
     let before = others.remove(new.name.as_str()).map_or(0, |list| list.entries);
     let total = others.values().map(|list| list.entries).sum::<usize>() + new.entries;
-    (total > capacity.0 && new.entries > before).then_some(total)
+    (total > MAX_LIST_ENTRIES && new.entries > before).then_some(total)
 }
 
 pub(crate) fn remove_list(ledger: &mut Ledger, name: &str, now: u64) -> Delta {

@@ -5,14 +5,13 @@ mod workers;
 
 use std::{fs, net::IpAddr, path::Path};
 
-use portolan_api::{AddBans, LiftBans, MAX_LIST_ENTRIES, ReplaceBlockList};
+use portolan_api::{AddBans, LiftBans, ReplaceBlockList};
 use portolan_model::Roles;
 
 use crate::{
     commands::{add, check, lift},
     exempt::Spared,
     ledger::{BanEntry, Digest, Ledger},
-    lists::{BlockListRequest, Content},
     store::{self, Clocks, Store},
 };
 
@@ -195,24 +194,6 @@ fn a_list_with_much_of_the_internet_needs_force() {
     for wide in [&["0.0.0.0/3", "64.0.0.0/3", "128.0.0.0/8"][..], &["2000::/3"]] {
         assert!(!is_accepted(wide, false) && is_accepted(wide, true), "{wide:?}");
     }
-}
-
-#[test]
-fn only_an_agent_that_holds_a_list_gets_its_text() {
-    let full = |entries: usize| {
-        let first = 0x2001_0db8_1111_1111_1111_1110_1111_1111;
-        let hosts = (0..entries as u128).map(|host| first + ((host % 1000) << 32) + host / 1000);
-        Content::of(&hosts.map(|host| IpAddr::from(host.to_be_bytes()).into()).collect())
-    };
-    let request = |more: &str| -> BlockListRequest {
-        serde_json::from_str(&format!(r#"{{"hash":"","offset":0{more}}}"#)).unwrap()
-    };
-    let of_0_5 = request("");
-    let of_this_version = request(&format!(r#","capacity":{MAX_LIST_ENTRIES}"#));
-    let longest = full(MAX_LIST_ENTRIES);
-    assert!(longest.page(&of_this_version).is_some());
-    assert!(longest.page(&of_0_5).is_none());
-    assert!(full(1000).page(&of_0_5).is_some());
 }
 
 #[test]

@@ -138,10 +138,15 @@ fn a_node_has_the_capabilities_that_it_lists() {
     assert!(own.is_supported() && !unlisted.is_supported());
     assert!(
         Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]),
-        "agents of 0.5 read these"
+        "agents of 0.6 read these"
     );
     let of_0_4 = Node { capabilities: Some((0..=8).collect()), ..unlisted.clone() };
     assert!(!of_0_4.is_supported());
+    for (version, is_supported) in [("0.5.0", false), ("0.6.0", true), ("0.50.0", true)] {
+        let capabilities = Some((0..=12).collect());
+        let released = Node { version: version.into(), capabilities, ..unlisted.clone() };
+        assert_eq!(released.is_supported(), is_supported, "{version}");
+    }
     assert_eq!(received(&own), [true; 3]);
     assert_eq!(received(&later), [false, true, false]);
 }

@@ -1,6 +1,6 @@
 //! The features that need every node, in a cluster with both versions. Each version commands the other one.
 
-use std::{fs, net::Ipv4Addr};
+use std::{fs, net::Ipv4Addr, time::Duration};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane, answers::each, rows};
@@ -40,7 +40,7 @@ fn both_versions_share_canaries_block_lists_cordons_and_events() -> Result<()> {
         shares_lists_and_exemptions(&cluster, commanding, following)?;
         obeys_a_cordon(&cluster, commanding, following)?;
     }
-    refuses_a_list_that_the_earlier_version_cannot_renew(&cluster)?;
+    the_earlier_version_loads_a_long_list(&cluster)?;
     for node in [NEW, OLD] {
         cluster.wait_for(node, "an event that both have seen", &["events"], |history| {
             rows(&history["events"]).any(|event| rows(&event["seen_by"]).count() == 2)
@@ -138,15 +138,18 @@ fn shares_lists_and_exemptions(
     confirmed(cluster, following, &["unban", "--exempt", &client])
 }
 
-fn refuses_a_list_that_the_earlier_version_cannot_renew(cluster: &Cluster) -> Result<()> {
+/// An agent of 0.6 refuses more than 200,000 entries unless each member says that it has room for them.
+fn the_earlier_version_loads_a_long_list(cluster: &Cluster) -> Result<()> {
     let first = Ipv4Addr::new(11, 0, 0, 0).to_bits();
     let lines = (0..=200_000).map(|number| format!("{}\n", Ipv4Addr::from(first + 2 * number)));
-    let file = cluster.file(NEW, "long.txt");
+    let file = cluster.file(OLD, "long.txt");
     fs::write(&file, lines.collect::<String>())?;
-    let refused =
-        cluster.try_cli(NEW, &["ban", "--list", "long", "-f", &file.to_string_lossy()])?;
-    ensure!(!refused.status.success() && refused.stderr.contains("accepts 200000"), "{refused:?}");
-    Ok(())
+    cluster.cli(OLD, &["ban", "--list", "long", "-f", &file.to_string_lossy()])?;
+    wait_until(Duration::from_mins(2), "this version has the list", || {
+        let explained = cluster.try_cli(NEW, &["explain", "11.0.0.2"])?.stdout;
+        Ok(explained.contains("on the block list long").then_some(()))
+    })?;
+    cluster.cli(OLD, &["unban", "--list", "long"]).map(drop)
 }
 
 fn obeys_a_cordon(cluster: &Cluster, commanding: usize, following: usize) -> Result<()> {
