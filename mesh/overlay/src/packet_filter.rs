@@ -19,7 +19,7 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_firewall::{GATE, Link, Traffic};
-use portolan_model::TaskId;
+use portolan_model::{Ports, TaskId};
 use portolan_netfilter::{Desired, Error, Exceptions, Patch, Table, Watch, removal};
 
 use crate::{
@@ -48,6 +48,18 @@ pub(crate) const FLOW_SECONDS: u32 = 60;
 /// that a plane needs to notice an idle flow.
 pub(crate) fn flow_seconds(idle_ms: u32) -> u32 {
     FLOW_SECONDS.max(idle_ms.div_ceil(1000) + 30)
+}
+
+/// Returns the condition of `nft` for a packet's destination port. It is empty for [`Ports::ALL`].
+pub(crate) fn ports(ports: Ports) -> String {
+    let protocol = ports
+        .protocol
+        .map_or_else(|| "meta l4proto { tcp, udp } th".to_owned(), |it| it.to_string());
+    match (ports.first, ports.last) {
+        _ if ports == Ports::ALL => String::new(),
+        (first, last) if first == last => format!("{protocol} dport {first}"),
+        (first, last) => format!("{protocol} dport {first}-{last}"),
+    }
 }
 
 /// The packets that the packet filter has dropped since its table was created.

@@ -196,6 +196,7 @@ impl Clients {
             bridges: bridges.map(|(name, _)| name.clone()).collect(),
             ports: entrances.proxied_ports(),
             direct: entrances.direct_ports(),
+            balancer: entrances.balancer_ports(),
         })
     }
 }

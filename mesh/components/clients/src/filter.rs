@@ -33,8 +33,10 @@ pub(crate) struct Scope {
     pub bridges: BTreeSet<String>,
     /// The ports at which a proxy of the engine accepts clients.
     pub ports: Vec<PortMatch>,
-    /// The published ports at the own addresses of containers and of Swarm's balancer.
+    /// The published ports at the containers' own addresses.
     pub direct: Vec<PortMatch>,
+    /// The published ports at the address of Swarm's balancer, where the containers on its bridge are clients too.
+    pub balancer: Vec<PortMatch>,
 }
 
 /// The clients that a table refuses.
@@ -172,6 +174,9 @@ impl Scope {
         let bridges = self.bridges.iter().filter(|name| !name.contains(['"', '*', '\\']));
         let bridges: Vec<String> = bridges.map(|name| format!("\"{name}\"")).collect();
         let mut published = "ct status dnat goto refuse\n".to_owned();
+        for ports in &self.balancer {
+            let _ = writeln!(published, "{} goto refuse", ports.connections());
+        }
         // The containers on one bridge are not each other's clients.
         for bridge in &bridges {
             let _ = writeln!(published, "iifname {bridge} oifname {bridge} accept");

@@ -93,11 +93,13 @@ impl ContainerPorts {
         found: BTreeSet<IpAddr>,
         inventory: &Inventory,
     ) -> &BTreeSet<IpAddr> {
-        if !found.is_empty() {
+        if found.is_empty() {
+            let holders = address_holders(inventory);
+            self.balancer.retain(|address| !holders.contains_key(address));
+        } else {
+            // A container with `NET_ADMIN` can give itself any address, so Docker's rules decide.
             self.balancer = found;
         }
-        let holders = address_holders(inventory);
-        self.balancer.retain(|address| !holders.contains_key(address));
         &self.balancer
     }
 

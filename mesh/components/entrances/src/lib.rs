@@ -110,12 +110,16 @@ impl Status {
         PortMatch::of(self.list.iter().filter(has_proxy))
     }
 
-    /// Returns the published ports at the own addresses of containers and of Swarm's balancer.
+    /// Returns the published ports at the containers' own addresses.
     pub fn direct_ports(&self) -> Vec<PortMatch> {
-        let is_direct = |entrance: &&Entrance| {
-            matches!(entrance.carrier, Carrier::DockerRoute | Carrier::SwarmBalancer)
-        };
-        PortMatch::of(self.list.iter().filter(is_direct))
+        PortMatch::of(self.list.iter().filter(|entrance| entrance.carrier == Carrier::DockerRoute))
+    }
+
+    /// Returns the published ports at the address of Swarm's balancer.
+    pub fn balancer_ports(&self) -> Vec<PortMatch> {
+        PortMatch::of(
+            self.list.iter().filter(|entrance| entrance.carrier == Carrier::SwarmBalancer),
+        )
     }
 }
 

@@ -269,6 +269,10 @@ fn an_allow_list_covers_the_address_of_swarms_balancer_until_a_container_has_it(
     }];
     node.sandboxes = vec![next];
     assert!(!node.script().contains("172.18.0.2"));
+
+    // A container that only claims the address does not take it from Docker's rules.
+    node.gateway_targets = BTreeSet::from([((Protocol::Tcp, 8080), "172.18.0.2".parse().unwrap())]);
+    assert!(node.script().contains(rule));
 }
 
 #[test]

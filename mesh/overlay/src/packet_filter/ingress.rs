@@ -10,8 +10,7 @@ use ipnetwork::Ipv4Network;
 use portolan_model::{INGRESS_VNI, IngressPolicy};
 use portolan_netfilter::{Table, list};
 
-use super::{ISOLATED, TABLE};
-use crate::tasks::policy::ports;
+use super::{ISOLATED, TABLE, ports};
 
 /// How long replies to a UDP call pass after the caller's last datagram, in seconds.
 const REPLY_SECONDS: u32 = 120;

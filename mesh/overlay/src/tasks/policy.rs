@@ -14,8 +14,10 @@ use std::{
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use ipnetwork::IpNetwork;
-use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Ports, Protocol, Side, Target};
+use portolan_model::{Beyond, CompiledPolicy, Grant, NOT_INTERNET, Protocol, Side, Target};
 use portolan_netfilter::{Desired, Patch, SetChange, Table, list};
+
+use crate::packet_filter::ports;
 
 pub(super) const TABLE: &str = "inet portolan_rules";
 /// The families, each with the type of its addresses.
@@ -277,16 +279,4 @@ fn internet(end: &str, excepted: &BTreeSet<IpAddr>) -> Vec<String> {
 
 fn within(end: &str, range: &IpNetwork) -> String {
     format!("{} {end} {range}", if range.is_ipv4() { "ip" } else { "ip6" })
-}
-
-/// Returns the condition of `nft` for a packet's destination port. It is empty for [`Ports::ALL`].
-pub(crate) fn ports(ports: Ports) -> String {
-    let protocol = ports
-        .protocol
-        .map_or_else(|| "meta l4proto { tcp, udp } th".to_owned(), |it| it.to_string());
-    match (ports.first, ports.last) {
-        _ if ports == Ports::ALL => String::new(),
-        (first, last) if first == last => format!("{protocol} dport {first}"),
-        (first, last) => format!("{protocol} dport {first}-{last}"),
-    }
 }

@@ -336,6 +336,7 @@ impl UdpFlow {
                         let retried = u64::from(!state.failed.is_empty());
                         self.served.counters.retries.fetch_add(retried, Ordering::Relaxed);
                         state.upstream = Some(Arc::new(upstream));
+                        state.refuser = None;
                         self.upstream_changed.notify_one();
                         return Ok(());
                     }
