@@ -53,7 +53,9 @@ impl Netns {
 
     /// Returns the IPv4 and IPv6 routes of all tables.
     pub(crate) fn routes(&self) -> Result<Vec<Route>> {
-        Ok(serde_json::from_str(&self.sh("ip -json route show table all")?)?)
+        // A route into a tunnel has the key `dst` twice, which only an untyped value tolerates.
+        let routes = serde_json::from_str(&self.sh("ip -json route show table all")?)?;
+        Ok(serde_json::from_value(routes)?)
     }
 
     /// Returns every address at which the namespace accepts packets, even if no interface lists it. Loopback and
