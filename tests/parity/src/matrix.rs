@@ -19,7 +19,7 @@ use crate::{
     workload::{Kind, PUBLIC_PORT, Workload},
     world::World,
 };
-use calls::{Call, Outcome};
+use calls::{Call, Outcome, Routing};
 use order::Reach;
 use routes::OwnRoutes;
 use targets::{Scope, Target};
@@ -133,6 +133,10 @@ fn call_from(
     let targets = targets.iter().filter(|it| source.can_name(it) && is_selected(&question(it)));
     let targets: Vec<&Target> = targets.collect();
 
+    // A task has an IPv6 route only for sockets that bind its address.
+    let mut own_ipv6 = source.netns.addresses()?;
+    own_ipv6.retain(|address| address.is_ipv6() && !source.is_host_process);
+
     let routes = (source.name == ROUTER).then(|| OwnRoutes::add(&source.netns)).transpose()?;
     let mut outcomes = vec![Outcome::Closed; targets.len()];
     for _ in 0..ROUNDS {
@@ -142,9 +146,11 @@ fn call_from(
             if matches!(outcome, Outcome::Answered(_)) {
                 continue;
             }
-            let marks = routes.iter().flat_map(|routes| routes.marks(target.address.ip()));
-            for mark in [None].into_iter().chain(marks.map(Some)) {
-                calls.push(Call::new(target, mark));
+            let address = target.address.ip();
+            let bound = own_ipv6.iter().filter(|_| address.is_ipv6()).copied().map(Routing::From);
+            let marked = routes.iter().flat_map(|routes| routes.marks(address)).map(Routing::Mark);
+            for routing in [Routing::Default].into_iter().chain(bound).chain(marked) {
+                calls.push(Call::new(target, routing));
                 indices.push(index);
             }
         }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{ErrorKind, Read},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -25,10 +25,18 @@ const QUIET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A call to a target.
 pub(super) struct Call<'a> {
     target: &'a Target<'a>,
-    /// The socket's mark, which selects a route.
-    mark: Option<u32>,
+    routing: Routing,
     /// Identifies the call in the server's list of arrivals.
     token: String,
+}
+
+/// How a call's socket selects its route.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Routing {
+    Default,
+    /// The socket binds one of the source's addresses, which may have a routing table of its own.
+    From(IpAddr),
+    Mark(u32),
 }
 
 /// The result of a call. A later variant is more open.
@@ -43,9 +51,9 @@ pub(super) enum Outcome {
 }
 
 impl<'a> Call<'a> {
-    pub(super) fn new(target: &'a Target<'a>, mark: Option<u32>) -> Self {
+    pub(super) fn new(target: &'a Target<'a>, routing: Routing) -> Self {
         static NEXT_TOKEN: AtomicU64 = AtomicU64::new(0);
-        Self { target, mark, token: NEXT_TOKEN.fetch_add(1, Ordering::Relaxed).to_string() }
+        Self { target, routing, token: NEXT_TOKEN.fetch_add(1, Ordering::Relaxed).to_string() }
     }
 
     /// Returns a connecting socket, or none if the kernel refuses immediately, as it does without a route.
@@ -56,8 +64,10 @@ impl<'a> Call<'a> {
         };
         let socket =
             Socket::new(Domain::for_address(self.target.address), kind.nonblocking(), None)?;
-        if let Some(mark) = self.mark {
-            socket.set_mark(mark)?;
+        match self.routing {
+            Routing::Default => {}
+            Routing::From(address) => socket.bind(&SocketAddr::new(address, 0).into())?,
+            Routing::Mark(mark) => socket.set_mark(mark)?,
         }
 
         Ok(match socket.connect(&self.target.address.into()) {
