@@ -166,7 +166,7 @@ test-parity: root ## Compare Portolan with Docker alone on a Swarm with IPVS, in
 test-parity-quick: TIER_OPTIONS = --no-capture
 test-parity-quick: root ## Compare Portolan with Docker's stored answers, in network namespaces
 	@.ci/deps build demo test parity-quick
-	@$(RUN_TIER)
+	@NEXTEST_RETRIES=0 $(RUN_TIER)
 
 .PHONY: demo-arm64
 demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulated machine

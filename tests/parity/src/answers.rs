@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::{carrier::Carrier, settings::Subject};
 
@@ -78,6 +78,16 @@ pub(crate) fn failures(docker: &Answers, portolan: &Answers) -> Result<Vec<Diffe
     Ok(differences)
 }
 
+/// Fails unless each trial works somewhere with Docker. A broken trial would otherwise pass forever.
+pub(crate) fn check_controls(docker: &Answers, trial_of: fn(&str) -> &str) -> Result<()> {
+    let working = docker.iter().filter(|(_, answer)| answer.value == WORKS);
+    let working: BTreeSet<&str> = working.map(|(question, _)| trial_of(question)).collect();
+    for trial in docker.keys().map(|question| trial_of(question)) {
+        ensure!(working.contains(trial), "the control failed: `{trial}` never works with Docker");
+    }
+    Ok(())
+}
+
 /// Reads the answers that `tests/parity/run` stored.
 pub(crate) fn stored(subject: Subject) -> Result<Answers> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("answers/{subject}.txt"));
@@ -116,6 +126,13 @@ mod tests {
         let docker = parse("a = works").unwrap();
         let answer = Answer { value: WORKS.to_owned(), carriers: [Carrier::Mesh].into() };
         assert_eq!(failures(&docker, &[("a".to_owned(), answer)].into()).unwrap().len(), 1);
+    }
+
+    #[test]
+    fn a_trial_that_never_works_with_docker_fails_the_control() {
+        let check = |text| check_controls(&parse(text).unwrap(), |question| &question[..1]);
+        assert!(check("a1 = works\na2 = fails").is_ok());
+        assert!(check("a1 = works\nb1 = fails\nb2 = fails").is_err());
     }
 
     #[test]

@@ -51,12 +51,17 @@ const INTENDED: &[Intended] = &[
     Intended {
         difference: "A caller that `portolan.from` names gets in over Portolan's network `ingress`, even without a shared network",
         reason: "You allowed that caller by name",
-        patterns: &["matrix: blog-web -> api at *a foreign address*: opens *"],
+        patterns: &["matrix: blog-web -> api at a foreign address*: opens *"],
     },
     Intended {
         difference: "A node's own processes reach all ports of published tasks on other nodes, at their addresses on Portolan's `ingress`",
         reason: "The relay and the health checks connect from there. With Docker, these processes already reach all ports of their own node's containers",
-        patterns: &["matrix: process on n* at *a foreign address*: opens *"],
+        patterns: &[
+            "matrix: process on n* -> *-web at a foreign address*: opens *",
+            "matrix: process on n* -> api at a foreign address*: opens *",
+            "matrix: process on n* -> blog-admin at a foreign address*: opens *",
+            "matrix: process on n* -> shop-db at a foreign address*: opens *",
+        ],
     },
 ];
 

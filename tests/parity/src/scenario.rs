@@ -12,7 +12,7 @@ use crate::{
     exceptions::Verdict,
     inside, matrix,
     report::Report,
-    servers::Catalogue,
+    servers::{self, Catalogue},
     settings::{Subject, stretched},
     sockets,
     workload::Workload,
@@ -139,8 +139,14 @@ impl Scenario {
 
     /// Returns Docker's answers on a kernel with IPVS.
     pub(crate) fn observed_reference(&self, world: &World) -> Result<Answers> {
-        let can_fail = matches!(self, Self::Sockets | Self::Servers(_));
-        self.observe_docker(world, |_, value| can_fail && value != WORKS)
+        let trial_of = match self {
+            Self::Matrix | Self::Inside => return self.observe_docker(world, |_, _| false),
+            Self::Sockets => sockets::trial_of,
+            Self::Servers(_) => servers::server_of,
+        };
+        let docker = self.observe_docker(world, |_, value| value != WORKS)?;
+        answers::check_controls(&docker, trial_of)?;
+        Ok(docker)
     }
 
     /// Returns Docker's answers for a run without the virtual machine.

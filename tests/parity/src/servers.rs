@@ -133,6 +133,11 @@ impl Server {
     }
 }
 
+/// Returns the server that a question is about.
+pub(crate) fn server_of(question: &str) -> &str {
+    question.rsplit_once('-').map_or(question, |(server, _)| server)
+}
+
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("servers")
 }

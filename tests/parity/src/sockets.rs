@@ -85,6 +85,11 @@ pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> 
     Ok(answers.into_iter().flatten().collect())
 }
 
+/// Returns the trial that a question is about.
+pub(crate) fn trial_of(question: &str) -> &str {
+    question.split_once(": ").map_or(question, |(_, trial)| trial)
+}
+
 fn request(server: SocketAddr, line: &str) -> Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
