@@ -30,7 +30,7 @@ const SPLICE_AFTER: u64 = 4 << 20;
 /// The number of bytes after which a direction tries again to get a pipe.
 const ASK_AGAIN_AFTER: u64 = 4 << 20;
 
-/// The longest time for which a client may go on sending to a server that is gone.
+/// The longest time for which a slow client may go on sending to a server that is gone.
 const LINGER: Duration = Duration::from_secs(30);
 /// The longest time for which a reset waits for a receiver that takes none of the data before it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -267,11 +267,22 @@ async fn deliver(
     }
 }
 
-/// Reads what the client still sends. If it was left unread, the kernel would reset the connection, and the client could
-/// lose the end of the answer.
+/// Reads what the client still sends, until it has acknowledged the whole answer. If that was left unread, the kernel would
+/// reset the connection, and the client could lose the end of the answer. After the socket is closed, the client's next
+/// write gets a reset, so it learns that the server is gone.
 pub(super) async fn discard(engine: &Engine, client: &Stream) {
-    // The kernel goes on sending after that.
-    let _ = timeout(LINGER, read_to_end(engine, client)).await;
+    let acknowledged = async {
+        let [mut pause, longest_pause] = ACK_PAUSES;
+        while client.unacknowledged() > 0 {
+            sleep(pause).await;
+            pause = longest_pause.min(pause * 2);
+        }
+    };
+    tokio::select! {
+        () = acknowledged => {}
+        // The kernel goes on sending after that.
+        _ = timeout(LINGER, read_to_end(engine, client)) => {}
+    }
 }
 
 /// Reads and drops data until the peer has closed.

@@ -160,6 +160,17 @@ fn a_slow_client_gets_the_whole_answer_of_a_backend_that_is_gone() {
     }
 }
 
+/// A log shipper reconnects only once a write fails.
+#[test]
+fn a_write_fails_once_the_backend_has_closed() {
+    let pair = pair();
+    let (mut client, mut backend) = pair.open();
+    backend.write_all(b"bye").unwrap();
+    drop(backend);
+    assert_eq!(read_all(&mut client), "bye");
+    until("a write fails", || (&client).write_all(b"line").is_err());
+}
+
 #[test]
 fn a_draining_backend_keeps_its_flows_and_gets_no_new_one() {
     let mut rig = Rig::new();
