@@ -15,17 +15,16 @@ use portolan_model::{
 };
 use portolan_node::{Node, state::LocalTask};
 use tokio::{
-    net::TcpStream,
     sync::mpsc,
     task::{AbortHandle, JoinSet},
-    time::{Instant, timeout},
+    time::Instant,
 };
 
+use crate::half_open::{self, Reply, Syn};
 use probe::probe;
 
-/// The wait before another connection to a task that has not accepted one, and the timeout of each.
+/// The wait before another SYN to a task that has not accepted one.
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const LISTENS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Target {
@@ -164,7 +163,7 @@ fn proxy_protocol(service: &Service, probe: &HealthProbe) -> Option<ProxyProtoco
 }
 
 /// Probes one task and reports each change. Ends when the task is removed, or after the first
-/// connection if it only has to listen.
+/// accepted SYN if it only has to listen.
 async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, Outcome)>) {
     match target.question {
         Question::Healthy { port, check, proxy_protocol } => {
@@ -181,14 +180,12 @@ async fn ask(id: TaskId, target: Target, found: mpsc::Sender<(TaskId, Outcome)>)
     }
 }
 
+/// Completes no handshake, because some servers exit after their first client. If this node cannot send the SYNs, the task
+/// counts as ready, as it would with Docker.
 async fn accepts(address: IpAddr, ports: &[u16]) -> bool {
-    for port in ports {
-        let connect = TcpStream::connect((address, *port));
-        if matches!(timeout(LISTENS_TIMEOUT, connect).await, Ok(Ok(_))) {
-            return true;
-        }
-    }
-    false
+    let syn = |port: &u16| Syn { to: SocketAddr::new(address, *port), task: None };
+    let replies = half_open::send(&ports.iter().map(syn).collect::<Vec<_>>()).await;
+    replies.contains(&Reply::Accepted) || replies.iter().all(|reply| *reply == Reply::Unsent)
 }
 
 async fn watch(
