@@ -32,6 +32,8 @@ pub(crate) struct Calls<'a> {
     port: (Protocol, u16),
     /// True if the user has named the destination, so that the call goes to its virtual address.
     is_by_name: bool,
+    /// The destination, if the user has given one address.
+    dialled: Option<IpAddr>,
 }
 
 impl<'a> Calls<'a> {
@@ -66,6 +68,10 @@ impl<'a> Calls<'a> {
             pairs,
             port: (ports.protocol.unwrap_or(Protocol::Tcp), ports.first),
             is_by_name: matches!(to, Peer::Name(_)),
+            dialled: match to {
+                Peer::Range(range) => Some(range.ip()).filter(|ip| range == (*ip).into()),
+                _ => None,
+            },
         })
     }
 
@@ -103,7 +109,8 @@ impl<'a> Calls<'a> {
                 reasons: Vec::new(),
             };
             let route = self.route(from, to, answers);
-            verdict.reasons.extend(route.reason(&verdict.from, &verdict.to));
+            let is_at_ingress = to.workload().is_some_and(|to| self.dials_ingress(to));
+            verdict.reasons.extend(route.reason(&verdict.from, &verdict.to, is_at_ingress));
             if !route.is_open() {
                 self.refuse([from, to], answers, &mut verdict);
                 if !all.contains(&verdict) {
@@ -169,7 +176,15 @@ impl<'a> Calls<'a> {
             }
         });
         let ingress = self.snapshot.ingress_verdict(self.directory, from, to, self.port);
+        if self.dials_ingress(to) && !caller.is_on_node {
+            return ingress.map_or(Route::None, Route::Ingress);
+        }
         Route::between(caller, destination, ingress)
+    }
+
+    /// Returns true if the user has given a destination's address on `ingress`, to which no other network leads.
+    fn dials_ingress(&self, to: &Workload) -> bool {
+        self.dialled.is_some() && self.dialled == ingress_address(to)
     }
 
     /// Completes the verdict on a call that no network carries.
@@ -188,6 +203,11 @@ impl<'a> Calls<'a> {
             }
         }
 
+        let caller =
+            from.workload().and_then(|from| self.snapshot.containers.get(from.place.as_ref()?));
+        if caller.is_some_and(|container| container.is_internal) {
+            return;
+        }
         let filter = to.workload().and_then(|to| answer(to, answers));
         for port in filter.iter().flat_map(|filter| &filter.published) {
             verdict.reasons.push(format!(

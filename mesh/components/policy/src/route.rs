@@ -86,10 +86,14 @@ impl Route {
         }
     }
 
-    /// Returns the explanation for the user, given the names of both ends.
-    pub(crate) fn reason(&self, from: &str, to: &str) -> Option<String> {
+    /// Returns the explanation for the user, given the names of both ends. `is_at_ingress` is true if the user has asked
+    /// about the destination's address on `ingress`.
+    pub(crate) fn reason(&self, from: &str, to: &str, is_at_ingress: bool) -> Option<String> {
         let verdict = match self {
             Self::Direct => return None,
+            Self::None if is_at_ingress => {
+                return Some(format!("that address is on `ingress`, and {from} is not"));
+            }
             Self::None => return Some("they share no network".to_owned()),
             Self::MaybeRouted => {
                 return Some(
@@ -117,7 +121,9 @@ impl Route {
                     .to_owned()
             }
         };
-        Some(format!("they share no network except `ingress`, {outcome}"))
+        let subject =
+            if is_at_ingress { "that address is on" } else { "they share no network except" };
+        Some(format!("{subject} `ingress`, {outcome}"))
     }
 }
 
@@ -127,5 +133,5 @@ fn isolated(name: &str, isolation: Isolation) -> String {
         Isolation::Swarm => "it is a Swarm task",
         Isolation::Unknown => "its service or container is not known yet",
     };
-    format!("where {name} is isolated because {cause}; put both on one network")
+    format!("where {name} is isolated because {cause}; connect them over another network")
 }
