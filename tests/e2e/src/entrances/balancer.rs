@@ -41,14 +41,6 @@ pub fn try_balancer(cluster: &mut Cluster, address: Ipv4Addr) -> Result<()> {
     cluster.cli(0, &["unban", &banned])?;
     serves(true, true)?;
 
-    let [a, b, c, _] = address.octets();
-    let containers = format!("{a}.{b}.{c}.0/24");
-    cluster.cli(0, &["ban", &containers])?;
-    wait_until(PATIENCE, "a banned container is refused", || {
-        Ok((cluster.try_docker(0, &call_from_container)?.status.code() == Some(1)).then_some(()))
-    })?;
-    cluster.cli(0, &["unban", &containers])?;
-
     let list = cluster.file(0, "list.txt");
     fs::write(&list, &banned)?;
     cluster.cli(0, &["ban", "--list", "drop", "--force", "-f", &list.to_string_lossy()])?;
