@@ -83,6 +83,8 @@ static __always_inline void set_delivery(struct scratch *scratch, const struct p
 		    (f->state & FLOODED ? DELIVER_FLOODED : 0);
 	if (f->state & PRIVATE_CLIENT)
 		to->flags |= DELIVER_PRIVATE | DELIVER_NO_DIRECT;
+	if (f->state & SHORT_IF_BRIEF)
+		to->flags |= DELIVER_SHORT_IF_BRIEF;
 }
 
 /* The reasons why a client's packet begins a new flow. */
@@ -170,6 +172,7 @@ __noinline int make_entry(__u32 index)
 	f->backend = index;
 	f->frontend = scratch->frontend.id;
 	f->idle_ms = scratch->frontend.idle_ms;
+	f->state = scratch->frontend.flags & FRONTEND_SHORT_IF_BRIEF ? SHORT_IF_BRIEF : 0;
 	return 0;
 }
 
@@ -325,7 +328,7 @@ __noinline int begin_flow(struct __sk_buff *skb, const struct frontend *found, _
 		add_client(skb, scratch, link);
 	else
 		scratch->flow.ifindex = scratch->back;
-	scratch->flow.state = (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
+	scratch->flow.state |= (reason == AGAIN ? RETRIED_ONCE : 0) | (p->gated ? GATED : 0) | (calm ? 0 : FLOODED);
 	scratch->flow.state |= scratch->spare_refusals;
 	if (!link)
 		note_private_client(skb);

@@ -81,7 +81,8 @@ static __always_inline int begin_delivery(const struct packet *p, struct scratch
 	f->ifindex = task->ifindex;
 	f->idle_ms = to->idle_ms;
 	f->direct = to->flags & DELIVER_NO_DIRECT ? LOOPBACK_IFINDEX : 0;
-	f->state = to->flags & DELIVER_PRIVATE ? PRIVATE_CLIENT : 0;
+	f->state = (to->flags & DELIVER_PRIVATE ? PRIVATE_CLIENT : 0) |
+		   (to->flags & DELIVER_SHORT_IF_BRIEF ? SHORT_IF_BRIEF : 0);
 	__builtin_memcpy(f->macs, task->macs, sizeof(f->macs));
 	if (to->flags & DELIVER_FLOODED)
 		recycle(&to->key, f->created);

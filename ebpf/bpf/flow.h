@@ -238,7 +238,10 @@ static __noinline int move(const struct tuple *key, struct flow *f)
 /* Returns true if no data has moved for the idle timeout of the flow. Another CPU may have written a time after `now`. */
 static __always_inline int is_idle(const struct flow *f, __u64 now)
 {
-	return f->idle_ms && now > f->seen + f->idle_ms * MS;
+	__u32 idle_ms = f->idle_ms;
+	if (f->state & SHORT_IF_BRIEF && f->seen < f->created + BRIEF_MS * MS)
+		idle_ms /= CONVERSATION_FACTOR;
+	return f->idle_ms && now > f->seen + idle_ms * MS;
 }
 
 /* Returns true if another flow may take the place of this one. */

@@ -83,6 +83,12 @@ enum flow_kind {
 /* FLOW_ENTRY: two bits that count the refusals which the client does not get yet (hold.h), and their unit. */
 #define SPARE_REFUSALS 25165824
 #define SPARE_REFUSAL 8388608
+/* UDP: the flow has a shorter idle timeout while it is brief. */
+#define SHORT_IF_BRIEF 33554432
+/* A flow is brief if its last datagram came within this time of its first. Its timeout is then divided by the factor.
+ * `UdpTimeout` of the model has the same values. */
+#define BRIEF_MS 2000
+#define CONVERSATION_FACTOR 4
 
 struct flow {
 	__u64 created;
@@ -148,6 +154,8 @@ struct frontend {
 #define FRONTEND_HELD 256
 /* It is not known yet if the new tasks listen on IPv6. The frontend is in `holds`, and only its IPv6 clients wait. */
 #define FRONTEND_AWAITS_IPV6 512
+/* New flows get SHORT_IF_BRIEF. */
+#define FRONTEND_SHORT_IF_BRIEF 1024
 
 struct hold {
 	__u64 until; /* new connections wait until then */

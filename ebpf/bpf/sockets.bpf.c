@@ -90,7 +90,8 @@ static __always_inline struct frontend *dialled_frontend(const struct dialled *d
  * sockets. */
 static __always_inline int is_plain(const struct frontend *frontend, __u8 proto)
 {
-	if (!(frontend->flags & ~(FRONTEND_IPV6 | FRONTEND_LIMITED)) && (proto == IPPROTO_UDP || !frontend->idle_ms))
+	if (!(frontend->flags & ~(FRONTEND_IPV6 | FRONTEND_LIMITED | FRONTEND_SHORT_IF_BRIEF)) &&
+	    (proto == IPPROTO_UDP || !frontend->idle_ms))
 		return 1;
 	tally(SOCKET_TO_RELAY_POLICY);
 	return 0;

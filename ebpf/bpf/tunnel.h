@@ -103,6 +103,8 @@ struct label {
 #define DELIVER_FIRST 8
 /* The flow has PRIVATE_CLIENT. A label of TO_CLIENT carries this flag too. */
 #define DELIVER_PRIVATE 16
+/* The flow has SHORT_IF_BRIEF. */
+#define DELIVER_SHORT_IF_BRIEF 32
 /* As `asked` of ASK_TASK: drop the packet if the task does not know the connection. */
 #define ONLY_ONE 255
 /* The number of places, spread evenly over the slots, at which a search can begin. */

@@ -16,8 +16,9 @@ use crate::{
     error::Doing,
     layout::{
         Address, BackendLabel, FRONTEND_ARMED, FRONTEND_AWAITS_IPV6, FRONTEND_HELD, FRONTEND_LEAST,
-        FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_SOURCE, FrontendKey,
-        FrontendLabel, FrontendValue, protocol, read_address, read_text,
+        FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_NO_PROXY, FRONTEND_SHORT_IF_BRIEF,
+        FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, protocol, read_address,
+        read_text,
     },
     maps::read,
 };
@@ -147,6 +148,7 @@ impl EbpfPlane {
                 local_first: label.local_first != 0,
                 tcp_idle_ms: (label.tcp_idle_ms > 0).then_some(label.tcp_idle_ms),
                 udp_idle_ms: label.udp_idle_ms,
+                shortens_brief_flows: value.flags & FRONTEND_SHORT_IF_BRIEF != 0,
                 proxy_protocol: None,
                 proxy_every_datagram: false,
                 allow,

@@ -1,7 +1,8 @@
 //! The state of a flow, derived from its entry at the client's node.
 
 use crate::layout::{
-    CLIENT_RST, CLOSED, ESTABLISHED, Flow, REFUSED, TASK_CLOSED, TESTING, UNCHARGED,
+    BRIEF_MS, CLIENT_RST, CLOSED, CONVERSATION_FACTOR, ESTABLISHED, Flow, REFUSED, SHORT_IF_BRIEF,
+    TASK_CLOSED, TESTING, UNCHARGED,
 };
 
 /// A millisecond, in ns.
@@ -53,7 +54,10 @@ fn is_unanswered_for(flow: &Flow, limit_ms: u32, now: u64) -> bool {
 
 /// Returns true if no data has passed for the flow's idle timeout.
 pub(super) fn is_idle(flow: &Flow, now: u64) -> bool {
-    let idle = u64::from(flow.idle_ms) * MS;
+    let mut idle = u64::from(flow.idle_ms) * MS;
+    if flow.state & SHORT_IF_BRIEF != 0 && flow.seen < flow.created + u64::from(BRIEF_MS) * MS {
+        idle /= u64::from(CONVERSATION_FACTOR);
+    }
     idle > 0 && now.saturating_sub(flow.seen) > idle
 }
 

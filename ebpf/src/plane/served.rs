@@ -15,8 +15,8 @@ use crate::{
     layout::{
         BackendLabel, BackendValue, FRONTEND_ARMED, FRONTEND_AWAITS_IPV6, FRONTEND_HELD,
         FRONTEND_IPV6, FRONTEND_LEAST, FRONTEND_LIMITED, FRONTEND_LISTED, FRONTEND_NO_PROXY,
-        FRONTEND_PARTIAL, FRONTEND_SOURCE, FrontendKey, FrontendLabel, FrontendValue, PORT_WORDS,
-        address, number, text,
+        FRONTEND_PARTIAL, FRONTEND_SHORT_IF_BRIEF, FRONTEND_SOURCE, FrontendKey, FrontendLabel,
+        FrontendValue, PORT_WORDS, address, number, text,
     },
     maps::read,
     sockets,
@@ -397,7 +397,9 @@ fn flags(spec: &FrontendSpec) -> u32 {
         Hold::Until(_) => FRONTEND_HELD,
     };
     let awaits_ipv6 = spec.policy.ipv6.wait_end_ms().map_or(0, |_| FRONTEND_AWAITS_IPV6);
+    let brief = if spec.policy.shortens_brief_flows { FRONTEND_SHORT_IF_BRIEF } else { 0 };
     listed
+        | brief
         | awaits_ipv6
         | hold
         | limited

@@ -242,7 +242,8 @@ impl Cluster {
             netns: NetnsRef::Path(task.path()),
             endpoints: vec![AttachEndpoint {
                 udp: BTreeSet::new(),
-                udp_idle_ms: 0,
+                udp_timeout: portolan_model::UdpTimeout::Default,
+                delivery: portolan_overlay::DeliveryRequest::default(),
                 ipv6: served.into(),
                 network: network.name.clone(),
                 vni: network.vni,

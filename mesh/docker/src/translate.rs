@@ -154,6 +154,8 @@ pub struct DesiredTask {
     pub endpoints: Vec<Endpoint>,
     /// The task's addresses on Docker's own overlay networks.
     pub docker: Vec<DockerAddress>,
+    /// The task's address on the network of Swarm's own mesh.
+    pub mesh_address: Option<std::net::Ipv4Addr>,
     /// The task's state according to Docker, which tells if it may get flows.
     pub state: TaskState,
     /// True if the state comes from a HEALTHCHECK. Without one, a new task counts as healthy before

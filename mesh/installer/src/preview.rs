@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use portolan_command::table::{Table, shorten};
 use portolan_docker::{DesiredState, Observed};
-use portolan_model::{PlaneChoice, Service};
+use portolan_model::{PlaneChoice, Ports, Protocol, PublishedPort, Service};
 
 use crate::{
     args::InstallArgs,
@@ -218,6 +218,7 @@ impl Preview<'_> {
                 "Tasks see the addresses of IPv6 clients only if they listen on IPv6.".to_owned(),
             );
         }
+        notes.extend(dns_warning(wanted));
         notes.extend(self.restrictions.iter().cloned());
         notes.extend(self.slow_updates.iter().map(|warning| format!("Note: {warning}.")));
         notes.push(match self.installed {
@@ -238,6 +239,20 @@ impl Preview<'_> {
     }
 }
 
+/// Returns the warning for the services that publish a DNS server, if there are any.
+fn dns_warning(wanted: &DesiredState) -> Option<String> {
+    let is_dns = |port: &PublishedPort| Ports::targets_of(port).contains((Protocol::Udp, 53));
+    let services = wanted.services.iter().map(|wanted| &wanted.service);
+    let servers = services.filter(|service| service.ports.iter().any(is_dns));
+    let names: Vec<&str> = servers.map(|service| service.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "Check the DNS server in {}. If it answers only local clients, as dnsmasq with `local-service` and Pi-hole in the listening mode LOCAL do, it will ignore clients once it sees their real addresses. Let it answer all clients, or leave it to Swarm's mesh with the label portolan.enable=false.",
+            shorten(&names, 8)
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -248,6 +263,15 @@ mod tests {
 
     use super::*;
     use crate::image::Image;
+
+    #[test]
+    fn only_a_service_with_a_dns_port_gets_the_warning() {
+        let service = |name, ports| json!({"ID": name, "Spec": {"Name": name, "Labels": {"portolan.publish": ports}}});
+        let listed = json!([service("pihole", "5300:53/udp"), service("web", "53:80/udp")]);
+        let observed = Observed { services: read_list(listed).unwrap().0, ..Observed::default() };
+        let warning = dns_warning(&translate(&observed, &LabelPolicy::default())).unwrap();
+        assert!(warning.starts_with("Check the DNS server in pihole. "), "{warning}");
+    }
 
     #[test]
     fn a_port_without_a_number_is_named_by_its_target() {

@@ -14,6 +14,7 @@ pub mod claims;
 mod client_limits;
 mod closed_ports;
 mod container;
+mod delivery;
 mod docker_encryption;
 mod encryption;
 mod first_check;
@@ -37,6 +38,7 @@ mod service;
 pub mod shares;
 mod snapshot;
 mod standing;
+mod udp_timeout;
 
 pub use canary::{Canary, CanaryLinks, SideTask};
 pub use capability::Capability;
@@ -45,6 +47,7 @@ pub use causes::with_causes;
 pub use client_limits::{ClientLimits, ClientRate};
 pub use closed_ports::ClosedPorts;
 pub use container::{Container, Scope};
+pub use delivery::Delivery;
 pub use docker_encryption::{
     DockerGoal, DockerPart, DockerPhase, DockerSetting, DockerUnfit, DockerWays, Vtep,
 };
@@ -84,6 +87,7 @@ pub use service::{
 };
 pub use snapshot::{NetworkView, Problem, ServiceView, Snapshot, TaskView};
 pub use standing::{Reach, Standing};
+pub use udp_timeout::UdpTimeout;
 
 /// The name of the built-in network. Through it, every node reaches the tasks of published ports.
 pub const INGRESS_NETWORK: &str = "ingress";

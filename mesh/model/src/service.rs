@@ -183,7 +183,7 @@ pub struct Service {
     /// The time after which an idle TCP connection is reset, in milliseconds. `None` means never.
     #[n(8)]
     pub tcp_idle_ms: Option<u32>,
-    /// The time after which an idle UDP flow is forgotten, in milliseconds.
+    /// The time after which an idle UDP flow is forgotten, in milliseconds. Read it through [`Self::udp_timeout`].
     #[n(9)]
     pub udp_idle_ms: u32,
     /// The health check. With `None`, every registered task is healthy.
@@ -298,12 +298,26 @@ pub struct Service {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_label_ports: bool,
+    /// With [`Self::has_label_ports`], the targets of the ports that the Swarm itself publishes.
+    #[n(34)]
+    #[cbor(default, skip_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlabelled_targets: Vec<crate::Ports>,
+    /// Where new containers get their clients. With `None` their node's `ingress_calls` decides.
+    #[n(35)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delivery: Option<crate::Delivery>,
+    /// True if [`Self::udp_idle_ms`] was set to the value that otherwise stands for the default.
+    #[n(36)]
+    #[cbor(default, skip_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_udp_idle_explicit: bool,
 }
 
 impl Service {
     /// The default time for which a draining task keeps its flows.
     pub const DEFAULT_DRAIN_MS: u32 = 10_000;
-    /// The default time after which an idle UDP flow is forgotten.
+    /// The default time after which a brief UDP flow is forgotten.
     pub const DEFAULT_UDP_IDLE_MS: u32 = 30_000;
     /// The default time for which connections wait for a node that does not answer.
     pub const DEFAULT_NODE_TIMEOUT_MS: u32 = 30_000;
@@ -353,6 +367,9 @@ impl Service {
             is_scaled_to_zero: false,
             canary: None,
             has_label_ports: false,
+            unlabelled_targets: Vec::new(),
+            delivery: None,
+            is_udp_idle_explicit: false,
         }
     }
 

@@ -82,6 +82,7 @@ impl Node {
             started_ms: task.started_ms,
             given: task.endpoints.clone(),
             addresses: task.docker.clone(),
+            mesh_address: task.mesh_address,
             state: task.state,
             checked: task.checked,
             reason: task.reason.clone(),

@@ -9,6 +9,7 @@ mod claim;
 mod clone;
 mod containers;
 mod declare;
+mod delivery;
 mod docker;
 mod docker_encryption;
 mod drained;

@@ -65,6 +65,9 @@ pub struct LocalTask {
     /// The published TCP ports of a Swarm's task, with the targets that they had at its start.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<portolan_model::PublishedPort>,
+    /// The ports that Docker opened at [`DockerTask::mesh_address`] when the task started, or `None` until it is healthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh_targets: Option<Vec<portolan_model::Ports>>,
     /// The end of the drain, in Unix milliseconds. The task is removed then.
     pub drain_until_ms: Option<u64>,
     /// True if only the kernel knew of the task, because the state was lost. The agent leaves its links as they are.
@@ -91,6 +94,7 @@ impl LocalTask {
             listeners: None,
             has_ipv6: false,
             ports: Vec::new(),
+            mesh_targets: None,
             drain_until_ms: None,
             recovered: false,
         }
@@ -110,6 +114,9 @@ pub struct DockerTask {
     /// The container's addresses on Docker's own overlay networks.
     #[serde(default)]
     pub addresses: Vec<DockerAddress>,
+    /// The container's address on the network of Swarm's own mesh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mesh_address: Option<Ipv4Addr>,
     /// The state of the task, as far as Docker knows.
     pub state: TaskState,
     /// True if a HEALTHCHECK determines the state.

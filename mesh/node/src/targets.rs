@@ -29,6 +29,7 @@ impl Node {
         for (id, ports) in changed.collect::<Vec<_>>() {
             self.state.tasks.entry(id).and_modify(|task| task.ports = ports);
         }
+        self.remember_mesh_targets();
     }
 
     /// Returns the new value of [`LocalTask::ports`], or `None` if the task's service is unknown.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use portolan_model::{
-    Endpoint, NetworkName, Protocol, Service, ServiceId, Standing, TaskId, TaskState, claims,
+    Endpoint, NetworkName, Protocol, Service, ServiceId, Standing, TaskId, TaskState, UdpTimeout,
+    claims,
 };
 
-use portolan_overlay::{AttachEndpoint, PortRange};
+use portolan_overlay::{AttachEndpoint, DeliveryRequest, PortRange};
 use portolan_provider::{StaticTask, TaskLocator};
 use sha2::{Digest, Sha256};
 
@@ -292,7 +293,7 @@ impl Node {
                 let endpoints = task.endpoints.iter().filter(|e| !is_given(task, e));
                 let served = self.served(task);
                 let wanted: Vec<AttachEndpoint> =
-                    endpoints.filter_map(|e| self.wanted(e, &served)).collect();
+                    endpoints.filter_map(|e| self.wanted(task, e, &served)).collect();
                 let somewhere = !wanted.is_empty();
                 somewhere.then(|| (task.id.clone(), (task.place.clone(), wanted)))
             })
@@ -310,7 +311,7 @@ impl Node {
 
     /// Returns the ports at which a task serves clients outside, true if these include IPv6 clients, and the idle
     /// timeout of their UDP flows.
-    fn served(&self, task: &LocalTask) -> (BTreeSet<PortRange>, bool, u32) {
+    fn served(&self, task: &LocalTask) -> (BTreeSet<PortRange>, bool, UdpTimeout) {
         let service = task.service.as_ref();
         let Some(view) = service.and_then(|id| self.snapshot.services.get(id)) else {
             return Default::default();
@@ -324,21 +325,23 @@ impl Node {
         (
             ports.collect(),
             listens || self.ipv6 && (view.port_owners().any(|owner| owner.ipv6) || task.has_ipv6),
-            view.service.udp_idle_ms,
+            view.service.udp_timeout(),
         )
     }
 
     fn wanted(
         &self,
+        task: &LocalTask,
         endpoint: &Endpoint,
-        (ports, ipv6, udp_idle_ms): &(BTreeSet<PortRange>, bool, u32),
+        (ports, ipv6, udp_timeout): &(BTreeSet<PortRange>, bool, UdpTimeout),
     ) -> Option<AttachEndpoint> {
         let view = self.snapshot.networks.get(&endpoint.network)?;
         let IpAddr::V4(address) = endpoint.ip else {
             return None;
         };
         // Clients from outside use only the ingress network.
-        let ports = ports.iter().filter(|_| endpoint.network == NetworkName::ingress()).copied();
+        let is_ingress = endpoint.network == NetworkName::ingress();
+        let ports = ports.iter().filter(|_| is_ingress).copied();
         Some(AttachEndpoint {
             network: endpoint.network.clone(),
             vni: view.network.vni,
@@ -348,7 +351,8 @@ impl Node {
             mac: endpoint.mac?,
             gateway: view.gateway(&self.identity.id)?,
             udp: ports.clone().filter(|ports| ports.protocol == Protocol::Udp).collect(),
-            udp_idle_ms: *udp_idle_ms,
+            udp_timeout: *udp_timeout,
+            delivery: if is_ingress { self.delivery(task) } else { DeliveryRequest::default() },
             ipv6: ports.filter(|_| *ipv6).collect(),
         })
     }

@@ -45,6 +45,8 @@ pub(crate) enum Answers {
     Straight,
     /// Through the overlay, because a packet filter in the namespace redirects them.
     Turned,
+    /// Through the engine's link, where the task also gets its clients ([`crate::tasks::delivery`]).
+    Engine,
 }
 
 impl Answers {
@@ -52,6 +54,7 @@ impl Answers {
         match self {
             Self::Straight => "straight",
             Self::Turned => "turned",
+            Self::Engine => "engine",
         }
     }
 }
@@ -61,6 +64,11 @@ impl Alias {
     pub(crate) fn of(link: &Link) -> Option<Self> {
         names::is_host_end(&link.name).then_some(())?;
         Self::parse(link.alias.as_deref()?)
+    }
+
+    /// Returns the task's end if no link of the task lists its address. Such a task may not answer ARP.
+    pub(crate) fn hidden_end(&self) -> Option<&End> {
+        self.end.as_ref().filter(|end| end.answers == Answers::Engine)
     }
 
     /// Parses an alias. Returns `None` if another program wrote it.
@@ -88,11 +96,10 @@ impl End {
             address: address.parse().ok()?,
             mac: mac_address(mac)?,
             // Earlier builds also wrote a third word.
-            answers: if answers == Answers::Turned.word() {
-                Answers::Turned
-            } else {
-                Answers::Straight
-            },
+            answers: [Answers::Turned, Answers::Engine]
+                .into_iter()
+                .find(|known| known.word() == answers)
+                .unwrap_or(Answers::Straight),
             netns: words.next().map(PathBuf::from),
         })
     }

@@ -48,6 +48,12 @@ pub enum OverlayError {
     /// The packet filter could not be changed.
     #[error("cannot program the packet filter: {0}")]
     Filter(String),
+    /// The table that leads a task's clients to its engine's address could not be changed.
+    #[error("cannot program the task's address translation")]
+    Translation(#[source] portolan_netfilter::Error),
+    /// A link of a task has a traffic shaper that leaves no room for the overlay's filter.
+    #[error("link {0} of the task has the qdisc ingress, and Portolan needs clsact")]
+    IngressQdisc(String),
     /// The program `nft` is not installed. Nothing has changed.
     #[error(
         "nft is not installed, and only its rules keep networks apart from each other and from the node: install the package nftables"

@@ -68,6 +68,7 @@ pub use crate::{
     tasks::{
         attach::{AttachEndpoint, Attachment, PortRange},
         container::ContainerNetns,
+        delivery::DeliveryRequest,
         plug::Plug,
         policy::{PolicyTable, Refused},
         udp_redirects::{RedirectTable, UdpRedirects},

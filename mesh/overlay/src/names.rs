@@ -13,6 +13,7 @@
 //! | task's end, until another program moves it | `ptp` and the same digits |
 //! | routing table of a task on `ingress`, in its namespace | [`TASK_TABLE_BASE`] + the lower 24 bits of its address |
 //! | packet filter in tasks that have a UDP port and other links | `ip portolan_task_…`, `ip6 portolan_task_…`, with the last three numbers of its address |
+//! | routing tables and packet filter of a task that gets clients at its engine's address | [`delivery_tables`], `ip portolan_delivery_…` |
 //! | routing table of Docker's packets, while they are encrypted | [`DOCKER_TABLE`] |
 //! | routes and rules | protocol [`crate::netlink::PROTOCOL`] |
 
@@ -37,6 +38,12 @@ pub(crate) const DOCKER_TABLE: u32 = 0x7200_0000;
 /// The priority of the rules in a task's namespace. They come before those of VPN software, which start near 100 and
 /// would redirect the task's answers.
 pub(crate) const TASK_RULE_PRIORITY: u32 = 11;
+/// The bases of the two tables of a delivery at the engine's address.
+const DELIVERY_TABLE_BASES: [u32; 2] = [0x7300_0000, 0x7400_0000];
+/// The priority of that delivery's rules, unless another program's rule would precede them. VPN software starts near 100.
+pub(crate) const DELIVERY_RULE_PRIORITY: u32 = 89;
+/// The bits of an address that tell the tasks on the ingress network apart.
+const TASK_BITS: u32 = 0x00ff_ffff;
 /// The metric of the default route in a task's namespace. The kernel prefers any other default route.
 pub(crate) const LAST_METRIC: u32 = u32::MAX;
 
@@ -115,6 +122,11 @@ pub(crate) fn task_end(number: usize) -> String {
     format!("{TASK_END}{number}")
 }
 
+/// Returns true if a link in a task has such a name.
+pub(crate) fn is_task_end(link: &str) -> bool {
+    link.strip_prefix(TASK_END).is_some_and(|number| number.parse::<usize>().is_ok())
+}
+
 fn end(prefix: &str, task: &TaskId, network: &NetworkName) -> String {
     let digest = Sha256::digest(format!("{task}\0{network}"));
     let hash = digest.iter().take(6).map(|byte| format!("{byte:02x}"));
@@ -129,7 +141,23 @@ pub(crate) fn is_host_end(link: &str) -> bool {
 
 /// Returns the routing table of a task in its namespace. 24 bits are enough for all addresses of the ingress network.
 pub(crate) fn task_table(address: Ipv4Addr) -> u32 {
-    TASK_TABLE_BASE + (address.to_bits() & 0x00ff_ffff)
+    TASK_TABLE_BASE + (address.to_bits() & TASK_BITS)
+}
+
+/// Returns the routing tables of a task that gets its clients at the engine's address. The second one is for replies from an
+/// address on the network of Swarm's mesh.
+pub(crate) fn delivery_tables(address: Ipv4Addr) -> [u32; 2] {
+    DELIVERY_TABLE_BASES.map(|base| base + (address.to_bits() & TASK_BITS))
+}
+
+pub(crate) fn is_delivery_table(table: u32) -> bool {
+    DELIVERY_TABLE_BASES.contains(&(table & !TASK_BITS))
+}
+
+/// Returns the mark of such a task's replies.
+pub(crate) fn reply_mark(address: Ipv4Addr) -> u32 {
+    let [table, _] = delivery_tables(address);
+    table
 }
 
 #[cfg(test)]

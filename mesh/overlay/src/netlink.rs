@@ -15,6 +15,7 @@ mod neighbour;
 mod port;
 mod qdisc;
 mod raw;
+mod redirect;
 mod route;
 mod rule;
 pub(crate) mod sock_diag;
@@ -35,12 +36,15 @@ pub(crate) use lease::is_renewal;
 pub(crate) use link::{Framing, Kind, Link, NewLink, Peer};
 pub(crate) use neighbour::Neighbour;
 pub(crate) use raw::{ACK, DUMP, exchange};
-pub(crate) use route::{ANYWHERE, ANYWHERE_V6, Hop, MAIN_TABLE, Route};
+pub(crate) use redirect::{Direction, Filter};
+pub(crate) use route::{ANYWHERE, ANYWHERE_V6, Hop, LOCAL_TABLE, MAIN_TABLE, Route};
 pub(crate) use rule::{Rule, Selector};
 
 /// The protocol number that marks the overlay's routes and rules (`RTPROT_*` of rtnetlink(7)). iproute2's `rt_protos`
 /// does not use it.
 pub(crate) const PROTOCOL: u8 = 112;
+/// The same for the rules of a delivery at the engine's address. After a rollback, an agent of 0.6 leaves them in place.
+const DELIVERY_PROTOCOL: u8 = 113;
 
 /// A version of IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +65,14 @@ impl Family {
         match self {
             Self::V4 => AddressFamily::Inet,
             Self::V6 => AddressFamily::Inet6,
+        }
+    }
+
+    /// Returns the name that `nft` has for the family.
+    pub(crate) const fn word(self) -> &'static str {
+        match self {
+            Self::V4 => "ip",
+            Self::V6 => "ip6",
         }
     }
 

@@ -109,7 +109,12 @@ impl Netns {
 
     /// Names tables of nftables in the namespace. The result does not keep the namespace alive.
     pub(crate) fn table(&self, names: &[&str]) -> io::Result<Table> {
-        Ok(Table::in_container(names, self.path.clone(), fstat(&self.file)?.st_ino))
+        Ok(Table::in_container(names, self.path.clone(), self.number()?))
+    }
+
+    /// Returns a number that no other namespace has while this one exists.
+    pub(crate) fn number(&self) -> io::Result<u64> {
+        Ok(fstat(&self.file)?.st_ino)
     }
 
     /// Returns true if the calling thread is in this namespace.

@@ -1,5 +1,6 @@
 //! The [`Overlay`] of a node, and its state between two passes.
 
+mod deliveries;
 pub(crate) mod leftovers;
 mod observe;
 mod reconcile;
@@ -71,6 +72,7 @@ pub struct Overlay {
     subnets: Option<BTreeSet<Ipv4Network>>,
     /// The parts of the ingress network to which the tasks have routes.
     task_routes: BTreeSet<Ipv4Network>,
+    deliveries: deliveries::Deliveries,
 }
 
 impl Overlay {
@@ -103,6 +105,7 @@ impl Overlay {
             gate: Gate::default(),
             subnets: None,
             task_routes: BTreeSet::new(),
+            deliveries: deliveries::Deliveries::default(),
             config,
         };
         overlay.refresh()?;
@@ -162,7 +165,7 @@ impl Overlay {
     /// Returns the problems that disturb the overlay, worded for the user.
     pub fn problems(&self) -> Vec<String> {
         let problems = self.problems.iter().chain(&self.follow_errors).cloned();
-        problems.chain(self.filter.problems()).collect()
+        problems.chain(self.filter.problems()).chain(self.deliveries.problems()).collect()
     }
 
     fn settings(&self) -> Settings {

@@ -5,6 +5,7 @@
 
 pub(crate) mod exclusive;
 pub(crate) mod ingress;
+pub(crate) mod internal;
 mod mask;
 pub(crate) mod rules;
 pub(crate) mod senders;

@@ -3,6 +3,8 @@
 pub(crate) mod attach;
 pub(crate) mod configure;
 pub(crate) mod container;
+pub(crate) mod delivery;
 pub(crate) mod plug;
 pub(crate) mod policy;
+mod udp_flows;
 pub(crate) mod udp_redirects;

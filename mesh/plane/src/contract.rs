@@ -43,6 +43,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             local_first: false,
             tcp_idle_ms: None,
             udp_idle_ms: Service::DEFAULT_UDP_IDLE_MS,
+            shortens_brief_flows: false,
             proxy_protocol: None,
             proxy_every_datagram: false,
             allow: Clients::all(),

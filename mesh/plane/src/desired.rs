@@ -5,7 +5,8 @@ use std::{cell::OnceCell, net::IpAddr, sync::Arc};
 use portolan_firewall::Clients;
 use portolan_model::{
     Availability, Balancing, ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports,
-    Protocol, PublishMode, Service, ServiceView, Side, Snapshot, TaskRoute, Workload, claims,
+    Protocol, PublishMode, Service, ServiceView, Side, Snapshot, TaskRoute, UdpTimeout, Workload,
+    claims,
 };
 
 use crate::{
@@ -183,6 +184,7 @@ fn spec(
         _ => Hold::Off,
     };
     let east_west = matches!(frontend.address, FrontendAddress::Vip(..));
+    let is_udp = frontend.protocol == Protocol::Udp;
     let is_swarms = service.spec_version >= Service::FIRST_OF_SWARM
         && frontend.address == FrontendAddress::Node;
     FrontendSpec {
@@ -198,7 +200,8 @@ fn spec(
             },
             local_first: service.local_first,
             tcp_idle_ms: service.tcp_idle_ms,
-            udp_idle_ms: service.udp_idle_ms,
+            udp_idle_ms: service.udp_timeout().conversation_ms(),
+            shortens_brief_flows: is_udp && service.udp_timeout() == UdpTimeout::Default,
             proxy_protocol: service.proxy_protocol,
             proxy_every_datagram: service.proxy_every_datagram,
             // The list of clients only applies to clients outside. Tasks on a common network may always connect.

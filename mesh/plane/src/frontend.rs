@@ -119,6 +119,9 @@ pub struct Policy {
     pub tcp_idle_ms: Option<u32>,
     /// Forget a UDP flow after this time without a packet.
     pub udp_idle_ms: u32,
+    /// Forget a brief UDP flow sooner, as [`portolan_model::UdpTimeout::Default`] does.
+    #[serde(default)]
+    pub shortens_brief_flows: bool,
     /// The version of the PROXY protocol towards the backends.
     pub proxy_protocol: Option<ProxyProtocol>,
     /// Send the header of the PROXY protocol in every UDP datagram, not only in a flow's first.

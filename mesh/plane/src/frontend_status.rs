@@ -8,7 +8,7 @@ use std::{
 
 use portolan_firewall::{Family, Verdict};
 
-use crate::{DataPlane, Frontend, FrontendSpec, PlaneKind, Planes, desired_cache};
+use crate::{DataPlane, Frontend, FrontendAddress, FrontendSpec, PlaneKind, Planes, desired_cache};
 
 /// The program that takes the new flows of a frontend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,6 +112,34 @@ impl FrontendStatus {
     pub fn doubt(&self, client: IpAddr) -> Option<String> {
         let verdict = &self.limits.as_ref()?.verdict;
         (self.needs_gate() && !verdict.open.contains(client)).then(|| listed(&verdict.deciding))
+    }
+
+    /// Returns why clients are refused whom the firewall might let in: only the kernel can apply a rule, and their packets
+    /// would not pass it. IPv6 clients count only `with_ipv6`.
+    pub fn refused_for_rules(&self, with_ipv6: bool) -> Option<String> {
+        let limits = self.limits.as_ref().filter(|limits| limits.undecided.is_none())?;
+        let verdict = &limits.verdict;
+        let is_refused = |family: Family| {
+            let mut refused =
+                verdict.by_docker_user.and(&family.clients()).and(&self.spec.policy.allow);
+            if limits.has_gate && self.is_on_fast_path(family) {
+                refused = refused.less(&verdict.gated).less(&verdict.screened);
+            }
+            let is_served = match self.spec.frontend.address {
+                FrontendAddress::Ip(ip) => Family::of(ip) == family,
+                _ => family == Family::V4 || with_ipv6,
+            };
+            is_served && !refused.less(&verdict.dropped_early).is_empty()
+        };
+
+        // Without a task, the fast path does not take the port yet.
+        let family = Family::BOTH.into_iter().find(|family| is_refused(*family));
+        let family = family.filter(|_| !self.spec.backends.is_empty())?;
+        let clients = if family == Family::V4 { "clients" } else { "IPv6 clients" };
+        let rules = listed(&verdict.deciding);
+        Some(format!(
+            "all {clients} that may match {rules} are refused, because the relay serves them and its packets do not pass that chain"
+        ))
     }
 
     /// Returns why the node's firewall keeps a client from the frontend, or `None` if it does not.

@@ -72,44 +72,14 @@ pub(crate) struct Known {
     patterns: &'static [&'static str],
 }
 
-const KNOWN: &[Known] = &[
-    Known {
-        switch: "dnsmasq",
-        patterns: &["servers: dnsmasq-single-*: fails", "servers: dnsmasq-bind-*: fails"],
-    },
-    Known { switch: "coturn", patterns: &["servers: coturn-*: fails"] },
-    Known { switch: "bound-host-name", patterns: &["servers: node-*: fails"] },
-    Known { switch: "kill-switch", patterns: &["servers: vpn-kill-switch-*: fails"] },
-    Known { switch: "wg-quick", patterns: &["servers: wg-quick-*: fails"] },
-    Known { switch: "forwarded-port", patterns: &["servers: dnat-*: fails"] },
-    Known {
-        switch: "second-default-route",
-        patterns: &["inside: *: the default routes: a foreign address, *"],
-    },
-    Known {
-        switch: "listed-address",
-        patterns: &[
-            "inside: *: the first address: a foreign address",
-            "inside: *: the newest interface's address: a foreign address",
-            "inside: *: the listed addresses: a foreign address, *",
-        ],
-    },
-    Known {
-        switch: "write-after-close",
-        patterns: &[
-            "sockets: a client -> sockets-relayed: a write fails after *: fails: the writes succeed",
-            "sockets: a process on the node -> *: a write fails after *: fails: the writes succeed",
-        ],
-    },
-    Known {
-        switch: "stopping-task",
-        patterns: &[
-            "changes: rolling update: abrupt through *",
-            "changes: scale-down: abrupt through *",
-            "changes: drain: abrupt through *",
-        ],
-    },
-];
+const KNOWN: &[Known] = &[Known {
+    switch: "stopping-task",
+    patterns: &[
+        "changes: rolling update: abrupt through *",
+        "changes: scale-down: abrupt through *",
+        "changes: drain: abrupt through *",
+    ],
+}];
 
 /// How a run treats a difference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -186,11 +156,11 @@ mod tests {
 
     #[test]
     fn a_switch_can_be_turned_off() {
-        let line = "servers: coturn-task: fails";
+        let line = "changes: drain: abrupt through n1: loses 8 of 322";
         let verdict = |name: &str| Exceptions { strict: vec![name.to_owned()] }.verdict(line);
-        assert_eq!(verdict("dnsmasq"), Verdict::Known("coturn"));
-        assert_eq!(verdict("coturn"), Verdict::Worse(Some("coturn")));
-        assert_eq!(verdict("all"), Verdict::Worse(Some("coturn")));
+        assert_eq!(verdict("other"), Verdict::Known("stopping-task"));
+        assert_eq!(verdict("stopping-task"), Verdict::Worse(Some("stopping-task")));
+        assert_eq!(verdict("all"), Verdict::Worse(Some("stopping-task")));
     }
 
     #[test]

@@ -8,13 +8,13 @@
 //! |---|---|
 //! | `NAME.sick` | health checks fail |
 //! | `NAME.mute` | the process that listens at port 80 ends, or does not start |
-//! | `NAME.ipv4` | that process does not listen on IPv6 |
+//! | `NAME.ipv4` | that process does not listen on IPv6. With the variable `BINDS_ADDRESSES` it binds each of Docker's addresses, as coturn does |
 
 use std::{
     env,
-    fs::File,
+    fs::{self, File},
     io::{self, BufRead, BufReader, Read, Write},
-    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::PathBuf,
     process::{Child, Command, ExitCode},
     thread,
@@ -81,9 +81,23 @@ impl Server {
     }
 
     fn serve(&'static self) -> io::Result<()> {
-        let address = if self.has("ipv4") { "0.0.0.0:80" } else { "[::]:80" };
-        let udp = UdpSocket::bind(address)?;
-        let tcp = TcpListener::bind(address)?;
+        let addresses = match (self.has("ipv4"), env::var_os("BINDS_ADDRESSES").is_some()) {
+            (false, _) => vec![Ipv6Addr::UNSPECIFIED.into()],
+            (true, false) => vec![Ipv4Addr::UNSPECIFIED.into()],
+            (true, true) => docker_addresses()?,
+        };
+        thread::scope(|scope| {
+            let servers: Vec<_> =
+                addresses.into_iter().map(|ip| scope.spawn(move || self.serve_at(ip))).collect();
+            servers
+                .into_iter()
+                .try_for_each(|server| server.join().map_err(|_| io::ErrorKind::Other)?)
+        })
+    }
+
+    fn serve_at(&'static self, ip: IpAddr) -> io::Result<()> {
+        let udp = UdpSocket::bind((ip, 80))?;
+        let tcp = TcpListener::bind((ip, 80))?;
         thread::spawn(move || {
             loop {
                 // An error concerns one datagram only.
@@ -122,6 +136,20 @@ impl Server {
         (&self.arrivals).write_all(answer.as_bytes())?;
         Ok(answer)
     }
+}
+
+/// Returns the source address of each route to a subnet on an interface `eth*`.
+fn docker_addresses() -> io::Result<Vec<IpAddr>> {
+    let mut addresses = Vec::new();
+    for route in fs::read_to_string("/proc/net/route")?.lines().filter(|it| it.starts_with("eth")) {
+        let subnet = route.split('\t').nth(1).and_then(|hex| u32::from_str_radix(hex, 16).ok());
+        if let Some(subnet @ 1..) = subnet {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.connect((Ipv4Addr::from(u32::from_be(subnet) + 1), 80))?;
+            addresses.push(socket.local_addr()?.ip());
+        }
+    }
+    Ok(addresses)
 }
 
 /// Consumes a PROXY header if there is one, and returns its version, source and destination.

@@ -20,6 +20,10 @@ const OTHER_OPTIONS: &[(&str, &str)] = &[
         "the other modes need a cloud or a router, which `networks::floating` imitates",
     ),
     ("address_link", "the nodes have one link; `networks::floating::links` gives them more"),
+    (
+        "delivery",
+        "it applies only to new containers; a Swarm's tasks have `engine`, and those in namespaces `overlay`",
+    ),
     ("tasks", "the steps add tasks with `task add`, which takes the same values"),
 ];
 

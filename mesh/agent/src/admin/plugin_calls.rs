@@ -160,7 +160,8 @@ fn endpoint(snapshot: &Snapshot, joined: &Joined) -> Option<AttachEndpoint> {
         address: joined.address,
         mac: joined.mac,
         udp: BTreeSet::new(),
-        udp_idle_ms: 0,
+        udp_timeout: portolan_model::UdpTimeout::Default,
+        delivery: portolan_overlay::DeliveryRequest::default(),
         ipv6: BTreeSet::new(),
     })
 }

@@ -284,15 +284,15 @@ impl Runner {
     }
 
     /// Returns true if the task is already attached at this place, and all its present endpoints are among the wanted
-    /// ones. Ignores the served ports and their timeout.
+    /// ones. Ignores the served ports, their timeout and their delivery.
     fn only_adds_networks(
         &self,
         id: &TaskId,
         (place, wanted): &(TaskLocator, Vec<AttachEndpoint>),
     ) -> bool {
         let same = |had: &AttachEndpoint, now: &AttachEndpoint| {
-            let (udp, ipv6) = (now.udp.clone(), now.ipv6.clone());
-            *now == AttachEndpoint { udp, udp_idle_ms: now.udp_idle_ms, ipv6, ..had.clone() }
+            let AttachEndpoint { udp, udp_timeout, ipv6, delivery, .. } = now.clone();
+            *now == AttachEndpoint { udp, udp_timeout, ipv6, delivery, ..had.clone() }
         };
         let had = self.attachments.attached.get(id).and_then(Option::as_ref);
         had.is_some_and(|(there, had)| {

@@ -80,6 +80,7 @@ impl Code {
             // A port is dead, and the problem names the cause.
             Self::ServiceTasksFail
             | Self::PortClosed
+            | Self::DnsServerIgnoresClients
             | Self::PortNotServed
             | Self::ClientAddressUnavailable
             | Self::AddressFailed
@@ -106,6 +107,7 @@ impl Code {
             | Self::DockerPairCutOff
             | Self::DockerNamesUnserved
             | Self::DnsFailed
+            | Self::FirewallRuleRefusesClients
             | Self::NetfilterFailed
             | Self::BansNotEnforced
             | Self::RulesNotEnforced
@@ -175,6 +177,8 @@ codes! {
     LimitReached = "limit_reached", Warning, Text, "docs/limits.md lists the limits";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
+    FirewallRuleRefusesClients = "firewall_rule_refuses_clients", Error, Text, "move the rule to a chain with the hook prerouting, which all clients pass (docs/host.md)";
+    DeliveryRefused = "delivery_refused", Warning, Text, "remove that cause and replace the task, or set `delivery` to `overlay` if its server listens on all addresses (docs/networks.md)";
     Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
     DnsFailed = "dns_failed", Error, Text, "the agent tries again; its log tells more";
     TaskFailed = "task_failed", Error, Text, "`portolan tasks` on this node shows the task";
@@ -185,6 +189,7 @@ codes! {
     PortTestFails = "port_test_fails", Error, Text, "`portolan verify --ports` tries all nodes and tasks, and docs/troubleshooting.md explains the steps";
     PortPartlyReachable = "port_partly_reachable", Warning, Text, "if the network closes the port between the nodes on purpose, this ends with the agent's next start";
     PortClosed = "port_closed", Error, Text, "read the application's log, or restart its tasks";
+    DnsServerIgnoresClients = "dns_server_ignores_clients", Error, Subject, "remove `local-service` from dnsmasq or choose the listening mode ALL in Pi-hole, and name your clients in `portolan.allow` if the node is public; in a Swarm, the label `portolan.enable=false` gives the port back to Swarm's mesh instead";
     TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
     PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
 

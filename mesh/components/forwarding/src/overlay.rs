@@ -65,6 +65,8 @@ pub struct OverlayStatus {
     pub problems: Vec<String>,
     /// The number of failed operations since the start.
     pub failed_total: u64,
+    /// See [`Overlay::refused_deliveries`].
+    pub refused_deliveries: BTreeMap<TaskId, String>,
     /// The attachments whose namespace is gone.
     pub vanished: BTreeSet<TaskId>,
     /// The attachments that an earlier agent left.
@@ -315,6 +317,9 @@ impl Worker {
                     self.reconcile();
                 }
             }
+            if self.overlay.follow_deliveries() {
+                self.observe();
+            }
             let phase = self.status.borrow().encryption.docker_applied;
             if phase == DockerPhase::Sealed && self.guarded != self.interfaces() {
                 self.reconcile();
@@ -460,6 +465,7 @@ impl Worker {
         self.status.send_if_modified(|status| {
             let before = status.clone();
             status.problems = problems;
+            status.refused_deliveries.clone_from(self.overlay.refused_deliveries());
             (status.mtu, status.no_ipv6) = (mtu, no_ipv6);
             if let Ok(diversion) = diversion {
                 status.encryption.diversion = diversion;

@@ -1,5 +1,6 @@
 //! The planes of a node, and the frontends that each of them serves.
 
+mod delivery;
 mod deployments;
 mod firewall;
 mod hidden;
@@ -60,6 +61,8 @@ impl Report<'_> {
         );
         problems.extend(self.plane_problems());
         problems.extend(self.ipv6_problem());
+        problems.extend(self.delivery_problems());
+        problems.extend(self.refusal_problems());
         problems.extend(self.canary_problems());
         problems.extend(self.status.planes.iter().flat_map(|it| it.overload.problems()));
         problems

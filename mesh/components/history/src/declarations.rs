@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use portolan_model::{PublishedPort, Restrictions, Service};
+use portolan_model::{PublishedPort, Restrictions, Service, UdpTimeout};
 use serde_json::Value;
 
 use crate::event;
 
 /// The fields of a service that users do not set.
-const INTERNAL: [&str; 5] =
-    ["spec_version", "created_ms", "turn", "docker_vips", "has_label_ports"];
+const INTERNAL: [&str; 6] =
+    ["spec_version", "created_ms", "turn", "docker_vips", "has_label_ports", "unlabelled_targets"];
 
 /// Describes a change, or returns `None` if users would see none.
 pub(crate) fn change(old: &Service, new: &Service) -> Option<String> {
@@ -89,7 +89,7 @@ fn option(key: &str, new: &Service, value: Option<&Value>, was_unset: bool) -> S
         "refuses_ipv6" => "ipv6",
         "proxy_every_datagram" => "proxy_protocol",
         "tcp_idle_ms" => "idle_timeout",
-        "udp_idle_ms" => "udp_idle_timeout",
+        "udp_idle_ms" | "is_udp_idle_explicit" => "udp_idle_timeout",
         "floating" => "floating addresses",
         "canary" => "canary_of",
         "health" => "health check",
@@ -97,6 +97,10 @@ fn option(key: &str, new: &Service, value: Option<&Value>, was_unset: bool) -> S
     };
     let value = match (name, value) {
         ("ipv6", _) if new.ipv6 || new.refuses_ipv6 => new.ipv6.to_string(),
+        ("udp_idle_timeout", _) => match new.udp_timeout() {
+            UdpTimeout::Default => return format!("has removed its {name}"),
+            UdpTimeout::Fixed(ms) => format!("{} s", f64::from(ms) / 1000.0),
+        },
         ("proxy_protocol", _) if new.proxy_every_datagram => "v2-every-datagram".to_owned(),
         ("proxy_protocol", _) if new.proxy_protocol.is_some() => {
             serde_json::json!(new.proxy_protocol).as_str().unwrap_or_default().to_owned()

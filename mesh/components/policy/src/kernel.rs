@@ -131,7 +131,7 @@ impl Kernel for Nftables {
     }
 
     fn connections(&self, netns: &Netns) -> Result<Vec<TcpSocket>, NetnsError> {
-        netns.with("its connections cannot be listed", ContainerNetns::connections)
+        netns.with("its connections cannot be listed", ContainerNetns::connections_as_dialled)
     }
 
     fn abort(&self, netns: &Netns, cookies: &[u64]) -> Result<usize, NetnsError> {

@@ -3,6 +3,7 @@
 //!
 //! This component only observes. The runner publishes what it finds, and the planes act on that.
 
+mod dns_servers;
 mod half_open;
 pub mod health;
 pub mod history;
@@ -53,6 +54,7 @@ pub struct Probes {
     pub history: watch::Receiver<History>,
     clients: watch::Receiver<Clients>,
     other_ports: watch::Receiver<other_ports::OtherPorts>,
+    deaf_servers: watch::Receiver<dns_servers::DeafServers>,
     port_tests: PortTests,
     inputs: Inputs,
     gossip: Gossip,
@@ -98,6 +100,12 @@ impl Probes {
         let task =
             other_ports::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
         tasks.add_endless("the other ports of tasks", task);
+        let (sender, deaf_servers) = watch::channel(dns_servers::DeafServers::new());
+        if inputs.config.port_tests {
+            let task =
+                dns_servers::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
+            tasks.add_endless("the test of DNS servers", task);
+        }
         let (sender, closed) = watch::channel(Closed::new());
         let probes = Self {
             reach: ReachHandle { arrivals, greetings },
@@ -107,6 +115,7 @@ impl Probes {
             history,
             clients,
             other_ports,
+            deaf_servers,
             port_tests: PortTests::default(),
             inputs: inputs.clone(),
             gossip: gossip.clone(),
@@ -143,6 +152,7 @@ impl Probes {
             clients,
             broken_ports,
             other_ports: self.other_ports.borrow().clone(),
+            deaf_servers: self.deaf_servers.borrow().clone(),
         }
     }
 }

@@ -27,6 +27,7 @@ pub struct Status {
     pub(crate) clients: Clients,
     pub(crate) broken_ports: BrokenPorts,
     pub(crate) other_ports: crate::other_ports::OtherPorts,
+    pub(crate) deaf_servers: crate::dns_servers::DeafServers,
 }
 
 /// The problems that clients notice at one moment.
@@ -51,7 +52,20 @@ impl Report<'_> {
         let failing = self.status.clients.failing.iter();
         let failing = failing.filter_map(|(frontend, failing)| self.failing(frontend, failing));
         let all = failing.chain(self.failed_tests()).chain(self.wrong_targets());
-        all.chain(self.full_relay()).collect()
+        all.chain(self.deaf_dns_servers()).chain(self.full_relay()).collect()
+    }
+
+    fn deaf_dns_servers(&self) -> impl Iterator<Item = Problem> {
+        let snapshot = &self.cx.snapshot;
+        self.status.deaf_servers.iter().filter_map(|id| {
+            let task = &snapshot.tasks.get(id)?.task;
+            let view = snapshot.services.get(task.service.as_ref()?)?;
+            let observed = format!(
+                "{} answers DNS queries from inside its container, but ignores those from outside its subnets, such as its node's",
+                snapshot.task_name(task)
+            );
+            Some(service_problem(Code::DnsServerIgnoresClients, view, observed))
+        })
     }
 
     fn full_relay(&self) -> Option<Problem> {

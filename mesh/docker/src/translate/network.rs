@@ -25,6 +25,8 @@ pub(super) struct Networks {
     ours: BTreeMap<String, NetworkName>,
     /// The networks of Docker's overlay driver on which services have virtual addresses.
     overlays: BTreeSet<String>,
+    /// The network of Swarm's own mesh.
+    ingress: Option<String>,
 }
 
 impl Networks {
@@ -54,7 +56,17 @@ impl Networks {
         wanted.networks = declared.into_values().collect();
         let overlays = observed.networks.iter();
         let overlays = overlays.filter(|n| n.driver == OVERLAY && n.swarm && !n.ingress);
-        Self { ours, overlays: overlays.map(|network| network.id.clone()).collect() }
+        let ingress = observed.networks.iter().find(|network| network.ingress);
+        Self {
+            ours,
+            overlays: overlays.map(|network| network.id.clone()).collect(),
+            ingress: ingress.map(|network| network.id.clone()),
+        }
+    }
+
+    /// Returns true for the network of Swarm's own mesh.
+    pub(super) fn is_ingress(&self, id: &str) -> bool {
+        self.ingress.as_deref() == Some(id)
     }
 
     /// Returns the name of a network if it belongs to Portolan's driver.

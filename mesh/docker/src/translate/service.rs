@@ -13,6 +13,8 @@ use crate::observed::{SwarmPort, SwarmService};
 pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of ranges of ports in host mode that a service's record lists. It has little room.
 const LISTED_HOST_PORTS: usize = 4;
+/// The most ports of Swarm's mesh that the record lists a second time, to tell them from those of labels.
+const LISTED_MESH_PORTS: usize = 16;
 
 /// Converts a service to a declaration. Returns `None` if it is invalid, or if it goes to `unserved`.
 pub(super) fn of_swarm(
@@ -65,6 +67,10 @@ pub(super) fn of_swarm(
         labels.insert(name, text);
     }
     service.has_label_ports = labels.keys().any(|name| name.starts_with("portolan.publish"));
+    if service.has_label_ports {
+        let ports = service.ports.iter().take(LISTED_MESH_PORTS);
+        service.unlabelled_targets = ports.map(portolan_model::Ports::targets_of).collect();
+    }
     let is_chosen = selection.has(swarm, &labels);
     let mut labels = Labels::apply(labels, &source, &mut service);
     labels.enabled &= is_chosen;

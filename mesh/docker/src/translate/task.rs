@@ -69,6 +69,7 @@ pub(super) fn tasks(
         let Some(id) = id(container) else { continue };
         let addresses = container.networks.iter();
         let addresses = addresses.filter_map(|endpoint| Some((&endpoint.id, endpoint.address?)));
+        let on_ingress = addresses.clone().find(|(network, _)| networks.is_ingress(network));
         let task = DesiredTask {
             id: id.clone(),
             name: container.name.clone(),
@@ -85,6 +86,7 @@ pub(super) fn tasks(
             started_ms: container.started_ms,
             endpoints,
             docker: networks.on_overlays(addresses),
+            mesh_address: on_ingress.map(|(_, address)| address),
             state,
             checked: container.health.is_some(),
             reason,

@@ -45,6 +45,7 @@ pub(super) fn task(id: &str, service: &str) -> DesiredTask {
         started_ms: 700,
         endpoints: Vec::new(),
         docker: Vec::new(),
+        mesh_address: None,
         state: TaskState::Healthy,
         checked: true,
         reason: None,

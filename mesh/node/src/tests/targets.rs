@@ -55,6 +55,24 @@ fn a_task_that_came_before_its_declaration_gets_the_new_target() {
 }
 
 #[test]
+fn a_later_port_is_translated_only_if_the_task_refuses_it() {
+    let mut node = node("n1");
+    let translated = |node: &mut Node, web: DesiredService| -> Vec<u16> {
+        let task = DesiredTask { mesh_address: Some([10, 0, 0, 5].into()), ..task("t1", "web") };
+        hear_from(node, Some("e1"), known(&[web], std::slice::from_ref(&task)), NOW);
+        node.set_attached(&task.id, AttachState::Attached);
+        node.refresh(NOW);
+        let (_, endpoints) = &node.wanted_attachments()[&task.id];
+        endpoints[0].delivery.targets.iter().map(|ports| ports.first).collect()
+    };
+    assert_eq!(translated(&mut node, web(1, 80)), [80]);
+    assert_eq!(translated(&mut node, web(2, 81)), [80]);
+
+    node.set_closed([("t1".parse().unwrap(), ClosedPorts::join([(81, false, false)]))].into());
+    assert_eq!(translated(&mut node, web(2, 81)), [80, 81]);
+}
+
+#[test]
 fn a_task_that_was_never_healthy_gets_the_new_target() {
     let mut node = node("n1");
     let ill = [DesiredTask { state: TaskState::Unhealthy, ..task("t1", "web") }];

@@ -13,6 +13,8 @@ use crate::netlink::is_renewal;
 /// `RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_RULE` and `RTMGRP_IPV6_IFADDR` of rtnetlink(7), and the groups of settings such as
 /// `forwarding` (`RTNLGRP_IPV4_NETCONF`, `RTNLGRP_IPV6_NETCONF`).
 const GROUPS: u32 = 0x1 | 0x10 | 0x80 | 0x100 | 1 << 23 | 1 << 24;
+/// `RTMGRP_LINK`, `RTMGRP_TC`, `RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV4_ROUTE` and `RTMGRP_IPV4_RULE`.
+const ROUTING_GROUPS: u32 = 0x1 | 0x8 | 0x10 | 0x40 | 0x80;
 
 /// Becomes readable when links, addresses or routing rules of a network namespace change. Docker creates the links of containers in
 /// its own namespace, and moves them from there.
@@ -25,8 +27,17 @@ impl Changes {
     /// # Errors
     /// Fails if the kernel refuses the socket.
     pub fn listen() -> io::Result<Self> {
+        Self::listen_to(GROUPS)
+    }
+
+    /// Listens to all that decides on the way of IPv4 packets in that namespace, including routes and tc filters.
+    pub(crate) fn listen_to_routing() -> io::Result<Self> {
+        Self::listen_to(ROUTING_GROUPS)
+    }
+
+    fn listen_to(groups: u32) -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
-        socket.bind(&SocketAddr::new(0, GROUPS))?;
+        socket.bind(&SocketAddr::new(0, groups))?;
         socket.set_non_blocking(true)?;
         Ok(Self(socket))
     }

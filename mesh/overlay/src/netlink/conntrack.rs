@@ -1,6 +1,7 @@
 //! Adds and removes entries of connection tracking. The layouts are from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
 };
@@ -134,6 +135,22 @@ pub fn forget_unanswered_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Resu
             matches!(value(entry, STATUS), Some([.., low]) if low & SEEN_REPLY == 0);
         is_unanswered && server(entry, libc::IPPROTO_TCP).is_some_and(&is_gone)
     })
+}
+
+/// Returns the IPv4 address that the clients of translated TCP connections have dialled, by the client's address and the
+/// server's port. The socket has to be one for netfilter.
+pub(crate) fn dialled_addresses(socket: &Socket) -> io::Result<BTreeMap<(IpAddr, u16), IpAddr>> {
+    let mut dialled = BTreeMap::new();
+    let read = |entry: &[u8]| {
+        let attributes = entry.get(4..)?;
+        let server = server(attributes, libc::IPPROTO_TCP)?;
+        let original = value(value(attributes, ORIGINAL)?, ADDRESSES)?;
+        let address = |kind| <[u8; 4]>::try_from(value(original, kind)?).ok().map(IpAddr::from);
+        let destination = address(SOURCES[0] + 1).filter(|ip| *ip != server.ip())?;
+        Some(((address(SOURCES[0])?, server.port()), destination))
+    };
+    exchange(socket, (LIST, DUMP), &[0; 4], |entry| dialled.extend(read(entry)))?;
+    Ok(dialled)
 }
 
 fn forget(is_selected: impl Fn(&[u8]) -> bool) -> io::Result<()> {

@@ -287,6 +287,25 @@ impl Netlink {
         self.change(RouteNetlinkMessage::SetLink(message), 0)
     }
 
+    /// Returns the length of a link's transmit queue.
+    pub(super) fn queue_length(&mut self, index: u32) -> Result<Option<u32>, NetlinkError> {
+        self.send(RouteNetlinkMessage::GetLink(set(index, Vec::new())), NLM_F_REQUEST | NLM_F_ACK)?;
+        let mut attributes = Vec::new();
+        self.receive(|_, payload| {
+            attributes.extend(parse_briefly(payload).into_iter().flat_map(|link| link.attributes));
+        })?;
+        Ok(attributes.into_iter().find_map(|attribute| match attribute {
+            LinkAttribute::TxQueueLen(length) => Some(length),
+            _ => None,
+        }))
+    }
+
+    /// Sets that length.
+    pub(super) fn set_queue_length(&mut self, index: u32, length: u32) -> Result<(), NetlinkError> {
+        let message = set(index, vec![LinkAttribute::TxQueueLen(length)]);
+        self.change(RouteNetlinkMessage::SetLink(message), 0)
+    }
+
     /// Sets a link's Ethernet address.
     pub(crate) fn set_mac(&mut self, index: u32, mac: MacAddress) -> Result<(), NetlinkError> {
         let message = set(index, vec![LinkAttribute::Address(mac.0.to_vec())]);

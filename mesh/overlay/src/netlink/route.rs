@@ -8,8 +8,8 @@ use netlink_packet_route::{
     RouteNetlinkMessage,
     route::{
         RouteAddress, RouteAttribute, RouteFlags, RouteIp6Tunnel, RouteIp6TunnelFlags,
-        RouteIpTunnel, RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteProtocol,
-        RouteScope, RouteType,
+        RouteIpTunnel, RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteMetric,
+        RouteProtocol, RouteScope, RouteType,
     },
 };
 
@@ -28,6 +28,12 @@ pub(crate) enum Hop {
     Through { link: u32 },
     /// A gateway on the link.
     Gateway { link: u32, gateway: IpAddr, source: IpAddr },
+    /// A gateway that counts as being on the link, although no other route says so. The path has its own MTU.
+    OnLink { link: u32, gateway: Ipv4Addr, source: Ipv4Addr, mtu: u32 },
+    /// This namespace itself.
+    Local,
+    /// None in this table: the next rule applies.
+    Throw,
     /// Another node, through a VXLAN link in collect-metadata mode.
     Tunnel {
         link: u32,
@@ -61,6 +67,10 @@ pub(crate) const ANYWHERE_V6: IpNetwork = IpNetwork::V6(
 );
 /// The main routing table (rtnetlink(7)).
 pub(crate) const MAIN_TABLE: u32 = 254;
+/// The table of a namespace's own addresses.
+pub(crate) const LOCAL_TABLE: u32 = 255;
+/// The index of the loopback link in every namespace.
+const LOOPBACK: u32 = 1;
 
 impl Route {
     fn message(&self) -> RouteMessage {
@@ -90,6 +100,17 @@ impl Route {
             Hop::Gateway { link, gateway, source } => {
                 message.attributes.extend(via(link, gateway, source));
             }
+            Hop::OnLink { link, gateway, source, mtu } => {
+                message.header.flags = RouteFlags::Onlink;
+                message.attributes.extend(via(link, gateway.into(), source.into()));
+                message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+            }
+            Hop::Local => {
+                message.header.kind = RouteType::Local;
+                message.header.scope = RouteScope::Host;
+                message.attributes.push(RouteAttribute::Oif(LOOPBACK));
+            }
+            Hop::Throw => message.header.kind = RouteType::Throw,
             Hop::Tunnel { link, gateway, source, vni, remote, local } => {
                 message.header.flags = RouteFlags::Onlink;
                 message.attributes.extend(via(link, gateway, source));
@@ -111,6 +132,7 @@ impl Route {
         let mut metric = 0;
         let (mut link, mut gateway, mut source) = (None, None, None);
         let mut tunnel = Vec::new();
+        let mut mtu = None;
         for attribute in message.attributes {
             match attribute {
                 RouteAttribute::Destination(to) => destination = address(&to)?,
@@ -120,11 +142,20 @@ impl Route {
                 RouteAttribute::Gateway(via) => gateway = address(&via),
                 RouteAttribute::PrefSource(own) => source = address(&own),
                 RouteAttribute::Encap(attributes) => tunnel = attributes,
+                RouteAttribute::Metrics(metrics) => mtu = metrics.iter().find_map(mtu_of),
                 _ => {}
             }
         }
         let hop = match (message.header.kind, link, gateway, source) {
             (RouteType::Unreachable, ..) => Hop::Unreachable,
+            (RouteType::Local, ..) => Hop::Local,
+            (RouteType::Throw, ..) => Hop::Throw,
+            (
+                RouteType::Unicast,
+                Some(link),
+                Some(IpAddr::V4(gateway)),
+                Some(IpAddr::V4(source)),
+            ) if let Some(mtu) = mtu => Hop::OnLink { link, gateway, source, mtu },
             (RouteType::Unicast, Some(link), None, Some(source)) => Hop::Link { link, source },
             (RouteType::Unicast, Some(link), Some(gateway), Some(source)) if tunnel.is_empty() => {
                 Hop::Gateway { link, gateway, source }
@@ -188,6 +219,13 @@ pub(super) fn address(address: &RouteAddress) -> Option<IpAddr> {
     match *address {
         RouteAddress::Inet(ip) => Some(ip.into()),
         RouteAddress::Inet6(ip) => Some(ip.into()),
+        _ => None,
+    }
+}
+
+const fn mtu_of(metric: &RouteMetric) -> Option<u32> {
+    match metric {
+        RouteMetric::Mtu(mtu) => Some(*mtu),
         _ => None,
     }
 }

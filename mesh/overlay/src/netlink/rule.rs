@@ -15,14 +15,13 @@ use netlink_packet_route::{
 };
 use portolan_model::Protocol;
 
-use super::{Family, MAIN_TABLE, Netlink, NetlinkError, PROTOCOL};
+use super::{DELIVERY_PROTOCOL, Family, LOCAL_TABLE, MAIN_TABLE, Netlink, NetlinkError, PROTOCOL};
 use crate::{
     PortRange,
-    names::{DOCKER_TABLE, RULE_PRIORITY},
+    names::{DOCKER_TABLE, RULE_PRIORITY, is_delivery_table},
 };
 
 const NEW_RULE: u16 = 32;
-const LOCAL_TABLE: u32 = 255;
 /// The priorities of the kernel's own rules, which select the tables `local`, `main` and `default`.
 const KERNEL_PRIORITIES: [u32; 3] = [0, 32766, 32767];
 
@@ -33,6 +32,8 @@ pub(crate) enum Selector {
     To(Ipv4Network),
     /// Packets from this address.
     Source(IpAddr),
+    /// IPv4 packets with this mark.
+    Mark(u32),
     /// Packets from the first address to the second one.
     Between(Ipv4Addr, Ipv4Addr),
     /// Packets from this address and one of these ports.
@@ -52,6 +53,7 @@ impl fmt::Display for Selector {
         match self {
             Self::To(subnet) => write!(f, "to {subnet}"),
             Self::Source(ip) => write!(f, "from {ip}"),
+            Self::Mark(mark) => write!(f, "fwmark {mark:#x}"),
             Self::Between(from, to) => write!(f, "from {from} to {to}"),
             Self::Served(ip, ports) => write!(f, "from {ip} {ports}"),
             Self::Refused(ip, protocol) => write!(f, "from {ip} ipproto {protocol} unreachable"),
@@ -65,7 +67,11 @@ impl fmt::Display for Selector {
 impl Selector {
     fn family(&self) -> Family {
         match self {
-            Self::To(_) | Self::Between(..) | Self::Unbound(_) | Self::UnboundNearby => Family::V4,
+            Self::To(_)
+            | Self::Mark(_)
+            | Self::Between(..)
+            | Self::Unbound(_)
+            | Self::UnboundNearby => Family::V4,
             Self::Source(ip) => Family::of(*ip),
             Self::Served(..) | Self::Refused(..) | Self::Errors(_) => Family::V6,
         }
@@ -103,12 +109,14 @@ impl Rule {
         let mut message = RuleMessage::default();
         message.header.family = self.selector.family().number();
         message.header.action = RuleAction::ToTable;
+        let owner = if is_delivery_table(self.table) { DELIVERY_PROTOCOL } else { PROTOCOL };
         message.attributes = vec![
             RuleAttribute::Priority(self.priority),
             RuleAttribute::Table(self.table),
-            RuleAttribute::Protocol(RouteProtocol::Other(PROTOCOL)),
+            RuleAttribute::Protocol(RouteProtocol::Other(owner)),
         ];
         match &self.selector {
+            Selector::Mark(mark) => message.attributes.push(RuleAttribute::FwMark(*mark)),
             Selector::To(subnet) => {
                 message.header.dst_len = subnet.prefix();
                 message.attributes.extend([
@@ -175,6 +183,7 @@ impl Rule {
     fn parse(message: &RuleMessage) -> Option<Self> {
         let (mut priority, mut table) = (0, None);
         let (mut destination, mut source, mut carries, mut ports) = (None, None, None, None);
+        let mut mark = None;
         for attribute in &message.attributes {
             match attribute {
                 RuleAttribute::Priority(number) => priority = *number,
@@ -182,6 +191,7 @@ impl Rule {
                 RuleAttribute::Destination(IpAddr::V4(ip)) => {
                     destination = Ipv4Network::new(*ip, message.header.dst_len).ok();
                 }
+                RuleAttribute::FwMark(number) => mark = Some(*number),
                 RuleAttribute::Source(ip) => source = Some(*ip),
                 RuleAttribute::IpProtocol(protocol) => carries = Some(*protocol),
                 RuleAttribute::SourcePortRange(range) => ports = Some(*range),
@@ -193,14 +203,15 @@ impl Rule {
             (Some(subnet), _) => Selector::To(subnet),
             (None, Some(ip)) if carries.is_some() => served(ip, carries?, ports)?,
             (None, Some(ip)) => Selector::Source(ip),
-            (None, None) => return None,
+            (None, None) => Selector::Mark(mark?),
         };
         is_own(message).then_some(Self { priority, selector, table: table? })
     }
 }
 
 fn is_own(message: &RuleMessage) -> bool {
-    message.attributes.contains(&RuleAttribute::Protocol(RouteProtocol::Other(PROTOCOL)))
+    let has = |number| RuleAttribute::Protocol(RouteProtocol::Other(number));
+    [PROTOCOL, DELIVERY_PROTOCOL].map(has).iter().any(|own| message.attributes.contains(own))
 }
 
 /// Returns true if another program added the rule.
@@ -267,6 +278,15 @@ impl Netlink {
             .map(priority_of)
             .filter(|it| *it <= own)
             .collect())
+    }
+
+    /// Returns the priority of the first IPv4 rule that another program has added to route packets away.
+    pub(crate) fn first_foreign_rule(&mut self) -> Result<Option<u32>, NetlinkError> {
+        let mut rules = self.rule_messages(Family::V4)?;
+        rules.retain(|rule| {
+            is_foreign(rule) && !rule.attributes.contains(&RuleAttribute::Table(LOCAL_TABLE))
+        });
+        Ok(rules.iter().map(priority_of).min())
     }
 
     /// Adds a rule.

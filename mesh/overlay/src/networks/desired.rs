@@ -8,7 +8,7 @@ use std::{
 use ipnetwork::Ipv4Network;
 use portolan_model::{
     EndpointMode, INGRESS_NETWORK, MacAddress, NetworkName, NetworkView, NodeId, Protocol,
-    Snapshot, claims,
+    Snapshot, UdpTimeout, claims,
 };
 
 use crate::{AttachEndpoint, Tunnel, error::Conflict, names, packet_filter};
@@ -210,13 +210,13 @@ impl DesiredNetwork {
     }
 }
 
-/// Returns the tasks behind published UDP ports whose flows the packet filter has to remember longer than others, by the
-/// time in seconds.
-pub(crate) fn lasting_flows(snapshot: &Snapshot) -> BTreeMap<u32, BTreeSet<Ipv4Addr>> {
-    let mut lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+/// Returns the tasks behind published UDP ports whose flows the packet filter has to remember longer than others, by their
+/// timeout.
+pub(crate) fn lasting_flows(snapshot: &Snapshot) -> BTreeMap<UdpTimeout, BTreeSet<Ipv4Addr>> {
+    let mut lasting: BTreeMap<UdpTimeout, BTreeSet<Ipv4Addr>> = BTreeMap::new();
     for view in snapshot.services.values() {
-        let seconds = packet_filter::flow_seconds(view.service.udp_idle_ms);
-        if seconds > packet_filter::FLOW_SECONDS
+        let timeout = view.service.udp_timeout();
+        if packet_filter::flow_seconds(timeout.conversation_ms()) > packet_filter::FLOW_SECONDS
             && view.ports.iter().any(|port| port.protocol == Protocol::Udp)
         {
             let tasks = snapshot.tasks_of(&view.service.id);
@@ -224,7 +224,7 @@ pub(crate) fn lasting_flows(snapshot: &Snapshot) -> BTreeMap<u32, BTreeSet<Ipv4A
                 IpAddr::V4(ip) => Some(ip),
                 IpAddr::V6(_) => None,
             });
-            lasting.entry(seconds).or_default().extend(addresses);
+            lasting.entry(timeout).or_default().extend(addresses);
         }
     }
     lasting

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     OverlayError,
+    alias::Alias,
     error::Doing,
     names::{self, Role},
     netlink::{Address, Family, Hop, Link, MAIN_TABLE, Neighbour, Netlink, NetlinkError, Route},
@@ -100,6 +101,17 @@ impl Objects {
         for (destination, hop) in hops {
             let route = Route { table: MAIN_TABLE, destination, metric: vni, hop };
             self.put(vni, Object::Route(route));
+        }
+    }
+
+    /// Adds a neighbour for each task on a bridge whose address is hidden. With `rp_filter` or `arp_ignore`, it answers no ARP.
+    pub(crate) fn want_hidden_tasks(&mut self, vni: u32, bridge: u32, present: &[Link]) {
+        let ports = present.iter().filter(|link| link.master == Some(bridge));
+        for alias in ports.filter_map(Alias::of) {
+            if let Some(end) = alias.hidden_end() {
+                let neighbour = Neighbour { link: bridge, ip: end.address.into(), mac: end.mac };
+                self.put(vni, Object::Neighbour(neighbour));
+            }
         }
     }
 

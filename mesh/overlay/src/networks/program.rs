@@ -37,7 +37,10 @@ pub(crate) fn upsert(
         match links::ensure_bridge(netlink, present, settings.mtu, vni, network.mac()) {
             // Without a VXLAN link the network does not reach other nodes, but its tasks still need to be kept apart
             // from other networks.
-            Ok(bridge) => wanted.want(settings, vni, network, Pair { bridge, vxlan }),
+            Ok(bridge) => {
+                wanted.want(settings, vni, network, Pair { bridge, vxlan });
+                wanted.want_hidden_tasks(vni, bridge, present);
+            }
             Err(error) => failures.push(desired.failure(vni, error)),
         }
     }
@@ -102,6 +105,7 @@ fn wanted(present: &[Link], settings: Settings, desired: &Desired) -> Objects {
     for (&vni, network) in &desired.networks {
         if let Some(pair) = links::find(present, vni) {
             wanted.want(settings, vni, network, pair);
+            wanted.want_hidden_tasks(vni, pair.bridge, present);
         }
     }
     wanted

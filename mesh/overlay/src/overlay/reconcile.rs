@@ -19,6 +19,7 @@ use crate::{
     packet_filter::{
         exclusive::Exclusive,
         ingress::{IngressRules, Inherited},
+        internal::Internal,
         rules::{Open, Rules},
         senders,
         tunnel::TunnelRules,
@@ -72,6 +73,7 @@ impl Overlay {
         rules.members.extend(&desired.members);
         (rules.lasting, rules.exclusive) =
             (desired::lasting_flows(snapshot), Exclusive::of(snapshot));
+        rules.internal = Internal::of(snapshot);
         rules.ingress.policy = IngressPolicy::of(snapshot);
         let processes = desired.networks.values().flat_map(|network| &network.processes);
         rules.open.processes.extend(processes);
@@ -159,6 +161,7 @@ impl Overlay {
     /// Returns all errors. Everything else is removed.
     pub fn clean(&mut self) -> Result<(), Vec<OverlayError>> {
         self.filter.in_tasks.clear();
+        self.deliveries = super::deliveries::Deliveries::default();
         let mut errors = Vec::from_iter(floating::clean(self.config.underlay).err());
         match self.dump() {
             Ok((links, addresses)) => {
@@ -211,6 +214,7 @@ impl Overlay {
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
             exclusive: Exclusive::default(),
+            internal: Internal::default(),
             ingress: IngressRules {
                 policy: IngressPolicy::default(),
                 inherited: self.filter.inherited,

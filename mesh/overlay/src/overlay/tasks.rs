@@ -14,7 +14,7 @@ use crate::{
     names::{self, Role},
     netlink::Link,
     networks::{desired::Desired, links},
-    tasks::{attach, configure, plug},
+    tasks::{attach, configure, delivery::Outcome, plug},
 };
 
 impl Overlay {
@@ -28,12 +28,20 @@ impl Overlay {
     /// After an error, no veth pair remains that this call created.
     pub fn attach(&mut self, request: &Attachment) -> Result<(), OverlayError> {
         let failures = self.prepare(&request.endpoints)?;
+        let Self { netlink, filter, known, deliveries, .. } = self;
+        let mut kept = deliveries.take(&request.id);
+        let attached = attach::attach(netlink, filter, self.mtu, request, known, &mut kept);
+        deliveries.put(request, kept, attached.is_ok());
         // If the bridge could not be created, that error says more than the missing bridge.
-        let addresses =
-            attach::attach(&mut self.netlink, &mut self.filter, self.mtu, request, &self.known)
-                .map_err(|error| failures.into_iter().next().map_or(error, |f| f.error))?;
+        let attached =
+            attached.map_err(|error| failures.into_iter().next().map_or(error, |f| f.error))?;
+
+        match attached.delivery {
+            Outcome::Refused(reason) => deliveries.refused.insert(request.id.clone(), reason),
+            Outcome::Engine | Outcome::Overlay => deliveries.refused.remove(&request.id),
+        };
         self.attached.insert(request.id.clone(), request.endpoints.len());
-        self.addresses.insert(request.id.clone(), addresses);
+        self.addresses.insert(request.id.clone(), attached.addresses);
         Ok(())
     }
 
@@ -58,6 +66,7 @@ impl Overlay {
     /// Returns the first link that could not be removed. The others are removed.
     pub fn detach(&mut self, id: &TaskId) -> Result<(), OverlayError> {
         self.filter.in_tasks.remove(id);
+        self.deliveries.forget(id);
         attach::detach(&mut self.netlink, id)?;
         self.attached.remove(id);
         self.addresses.remove(id);
@@ -96,6 +105,7 @@ impl Overlay {
             return Vec::new();
         };
         let ranges = ingress.used_ranges();
+        self.deliveries.set_ranges(&ranges);
         if self.task_routes == ranges {
             return Vec::new();
         }
@@ -104,7 +114,8 @@ impl Overlay {
             Err(error) => return vec![Subject::Part(TASKS).failed(error)],
         };
         let tasks = links.iter().filter_map(Alias::of);
-        let tasks = tasks.filter(|alias| alias.network == ingress.name);
+        let tasks =
+            tasks.filter(|alias| alias.network == ingress.name && alias.hidden_end().is_none());
         let errors = tasks.filter_map(|alias| configure::update_routes(&alias, ingress).err());
         let failures: Vec<_> = errors.map(|error| Subject::Part(TASKS).failed(error)).collect();
         if failures.is_empty() {

@@ -20,7 +20,7 @@
 //!
 //! **Processes** on the node can talk to tasks. For TCP, the filter only rejects connections that a task opens. For
 //! UDP, the set `asked` contains the addresses and ports of each flow that the node began, for a minute after the
-//! last packet. Flows to tasks whose service has a longer idle timeout are also in the set `lasting`. If that is full,
+//! last packet. Flows that have a longer idle timeout are also in the set `lasting`. If that is full,
 //! other flows do not suffer. The relay needs neither set, because its sockets are transparent.
 //!
 //! **Containers** of other software mostly send with the node's own address (masquerading). A receiver would mistake
@@ -65,7 +65,9 @@ use portolan_netfilter::list;
 use super::{
     CLEAR_TEXT, FLOW_SECONDS, FORGED_SOURCE, MISDIRECTED, NON_MEMBER, TABLE,
     exclusive::Exclusive,
+    flow_seconds,
     ingress::IngressRules,
+    internal::Internal,
     mask::AddressMask,
     tunnel::{TunnelRules, egress_script},
 };
@@ -110,9 +112,10 @@ pub(crate) struct Rules {
     pub(crate) networks: BTreeMap<u32, Vec<Ipv4Network>>,
     /// The node's addresses within these ranges that are not the overlay's.
     pub(crate) elsewhere: BTreeSet<Ipv4Addr>,
-    /// The tasks whose UDP flows outlast the set `asked`, by the seconds for which they are remembered.
-    pub(crate) lasting: BTreeMap<u32, BTreeSet<Ipv4Addr>>,
+    /// The tasks whose UDP flows outlast the set `asked`, by their timeout.
+    pub(crate) lasting: BTreeMap<portolan_model::UdpTimeout, BTreeSet<Ipv4Addr>>,
     pub(crate) exclusive: Exclusive,
+    pub(crate) internal: Internal,
     pub(crate) ingress: IngressRules,
 }
 
@@ -146,12 +149,19 @@ impl Rules {
         let from = "ip saddr . udp sport . ip daddr . udp dport";
         let to = "ip daddr . udp dport . ip saddr . udp sport";
         let (mut from_lasting, mut to_lasting) = (String::new(), String::new());
-        for (seconds, tasks) in &self.lasting {
+        for (timeout, tasks) in &self.lasting {
             let Some(tasks) = list(tasks) else { continue };
+            let seconds = flow_seconds(timeout.conversation_ms());
+            // A single query needs no room there.
+            let is_brief_covered = flow_seconds(timeout.brief_ms()) <= FLOW_SECONDS;
+            let repeated = if is_brief_covered { format!("{to} @asked") } else { String::new() };
             let update = |flow| format!("update @lasting {{ {flow} timeout {seconds}s }}");
             let _ =
                 writeln!(from_lasting, "ip saddr {tasks} {from} @lasting {} accept", update(from));
-            let _ = writeln!(to_lasting, "ip daddr {tasks} {}", update(to));
+            let _ = writeln!(to_lasting, "ip daddr {tasks} {repeated} {}", update(to));
+            if is_brief_covered {
+                let _ = writeln!(to_lasting, "ip daddr {tasks} {to} @lasting {}", update(to));
+            }
         }
         let refused = format!("counter name {MISDIRECTED} reject with icmpx type host-unreachable");
         let node_address = self
@@ -168,7 +178,8 @@ impl Rules {
         let mask = AddressMask::of(self.addresses()).filter(|_| complete);
         let to_overlay = mask.map(AddressMask::destination).unwrap_or_default();
         let from_overlay = mask.map(AddressMask::source).unwrap_or_default();
-        let exclusive = if complete && self.exclusive.is_empty() { "" } else { "jump exclusive" };
+        let is_unused = self.exclusive.is_empty() && self.internal.is_empty();
+        let exclusive = if complete && is_unused { "" } else { "jump exclusive" };
         let from_ingress = self.ingress.entry(complete);
         let mut script = format!("add table {TABLE}\n");
         if complete {
@@ -427,6 +438,7 @@ add rule {TABLE} bridged iifgroup {LINK_GROUP} ip daddr @vips goto to_relay
         }
         if complete {
             script += &self.exclusive.script();
+            script += &self.internal.script();
         }
         script + &egress_script(self.tunnel.as_ref(), port, complete) + &self.networks()
     }
@@ -543,6 +555,7 @@ mod tests {
             elsewhere: BTreeSet::new(),
             lasting: BTreeMap::new(),
             exclusive: Exclusive::default(),
+            internal: Internal::default(),
             ingress: IngressRules::default(),
         }
     }

@@ -14,16 +14,19 @@ use std::{
 };
 
 use ipnetwork::Ipv4Network;
-use portolan_model::{INGRESS_NETWORK, MacAddress, NetworkName, Protocol, TaskId};
+use portolan_model::{INGRESS_NETWORK, MacAddress, NetworkName, Protocol, TaskId, UdpTimeout};
 
-use super::configure;
+use super::{
+    configure,
+    delivery::{self, Delivery, DeliveryRequest, IngressEnd, Outcome},
+};
 use crate::{
     OverlayError,
     alias::{Alias, Answers, End},
     error::Doing,
     names,
     netlink::{Kind, Link, Neighbour, Netlink, NewLink, Peer, ignore_gone},
-    netns::{Netns, NetnsRef},
+    netns::{Netns, NetnsRef, if_present},
     networks::{desired::DesiredNetwork, links},
     packet_filter::PacketFilter,
 };
@@ -58,8 +61,10 @@ pub struct AttachEndpoint {
     pub mac: MacAddress,
     /// The UDP ports at which the task serves clients outside, if the network is `ingress`.
     pub udp: BTreeSet<PortRange>,
-    /// The time after which the planes forget an idle flow to these ports, in milliseconds.
-    pub udp_idle_ms: u32,
+    /// The time after which the planes forget an idle flow to these ports.
+    pub udp_timeout: UdpTimeout,
+    /// How clients outside should arrive, if the network is `ingress`.
+    pub delivery: DeliveryRequest,
     /// The ports on which the task serves IPv6 clients outside. If there are any, and the network is `ingress`, the
     /// task also gets its IPv6 address ([`portolan_model::ipv6_of`]).
     pub ipv6: BTreeSet<PortRange>,
@@ -90,7 +95,20 @@ impl AttachEndpoint {
     }
 }
 
-/// Creates the missing parts of an attachment, and returns all addresses in the task's namespace. After an error it
+impl Attachment {
+    fn on_ingress(&self) -> Option<&AttachEndpoint> {
+        self.endpoints.iter().find(|endpoint| endpoint.network.as_str() == INGRESS_NETWORK)
+    }
+}
+
+/// The result of an attachment.
+pub(crate) struct Attached {
+    /// All addresses that the links in the task's namespace list.
+    pub(crate) addresses: BTreeSet<Ipv4Addr>,
+    pub(crate) delivery: Outcome,
+}
+
+/// Creates the missing parts of an attachment. `kept` is the task's delivery, which this call may replace. After an error it
 /// removes the veth pairs that this call created.
 pub(crate) fn attach(
     netlink: &mut Netlink,
@@ -98,28 +116,69 @@ pub(crate) fn attach(
     mtu: u32,
     request: &Attachment,
     known: &BTreeMap<u32, DesiredNetwork>,
-) -> Result<BTreeSet<Ipv4Addr>, OverlayError> {
+    kept: &mut Option<Delivery>,
+) -> Result<Attached, OverlayError> {
     let netns = open(request)?;
-    // The task may lose the link that this table names.
+    // The task may lose the link that these tables name.
     filter.in_tasks.remove(&request.id);
-    let mut made = Vec::new();
-    let done = attach_all(netlink, filter, mtu, request, known, &netns, &mut made);
-    if done.is_err() {
-        for name in made {
+    let ingress = request.on_ingress();
+    kept.take_if(|delivery| ingress.is_none_or(|it| !delivery.is_at(&netns, it.address)));
+
+    let mut task = Task {
+        id: &request.id,
+        netns: &netns,
+        known,
+        inside: netns.netlink().map_err(OverlayError::Open)?,
+        kept,
+        delivery: Outcome::Overlay,
+        made: Vec::new(),
+    };
+    let addresses = match attach_all(netlink, filter, mtu, request, &mut task) {
+        Ok(addresses) => addresses,
+        Err(error) => {
             // Return the first error. The next call repairs or removes the remains.
-            if let Err(error) = remove(netlink, &name) {
-                tracing::debug!(%error, link = name, "cannot remove the link of a failed attachment");
+            if let Err(error) = undo(netlink, &mut task, ingress) {
+                tracing::debug!(%error, task = %request.id, "cannot undo a failed attachment");
             }
+            return Err(error);
         }
-        return done;
-    }
+    };
     let joined: Vec<String> = request
         .endpoints
         .iter()
         .map(|endpoint| names::host_end(&request.id, &endpoint.network))
         .collect();
     detach_except(netlink, &request.id, &joined)?;
-    done
+    Ok(Attached { addresses, delivery: task.delivery })
+}
+
+/// Returns true if the request's namespace exists, and has all links of the task.
+pub(crate) fn has_all_links(request: &Attachment) -> Result<bool, OverlayError> {
+    let inside = Netns::open_unchecked(&request.netns).and_then(|netns| netns.netlink());
+    let Some(mut inside) = if_present(inside).map_err(OverlayError::Open)? else {
+        return Ok(false);
+    };
+    let links = inside.links().doing("list", || "links".into())?;
+    Ok(request.endpoints.iter().all(|endpoint| configure::find(&links, endpoint.mac).is_some()))
+}
+
+/// Removes the veth pairs of a failed attachment, and the delivery that belongs to them.
+fn undo(
+    netlink: &mut Netlink,
+    task: &mut Task<'_>,
+    ingress: Option<&AttachEndpoint>,
+) -> Result<(), OverlayError> {
+    let mut first = Ok(());
+    let is_new = |it: &&AttachEndpoint| task.made.contains(&names::host_end(task.id, &it.network));
+    if let Some(ingress) = ingress.filter(is_new)
+        && task.kept.take().is_some()
+    {
+        first = delivery::remove(task.netns, &mut task.inside, ingress.address);
+    }
+    for name in &task.made {
+        first = first.and(remove(netlink, name));
+    }
+    first
 }
 
 fn attach_all(
@@ -127,30 +186,35 @@ fn attach_all(
     filter: &mut PacketFilter,
     mtu: u32,
     request: &Attachment,
-    known: &BTreeMap<u32, DesiredNetwork>,
-    netns: &Netns,
-    made: &mut Vec<String>,
+    task: &mut Task<'_>,
 ) -> Result<BTreeSet<Ipv4Addr>, OverlayError> {
-    let mut task = Task {
-        id: &request.id,
-        netns,
-        known,
-        inside: netns.netlink().map_err(OverlayError::Open)?,
-    };
     for endpoint in &request.endpoints {
-        join(netlink, filter, mtu, &mut task, endpoint, made)?;
+        join(netlink, filter, mtu, task, endpoint)?;
     }
     let links = netlink.links().doing("list", || "links".into())?;
     let turned = links.iter().filter_map(Alias::of).any(|alias| {
         let end = alias.end.filter(|_| alias.task == request.id);
         end.is_some_and(|end| end.answers == Answers::Turned)
     });
+    let is_hidden = task.delivery == Outcome::Engine;
+    let way = |is_turned| match (is_hidden, is_turned) {
+        (true, _) => Answers::Engine,
+        (false, true) => Answers::Turned,
+        (false, false) => Answers::Straight,
+    };
     let of_node = configure::addresses(netlink)?;
-    let table =
-        configure::route_answers(netns, &mut task.inside, &request.endpoints, turned, &of_node)?;
-    let answers = if table.is_some() { Answers::Turned } else { Answers::Straight };
+    let table = configure::route_answers(
+        task.netns,
+        &mut task.inside,
+        &request.endpoints,
+        way(turned),
+        &of_node,
+    )?;
+    let answers = way(table.is_some());
     filter.in_tasks.extend(table.map(|table| (request.id.clone(), table)));
     for endpoint in &request.endpoints {
+        let is_listed = is_hidden && endpoint.network.as_str() != INGRESS_NETWORK;
+        let answers = if is_listed { Answers::Straight } else { answers };
         let alias = Alias {
             task: request.id.clone(),
             network: endpoint.network.clone(),
@@ -209,6 +273,28 @@ struct Task<'a> {
     /// The networks by VNI.
     known: &'a BTreeMap<u32, DesiredNetwork>,
     inside: Netlink,
+    kept: &'a mut Option<Delivery>,
+    delivery: Outcome,
+    /// The node's ends of the pairs that this attachment has created.
+    made: Vec<String>,
+}
+
+impl Task<'_> {
+    /// Configures the task's end of a pair. Returns true if it hides its address.
+    fn configure(&mut self, mtu: u32, endpoint: &AttachEndpoint) -> Result<bool, OverlayError> {
+        let known = self.known.get(&endpoint.vni);
+        let link = configure::bring_up(self.netns, &mut self.inside, mtu, endpoint)?;
+        if endpoint.network.as_str() == INGRESS_NETWORK {
+            let ranges =
+                known.map_or_else(|| [endpoint.subnet].into(), DesiredNetwork::used_ranges);
+            let end = IngressEnd { netns: self.netns, link: &link, endpoint, mtu, ranges: &ranges };
+            self.delivery = delivery::ensure(&mut self.inside, &end, self.kept)?;
+            if self.delivery == Outcome::Engine {
+                return Ok(true);
+            }
+        }
+        configure::list_address(&mut self.inside, &link, endpoint, known).map(|()| false)
+    }
 }
 
 fn join(
@@ -217,7 +303,6 @@ fn join(
     mtu: u32,
     task: &mut Task<'_>,
     endpoint: &AttachEndpoint,
-    made: &mut Vec<String>,
 ) -> Result<(), OverlayError> {
     let name = names::host_end(task.id, &endpoint.network);
     let name = name.as_str();
@@ -239,7 +324,7 @@ fn join(
     let host_end = match old {
         Some(old) if stale.is_none() => old.clone(),
         _ => {
-            made.push(name.to_owned());
+            task.made.push(name.to_owned());
             netlink
                 .add_link(&NewLink {
                     name,
@@ -260,19 +345,23 @@ fn join(
         }
     };
     configure_host_end(netlink, filter, mtu, &host_end, bridge, task.id, endpoint)?;
-    let known = task.known.get(&endpoint.vni);
-    configure::configure(task.netns, &mut task.inside, mtu, endpoint, known)?;
+    let is_hidden = task.configure(mtu, endpoint)?;
     // The bridge has a carrier as soon as its first port has one.
     for link in [host_end.index, bridge] {
         netlink.settle(link).doing("settle", || format!("link {name}"))?;
     }
+    let neighbour = Neighbour { link: bridge, ip: endpoint.address.into(), mac: endpoint.mac };
+    if is_hidden {
+        let set = netlink.set_neighbour(&neighbour);
+        return set.doing("set", || format!("neighbour {}", endpoint.address));
+    }
     // A task of the plugin may have a permanent neighbour entry.
+    let known = task.known.get(&endpoint.vni);
     if known.is_some_and(|network| network.apart.contains_key(&endpoint.address)) {
         return Ok(());
     }
     // Packets for the address's last owner may have begun an ARP search. The task's first clients would wait for its next
     // attempt, or fail with its last one.
-    let neighbour = Neighbour { link: bridge, ip: endpoint.address.into(), mac: endpoint.mac };
     ignore_gone(netlink.resolve_neighbour(&neighbour))
         .doing("set", || format!("neighbour {}", endpoint.address))
 }
@@ -368,7 +457,12 @@ pub(crate) fn owner(link: &Link) -> Option<TaskId> {
 /// removed too.
 pub(crate) fn remove_end(netlink: &mut Netlink, link: &Link) -> Result<(), OverlayError> {
     // Clean up the namespace first: the link proves that the path still leads to the same namespace.
-    let left = Alias::of(link).map_or(Ok(()), |alias| configure::clean_up(&alias));
+    let alias = Alias::of(link);
+    let mut left = alias.as_ref().map_or(Ok(()), configure::clean_up);
+    if let Some((end, bridge)) = alias.as_ref().and_then(Alias::hidden_end).zip(link.master) {
+        let removed = ignore_gone(netlink.remove_neighbour(bridge, end.address.into()));
+        left = left.and(removed.doing("remove", || format!("neighbour {}", end.address)));
+    }
     ignore_gone(netlink.remove_link(link.index))
         .doing("remove", || format!("link {}", link.name))
         .and(left)

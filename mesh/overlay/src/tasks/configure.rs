@@ -1,4 +1,5 @@
-//! Configures a task's network namespace: addresses, routes, and the path of answers.
+//! Configures a task's network namespace: addresses, routes, and the path of answers. For a task that gets its clients at
+//! the engine's address, [`super::delivery`] replaces the IPv4 part of this on the ingress network.
 //!
 //! On the ingress network, requests arrive with the addresses of clients outside. The answers must leave through the
 //! overlay, whatever other links the task has:
@@ -41,6 +42,7 @@ use portolan_netfilter::Table;
 pub(crate) use routes::update_routes;
 use rustix::io::Errno;
 
+use super::delivery;
 use crate::{
     AttachEndpoint, OverlayError,
     alias::{Alias, Answers},
@@ -54,14 +56,13 @@ use crate::{
     networks::desired::DesiredNetwork,
 };
 
-/// Configures the task's end of a pair with its address and routes. `known` is the endpoint's network.
-pub(crate) fn configure(
+/// Brings up the task's end of a pair, and returns it.
+pub(crate) fn bring_up(
     netns: &Netns,
     inside: &mut Netlink,
     mtu: u32,
     endpoint: &AttachEndpoint,
-    known: Option<&DesiredNetwork>,
-) -> Result<(), OverlayError> {
+) -> Result<Link, OverlayError> {
     const LOOPBACK: &str = "lo";
     let links = inside.links().doing("list", || "links".into())?;
     let peer = find(&links, endpoint.mac)
@@ -79,6 +80,16 @@ pub(crate) fn configure(
             .doing("bring up", || format!("link {} of the task", link.name))?;
     }
     inside.settle(peer.index).doing("settle", || format!("link {} of the task", peer.name))?;
+    Ok(peer.clone())
+}
+
+/// Gives the task's end its address and routes. `known` is the endpoint's network.
+pub(crate) fn list_address(
+    inside: &mut Netlink,
+    peer: &Link,
+    endpoint: &AttachEndpoint,
+    known: Option<&DesiredNetwork>,
+) -> Result<(), OverlayError> {
     let address =
         Address { link: peer.index, ip: endpoint.address.into(), prefix: endpoint.subnet.prefix() };
     let addresses = inside.addresses().doing("list", || "addresses".into())?;
@@ -106,13 +117,13 @@ pub(crate) fn addresses_of(alias: &Alias) -> Option<BTreeSet<Ipv4Addr>> {
     addresses(&mut inside).ok()
 }
 
-/// Makes answers from the ingress network leave through the overlay, if the task is on it. `turned` is true if the
-/// packet filter exists already. `of_node` has the node's addresses. Returns that filter, if the task has one.
+/// Makes answers from the ingress network leave through the overlay, if the task is on it. `way` is [`Answers::Turned`] if the
+/// packet filter exists already, and [`Answers::Engine`] if only IPv6 is left to do. `of_node` has the node's addresses. Returns that filter, if the task has one.
 pub(crate) fn route_answers(
     netns: &Netns,
     inside: &mut Netlink,
     endpoints: &[AttachEndpoint],
-    turned: bool,
+    way: Answers,
     of_node: &BTreeSet<Ipv4Addr>,
 ) -> Result<Option<Table>, OverlayError> {
     let Some(ingress) =
@@ -124,14 +135,16 @@ pub(crate) fn route_answers(
     let link = find(&links, ingress.mac)
         .ok_or_else(|| OverlayError::LinkGone("of the task on ingress".into()))?;
     let table = names::task_table(ingress.address);
-    set_routes(inside, Family::V4, &ways_out(link.index, table, ingress))?;
-    let mut addresses = vec![ingress.address.into()];
-    let mut rules = vec![Rule {
-        priority: TASK_RULE_PRIORITY,
-        selector: Selector::Source(ingress.address.into()),
-        table,
-    }];
-    rules.extend(own_node::allow(netns, inside, (link, ingress.address, table), of_node)?);
+    let has_ipv4 = way != Answers::Engine;
+    let mut addresses = Vec::new();
+    let mut rules = Vec::new();
+    if has_ipv4 {
+        set_routes(inside, Family::V4, &ways_out(link.index, table, ingress))?;
+        addresses.push(ingress.address.into());
+        let selector = Selector::Source(ingress.address.into());
+        rules.push(Rule { priority: TASK_RULE_PRIORITY, selector, table });
+        rules.extend(own_node::allow(netns, inside, (link, ingress.address, table), of_node)?);
+    }
     if ingress.has_ipv6() {
         ipv6::route_answers(inside, link, table, ingress)?;
         addresses.push(ipv6::address(ingress));
@@ -142,19 +155,21 @@ pub(crate) fn route_answers(
         links.iter().any(|link| link.up && link.framing != Framing::Loopback && !ours(link));
     let mut filter = None;
     // The filter's two hooks slow down all packets of the task, and only UDP needs them.
-    if (others && !ingress.udp.is_empty()) || turned {
-        match answers::program(netns, &link.name, ingress.address, &addresses, ingress.udp_idle_ms)
+    if addresses.is_empty() {
+        answers::clean_up(netns, ingress.address).map_err(OverlayError::Filter)?;
+    } else if (others && !ingress.udp.is_empty()) || way == Answers::Turned {
+        match answers::program(netns, &link.name, ingress.address, &addresses, ingress.udp_timeout)
         {
             Ok(table) => filter = Some(table),
             Err(reason) => {
                 tracing::debug!(%reason, address = %ingress.address, "the task's packet filter refuses to change addresses; using routing rules");
-                rules.extend(by_port(table, ingress));
+                rules.extend(by_port(table, ingress).filter(|_| has_ipv4));
             }
         }
     } else if !ingress.udp.is_empty() {
         rules.extend(by_port(table, ingress));
     }
-    set_rules(inside, link.index, &rules)?;
+    set_rules(inside, link.index, ingress.address, &rules)?;
     Ok(filter)
 }
 
@@ -179,14 +194,21 @@ pub(crate) fn clean_up(alias: &Alias) -> Result<(), OverlayError> {
     let Some((netns, mut inside, link)) = enter(alias) else {
         return Ok(());
     };
-    if alias.network.as_str() != INGRESS_NETWORK {
+    let Some(end) = alias.end.as_ref().filter(|_| alias.network.as_str() == INGRESS_NETWORK) else {
         return Ok(());
+    };
+    // The link goes in any case, so nothing can be tried again later.
+    let mut first = set_rules(&mut inside, link.index, end.address, &[]);
+    if end.answers != Answers::Straight {
+        first = first.and(answers::clean_up(&netns, end.address).map_err(OverlayError::Filter));
     }
-    set_rules(&mut inside, link.index, &[])?;
-    if let Some(end) = alias.end.as_ref().filter(|end| end.answers == Answers::Turned) {
-        answers::clean_up(&netns, end.address).map_err(OverlayError::Filter)?;
+    // An agent of 0.6 rewrites the alias, so look for the local route too.
+    let is_hidden =
+        delivery::hidden_addresses(&mut inside).is_ok_and(|all| all.contains(&end.address));
+    if is_hidden || end.answers == Answers::Engine {
+        first = first.and(delivery::remove(&netns, &mut inside, end.address));
     }
-    Ok(())
+    first
 }
 
 /// Sets the MTU of an attachment's end in the task. Returns false if the end was not found.
@@ -242,9 +264,14 @@ fn ways_out(link: u32, table: u32, ingress: &AttachEndpoint) -> [Route; 2] {
     [route(table, 0), route(MAIN_TABLE, LAST_METRIC)]
 }
 
-/// Replaces the rules of the task with this link. Also removes rules for addresses that no longer exist. Rules for
+/// Replaces the rules of the task with this link and address. Also removes rules for addresses that no longer exist. Rules for
 /// addresses of other links belong to other tasks in the same namespace.
-fn set_rules(inside: &mut Netlink, link: u32, wanted: &[Rule]) -> Result<(), OverlayError> {
+fn set_rules(
+    inside: &mut Netlink,
+    link: u32,
+    own: Ipv4Addr,
+    wanted: &[Rule],
+) -> Result<(), OverlayError> {
     let mut there = Vec::new();
     for family in [Family::V4, Family::V6] {
         match inside.rules(family) {
@@ -253,7 +280,9 @@ fn set_rules(inside: &mut Netlink, link: u32, wanted: &[Rule]) -> Result<(), Ove
             rules => there.extend(rules.doing("list", || "rules".into())?),
         }
     }
+    there.retain(|rule| !names::is_delivery_table(rule.table));
     let addresses = inside.addresses().doing("list", || "addresses".into())?;
+    let hidden = delivery::hidden_addresses(inside)?.into_iter().filter(|ip| *ip != own);
     let others: BTreeSet<u32> = addresses
         .iter()
         .filter(|address| address.link != link)
@@ -261,6 +290,7 @@ fn set_rules(inside: &mut Netlink, link: u32, wanted: &[Rule]) -> Result<(), Ove
             IpAddr::V4(ip) => Some(names::task_table(ip)),
             IpAddr::V6(_) => None,
         })
+        .chain(hidden.map(names::task_table))
         .collect();
     // Tasks share the only rule that names the main table.
     let is_shared = there.iter().any(|rule| others.contains(&rule.table));

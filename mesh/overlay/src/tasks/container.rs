@@ -3,16 +3,21 @@
 use std::{fs, io, net::SocketAddr};
 
 use ipnetwork::IpNetwork;
-use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
+use netlink_sys::{
+    Socket,
+    protocols::{NETLINK_NETFILTER, NETLINK_SOCK_DIAG},
+};
 use portolan_model::{Protocol, Side};
-use rustix::fs::fstat;
 
 use super::{
     policy::{self, FAMILIES, PolicyTable, Refused, TABLE},
     udp_redirects::{self, RedirectTable, UdpRedirects},
 };
 use crate::{
-    netlink::sock_diag::{self, ConnectedUdp, TcpSocket},
+    netlink::{
+        conntrack,
+        sock_diag::{self, ConnectedUdp, TcpSocket},
+    },
     netns::{Netns, NetnsRef},
 };
 
@@ -44,7 +49,7 @@ impl ContainerNetns {
     /// # Errors
     /// The kernel refuses.
     pub fn number(&self) -> io::Result<u64> {
-        Ok(fstat(&self.0)?.st_ino)
+        self.0.number()
     }
 
     /// Runs a closure in the namespace.
@@ -77,6 +82,22 @@ impl ContainerNetns {
     /// The kernel refuses.
     pub fn connections(&self) -> io::Result<Vec<TcpSocket>> {
         sock_diag::connections(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?)
+    }
+
+    /// Does the same as [`Self::connections`], but a connection that connection tracking has translated has the address that
+    /// its client dialled. A kernel that cannot list those leaves the addresses as they are.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn connections_as_dialled(&self) -> io::Result<Vec<TcpSocket>> {
+        let mut connections = self.connections()?;
+        let socket = self.run(|| Socket::new(NETLINK_NETFILTER))?;
+        let dialled = conntrack::dialled_addresses(&socket).unwrap_or_default();
+        for connection in connections.iter_mut().filter(|connection| connection.is_incoming) {
+            let original = dialled.get(&(connection.peer, connection.port));
+            connection.local = original.copied().unwrap_or(connection.local);
+        }
+        Ok(connections)
     }
 
     /// Aborts the TCP connections with these cookies. Returns their number.

@@ -189,9 +189,12 @@ fn chains(policy: &CompiledPolicy, note: &[u8]) -> String {
             "meta l4proto != tcp ct direction reply accept".to_owned(),
         ];
         let ingress = policy.ingress.iter().filter(|_| side == Side::From);
-        rules.extend(
-            ingress.map(|(to, at)| format!("{} {} accept", within("daddr", to), ports(*at))),
-        );
+        for (to, at) in ingress {
+            let arrival = format!("{} {} accept", within("daddr", to), ports(*at));
+            // At the engine's address, only the original destination tells a client from a neighbour.
+            let translated = to.is_ipv4().then(|| format!("ct original {arrival}"));
+            rules.extend([arrival].into_iter().chain(translated));
+        }
         rules.extend(judge(policy, grants, end, &format!("goto {refused}")));
         for hook in hooks {
             for rule in &rules {

@@ -285,7 +285,8 @@ impl Cluster {
             address: ip(address),
             mac: MacAddress::of_address(ip(address)),
             udp: BTreeSet::new(),
-            udp_idle_ms: 0,
+            udp_timeout: portolan_model::UdpTimeout::Default,
+            delivery: portolan_overlay::DeliveryRequest::default(),
             ipv6: BTreeSet::new(),
         }
     }

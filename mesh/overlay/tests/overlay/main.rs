@@ -11,6 +11,7 @@
 mod attach;
 mod clear_text;
 mod cluster;
+mod delivery;
 mod ipv6;
 mod isolation;
 mod lifecycle;

@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_model::{Balancing, Protocol};
+use portolan_model::{Balancing, Protocol, UdpTimeout};
 
 use super::{holds, plan, upsert};
 use crate::{
@@ -89,7 +89,7 @@ pub trait Traffic {
 
 /// Runs all clauses, and panics with the name of the broken one. The plane serves nothing before and after.
 pub fn check(traffic: &mut impl Traffic) {
-    let clauses: [(&str, Clause<_>); 15] = [
+    let clauses: [(&str, Clause<_>); 16] = [
         ("round robin is exact, and follows the weights", turns),
         ("balancing follows the policy", balancing),
         ("draining keeps open connections, removal ends them", ends),
@@ -99,6 +99,7 @@ pub fn check(traffic: &mut impl Traffic) {
         ("idle connections are reset", idle_connections),
         ("datagrams of a client stay together", datagrams),
         ("idle flows end", idle_datagrams),
+        ("a brief flow ends before a conversation", brief_flows),
         ("bytes and flows are counted", counting),
         ("a ban ends all flows of a client", clients::bans),
         ("a client has a limited number of flows", clients::connection_limit),
@@ -309,6 +310,31 @@ fn idle_datagrams<T: Traffic>(bench: &mut Bench<'_, T>) {
     bench.until("the flow is over", |bench| bench.traffic.flows().is_empty());
     let next = bench.traffic.ask(&socket);
     bench.holds(next.is_some() && next != first, "another task gets the next flow");
+}
+
+fn brief_flows<T: Traffic>(bench: &mut Bench<'_, T>) {
+    let brief = Duration::from_millis(IDLE.into());
+    bench.serve(Protocol::Udp, |spec| {
+        spec.policy.udp_idle_ms = IDLE * UdpTimeout::CONVERSATION_FACTOR;
+        spec.policy.shortens_brief_flows = true;
+    });
+    let conversation = bench.traffic.socket(0);
+    let task = bench.traffic.ask(&conversation);
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_millis(UdpTimeout::BRIEF_MS.into()) + brief / 2 {
+        bench.pause(brief / 4);
+        let same = bench.traffic.ask(&conversation) == task;
+        bench.holds(same, "datagrams keep a brief flow alive");
+    }
+
+    // This flow is the younger one, so it ends first only if its timeout is shorter.
+    let query = bench.traffic.socket(0);
+    let answered = bench.traffic.ask(&query).is_some();
+    bench.holds(answered, "a query is answered");
+    bench.until("one flow is over", |bench| bench.traffic.flows().len() < 2);
+    let same = bench.traffic.ask(&conversation) == task;
+    let is_left = bench.traffic.flows().len() == 1;
+    bench.holds(same && is_left, "a conversation outlasts a query");
 }
 
 fn counting<T: Traffic>(bench: &mut Bench<'_, T>) {

@@ -1,7 +1,7 @@
 //! Reads `x-portolan` of a service: options that the Compose format does not have.
 
 use portolan_model::{
-    Balancing, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
+    Balancing, Delivery, HealthCheck, HealthProbe, PlaneChoice, ProxyProtocol, Service, Side,
 };
 
 use super::{canary, floating, restrictions, rules};
@@ -23,6 +23,7 @@ pub(crate) const KEYS: &[&str] = &[
     "client_address",
     "client_connections",
     "client_rate",
+    "delivery",
     "drain",
     "from",
     "health",
@@ -82,7 +83,15 @@ pub(crate) fn read_option(
         }
         "drain" => set(&mut service.drain_ms, at.parse(parse_duration)),
         "idle_timeout" => service.tcp_idle_ms = at.parse(parse_duration).filter(|ms| *ms > 0),
-        "udp_idle_timeout" => set(&mut service.udp_idle_ms, positive(at)),
+        "udp_idle_timeout" => {
+            if let Some(ms) = positive(at) {
+                service.set_udp_timeout(ms);
+            }
+        }
+        "delivery" => {
+            service.delivery =
+                at.choice(&[("engine", Delivery::Engine), ("overlay", Delivery::Overlay)]);
+        }
         "node_timeout" => service.node_timeout_ms = node_timeout(at),
         "hold" => service.hold_ms = at.parse(crate::duration::parse_hold),
         // They belong together, so `canary::read` reads them.

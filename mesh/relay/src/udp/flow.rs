@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_model::{Protocol, TaskId};
+use portolan_model::{Protocol, TaskId, UdpTimeout};
 use rustix::{
     io::Errno,
     net::{RecvFlags, SendFlags, recv, send},
@@ -50,6 +50,8 @@ pub(super) struct UdpFlow {
     destination: SocketAddr,
     replies: Replies,
     last_ms: AtomicU64,
+    /// The flow is brief while `last_ms` is before this time.
+    brief_until_ms: AtomicU64,
     state: Mutex<State>,
     /// Notified when `upstream` changes.
     upstream_changed: Notify,
@@ -104,6 +106,7 @@ impl UdpFlow {
     ) -> Self {
         Self {
             last_ms: AtomicU64::new(engine.now_ms()),
+            brief_until_ms: AtomicU64::new(engine.now_ms() + u64::from(UdpTimeout::BRIEF_MS)),
             engine,
             served,
             client,
@@ -151,6 +154,8 @@ impl UdpFlow {
         // The earlier relay has sent the flow's first datagram.
         upstream.header_due.fetch_and(upstream.repeats_header, Ordering::Relaxed);
         lock(&self.state).upstream = Some(Arc::new(upstream));
+        // Its age is unknown, and it may be a conversation.
+        self.brief_until_ms.store(0, Ordering::Relaxed);
         Some(())
     }
 
@@ -435,9 +440,15 @@ impl UdpFlow {
     }
 
     fn idle_at(&self) -> tokio::time::Instant {
-        let idle_ms = self.served.route().spec.policy.udp_idle_ms;
-        let last = self.engine.at_ms(self.last_ms.load(Ordering::Relaxed));
-        last + Duration::from_millis(idle_ms.into())
+        let route = self.served.route();
+        let policy = &route.spec.policy;
+        let last_ms = self.last_ms.load(Ordering::Relaxed);
+
+        let mut idle = Duration::from_millis(policy.udp_idle_ms.into());
+        if policy.shortens_brief_flows && last_ms < self.brief_until_ms.load(Ordering::Relaxed) {
+            idle /= UdpTimeout::CONVERSATION_FACTOR;
+        }
+        self.engine.at_ms(last_ms) + idle
     }
 
     fn is_idle(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Portolan's network `ingress` connects no containers that their engine keeps apart.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
@@ -30,6 +30,9 @@ pub(crate) fn the_stacks_of_a_swarm_stay_apart(cluster: &mut Cluster) -> Result<
         !explained.status.success() && explained.stdout.contains("it is a Swarm task"),
         "{explained:?}"
     );
+
+    let explained = cluster.try_cli(2, &["explain", "blog", &shop.to_string()])?;
+    ensure!(explained.stdout.contains("refused\n  that address is on `ingress`"), "{explained:?}");
 
     cluster.docker(0, "service update -d --label-add portolan.from=blog shop")?;
     wait_until(PATIENCE, "the rule lets blog in", || {
@@ -63,6 +66,14 @@ pub(crate) fn internal_networks_and_loopback_ports_stay_closed(
     let site = at("site")?;
     wait_until(PATIENCE, "api reaches site", || Ok(connects(&api.netns, site)?.then_some(())))?;
     ensure!(!connects(&vault.netns, site)?);
+    // Docker's own published ports are closed to such a container too.
+    for (container, is_open) in [(&api, true), (&vault, false)] {
+        let IpAddr::V4(own) = container.ip else { anyhow::bail!("no IPv4 address") };
+        let at_gateway = SocketAddr::new(Ipv4Addr::from(own.to_bits() & !0xff | 1).into(), 8126);
+        wait_until(PATIENCE, format!("{at_gateway} is open: {is_open}"), || {
+            Ok((connects(&container.netns, at_gateway)? == is_open).then_some(()))
+        })?;
+    }
     for name in ["admin", "panel"] {
         ensure!(
             connects(cluster.node(0), at(name)?)? && !connects(&api.netns, at(name)?)?,

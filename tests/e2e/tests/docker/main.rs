@@ -7,6 +7,7 @@
 mod allow_list;
 mod answered;
 mod bans;
+mod delivery;
 mod dns;
 mod gateway_modes;
 mod global_service;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane, Task,
     answers::addresses_seen,
-    links::{imitate_docker, run, vpn},
+    links::{self, imitate_docker, run, vpn},
     stream::{datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
 };
 use portolan_testbed::{Protocol, Signal, wait_until};
@@ -325,5 +325,38 @@ fn an_ipsec_tunnel_opens_the_gate_on_a_node_without_containers() -> Result<()> {
     wait_until(PATIENCE, "the gate has the port", || Ok(has_gate()?.then_some(())))?;
     cluster.ask(n1.at(8080), Protocol::Tcp)?;
     ensure!(cluster.counter(0, "gate_flow")? == 0, "a client without IPsec takes the gate");
+    Ok(())
+}
+
+#[test]
+fn a_limit_that_the_relay_cannot_apply_is_reported_until_it_is_moved() -> Result<()> {
+    let stack = "services: {fast: {ports: ['8080:80']}, slow: {ports: ['8081:80'], x-portolan: {plane: relay}}}";
+    let mut cluster = Cluster::with_stack("limit", Options::nodes(1).plane(Plane::Ebpf), stack)?;
+    let _tasks = [cluster.whoami("fast", 0, "fast")?, cluster.whoami("slow", 0, "slow")?];
+    ["fast", "slow"].iter().try_for_each(|name| cluster.wait_served(name, 1))?;
+    let node = cluster.node(0);
+    links::forward(node)?;
+    let limit_at = |hook: &str| {
+        let rule = "tcp dport 8080-8081 ct state new limit rate over 1000/second drop";
+        let chain =
+            format!("chain limit_clients {{ type filter hook {hook} priority -150; {rule}; }}");
+        links::nft(
+            node,
+            &format!("add table inet own; delete table inet own; table inet own {{ {chain}; }}"),
+        )
+    };
+
+    limit_at("forward")?;
+    cluster.wait_problem(0, "8081/tcp: all clients that may match")?;
+    ensure!(is_closed(&cluster, node.at(8081))?);
+    wait_until(PATIENCE, "the gate serves", || {
+        cluster.takes_gate(node.at(8080), Protocol::Tcp).map(Some)
+    })?;
+
+    limit_at("prerouting")?;
+    cluster.wait_no_problem(0)?;
+    for to in [8080, 8081].into_iter().flat_map(|port| both_versions(&cluster, port)) {
+        wait_until(PATIENCE, format!("{to} answers"), || cluster.ask(to, Protocol::Tcp).map(Some))?;
+    }
     Ok(())
 }

@@ -175,7 +175,7 @@ impl World {
         let mut options = vec![
             format!("--name {name} --replicas 0 --replicas-max-per-node 1 --constraint node.labels.{name}==yes"),
             format!("--mount type=bind,src={},dst=/shared", self.folder.path().display()),
-            "--network app --env NAME={{.Service.Name}}.{{.Node.Hostname}} --stop-grace-period 2s --restart-delay 1s".to_owned(),
+            "--network app --env BINDS_ADDRESSES=1 --env NAME={{.Service.Name}}.{{.Node.Hostname}} --stop-grace-period 2s --restart-delay 1s".to_owned(),
         ];
         for port in declaration::ports(name, service) {
             let fields = port.as_object().into_iter().flatten();

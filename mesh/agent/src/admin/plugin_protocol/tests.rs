@@ -90,7 +90,8 @@ fn the_whole_network_is_behind_the_gateway() {
         address: Ipv4Addr::new(10, 10, 3, 5),
         mac: MacAddress([2, 0, 0, 0, 0, 1]),
         udp: BTreeSet::new(),
-        udp_idle_ms: 0,
+        udp_timeout: portolan_model::UdpTimeout::Default,
+        delivery: portolan_overlay::DeliveryRequest::default(),
         ipv6: BTreeSet::new(),
     };
     let by =

@@ -1,16 +1,42 @@
-//! The remedies for lost packets that name a firewall.
+//! The problems, and the remedies for lost packets, that name a firewall.
 //!
-//! A firewall gets the blame in two cases only: this node's own rules close the port, or the other agent lives and just
+//! For lost packets, a firewall gets the blame in two cases only: this node's own rules close the port, or the other agent lives and just
 //! one port or protocol is lost.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
+use base::service_problem;
+use portolan_api::{Code, Problem};
 use portolan_firewall::Firewall;
-use portolan_model::Protocol;
+use portolan_model::{Protocol, ServiceId};
+use portolan_plane::Frontend;
 
 use super::Report;
+use crate::planes::summary;
 
 impl Report<'_> {
+    /// Returns a problem for each service whose clients are refused because the relay cannot apply a rule to them.
+    pub(super) fn refusal_problems(&self) -> Vec<Problem> {
+        let addresses = &self.status.overlay.addresses;
+        let has_ipv6 = addresses.iter().any(|address| match address.ip() {
+            IpAddr::V4(_) => false,
+            IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
+        });
+
+        let mut refused: BTreeMap<(&ServiceId, String), Vec<&Frontend>> = BTreeMap::new();
+        for (frontend, status) in self.status.planes.iter().flat_map(|planes| &planes.frontends) {
+            if let Some(reason) = status.refused_for_rules(has_ipv6) {
+                refused.entry((&status.spec.service, reason)).or_default().push(frontend);
+            }
+        }
+        let problems = refused.into_iter().filter_map(|((service, reason), frontends)| {
+            let view = self.cx.snapshot.services.get(service)?;
+            let observed = format!("{}: {reason}", summary(&frontends));
+            Some(service_problem(Code::FirewallRuleRefusesClients, view, observed))
+        });
+        problems.collect()
+    }
+
     /// Says how to open a port of this node, or returns `None` if its rules certainly let the sender in.
     pub fn opening(&self, from: IpAddr, protocol: Protocol, port: u16) -> Option<String> {
         let firewall = self.firewall();

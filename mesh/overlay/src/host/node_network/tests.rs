@@ -51,7 +51,8 @@ fn node_network(links: &[Link], addresses: &[Address]) -> NodeNetwork {
         address: "10.208.1.2".parse().unwrap(),
         mac: MacAddress([0; 6]),
         udp: BTreeSet::new(),
-        udp_idle_ms: 0,
+        udp_timeout: portolan_model::UdpTimeout::Default,
+        delivery: crate::DeliveryRequest::default(),
         ipv6: BTreeSet::new(),
     };
     let known = Desired::minimal([&endpoint].into_iter()).networks;

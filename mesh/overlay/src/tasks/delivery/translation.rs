@@ -1,0 +1,154 @@
+//! The table inside a task that translates its clients' flows to the engine's address, and marks the replies for
+//! [`super::routing`].
+//!
+//! Its chains run after the container's own ones. So a container that passes a port on by DNAT keeps doing so, and a VPN
+//! cannot overwrite the mark.
+
+use std::{collections::BTreeSet, fmt::Write as _, net::Ipv4Addr};
+
+use portolan_model::{Protocol, UdpTimeout};
+use portolan_netfilter::list;
+
+use super::engine_link::EngineLink;
+use crate::{AttachEndpoint, PortRange, names, netlink::Family, tasks::udp_flows};
+
+/// The bytes of the IPv4 and TCP headers.
+const HEADERS: u32 = 40;
+/// The longest timeout for connection tracking, in seconds. The kernel counts it in a signed 32-bit number of ticks.
+const MAX_TRACKING_SECONDS: u32 = 20 * 24 * 3600;
+
+/// Returns the name of a task's table. Several tasks can share a namespace.
+pub(super) fn table(address: Ipv4Addr) -> String {
+    let [_, a, b, c] = address.octets();
+    format!("ip portolan_delivery_{a}_{b}_{c}")
+}
+
+/// Returns the script that creates the table, or replaces its rules and keeps its flows.
+pub(super) fn script(endpoint: &AttachEndpoint, engine: &EngineLink, mtu: u32) -> String {
+    let task = endpoint.address;
+    let mut script = Script::new(table(task));
+    let is_reply = format!("ct direction reply ct original ip daddr {task}");
+    // A socket takes its segment size from the container's own route, which does not know the overlay.
+    let clamp = format!("tcp flags & syn == syn tcp option maxseg size set {}", mtu - HEADERS);
+
+    let tracking = script.add_tracking_timeout(endpoint);
+    script.chain("request", "", tracking.into_iter().chain([clamp.clone()]));
+    script.chain("reply", "", [format!("meta mark set {}", names::reply_mark(task)), clamp]);
+    script.chain(
+        "prerouting",
+        "type filter hook prerouting priority -140",
+        [format!("ip daddr {task} goto request"), format!("{is_reply} goto reply")],
+    );
+
+    let translations = [Protocol::Tcp, Protocol::Udp].into_iter().filter_map(|protocol| {
+        let ports = ports(&endpoint.delivery.targets, protocol)?;
+        Some(format!("ip daddr {task} {protocol} dport {ports} dnat to {}", engine.address))
+    });
+    script.chain("translate", "type nat hook prerouting priority -90", translations);
+
+    let routed_by_source = engine
+        .mesh_subnet
+        .map(|subnet| format!("ip saddr {} ip daddr != {subnet} accept", engine.address));
+    script.chain(
+        "output",
+        "type route hook output priority -140",
+        routed_by_source.into_iter().chain([format!("{is_reply} goto reply")]),
+    );
+
+    script.correct_udp_sources(endpoint, engine.address);
+    script.text
+}
+
+struct Script {
+    table: String,
+    text: String,
+}
+
+impl Script {
+    fn new(table: String) -> Self {
+        Self { text: format!("add table {table}\n"), table }
+    }
+
+    /// Creates a chain, or replaces its rules. A chain that is only jumped to has no `hook`.
+    fn chain(&mut self, name: &str, hook: &str, rules: impl IntoIterator<Item = String>) {
+        let Self { table, text } = self;
+        let definition = if hook.is_empty() { String::new() } else { format!(" {{ {hook}; }}") };
+        let _ = writeln!(text, "add chain {table} {name}{definition}\nflush chain {table} {name}");
+        for rule in rules {
+            let _ = writeln!(text, "add rule {table} {name} {rule}");
+        }
+    }
+
+    /// Makes connection tracking keep a UDP flow as long as the planes do. Returns the rule for its first datagram, or `None` if
+    /// the kernel's own timeouts fit.
+    fn add_tracking_timeout(&mut self, endpoint: &AttachEndpoint) -> Option<String> {
+        let UdpTimeout::Fixed(idle_ms) = endpoint.udp_timeout else { return None };
+        if endpoint.udp.is_empty() {
+            return None;
+        }
+        let seconds = idle_ms.div_ceil(1000).min(MAX_TRACKING_SECONDS);
+        let _ = writeln!(
+            self.text,
+            "add ct timeout {} udp_{seconds} {{ protocol udp; l3proto ip; policy = {{ unreplied: {seconds}, replied: {seconds} }}; }}",
+            self.table
+        );
+        Some(format!("meta l4proto udp ct timeout set \"udp_{seconds}\""))
+    }
+
+    /// Gives the replies of a UDP server that is bound to no address the source at which the request arrived. The kernel
+    /// chooses theirs by the route to the client, and connection tracking would take them for another flow.
+    fn correct_udp_sources(&mut self, endpoint: &AttachEndpoint, engine: Ipv4Addr) {
+        let hooks = [
+            ("came", "type filter hook input priority raw"),
+            ("leaves", "type route hook output priority raw"),
+        ];
+        // The two hooks slow down all packets of the task.
+        if endpoint.udp.is_empty() {
+            for (name, hook) in hooks {
+                self.chain(name, hook, []);
+                let _ = writeln!(self.text, "delete chain {} {name}", self.table);
+            }
+            return;
+        }
+        self.text += &udp_flows::script(&self.table, Family::V4, endpoint.udp_timeout);
+
+        let task = endpoint.address;
+        let untranslated = ports(&(&endpoint.udp - &endpoint.delivery.targets), Protocol::Udp);
+        let mut requests =
+            vec![format!("meta l4proto udp ip daddr {engine} ct original ip daddr {task}")];
+        // If the socket is bound to the link, its source is right, but the kernel has taken the client for a neighbour.
+        let reroute = format!(
+            "rt ip nexthop != {} meta mark set {}",
+            endpoint.gateway,
+            names::reply_mark(task)
+        );
+        let mut replies = vec![format!("jump {}", udp_flows::TO_CLIENT), reroute];
+        if let Some(ports) = untranslated {
+            requests.push(format!("ip daddr {task} udp dport {ports}"));
+            replies.push(format!("udp sport {ports} ip saddr set {task} accept"));
+        }
+        replies.push(format!("ip saddr != {engine} ip saddr set {engine}"));
+
+        let [(came, input), (leaves, output)] = hooks;
+        let remember = |request: &String| format!("{request} goto {}", udp_flows::FROM_CLIENT);
+        self.chain(came, input, requests.iter().map(remember));
+        self.chain("correct", "", replies);
+        self.chain(leaves, output, [format!("{} goto correct", udp_flows::is_reply(Family::V4))]);
+    }
+}
+
+/// Returns the set of a protocol's ports, or `None` if there are none.
+fn ports(ranges: &BTreeSet<PortRange>, protocol: Protocol) -> Option<String> {
+    // Older versions of nft refuse a set whose ranges overlap.
+    let mut merged: Vec<(u16, u16)> = Vec::new();
+    for range in ranges.iter().filter(|range| range.protocol == protocol) {
+        match merged.last_mut() {
+            Some((_, last)) if range.first <= *last => *last = range.last.max(*last),
+            _ => merged.push((range.first, range.last)),
+        }
+    }
+    let text = |(first, last): (u16, u16)| {
+        if first == last { first.to_string() } else { format!("{first}-{last}") }
+    };
+    list(merged.into_iter().map(text))
+}

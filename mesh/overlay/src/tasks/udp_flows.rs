@@ -1,0 +1,65 @@
+//! The part of a task's packet filter that remembers the UDP flows of clients, so that it can correct the source of replies.
+//!
+//! A flow is forgotten when the planes forget it. Otherwise a server that keeps retrying would refresh the entry forever, and
+//! its datagrams would never take the container's own route. Programming the filter again keeps the flows, and they get a new
+//! timeout with their next packet.
+
+use std::fmt::Write as _;
+
+use portolan_model::UdpTimeout;
+
+use crate::netlink::Family;
+
+/// The maximum number of remembered flows per address family. That is room for 8,000 queries per second. With more, some
+/// clients get no answer, as with a full connection tracking table.
+const MAX_FLOWS: u32 = 1 << 18;
+
+/// The chain that remembers the flow of a client's datagram.
+pub(super) const FROM_CLIENT: &str = "from_client";
+/// The chain that refreshes the flow of a datagram that meets [`is_reply`].
+pub(super) const TO_CLIENT: &str = "to_client";
+
+/// Returns the condition for a datagram to a remembered client.
+pub(super) fn is_reply(family: Family) -> String {
+    format!("{} @asked", reply_key(family))
+}
+
+/// Returns the commands that create the two chains and their sets in a table.
+pub(super) fn script(table: &str, family: Family, timeout: UdpTimeout) -> String {
+    let address = match family {
+        Family::V4 => "ipv4_addr",
+        Family::V6 => "ipv6_addr",
+    };
+    let mut script = String::new();
+    // The rules carry the timeouts, because that of an existing set cannot change.
+    for set in ["asked", "brief"] {
+        let _ = writeln!(
+            script,
+            "add set {table} {set} {{ type {address} . inet_service . inet_service; size {MAX_FLOWS}; \
+             flags dynamic,timeout; timeout 1m; }}"
+        );
+    }
+
+    let request_key = format!("{} saddr . udp sport . udp dport", family.word());
+    for (chain, key) in [(FROM_CLIENT, request_key), (TO_CLIENT, reply_key(family))] {
+        let entry = |ms: u32| format!("{{ {key} timeout {}s{}ms }}", ms / 1000, ms % 1000);
+        let mut rules = Vec::new();
+        if timeout == UdpTimeout::Default {
+            if chain == FROM_CLIENT {
+                rules.push(format!("{key} != @asked add @brief {}", entry(UdpTimeout::BRIEF_MS)));
+            }
+            rules.push(format!("{key} @brief update @asked {} return", entry(timeout.brief_ms())));
+        }
+        rules.push(format!("update @asked {}", entry(timeout.conversation_ms())));
+
+        let _ = writeln!(script, "add chain {table} {chain}\nflush chain {table} {chain}");
+        for rule in rules {
+            let _ = writeln!(script, "add rule {table} {chain} {rule}");
+        }
+    }
+    script
+}
+
+fn reply_key(family: Family) -> String {
+    format!("{} daddr . udp dport . udp sport", family.word())
+}
