@@ -333,7 +333,8 @@ fn a_limit_that_the_relay_cannot_apply_is_reported_until_it_is_moved() -> Result
     let stack = "services: {fast: {ports: ['8080:80']}, slow: {ports: ['8081:80'], x-portolan: {plane: relay}}}";
     let mut cluster = Cluster::with_stack("limit", Options::nodes(1).plane(Plane::Ebpf), stack)?;
     let _tasks = [cluster.whoami("fast", 0, "fast")?, cluster.whoami("slow", 0, "slow")?];
-    ["fast", "slow"].iter().try_for_each(|name| cluster.wait_served(name, 1))?;
+    cluster.wait_served("fast", 1)?;
+    cluster.wait_healthy_everywhere("slow", 1)?;
     let node = cluster.node(0);
     links::forward(node)?;
     let limit_at = |hook: &str| {
