@@ -9,7 +9,7 @@ use portolan_e2e::{
     links::{self, imitate_docker, run, vpn},
     stream::{datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
 };
-use portolan_testbed::{Protocol, Signal, wait_until};
+use portolan_testbed::{Protocol, Signal, http_get, wait_until};
 
 const STACK: &str = "
 services:
@@ -357,7 +357,9 @@ fn a_limit_that_the_relay_cannot_apply_is_reported_until_it_is_moved() -> Result
     limit_at("prerouting")?;
     cluster.wait_no_problem(0)?;
     for to in [8080, 8081].into_iter().flat_map(|port| both_versions(&cluster, port)) {
-        wait_until(PATIENCE, format!("{to} answers"), || cluster.ask(to, Protocol::Tcp).map(Some))?;
+        wait_until(PATIENCE, format!("{to} answers"), || {
+            http_get(&cluster.client, &to.to_string()).map(Some)
+        })?;
     }
     Ok(())
 }
