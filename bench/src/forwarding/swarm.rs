@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, installation::sh};
-use portolan_testbed::{Namespace, wait_until};
+use portolan_testbed::{Engine, Namespace, wait_until};
 
 use super::{Comparison, ENTRY, FAR, WITHOUT_MAP, demand_gate, flood};
 use crate::{
@@ -38,15 +38,17 @@ fn start_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {
 
 pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
     let mut cluster = start()?;
-    let _far = publish(&cluster, "far", FAR, 9000)?;
+    let (_far, far) = publish(&cluster, "far", FAR, 9000)?;
     let _near = publish(&cluster, "near", ENTRY, 9010)?;
     comparison.add(MESH, &cluster, 9000, false)?;
     comparison.add("Swarm's mesh, task on the entry node", &cluster, 9010, false)?;
 
     start_agents(&mut cluster, &[WITHOUT_MAP])?;
     cluster.wait_served("near", 1)?;
+    require_engine_delivery(&far)?;
     comparison.add(PORTOLAN, &cluster, 9000, true)?;
     comparison.add("fast path on that Swarm, task on the entry node", &cluster, 9010, true)?;
+    measure_plain_container(comparison, &cluster)?;
 
     // The map slows the reference's connections too. It leaves datagrams alone, so they tell by how much.
     let reference = comparison.reference.target();
@@ -66,6 +68,25 @@ pub(super) fn measure(comparison: &mut Comparison) -> Result<()> {
     restart_agents(&mut cluster, &[WITHOUT_MAP])?;
     demand_gate(&cluster, "iptables -I DOCKER-USER")?;
     comparison.add("fast path on that Swarm, through the gate", &cluster, 9000, true)
+}
+
+/// Measures a container of `docker run`. Unlike a Swarm's task, it needs a mark on each reply.
+fn measure_plain_container(comparison: &mut Comparison, cluster: &Cluster) -> Result<()> {
+    let labels =
+        format!("-l portolan.publish={} -l portolan.delivery=engine", published(9020).join(","));
+    cluster.docker(FAR, &format!("run -d --name plain {labels} {} sleep 1d", Engine::IMAGE))?;
+    let (_server, netns) = serve(cluster, "plain", FAR)?;
+    cluster.wait_served("plain", 1)?;
+
+    require_engine_delivery(&netns)?;
+    comparison.add("fast path on that Swarm, to a plain container", cluster, 9020, true)
+}
+
+/// Fails unless a container gets its clients at Docker's address, as it does by default.
+fn require_engine_delivery(netns: &Namespace) -> Result<()> {
+    let listed = netns.run(["ip", "-4", "address", "show", "pt0"])?.stdout;
+    ensure!(listed.is_empty(), "the container has delivery=overlay: {listed}");
+    Ok(())
 }
 
 fn restart_agents(cluster: &mut Cluster, args: &[&str]) -> Result<()> {

@@ -17,6 +17,7 @@ use crate::{
 
 /// The node that is drained or restarted, and whose tasks crash.
 const WORKER: usize = 1;
+const AGENT: &str = "portolan_agent";
 
 /// Something that happens to a Swarm under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,12 +85,12 @@ impl Change {
             }
             Self::Drain => {
                 world.sh(0, "docker node update --availability drain n2")?;
-                wait_until(CHANGE_TIMEOUT, "the drained node is empty", || {
-                    Ok(world
-                        .containers()?
-                        .iter()
-                        .all(|container| container.node != WORKER)
-                        .then_some(()))
+                wait_until(CHANGE_TIMEOUT, "the drained node has no task", || {
+                    // The agent's container for the clean-up is no task, and stays.
+                    let mut left = world.containers()?;
+                    left.retain(|it| it.node == WORKER && (is_task(&it.name) || it.name == AGENT));
+                    ensure!(left.is_empty(), "{left:?}");
+                    Ok(Some(()))
                 })
             }
             Self::DockerRestart => {

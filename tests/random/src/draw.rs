@@ -67,6 +67,7 @@ const OPTIONAL: &[&[(u32, Candidate)]] = &[
     })],
     &[(6, |draw| Step::Firewall(draw.node(), Firewall::Ipset, draw.chance(0.6)))],
     &[(4, |draw| Step::Firewall(draw.node(), Firewall::DefaultDrop, draw.chance(0.4)))],
+    &[(5, |draw| Step::Firewall(draw.node(), Firewall::ForwardLimit, draw.chance(0.5)))],
     &[
         (3, |draw| {
             Step::Address(Some(Floating {

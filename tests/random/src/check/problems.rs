@@ -81,9 +81,10 @@ impl Causes {
 
 fn dead_ports_are_named(scene: Scene, errors: &[&Value]) -> Result<()> {
     let state = scene.change.after;
-    for name in Name::ALL.into_iter().filter(|name| state.is_dead(*name)) {
+    let fails = |name: &Name| state.is_dead(*name) || state.is_refused_beside_limit(*name);
+    for name in Name::ALL.into_iter().filter(fails) {
         let is_named = errors.iter().any(|error| concerns(error, name));
-        let text = || format!("has no task for its clients, and no error names it: {errors:?}");
+        let text = || format!("fails its clients, and no error names it: {errors:?}");
         scene.require(Check::DeadPortReported, Subject::Service(name), is_named, text)?;
     }
     Ok(())

@@ -51,7 +51,9 @@ impl State {
             | Step::Reboot(_)
             | Step::Reinstall(_)
             | Step::Halt(_, Absence::Killed | Absence::Left)
-            | Step::Firewall(_, Firewall::DefaultDrop, _) => !self.is_swarm(),
+            | Step::Firewall(_, Firewall::DefaultDrop | Firewall::ForwardLimit, _) => {
+                !self.is_swarm()
+            }
             Step::Set(_, setting) | Step::Unset(_, setting) => {
                 !self.is_swarm() || !setting.replaces_containers()
             }

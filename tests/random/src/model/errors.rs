@@ -3,7 +3,7 @@
 use super::{
     route::{Client, Entry, Ip, Protocol, Route, Target},
     setting::{Name, Setting},
-    state::{Absence, Firewall, Group, NODES, State},
+    state::{Absence, Firewall, Group, NODES, Node, State},
     step::Step,
     transition::Transition,
 };
@@ -76,7 +76,9 @@ impl Cause {
                 return code == "docker_pair_in_clear_text" && names_node(node);
             }
             Self::HiddenClients(name) => (&["client_address_unavailable"], Some(name)),
-            Self::ClosedRelay => (&["port_not_served", "port_test_fails"], None),
+            Self::ClosedRelay => {
+                (&["port_not_served", "port_test_fails", "firewall_rule_refuses_clients"], None)
+            }
             Self::HostPortAtAddress => (&["address_failed"], None),
             Self::Tampering => (&["clients_fail"], None),
         };
@@ -99,6 +101,20 @@ impl State {
         let may_serve_udp = !self.has(name, Setting::TcpOnly)
             && self.tasks_behind(name).any(|id| self.is_active(id) && self.tasks[&id].is_external);
         self.has_ports(name) && is_wanted && !may_serve_udp && !self.has_serving_task(name)
+    }
+
+    /// Returns true if a rate limit makes the relay of a running agent refuse all clients of a service.
+    pub(crate) fn is_refused_beside_limit(&self, name: Name) -> bool {
+        let Some(service) = self.services.get(&name) else { return false };
+        let is_everywhere = matches!(service.get("ports"), None | Some(Setting::TcpOnly));
+        let refuses = |node: usize| {
+            let Node { is_relay, is_previous, firewall, .. } = &self.nodes[node];
+            firewall.contains(&Firewall::ForwardLimit)
+                && !is_previous
+                && (*is_relay || service.has(Setting::PlaneRelay))
+        };
+        let admits_clients = !service.has(Setting::AllowNobody) && self.has_serving_task(name);
+        self.away.is_none() && is_everywhere && admits_clients && (0..NODES).any(refuses)
     }
 
     /// Returns true if a manager knows that a service without ports of Portolan's gets no task. No canary stands in for that.
@@ -134,9 +150,10 @@ impl State {
             let is_drained = self.absence(node) == Some(Absence::DockerDrained);
             add(Cause::DrainedInClearText(node), self.is_encrypted && is_drained);
         }
+        let mut rules = self.nodes.iter().flat_map(|node| &node.firewall);
         add(
             Cause::ClosedRelay,
-            self.nodes.iter().any(|node| node.firewall.contains(&Firewall::DefaultDrop)),
+            rules.any(|rule| matches!(rule, Firewall::DefaultDrop | Firewall::ForwardLimit)),
         );
         for (&name, service) in &self.services {
             let tasks: Vec<_> = self.tasks_behind(name).map(|id| self.tasks[&id]).collect();

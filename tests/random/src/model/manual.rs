@@ -34,4 +34,5 @@ headings! {
     RULE_GAPS = "security.md#what-rules-do-not-stop",
     RULES = "limits.md#network-policy",
     TASK_CHANGES = "limits.md#tasks-that-end-or-change",
+    UNAPPLIED_RULES = "host.md#rules-that-the-fast-path-cannot-apply",
 }

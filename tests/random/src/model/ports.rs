@@ -161,7 +161,7 @@ impl State {
             Firewall::InputTcp => !is_forwarded_by_docker && route.protocol == Protocol::Tcp,
             Firewall::InputUdp => !is_forwarded_by_docker && route.protocol == Protocol::Udp,
             Firewall::DockerUser | Firewall::Ipset => true,
-            Firewall::DefaultDrop => false,
+            Firewall::DefaultDrop | Firewall::ForwardLimit => false,
         };
         // Older versions of Docker have no chains for IPv6, so the rules on a Swarm are for IPv4.
         let is_named =
@@ -255,9 +255,12 @@ impl State {
             }
             outcomes.exception = Some(manual::IPV6);
         }
-        if self.nodes[node].firewall.contains(&Firewall::DefaultDrop)
-            && !matches!(route.client, Client::Host(_))
-        {
+        let firewall = &self.nodes[node].firewall;
+        let is_host = matches!(route.client, Client::Host(_));
+        if firewall.contains(&Firewall::ForwardLimit) && !is_host && !outcomes.is_fast() {
+            outcomes.may_fail(manual::UNAPPLIED_RULES);
+        }
+        if firewall.contains(&Firewall::DefaultDrop) && !is_host {
             if !outcomes.is_fast() {
                 outcomes.may_fail(manual::CLOSE_A_PORT);
             }
@@ -272,7 +275,9 @@ impl State {
 
     /// Returns true if an outside client can reach a node's fast path only through the gate.
     pub(super) fn needs_gate(&self, route: Route, node: usize) -> bool {
-        route.group() == Some(Group::Vpn) || self.nodes[node].firewall.contains(&Firewall::Ipset)
+        let is_doubtful =
+            |rule: &Firewall| matches!(rule, Firewall::Ipset | Firewall::ForwardLimit);
+        route.group() == Some(Group::Vpn) || self.nodes[node].firewall.iter().any(is_doubtful)
     }
 
     /// Returns true if no fast path reaches a task.

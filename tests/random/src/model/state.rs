@@ -123,6 +123,8 @@ pub(crate) enum Firewall {
     Ipset,
     /// The default policy of `INPUT` drops everything but the nodes.
     DefaultDrop,
+    /// A chain with the hook `forward` limits the rate of new flows at the services' ports. No client reaches the limit.
+    ForwardLimit,
 }
 
 /// The reason why a node has no agent.

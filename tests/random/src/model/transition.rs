@@ -351,6 +351,11 @@ impl Transition<'_> {
                 Some(Fate::Ends(manual::CLOSE_A_PORT))
             }
             Firewall::DefaultDrop if !flow.is_fast => Some(Fate::MayEnd(manual::CLOSE_A_PORT)),
+            Firewall::ForwardLimit
+                if !self.after.outcomes(flow.route).is_fast() || !flow.is_fast =>
+            {
+                Some(Fate::MayEnd(manual::UNAPPLIED_RULES))
+            }
             _ => is_stranger.then_some(Fate::MayEnd(manual::CLOSE_A_PORT)),
         }
     }

@@ -58,6 +58,10 @@ pub(super) fn set_firewall(
     rule: Firewall,
     is_on: bool,
 ) -> Result<()> {
+    if rule == Firewall::ForwardLimit {
+        return set_forward_limit(machine, is_on);
+    }
+
     let families = [("iptables-nft", "inet"), ("ip6tables-nft", "inet6")];
     let count = if setup.world == WorldKind::Swarm { 1 } else { 2 };
     for ((program, family), strangers) in
@@ -78,6 +82,7 @@ pub(super) fn set_firewall(
                 vec![format!("DOCKER-USER {in_set} -j DROP")]
             }
             Firewall::Ipset => at_ports(&in_set).into(),
+            Firewall::ForwardLimit => Vec::new(),
             Firewall::DefaultDrop => {
                 let lan = if family == "inet" { "-s 10.77.0.0/24" } else { "-p ipv6-icmp" };
                 let accepted = ["-i lo", "-m conntrack --ctstate ESTABLISHED,RELATED", lan];
@@ -107,6 +112,20 @@ pub(super) fn set_firewall(
         machine.run(["sh", "-ec", &lines.join("\n")])?;
     }
     Ok(())
+}
+
+fn set_forward_limit(machine: &Node, is_on: bool) -> Result<()> {
+    let script = if is_on {
+        format!(
+            "table inet own_limit {{ chain forward {{ type filter hook forward priority 0; meta l4proto {{ tcp, udp }} \
+             th dport {}-{} ct state new limit rate over 100000/second burst 100000 packets drop; }}; }}",
+            Name::Web.port(),
+            Name::Next.port()
+        )
+    } else {
+        "delete table inet own_limit".to_owned()
+    };
+    machine.run(["nft", &script]).map(drop)
 }
 
 /// Damages Portolan's tables in a network namespace, in one transaction. A table that is not there is left alone.
