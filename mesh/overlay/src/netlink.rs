@@ -4,6 +4,7 @@
 //! once, so this module is not asynchronous. An asynchronous client would only add a runtime to the thread.
 
 mod address;
+mod classic_bpf;
 pub(crate) mod conntrack;
 pub(crate) mod docker;
 mod generic;
@@ -32,6 +33,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use rustix::io::Errno;
 
 pub(crate) use address::Address;
+pub(crate) use classic_bpf::Instruction;
 pub(crate) use lease::is_renewal;
 pub(crate) use link::{Framing, Kind, Link, NewLink, Peer};
 pub(crate) use neighbour::Neighbour;

@@ -147,7 +147,7 @@ impl Overlay {
 
     /// Returns the packets that the packet filter has dropped.
     pub fn counters(&mut self) -> Counters {
-        self.filter.counters()
+        self.filter.counters(&mut self.netlink)
     }
 
     /// Returns the largest packet that the overlay's links carry, in bytes.

@@ -1,4 +1,4 @@
-//! The overlay's packet filter, the table `inet portolan_overlay`. [`senders`] programs a second table.
+//! The overlay's packet filter, the table `inet portolan_overlay`. [`senders`] adds a tc filter to each task's link.
 //!
 //! The filter keeps networks apart where routing cannot: a node accepts packets to any of its own addresses, whichever
 //! link they come through. The `nft` program changes it in one transaction, and only if the rules differ.
@@ -8,7 +8,7 @@ pub(crate) mod ingress;
 pub(crate) mod internal;
 mod mask;
 pub(crate) mod rules;
-pub(crate) mod senders;
+mod senders;
 pub(crate) mod tunnel;
 
 use std::{
@@ -24,13 +24,9 @@ use portolan_model::{Ports, TaskId};
 use portolan_netfilter::{Desired, Error, Exceptions, Patch, Table, Watch, removal};
 
 use crate::{
-    OverlayError, netlink,
-    packet_filter::{
-        ingress::Inherited,
-        rules::Rules,
-        senders::{SenderFilter, Senders},
-        tunnel::DropHistory,
-    },
+    OverlayError,
+    netlink::{self, Netlink},
+    packet_filter::{ingress::Inherited, rules::Rules, senders::SenderFilter, tunnel::DropHistory},
 };
 
 const TABLE: &str = "inet portolan_overlay";
@@ -117,7 +113,7 @@ impl PacketFilter {
             exceptions: Exceptions::new(watch),
             node_address,
             applied: None,
-            sender_filter: SenderFilter::new(),
+            sender_filter: SenderFilter::default(),
             in_tasks: BTreeMap::new(),
             counters: Counters::default(),
             drops: DropHistory::default(),
@@ -189,13 +185,13 @@ impl PacketFilter {
     }
 
     /// Lets each task send only from its own address. [`Self::problems`] reports a failure.
-    pub(crate) fn allow_senders(&mut self, senders: Senders) {
-        self.sender_filter.update(senders);
+    pub(crate) fn allow_senders(&mut self, netlink: &mut Netlink, links: &[netlink::Link]) {
+        self.sender_filter.update(netlink, links);
     }
 
     /// Does the same for one task. Call this for a new link before it goes up.
-    pub(crate) fn allow_sender(&mut self, link: &str, address: Ipv4Addr) {
-        self.sender_filter.allow(link, address);
+    pub(crate) fn allow_sender(&mut self, netlink: &mut Netlink, link: u32, address: Ipv4Addr) {
+        self.sender_filter.allow(netlink, link, address);
     }
 
     /// Updates the node's addresses outside the overlay. Packets may reach them through any link.
@@ -220,13 +216,13 @@ impl PacketFilter {
     }
 
     /// Returns the counters. If they cannot be read, returns the last ones.
-    pub(crate) fn counters(&mut self) -> Counters {
+    pub(crate) fn counters(&mut self, netlink: &mut Netlink) -> Counters {
         let counted =
             self.table.packets([NON_MEMBER, MISDIRECTED, FORGED_SOURCE, CLEAR_TEXT, ISOLATED]);
         if let Ok(
             [non_member_packets, misdirected_packets, forged, clear_text_packets, isolated_packets],
         ) = counted
-            && let Ok(of_tasks) = self.sender_filter.forged_packets()
+            && let Ok(of_tasks) = self.sender_filter.forged_packets(netlink)
         {
             let forged_source_packets = forged + of_tasks;
             self.counters = Counters {

@@ -21,6 +21,19 @@ impl Netlink {
         self.links_with_qdisc(CLSACT)
     }
 
+    /// Returns the number of packets that the filters of each `clsact` have dropped, by the index of its link.
+    pub(crate) fn clsact_drops(&mut self) -> Result<Vec<(u32, u32)>, NetlinkError> {
+        self.dump(&RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()), |_, payload| {
+            let qdisc = TcMessage::parse(payload).ok()?;
+            let drops = qdisc.attributes.iter().find_map(|attribute| match attribute {
+                TcAttribute::Stats(stats) => Some(stats.drops),
+                _ => None,
+            })?;
+            let is_clsact = qdisc.attributes.contains(&TcAttribute::Kind(CLSACT.to_owned()));
+            is_clsact.then_some((qdisc.header.index.cast_unsigned(), drops))
+        })
+    }
+
     /// Gives a link the qdisc `clsact`.
     pub(crate) fn add_clsact(&mut self, link: u32) -> Result<(), NetlinkError> {
         let has_no_queue = self.queue_length(link)? == Some(0);

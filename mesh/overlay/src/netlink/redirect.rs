@@ -50,7 +50,7 @@ impl Filter {
     }
 }
 
-fn of_hook(link: u32, direction: Direction) -> TcMessage {
+pub(super) fn of_hook(link: u32, direction: Direction) -> TcMessage {
     let minor = match direction {
         Direction::In => TcHandle::MIN_INGRESS,
         Direction::Out => TcHandle::MIN_EGRESS,

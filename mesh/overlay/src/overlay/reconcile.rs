@@ -21,7 +21,6 @@ use crate::{
         ingress::{IngressRules, Inherited},
         internal::Internal,
         rules::{Open, Rules},
-        senders,
         tunnel::TunnelRules,
     },
     repair, sysctl,
@@ -86,7 +85,7 @@ impl Overlay {
                 return failures;
             }
         }
-        self.filter.allow_senders(senders::attached(&links));
+        self.filter.allow_senders(&mut self.netlink, &links);
         let wanted = self.config.node_address;
         if let Err(error) = node_address::ensure(&mut self.netlink, &links, &addresses, wanted) {
             failures.push(Subject::Part("node address").failed(error));

@@ -2,130 +2,146 @@
 //! replies. So a task can neither impersonate another task nor receive its packets, and other filters can rely on the
 //! source address.
 //!
-//! Each task's link has a chain of its own in a table of the family `netdev`, so the filter costs other traffic nothing.
-//! A chain exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
-//! neither IP nor ARP. The fast path's program runs before this filter, and checks the packets that it takes itself.
+//! Each task's link has a tc filter, so the check costs other traffic nothing. It is not an nftables chain, because that
+//! would name the link, and a saved ruleset with it would not load after a boot.
+//!
+//! The filter exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
+//! neither IP nor ARP. The fast path's program runs before it, and checks the packets that it takes itself.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::Ipv4Addr, path::Path};
+use std::{collections::BTreeMap, net::Ipv4Addr};
 
-use portolan_netfilter::{Desired, Error, Patch, Table, removal};
+use portolan_model::with_causes;
+use portolan_netfilter::{Error, Table};
+use rustix::io::Errno;
 
-use super::FORGED_SOURCE;
-use crate::{alias::Alias, netlink::Link};
+use crate::{
+    alias::Alias,
+    netlink::{Instruction, Link, Netlink, NetlinkError},
+};
 
-const TABLE: &str = "netdev portolan_overlay";
+/// The table in which agents up to 0.6 check the source address.
+const OLD_TABLE: &str = "netdev portolan_overlay";
+/// The last priority, because the filter's verdict is final. Before Linux 6.6, the fast path's program is a filter too.
+const PRIORITY: u16 = u16::MAX;
 
-/// The address of each task, by the name of the node's end of its veth pair.
-pub(crate) type Senders = BTreeMap<String, Ipv4Addr>;
+/// The offsets of the source address in an Ethernet frame.
+const IPV4_SOURCE: u32 = 26;
+const ARP_SENDER: u32 = 28;
+const TC_ACT_OK: u32 = 0;
+/// Drops a packet, and counts it in the qdisc.
+const TC_ACT_SHOT: u32 = 2;
+/// Drops a packet without counting it.
+const TC_ACT_STOLEN: u32 = 4;
 
-/// Returns the tasks that are attached.
-pub(crate) fn attached(links: &[Link]) -> Senders {
-    let ends = links.iter().filter_map(|link| {
-        let end = Alias::of(link)?.end?;
-        Some((link.name.clone(), end.address))
-    });
-    ends.collect()
-}
-
-/// The filter, as it was last programmed.
-#[derive(Debug)]
+/// The filters, as they were last programmed.
+#[derive(Debug, Default)]
 pub(super) struct SenderFilter {
-    table: Table,
-    senders: Senders,
-    /// True if the table had the chains of `senders` and no others after the last change.
-    is_complete: bool,
-    refused: Option<Error>,
+    /// The address that each filter allows, by the index of the node's end of the veth pair.
+    allowed: BTreeMap<u32, Ipv4Addr>,
+    /// The last reading of each filter's drop counter.
+    drops: BTreeMap<u32, u32>,
+    forged_packets: u64,
+    has_replaced_old_table: bool,
+    failure: Option<String>,
 }
 
 impl SenderFilter {
-    pub(super) fn new() -> Self {
-        Self {
-            table: Table::new(&[TABLE]),
-            senders: Senders::new(),
-            is_complete: false,
-            refused: None,
+    /// Gives each attached task its filter, unless it has that already.
+    pub(super) fn update(&mut self, netlink: &mut Netlink, links: &[Link]) {
+        self.failure = self.try_update(netlink, links).err().map(|error| with_causes(&error));
+        if self.failure.is_none() && !self.has_replaced_old_table {
+            // The next pass tries again.
+            self.has_replaced_old_table = remove_old_table().is_ok();
         }
-    }
-
-    /// Programs the filter for exactly these tasks.
-    pub(super) fn update(&mut self, senders: Senders) {
-        let patch = if !self.is_complete {
-            // One transaction replaces what an earlier agent has left, so the tasks are never without a filter.
-            removal(TABLE) + &script(&senders)
-        } else if self.senders != senders {
-            let mut new = senders.clone();
-            new.retain(|link, address| self.senders.get(link) != Some(address));
-            let mut patch = script(&new);
-            for link in self.senders.keys().filter(|link| !senders.contains_key(*link)) {
-                // Linux before 6.16 removes the chain together with its link, and only an existing chain can be deleted.
-                for verb in ["add", "flush", "delete"] {
-                    let _ = writeln!(patch, "{verb} chain {TABLE} {link}");
-                }
-            }
-            patch
-        } else {
-            return;
-        };
-        self.senders = senders;
-        self.is_complete = true;
-        self.write(patch);
     }
 
     /// Programs the filter for one task. Call this for a new link before it goes up.
-    pub(super) fn allow(&mut self, link: &str, address: Ipv4Addr) {
-        self.senders.insert(link.to_owned(), address);
-        self.write(script(&Senders::from([(link.to_owned(), address)])));
-    }
-
-    /// If the patch fails because a link has just disappeared, the table writes the chains of all others.
-    fn write(&mut self, patch: String) {
-        let senders = self.senders.clone();
-        let desired = Desired::in_place(move || script(&senders));
-        let done = self.table.write(desired, Some(Patch::Script(patch)));
-        self.is_complete &= done.is_ok();
-        // The overlay's other filter reports that `nft` is not installed.
-        self.refused = done.err().filter(|error| !matches!(error, Error::Missing(_)));
-    }
-
-    pub(super) fn remove(&mut self) -> Result<(), Error> {
-        *self = Self::new();
-        self.table.remove()
-    }
-
-    /// Returns the packets with a forged source that the filter has dropped.
-    pub(super) fn forged_packets(&self) -> std::io::Result<u64> {
-        if !self.table.exists() {
-            return Ok(0);
+    pub(super) fn allow(&mut self, netlink: &mut Netlink, link: u32, address: Ipv4Addr) {
+        if let Err(error) = self.install(netlink, link, address) {
+            self.failure = Some(with_causes(&error));
         }
-        self.table.packets([FORGED_SOURCE]).map(|[packets]| packets)
+    }
+
+    /// Forgets the filters, which disappear with their links.
+    pub(super) fn remove(&mut self) -> Result<(), Error> {
+        *self = Self::default();
+        remove_old_table()
+    }
+
+    /// Returns the number of packets with a forged source that the filters have dropped.
+    pub(super) fn forged_packets(&mut self, netlink: &mut Netlink) -> Result<u64, NetlinkError> {
+        let mut drops = BTreeMap::from_iter(netlink.clsact_drops()?);
+        drops.retain(|link, _| self.allowed.contains_key(link));
+
+        for (link, count) in &drops {
+            // A new qdisc starts at zero.
+            let earlier = self.drops.get(link).filter(|earlier| *earlier <= count);
+            self.forged_packets += u64::from(count - earlier.unwrap_or(&0));
+        }
+        self.drops = drops;
+        Ok(self.forged_packets)
     }
 
     /// Returns the reason why the filter is not in force, worded for the user.
     pub(super) fn problem(&self) -> Option<String> {
-        let error = self.refused.as_ref()?;
+        let error = self.failure.as_ref()?;
         Some(format!(
-            "tasks of this node can send packets with other tasks' addresses, because nft cannot filter single links: {error}"
+            "tasks of this node can send packets with other tasks' addresses, because the kernel refuses a tc filter: {error}; install the kernel modules sch_ingress and cls_bpf"
         ))
+    }
+
+    fn try_update(&mut self, netlink: &mut Netlink, links: &[Link]) -> Result<(), NetlinkError> {
+        let with_qdisc = BTreeMap::from_iter(netlink.clsact_drops()?);
+        self.allowed.retain(|link, _| with_qdisc.contains_key(link));
+
+        let mut result = Ok(());
+        for link in links {
+            let Some(end) = Alias::of(link).and_then(|alias| alias.end) else { continue };
+            if self.allowed.get(&link.index) != Some(&end.address) {
+                result = result.and(self.install(netlink, link.index, end.address));
+            }
+        }
+        result
+    }
+
+    fn install(
+        &mut self,
+        netlink: &mut Netlink,
+        link: u32,
+        address: Ipv4Addr,
+    ) -> Result<(), NetlinkError> {
+        let with_qdisc = match netlink.add_clsact(link) {
+            Err(error) if error.errno() == Some(Errno::EXIST) => Ok(()),
+            added => added,
+        };
+        match with_qdisc
+            .and_then(|()| netlink.set_ingress_program(link, PRIORITY, &program(address)))
+        {
+            Ok(()) => drop(self.allowed.insert(link, address)),
+            // The task has just ended.
+            Err(error) if error.errno() == Some(Errno::NODEV) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 }
 
-fn exists(link: &str) -> bool {
-    Path::new("/proc/sys/net/ipv4/conf").join(link).exists()
+fn remove_old_table() -> Result<(), Error> {
+    Table::new(&[OLD_TABLE]).remove()
 }
 
-/// Returns the transaction that creates or replaces the chains of these tasks, as far as their links still exist.
-fn script(senders: &Senders) -> String {
-    let chains = senders.iter().filter(|(link, _)| exists(link)).map(|(link, address)| {
-        format!(
-            r#"add chain {TABLE} {link} {{ type filter hook ingress device "{link}" priority -300; }}
-flush chain {TABLE} {link}
-add rule {TABLE} {link} ip saddr {address} accept
-add rule {TABLE} {link} arp saddr ip {address} accept
-add rule {TABLE} {link} meta protocol {{ ip, arp }} counter name {FORGED_SOURCE}
-add rule {TABLE} {link} drop
-"#
-        )
-    });
-    format!("add table {TABLE}\nadd counter {TABLE} {FORGED_SOURCE}\n")
-        + &chains.collect::<String>()
+/// Returns the program for a task with this address.
+const fn program(address: Ipv4Addr) -> [Instruction; 10] {
+    [
+        Instruction::LOAD_PROTOCOL,
+        Instruction::compare(libc::ETH_P_IP as u32, 0, 2),
+        Instruction::load_word(IPV4_SOURCE),
+        Instruction::skip(2),
+        Instruction::compare(libc::ETH_P_ARP as u32, 0, 4),
+        Instruction::load_word(ARP_SENDER),
+        Instruction::compare(address.to_bits(), 0, 1),
+        Instruction::verdict(TC_ACT_OK),
+        Instruction::verdict(TC_ACT_SHOT),
+        Instruction::verdict(TC_ACT_STOLEN),
+    ]
 }

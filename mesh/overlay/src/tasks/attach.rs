@@ -379,7 +379,7 @@ pub(crate) fn configure_host_end(
     let name = &link.name;
     let end = Alias::of(link).and_then(|alias| alias.end);
     if !link.up || end.is_none_or(|end| end.address != endpoint.address) {
-        filter.allow_sender(name, endpoint.address);
+        filter.allow_sender(netlink, link.index, endpoint.address);
     }
     // Set the owner first. If a later step fails, the link can still be found.
     if owner(link).as_ref() != Some(task) {
