@@ -124,6 +124,11 @@ impl Leases {
         self.leased.values().map(|address| (address.ip, address.link))
     }
 
+    /// Returns false if the last reading found that the kernel lacks a floating address.
+    pub fn has(&self, ip: IpAddr) -> bool {
+        self.leased.contains_key(&ip)
+    }
+
     /// Returns the place for an address.
     pub fn place(&mut self, ip: IpAddr, options: &AddressOptions) -> Result<AddressLink, Misfit> {
         if let Some(own) =
@@ -151,6 +156,7 @@ impl Leases {
             (AddressMode::Command, None) => {
                 underlay_link(&self.links, &self.fixed, self.underlay).map(|link| link.index)
             }
+            (AddressMode::Arp, None) if self.is_routed_to_dead_link(ip) => None,
             (AddressMode::Arp, None) => near.or_else(|| self.routed_link(ip)),
         };
         let link = index.and_then(|index| self.link(index)).ok_or(Misfit::NoLink)?;
@@ -220,6 +226,22 @@ impl Leases {
             ));
         }
         Ok(Station { link: link.index, ip: subnet.ip(), mac })
+    }
+
+    /// Returns true if the route to the subnet of `ip` uses a NIC without a carrier. By default the kernel keeps such a route.
+    /// A second NIC on that subnet would then attract clients, whose replies get lost.
+    fn is_routed_to_dead_link(&mut self, ip: IpAddr) -> bool {
+        let dead = self.on_subnet(ip).filter(|(link, _)| !link.has_carrier);
+        let dead: Vec<_> = dead.map(|(link, subnet)| (link.index, subnet)).collect();
+
+        dead.into_iter().any(|(link, subnet)| {
+            let is_own = |other: &IpAddr| {
+                self.leased.contains_key(other) || self.fixed.iter().any(|own| own.ip == *other)
+            };
+            let neighbour = subnet.iter().skip(1).find(|other| !is_own(other));
+            let route = neighbour.and_then(|neighbour| self.netlink.route_to(neighbour));
+            route.is_some_and(|(used, _)| used == link)
+        })
     }
 
     /// Returns the link on which a route reaches an address without a gateway. For an own address the kernel names no route.

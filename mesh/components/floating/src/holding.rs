@@ -250,7 +250,9 @@ impl Holding {
         now: Instant,
         is_early: bool,
     ) -> Result<(), OverlayError> {
-        if is_early || self.lease.is_none_or(|(_, at)| now - at >= RENEWAL_INTERVAL) {
+        let is_due = self.lease.is_none_or(|(_, at)| now - at >= RENEWAL_INTERVAL);
+        // systemd-networkd removes the address when it restarts.
+        if is_early || is_due || !leases.has(ip) {
             leases.hold(ip, link, LEASE_DURATION)?;
             self.lease = Some((link, now));
         }

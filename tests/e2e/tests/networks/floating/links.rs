@@ -8,8 +8,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, links::imitate_docker};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane,
+    links::{imitate_docker, wire},
+    rows,
+};
 use portolan_testbed::{Namespace, Protocol, Signal, require, wait_until};
+use serde_json::Value;
 
 use super::{
     V4, V6, add,
@@ -306,5 +311,48 @@ fn of_two_nodes_one_that_starts_behind_a_blocked_port_leaves_the_address_to_its_
     cluster.lab.heal(cluster.node(other))?;
     cluster.wait_ready()?;
     ensure!(cluster.wait_holder(V4)? == holder, "{}", cluster.cli(0, &["addresses"])?);
+    Ok(())
+}
+
+#[test]
+fn a_removed_address_returns_before_its_next_renewal() -> Result<()> {
+    let cluster = Cluster::start("removed", Options::nodes(1))?;
+    add(&cluster, V4, &[])?;
+
+    // Each removal follows the last renewal immediately, so the next one is 0.9 s away.
+    let mut gaps = Vec::new();
+    for _ in 0..7 {
+        sh(cluster.node(0), &format!("ip address delete {V4}/32 dev eth0"))?;
+        let removed = Instant::now();
+        cluster.wait_holder(V4)?;
+        gaps.push(removed.elapsed());
+    }
+    gaps.sort();
+    ensure!(gaps[3] < Duration::from_millis(450), "{gaps:?}");
+    Ok(())
+}
+
+#[test]
+fn a_second_nic_does_not_keep_the_address_while_the_route_uses_the_dead_one() -> Result<()> {
+    let stack = "services: {web: {ports: ['8080:80']}}";
+    let (cluster, _task) = Cluster::with_web("two-nics", Options::nodes(2), stack, [1])?;
+    let owner = cluster.node(0);
+    wire((owner, "eth1"), (cluster.lab.switch(), "second"))?;
+    sh(cluster.lab.switch(), "ip link set second master br0")?;
+    sh(owner, "ip address add 10.77.0.91/24 dev eth1")?;
+    add(&cluster, V4, &["--nodes", "n1"])?;
+    cluster.cli(0, &["address", "add", &V4.to_string()])?;
+    let candidates = |row: &Value| rows(&row["candidates"]).count();
+    cluster.wait_address(0, V4, |row| candidates(row) == 2)?;
+
+    cluster.lab.link_down(owner)?;
+    let (_, took) = cluster.wait_moved(V4, 0, Instant::now())?;
+    ensure!(took < Duration::from_secs(5), "{took:?}");
+    // Otherwise a race would decide between n1 and n2.
+    cluster.wait_address(0, V4, |row| rows(&row["candidates"]).all(|node| node != "n1"))?;
+    wait_until(PATIENCE, "the address serves", || {
+        cluster.ask((V4, 8080).into(), Protocol::Tcp).map(Some)
+    })?;
+    ensure!(cluster.holders(V4)? == [1]);
     Ok(())
 }
