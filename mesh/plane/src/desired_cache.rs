@@ -12,7 +12,7 @@ use portolan_firewall::{Firewall, Verdict};
 use portolan_model::{Directory, Protocol, ServiceId, Snapshot};
 
 use crate::{
-    Frontend, FrontendAddress, FrontendSpec, Frontends, HoldSettings, desired,
+    Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings, desired,
     waits::{Moment, Waits},
 };
 
@@ -27,6 +27,8 @@ pub(crate) struct DesiredCache {
     /// The services whose clients have to wait.
     waits: BTreeMap<ServiceId, Waits>,
     holds: HoldSettings,
+    /// The frontends of the last agent, until a synced snapshot has been applied.
+    inherited: Frontends,
     firewall: Arc<Firewall>,
     /// The ports whose packets pass Docker's chain `DOCKER-USER` on their way to the relay.
     via_docker_user: BTreeSet<(Protocol, u16)>,
@@ -47,6 +49,11 @@ impl DesiredCache {
     pub(crate) fn set_holds(&mut self, holds: HoldSettings) {
         self.holds = holds;
         self.last = None;
+    }
+
+    /// Continues the holds of the last agent's frontends.
+    pub(crate) fn inherit(&mut self, frontends: Frontends) {
+        self.inherited = frontends;
     }
 
     /// Returns the node's firewall.
@@ -75,7 +82,8 @@ impl DesiredCache {
     pub(crate) fn update(&mut self, snapshot: &Arc<Snapshot>) {
         let mut changed = match self.last.replace(Arc::clone(snapshot)) {
             Some(before)
-                if before.me == snapshot.me
+                if self.inherited.is_empty()
+                    && before.me == snapshot.me
                     && before.networks == snapshot.networks
                     && before.has_zones_of(snapshot) =>
             {
@@ -109,6 +117,9 @@ impl DesiredCache {
             if !after.is_empty() {
                 self.services.insert(service, after);
             }
+        }
+        if snapshot.synced {
+            self.inherited.clear();
         }
         if others {
             let specs = self.services.values().flatten();
@@ -149,7 +160,14 @@ impl DesiredCache {
                 spec.policy.allow = spec.policy.allow.and(&clients);
             }
             let known = before.get(&spec.frontend).copied();
-            waits.follow(&mut spec, known.map(Arc::as_ref), moment);
+            // An incomplete snapshot may have interrupted the hold, so the last agent's frontend counts until the first synced one.
+            let lacks_task = matches!(spec.policy.hold, Hold::Until(_));
+            let was_held = |old: &&Arc<FrontendSpec>| old.policy.hold != Hold::Off;
+            let inherited = self.inherited.get(&spec.frontend).filter(|old| {
+                let is_followed = known.as_ref().is_some_and(was_held);
+                lacks_task && !is_followed && was_held(old) && old.service == spec.service
+            });
+            waits.follow(&mut spec, inherited.or(known).map(Arc::as_ref), moment);
             let same = known.filter(|known| ***known == spec);
             same.map_or_else(|| Arc::new(spec), Arc::clone)
         });

@@ -55,10 +55,13 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
         }
     }
 
-    /// Sets the default and the clock of holds. Call this before the first [`Self::update`].
+    /// Sets the default and the clock of holds, and continues those that the relay has got from the last agent. Call this before
+    /// the first [`Self::update`].
     #[must_use]
     pub fn with_holds(mut self, holds: HoldSettings) -> Self {
         self.cache.set_holds(holds);
+        // The first step reports a relay that cannot be read.
+        self.cache.inherit(self.relay.plane().dump().unwrap_or_default());
         self
     }
 

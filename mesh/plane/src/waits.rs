@@ -56,8 +56,9 @@ impl Waits {
             Hold::Until(end) if end <= moment.now_ms => return Hold::OVER,
             Hold::Until(end) => end,
         };
+        // After a reload, only the last agent's end is known.
         let known = moment.earlier.regular_ends.get(&before.frontend);
-        let regular_end = known.map_or(fresh_end, |end| fresh_end.min(*end));
+        let regular_end = fresh_end.min(known.copied().unwrap_or(old_end));
         self.regular_ends.insert(before.frontend.clone(), regular_end);
         Hold::Until(if moment.view.service.hold_ms.is_some() {
             regular_end

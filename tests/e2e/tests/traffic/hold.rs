@@ -17,6 +17,7 @@ use portolan_testbed::{Load, LoadOptions, http_get, wait_until};
 
 on_both_planes! {
     clients_wait_for_the_next_task,
+    the_next_agent_continues_a_hold,
     a_server_that_ends_before_the_news_refuses_nobody,
     a_hold_ends_and_its_clients_count_as_failures,
     a_service_that_expects_no_task_refuses_at_once,
@@ -85,6 +86,26 @@ fn clients_wait_for_the_next_task(plane: Plane) -> Result<()> {
     })?;
     ensure!(cluster.metric(0, "portolan_plane_refused_total", &["web"])? < 1.0);
     Ok(())
+}
+
+fn the_next_agent_continues_a_hold(plane: Plane) -> Result<()> {
+    let (mut cluster, old) = start("reload", plane, "1m")?;
+    remove(&cluster, old)?;
+    let addresses = [cluster.node(0).at(8080), cluster.node(0).at_v6(8080)];
+    let loads =
+        addresses.iter().map(|to| cluster.load(*to, patient())).collect::<Result<Vec<_>>>()?;
+    wait_held(&cluster, 0, "8080")?;
+
+    cluster.reload(0)?;
+    cluster.wait_ready()?;
+    wait_held(&cluster, 0, "8080")?;
+    turned_away(&cluster, cluster.node(0).at(8081))?;
+
+    let _new = cluster.whoami("b1", 1, "web")?;
+    loads.into_iter().try_for_each(|load| {
+        load.wait_answers(3, PATIENCE)?;
+        load.stop()?.without_failures().map(drop)
+    })
 }
 
 fn a_server_that_ends_before_the_news_refuses_nobody(plane: Plane) -> Result<()> {
