@@ -240,7 +240,7 @@ test-load: root ## Test an optimised relay with many connections
 	@$(RUN_TIER)
 
 .PHONY: test-machines
-test-machines: root previous-source ## Upgrade, reboot and cut the power of three virtual machines under load
+test-machines: root previous-source ## Upgrade, reboot and cut the power of virtual machines under load, and reboot a Swarm
 	@.ci/deps build demo test kernels machines
 	@CARGO='$(CARGO)' tests/machines/run $(or $(CARGO_TARGET_DIR),target) $(PREVIOUS_DIR)
 

@@ -126,7 +126,7 @@ else
     package=$(get "portolan_$machine.tar.gz")
     tar -xzf "$package" -C "$dir"
     install -m 755 "$dir/portolan" /usr/local/bin/portolan
-    install -m 644 "$dir/portolan.service" /etc/systemd/system/portolan.service
+    install -m 644 -t /etc/systemd/system "$dir"/portolan*.service
     mkdir -p /usr/local/share/licenses/portolan
     [ ! -d "$dir/licences" ] || cp -R "$dir/licences/." /usr/local/share/licenses/portolan
     command -v nft >/dev/null || echo "Install nft, too: it closes the overlay to strangers." >&2

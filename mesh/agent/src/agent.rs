@@ -9,7 +9,7 @@ use std::{os::fd::AsFd, sync::Arc, time::Instant};
 use anyhow::Context;
 use base::{Inputs, Tasks};
 use clients::SavedBans;
-use forwarding::{overlay, planes};
+use forwarding::{installation, overlay, planes};
 use peers::Peers;
 use portolan_command::VERSION;
 use portolan_config::Config;
@@ -216,12 +216,21 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
             state: disk.unsaved().and_then(|state| serde_json::to_value(state).ok()),
         }))));
     }
+    // The planes' thread has ended, so nothing renews the lease. A restart of Docker keeps it, because Swarm's mesh stops too.
+    if matches!(ended, Ok(Ending::Drained))
+        && let Err(error) = installation::release_ports(&config)
+    {
+        tracing::warn!(
+            error,
+            "Swarm's mesh gets this node's ports only when the fast path's lease ends"
+        );
+    }
     if let Err(error) = admin::remove(&config.socket) {
         tracing::warn!("{error:#}");
     }
     Ok(match ended? {
         Ending::Left => End::Left,
-        Ending::Stayed => End::Stayed,
+        Ending::Stayed | Ending::Drained => End::Stayed,
         Ending::Again { .. } => End::Again(None),
     })
 }

@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 use admission::Identities;
 use audit::Audit;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
+use boot::Boot;
 use clients::{Clients, SavedBans};
 use encryption::{DockerOverlays, Encryption};
 use entrances::Entrances;
@@ -52,6 +53,7 @@ pub(crate) struct Components {
     pub forwarding: Forwarding,
     pub entrances: Entrances,
     pub clients: Clients,
+    pub boot: Boot,
     pub probes: Probes,
     pub encryption: Encryption,
     pub floating: Floating,
@@ -89,6 +91,7 @@ pub(crate) struct Statuses {
     history: Option<Problem>,
     audit: Vec<Problem>,
     tables: Vec<Problem>,
+    boot: Vec<Problem>,
 }
 
 /// The counters of components, which only a scrape reads.
@@ -120,6 +123,7 @@ impl Components {
         let events = history.clone();
         Self {
             tables: Tables::new(move |text| events.record(Kind::TableRestored, text), tasks),
+            boot: Boot::new(inputs, &entrances, &clients, boot, tasks),
             history,
             audit: Audit::new(inputs, &peers, verdicts, tasks),
             identities,
@@ -154,6 +158,7 @@ impl Components {
             downtimes: self.history.downtimes(),
             audit: self.audit.problems(),
             tables: self.tables.problems(),
+            boot: self.boot.problems(),
         }
     }
 
@@ -170,6 +175,7 @@ impl Components {
     /// Removes the programs that nobody would tell about new and removed tasks once the node has left. Returns the failures.
     pub(crate) async fn take_down(&self, config: &Config, tasks: &mut Tasks) -> Vec<String> {
         self.tables.stop();
+        tasks.stop(boot::TASK).await;
         tasks.stop(clients::TASK).await;
         tasks.stop(entrances::TASK).await;
         tasks.stop(forwarding::VIPS_TASK).await;
@@ -187,6 +193,7 @@ impl Components {
 pub(crate) fn clean(config: &Config, filtered: BTreeSet<PathBuf>) -> Vec<String> {
     let mut failed = forwarding::clean(&config.bpf_dir);
     failed.extend(policy::clean(config, filtered).err());
+    failed.extend(boot::clean(&config.state_dir).err());
     failed.extend(entrances::clean(&config.state_dir).err());
     failed.extend(clients::clean(&config.state_dir).err());
     failed.extend(history::clean(&config.state_dir).err());
@@ -248,6 +255,7 @@ impl Statuses {
             self.audit.clone(),
             self.entrances(cx).problems(),
             self.clients.problems(),
+            self.boot.clone(),
             self.encryption(cx).problems(),
             floating::Report { cx }.problems().collect(),
             policy::problems(

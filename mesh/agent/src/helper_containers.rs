@@ -8,7 +8,9 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use portolan_config::swarm_service::{HELPER_LABEL, NODE_ROOT, NODE_USR, SERVICE, VERSION_LABEL};
+use portolan_config::swarm_service::{
+    CLEANUP_STEP, HELPER_LABEL, NODE_ROOT, NODE_USR, SERVICE, VERSION_LABEL,
+};
 use portolan_docker::{Control, EngineView};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -26,10 +28,11 @@ pub(super) async fn run(socket: PathBuf, docker: watch::Receiver<EngineView>) {
 }
 
 /// Starts the container that waits for this agent's end, and cleans the node if it leaves the Swarm before the next agent starts.
+/// It restarts with the engine, so `docker system prune -a` on a drained node never removes the agent's image.
 async fn start_cleanup(socket: &Path) {
     for pause in [1, 5, 30].map(Duration::from_secs) {
         tokio::time::sleep(pause).await;
-        match start(socket, &["cleanup", "--after", OWN_TASK]).await {
+        match start(socket, &[CLEANUP_STEP, "--after", OWN_TASK]).await {
             Ok(()) => return,
             Err(error) => tracing::info!(
                 error = format!("{error:#}"),
@@ -80,6 +83,8 @@ fn container(own: &Value, words: &[&str]) -> Value {
     let binds = binds.filter(|it| it.get("Target").is_none_or(|target| target != NODE_ROOT));
     let task = own.pointer("/Config/Labels/com.docker.swarm.task.id").and_then(Value::as_str);
     let filled = words.iter().map(|word| task.filter(|_| *word == OWN_TASK).unwrap_or(word));
+    // The clean-up removes its container itself.
+    let restarts = words.first() == Some(&CLEANUP_STEP);
     json!({
         "Image": own.get("Image"),
         "Cmd": (["swarm", "node"].into_iter().chain(filled).collect::<Vec<_>>()),
@@ -88,7 +93,8 @@ fn container(own: &Value, words: &[&str]) -> Value {
         // The engine must not wait for it when it stops.
         "StopSignal": "SIGKILL",
         "HostConfig": {
-            "AutoRemove": true,
+            "AutoRemove": !restarts,
+            "RestartPolicy": {"Name": if restarts { "unless-stopped" } else { "no" }},
             "NetworkMode": "host",
             "CapAdd": own.pointer("/HostConfig/CapAdd"),
             "CapDrop": own.pointer("/HostConfig/CapDrop"),

@@ -43,6 +43,7 @@ pub fn main() -> ExitCode {
         release_ports: installation::release_ports,
         has_ipvs: installation::has_ipvs,
         remove_rules: policy::clean_engine,
+        load_restrictions: |state_dir| boot::load(state_dir, sources::machine::boot()),
     };
     portolan_cli::main(launch::agent, &host)
 }

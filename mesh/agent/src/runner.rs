@@ -9,7 +9,11 @@ mod members;
 mod saver;
 pub(super) mod state_dir;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use base::Inputs;
 use bytes::Bytes;
@@ -73,6 +77,8 @@ pub(super) struct Wires {
     pub closed: watch::Receiver<Closed>,
     /// The tasks of other nodes that the Swarm has seen end.
     pub ended: watch::Receiver<Vec<TaskId>>,
+    /// This node's tasks that Docker is about to stop.
+    pub stopping: watch::Receiver<BTreeSet<TaskId>>,
     pub inventory: watch::Receiver<Inventory>,
     pub sandboxes: Sandboxes,
     pub policy: policy::Policy,
@@ -104,6 +110,7 @@ impl Wires {
             silence: components.probes.silence.clone(),
             closed: components.probes.closed.clone(),
             ended,
+            stopping: components.forwarding.stopping_tasks.clone(),
             inventory: components.sandboxes.inventory.clone(),
             sandboxes: components.sandboxes.clone(),
             policy: components.policy.clone(),
@@ -242,6 +249,9 @@ impl Runner {
                 }
                 Ok(()) = self.wires.ended.changed() => {
                     self.node.set_ended(self.wires.ended.borrow_and_update().clone());
+                }
+                Ok(()) = self.wires.stopping.changed() => {
+                    self.node.set_stopping(self.wires.stopping.borrow_and_update().clone());
                 }
                 Ok(()) = self.wires.inventory.changed() => {
                     let inventory = self.wires.inventory.borrow_and_update();

@@ -41,7 +41,9 @@ pub(super) enum Ending {
     Left,
     /// The node is still a member, and waits for the next agent.
     Stayed,
-    /// The same, but this process becomes the next agent.
+    /// The node is still a member, but Docker has drained it, so no agent follows.
+    Drained,
+    /// The node is still a member, and this process becomes the next agent.
     Again { inherits: bool, was_ready: bool },
 }
 
@@ -114,14 +116,15 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
     tracing::info!("stopping without leaving the cluster; the fast path keeps running");
     systemd::send(&[match end {
         Ending::Again { .. } => sd_notify::NotifyState::Reloading,
-        Ending::Left | Ending::Stayed => sd_notify::NotifyState::Stopping,
+        Ending::Left | Ending::Stayed | Ending::Drained => sd_notify::NotifyState::Stopping,
     }]);
     let is_service = end == Ending::Stayed && Deployment::current() == Deployment::Service;
+    let stopped_at = Instant::now();
     if is_service && outlast::is_last_agent(&shared).await {
         tokio::join!(shared.components.floating.hand_over(), outlast::tasks_end(&shared));
         // A drained node has no agent after a boot, and may still run containers. An engine that stops brings one back.
         if outlast::is_drained(&shared.snapshot()) {
-            open_docker(&shared).await;
+            tokio::join!(open_docker(&shared), outlast::holds_end(&shared, stopped_at));
         }
     } else if end == Ending::Stayed && shared.components.floating.holds_any() {
         if !shared.components.forwarding.has_fast_path() {
@@ -132,7 +135,8 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
         }
     }
     shared.components.floating.keep_for_next_agent().await;
-    let event = if is_service && outlast::is_drained(&shared.snapshot()) {
+    let is_drained = is_service && outlast::is_drained(&shared.snapshot());
+    let event = if is_drained {
         "its agent has stopped, because Docker has drained the node"
     } else if end == Ending::Stayed {
         "its agent has stopped, and the node stays a member"
@@ -144,7 +148,7 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
     shared.gossip.pause(RESTART_WINDOW).await;
     drop(shared);
     tasks.end().await;
-    end
+    if is_drained { Ending::Drained } else { end }
 }
 
 /// Waits for a SIGHUP after which the program file would start. Returns true if that program inherits the sockets.

@@ -12,6 +12,7 @@ mod ranges;
 mod rows;
 mod subnets;
 mod swarm;
+mod unfiltered_nodes;
 mod untested;
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
@@ -214,6 +215,7 @@ impl Facts {
         }));
         problems.extend(self.member_problems());
         problems.extend(self.swarm_problems());
+        problems.extend(self.unfiltered_node_problems());
         problems.extend(self.other_ingress());
         problems.extend(
             self.cx.snapshot.networks.values().flat_map(|view| self.network_problems(view)),

@@ -210,6 +210,9 @@ pub(crate) enum Command {
     /// Write the manual pages to a directory
     #[command(hide = true)]
     Man(ManArgs),
+    /// Load the node's stored allow lists, bans and block lists. portolan-boot.service runs this before Docker starts
+    #[command(hide = true)]
+    Boot(BootArgs),
 }
 
 #[derive(Debug, Args)]
@@ -500,6 +503,12 @@ pub(crate) struct CheckArgs {
 pub(crate) struct ManArgs {
     /// The directory. It is created if it does not exist
     pub(crate) dir: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BootArgs {
+    /// The agent's state directory
+    pub(crate) state_dir: PathBuf,
 }
 
 #[derive(Debug, Args)]

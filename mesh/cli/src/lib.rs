@@ -59,6 +59,10 @@ pub fn main(agent: fn(Option<String>, AgentArgs) -> Result<(), Failure>, host: &
         Command::Keygen(args) => keys::keygen(args.file.as_deref()),
         Command::Completion(args) => completion(args.shell),
         Command::Man(args) => manual(&args.dir),
+        Command::Boot(args) => match (host.load_restrictions)(&args.state_dir) {
+            Ok(summary) => print(&format!("{summary}\n")),
+            Err(errors) => Err(Failure::failed(errors.join("; "))),
+        },
         Command::Trace(args) => trace::trace(socket, &args),
         Command::Whoami(args) => {
             whoami::run(&args).map_err(|error| Failure::failed(format!("whoami: {error:#}")))

@@ -175,6 +175,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         | Command::Keygen(_)
         | Command::Check(_)
         | Command::Completion(_)
+        | Command::Boot(_)
         | Command::Man(_) => Err(Failure::failed("this command does not ask the agent")),
     }
 }

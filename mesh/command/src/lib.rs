@@ -37,4 +37,6 @@ pub struct Host {
     pub has_ipvs: fn() -> bool,
     /// Removes the rules from all containers of the engine at a socket.
     pub remove_rules: fn(&Path) -> Result<(), String>,
+    /// Loads the restrictions in a state directory into the kernel. Returns a summary, or what could not be loaded.
+    pub load_restrictions: fn(&Path) -> Result<String, Vec<String>>,
 }

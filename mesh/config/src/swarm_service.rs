@@ -8,8 +8,15 @@ use portolan_model::Deployment;
 pub const SERVICE: &str = "portolan_agent";
 /// The path of the node's `/usr` in a helper container or a job.
 pub const NODE_USR: &str = "/host/usr";
+/// The systemd unit that loads the node's restrictions before Docker starts.
+pub const BOOT_UNIT: &str = "portolan-boot.service";
+/// The link below the node's `/usr` by which Docker's unit wants that one.
+pub const BOOT_UNIT_LINK: &str =
+    "local/lib/systemd/system/docker.service.wants/portolan-boot.service";
 /// The label of the helper containers.
 pub const HELPER_LABEL: &str = "org.portolan.errand";
+/// The value of that label on the container that cleans a node after it has left its Swarm.
+pub const CLEANUP_STEP: &str = "cleanup";
 /// The label of a service that `portolan swarm install` has deployed, with the version of its agents.
 pub const VERSION_LABEL: &str = "org.portolan.version";
 /// The path at which the container of a Swarm's agent has the node's files. The image has no shell, so `address_command` runs there.

@@ -166,6 +166,14 @@ pub struct SwarmPort {
     pub host: bool,
 }
 
+impl SwarmService {
+    /// Returns the ports that Swarm's mesh serves on every node, such as `80/tcp`.
+    pub fn mesh_ports(&self) -> impl Iterator<Item = String> {
+        let ports = self.assigned.iter().filter(|port| !port.host && port.published > 0);
+        ports.map(|port| format!("{}/{}", port.published, port.protocol))
+    }
+}
+
 /// A task of the Swarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SwarmTask {

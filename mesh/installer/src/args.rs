@@ -100,7 +100,7 @@ pub enum Step {
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
     },
-    /// Wait for the node's agent and report its state. On a manager, install the program
+    /// Wait for the node's agent and report its state. Install the boot unit, and on a manager the program
     Report {
         /// The tasks whose agents are about to be replaced
         #[arg(long, num_args = 0..)]

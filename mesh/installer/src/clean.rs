@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use portolan_command::Host;
 use portolan_config::{
     Config, DEFAULT_SOCKET,
-    swarm_service::{HELPER_LABEL, NODE_USR},
+    swarm_service::{CLEANUP_STEP, HELPER_LABEL, NODE_USR},
 };
 use portolan_docker::Control;
 use serde_json::Value;
@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::{
+    boot_unit,
     job::POLL_INTERVAL,
     json::text,
     program,
@@ -69,6 +70,22 @@ pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Removes the clean-up containers that do not run, and then the one for the task `own`, which ends this process. Docker
+/// would restart it otherwise.
+pub(super) async fn remove_cleanup_containers(engine: &Control, own: &str) -> Result<()> {
+    let label = format!("{HELPER_LABEL}={CLEANUP_STEP}");
+    let all: Vec<Value> = engine.list("/containers/json?all=true", ("label", &label)).await?;
+    let (own, others): (Vec<&Value>, Vec<&Value>) =
+        all.iter().partition(|container| text(container, "/Command").ends_with(own));
+    let ended = others.into_iter().filter(|container| text(container, "/State") == "exited");
+
+    for container in ended.chain(own) {
+        // The engine refuses this for a container that it is removing already.
+        drop(engine.remove(&format!("/containers/{}?force=1", text(container, "/Id"))).await);
+    }
+    Ok(())
 }
 
 /// Removes the stopped containers of earlier jobs. Docker 20.10 keeps them when a job is removed (moby/moby#42789).
@@ -161,6 +178,8 @@ fn remove_files(config: &Config) -> Result<()> {
     if let Some(dir) = Path::new(DEFAULT_SOCKET).parent() {
         fs::remove_dir(dir).or_else(absent).with_context(|| dir.display().to_string())?;
     }
+    boot_unit::remove(Path::new(NODE_USR))
+        .context("cannot remove the unit portolan-boot.service")?;
     program::remove(Path::new(NODE_USR)).context("cannot remove /usr/local/bin/portolan")
 }
 

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{
     args::InstallArgs,
+    drained_nodes,
     encryption::{self, Attempt},
     identities,
     image::Image,
@@ -128,6 +129,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
 
     ports::show(&manager, &nodes, &reports).await?;
     show_problems(&fit, &reports);
+    if let Some(warning) = drained_nodes::warning(&nodes, &swarm) {
+        say("");
+        say(&warning);
+    }
     let cut_off = show_losses(&plan, &reports);
     let failed = fit.iter().filter(|node| !reports.contains_key(&node.id));
     let failed = names(failed.chain(&plan.faulty).copied());

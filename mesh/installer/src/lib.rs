@@ -4,9 +4,11 @@
 //! run the hidden command `portolan swarm node` (`step.rs`) from the agent's image. So they work while gossip does not.
 
 mod args;
+mod boot_unit;
 mod choice;
 mod clean;
 mod credentials;
+mod drained_nodes;
 mod encryption;
 mod identities;
 mod image;

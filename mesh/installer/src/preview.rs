@@ -9,6 +9,7 @@ use portolan_model::{PlaneChoice, Ports, Protocol, PublishedPort, Service};
 
 use crate::{
     args::InstallArgs,
+    drained_nodes,
     job::{NoAnswer, Outcome},
     lines::{printable, say},
     manager::{Node, Obstacle, Task, names},
@@ -228,6 +229,8 @@ impl Preview<'_> {
             None => "Traffic between the nodes would be encrypted if all kernels have WireGuard. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --no-encryption avoids that.",
         }.to_owned());
         notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
+        notes.extend(drained_nodes::warning(self.nodes, self.swarm));
+        notes.push("Nodes with systemd would get the unit portolan-boot.service below /usr/local, which applies allow lists and bans before Docker starts.".to_owned());
         let port = |name: &str, default: &'static str| self.spec.variable(name).unwrap_or(default);
         notes.push(format!(
             "These ports must be open between the nodes: {} for TCP and UDP, and {} and {} for UDP. Only the nodes' own firewalls were checked.",

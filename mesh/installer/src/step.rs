@@ -23,6 +23,7 @@ use tokio::{
 
 use crate::{
     args::{DEFAULT_ENGINE, Step},
+    boot_unit,
     clean::{self, agents, end_of_agent, is_answered},
     encryption, identities, image,
     job::{ANSWER, POLL_INTERVAL},
@@ -175,9 +176,12 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             "true".to_owned()
         }
         Step::Cleanup { after } => {
-            if runtime.block_on(clean::leaves_swarm(&engine, socket, &after)) {
-                clean::node(host, runtime, &engine, socket, &config)?;
+            if runtime.block_on(clean::leaves_swarm(&engine, socket, &after))
+                && let Err(error) = clean::node(host, runtime, &engine, socket, &config)
+            {
+                crate::lines::say(&format!("Cannot remove everything: {error:#}"));
             }
+            runtime.block_on(clean::remove_cleanup_containers(&engine, &after))?;
             "true".to_owned()
         }
         Step::Program => {
@@ -268,6 +272,11 @@ async fn report(
     report.problems.extend(placed.err().map(|error| {
         format!("cannot write /usr/local/bin/portolan: {error}; put `docker exec $(docker ps -qf name={SERVICE})` before each `portolan`")
     }));
+    if let Err(error) = boot_unit::install(engine).await {
+        report.problems.push(format!(
+            "cannot install portolan-boot.service below /usr/local, so allow lists and bans do not apply at Docker's ports from a boot until the agent runs: {error:#}"
+        ));
+    }
     Ok(report)
 }
 

@@ -72,6 +72,8 @@ remedies! {
         "restart the agent with `docker service update --force portolan_agent`";
     StartDocker = "start Docker (`systemctl start docker`)",
         "start Docker";
+    FilterDrainedNode = "start an agent there, or block these ports in its chain DOCKER-USER",
+        "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its chain DOCKER-USER";
     StartPeerAgent = "start its agent, or read that agent's log",
         "Swarm runs none on a drained node, and `docker service ps --no-trunc portolan_agent` on a manager shows other causes";
     StartOrCleanPeer = "start the agent, or run `portolan leave --clean` there",

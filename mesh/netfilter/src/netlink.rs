@@ -191,17 +191,25 @@ pub(crate) fn delete(table: &str) -> io::Result<()> {
     }
 }
 
+/// Returns the names of all tables, such as `inet filter`.
+pub(crate) fn tables() -> io::Result<Vec<String>> {
+    let tables = exchange(&open()?, &message(GET_TABLE, NLM_F_DUMP, None)?, usize::MAX)?;
+    Ok(tables.iter().filter_map(|table| table_name(table)).collect())
+}
+
+/// Returns the name of the table in a message about a table or a set.
+fn table_name(object: &[u8]) -> Option<String> {
+    let (family, _) = FAMILIES.iter().find(|(_, number)| object.first() == Some(number))?;
+    let name = attribute(object, TABLE_NAME)?;
+    Some(format!("{family} {}", String::from_utf8_lossy(&name).trim_end_matches('\0')))
+}
+
 /// Returns the tables that have a set on which `nft` before 1.1.2 crashes, such as `inet f2b-table`.
 pub(crate) fn harmful_tables() -> io::Result<Vec<String>> {
     let sets = exchange(&open()?, &message(GET_SET, NLM_F_DUMP, None)?, usize::MAX)?;
     let harmful =
         sets.iter().filter(|set| attribute(set, SET_USER_DATA).is_some_and(|it| is_harmful(&it)));
-    let tables = harmful.filter_map(|set| {
-        let (family, _) = FAMILIES.iter().find(|(_, number)| set.first() == Some(number))?;
-        let name = attribute(set, TABLE_NAME)?;
-        Some(format!("{family} {}", String::from_utf8_lossy(&name).trim_end_matches('\0')))
-    });
-    let mut tables: Vec<String> = tables.collect();
+    let mut tables: Vec<String> = harmful.filter_map(|set| table_name(set)).collect();
     tables.dedup();
     Ok(tables)
 }

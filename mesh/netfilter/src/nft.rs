@@ -6,7 +6,7 @@
 
 mod of_node;
 
-use std::{os::unix::process::ExitStatusExt, process::Command};
+use std::{io, os::unix::process::ExitStatusExt, process::Command};
 
 use portolan_firewall::Rules;
 
@@ -52,6 +52,25 @@ pub fn check() -> Result<(), Error> {
         Err(error) if is_crash(&error) && own_harmful_tables().is_some() => Ok(()),
         listed => listed.map(drop),
     }
+}
+
+/// Returns true if this process is in a container, and can use the node's own `nft`.
+pub fn has_nft_of_node() -> bool {
+    of_node::command().is_some()
+}
+
+/// Removes Portolan's tables, except for some. This needs no `nft`.
+///
+/// # Errors
+/// The kernel refuses it.
+pub fn remove_own_tables(kept: &[&str]) -> io::Result<()> {
+    let tables = netlink::tables()?;
+    let mut others = tables.iter().filter(|table| is_own(table) && !kept.contains(&table.as_str()));
+    others.try_for_each(|table| netlink::delete(table))
+}
+
+fn is_own(table: &str) -> bool {
+    table.split_once(' ').is_some_and(|(_, name)| name.starts_with(OWN))
 }
 
 /// Returns the JSON of other programs' tables with the elements of their sets. `terse` is the output without these.
@@ -106,6 +125,7 @@ fn explain(mut error: Error) -> Error {
 
 /// Returns the tables with harmful sets, if there are some and all are Portolan's.
 fn own_harmful_tables() -> Option<Vec<String>> {
-    let is_own = |table: &String| table.split_once(' ').is_some_and(|it| it.1.starts_with(OWN));
-    netlink::harmful_tables().ok().filter(|tables| !tables.is_empty() && tables.iter().all(is_own))
+    netlink::harmful_tables()
+        .ok()
+        .filter(|tables| !tables.is_empty() && tables.iter().all(|table| is_own(table)))
 }

@@ -32,11 +32,19 @@ impl Node {
                 self.ensure_slice(&network, now_ms);
             }
         }
+        self.update_address_history(now_ms);
         let tasks: Vec<TaskId> = self.state.tasks.keys().cloned().collect();
         for id in tasks {
             self.claim_addresses(&snapshot, &id, now_ms);
         }
         self.claim_vips(&snapshot);
+    }
+
+    fn update_address_history(&mut self, now_ms: u64) {
+        let endpoints = self.state.tasks.values().flat_map(|task| &task.endpoints);
+        let in_use =
+            endpoints.filter(|endpoint| endpoint.mac.is_some()).map(|endpoint| endpoint.ip);
+        self.state.address_history.update(in_use, self.snapshot.away.keys().copied(), now_ms);
     }
 
     /// Drops slices that an older claim has taken, and slices of the network's former subnet.
@@ -137,15 +145,32 @@ impl Node {
         {
             return Some(present.clone());
         }
-        let (ip, mac) = self.free_address(network).or_else(|| {
-            self.claim_slice(network, now_ms)?;
-            self.free_address(network)
-        })?;
+        let (ip, mac) = self.choose_address(network, now_ms)?;
         self.given.insert(network.clone(), ip);
         Some(Endpoint { network: network.clone(), ip: ip.into(), mac: Some(mac) })
     }
 
-    fn free_address(&self, network: &NetworkName) -> Option<(Ipv4Addr, MacAddress)> {
+    /// Prefers an address that no other node knows, even if that takes another slice.
+    fn choose_address(
+        &mut self,
+        network: &NetworkName,
+        now_ms: u64,
+    ) -> Option<(Ipv4Addr, MacAddress)> {
+        let unreserved = |node: &Self| {
+            let history = &node.state.address_history;
+            node.free_address(network, |ip| history.was_used(ip))
+                .or_else(|| node.free_address(network, |ip| history.is_reserved(ip)))
+        };
+        unreserved(self)
+            .or_else(|| self.claim_slice(network, now_ms).and_then(|()| unreserved(self)))
+            .or_else(|| self.free_address(network, |_| false))
+    }
+
+    fn free_address(
+        &self,
+        network: &NetworkName,
+        is_avoided: impl Fn(Ipv4Addr) -> bool,
+    ) -> Option<(Ipv4Addr, MacAddress)> {
         let held = &self.state.slices.get(network)?.slices;
         let tasks = self.state.tasks.values().flat_map(|task| &task.endpoints);
         let mut used: BTreeSet<IpAddr> =
@@ -154,7 +179,7 @@ impl Node {
         used.extend(sources.map(IpAddr::V4));
         let large = held.iter().filter(|slice| slice.prefix.prefix() <= 24);
         used.extend(large.map(|slice| IpAddr::V4(slice.prefix.broadcast())));
-        let taken = |ip: Ipv4Addr| used.contains(&ip.into());
+        let taken = |ip: Ipv4Addr| used.contains(&ip.into()) || is_avoided(ip);
         let last = self.given.get(network).copied();
         claims::task_address(held, &|ip| taken(ip) || Some(ip) <= last)
             .or_else(|| claims::task_address(held, &taken))

@@ -15,6 +15,11 @@ use super::{
 const TRIED: usize = 16;
 
 impl Node {
+    /// Drains the tasks that Docker is about to stop.
+    pub fn set_stopping(&mut self, tasks: BTreeSet<TaskId>) {
+        self.stopping = tasks;
+    }
+
     /// Turns this node's containers into tasks.
     pub(crate) fn follow_containers(&mut self, wanted: &DesiredState) {
         let snapshot = Arc::clone(&self.snapshot);
@@ -184,6 +189,9 @@ impl Node {
         let docker = task.docker.as_ref()?;
         if let Some(reason) = &docker.reason {
             return Some(reason.clone());
+        }
+        if self.stopping.contains(id) {
+            return Some("Docker is about to stop its container".to_owned());
         }
         let ports = self.awaited_ports(task);
         let first = ports.first()?;

@@ -26,6 +26,7 @@ mod plugin_networks;
 mod recover;
 mod removal;
 mod repeat;
+mod reuse;
 mod room;
 pub mod state;
 mod subnets;
@@ -114,6 +115,8 @@ pub struct Node {
     boot: Option<u32>,
     /// The tasks of other nodes that this node's Swarm reports as ended.
     ended: BTreeSet<TaskId>,
+    /// The tasks of this node that Docker has taken out of its own balancer, and will stop.
+    stopping: BTreeSet<TaskId>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// The nodes that have left the cluster, according to gossip.
@@ -181,6 +184,7 @@ impl Node {
             zone: None,
             boot: None,
             ended: BTreeSet::new(),
+            stopping: BTreeSet::new(),
             synced_ms: None,
             departed: BTreeSet::new(),
             settled: false,
@@ -529,7 +533,8 @@ impl Node {
 
     fn task_state(&self, task: &LocalTask) -> TaskState {
         let docker = task.docker.as_ref().map(|docker| docker.state);
-        if task.drain_until_ms.is_some() || docker == Some(TaskState::Draining) {
+        let is_stopping = docker == Some(TaskState::Draining) || self.stopping.contains(&task.id);
+        if task.drain_until_ms.is_some() || is_stopping {
             return TaskState::Draining;
         }
         if self.attach.get(&task.id) != Some(&AttachState::Attached) {

@@ -17,11 +17,11 @@ impl Node {
     /// Publishes what the Swarm says about the members. Until the engine has reported, the remembered state stays.
     pub(crate) fn follow_placements(&mut self) {
         let Some(known) = self.docker.as_ref().filter(|_| self.settled) else { return };
-        let special = known
-            .observed
-            .nodes
-            .iter()
-            .filter(|it| it.zone.is_some() || it.availability == "drain");
+        // A manager always publishes itself. That tells others to ignore the outdated records of absent managers.
+        let own_id = known.observed.engine.swarm.as_ref().map(|swarm| &swarm.node_id);
+        let special = known.observed.nodes.iter().filter(|listed| {
+            listed.zone.is_some() || listed.availability == "drain" || Some(&listed.id) == own_id
+        });
         let placements = special.filter_map(|listed| {
             let mut members = self.snapshot.all_nodes().map(|(_, node)| node);
             // A machine that has joined the Swarm anew is also listed under its former id.

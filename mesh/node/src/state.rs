@@ -17,7 +17,7 @@ use portolan_model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::origin::Origin;
+use super::{origin::Origin, reuse::AddressHistory};
 
 /// The version of the saved form.
 pub const FORMAT: u32 = 1;
@@ -263,6 +263,9 @@ pub struct LocalState {
     pub tasks: BTreeMap<TaskId, LocalTask>,
     /// The slices that this node has claimed on each network.
     pub slices: BTreeMap<NetworkName, HeldSlices>,
+    /// The addresses of tasks that other nodes may know.
+    #[serde(default, skip_serializing_if = "is_initial")]
+    pub(crate) address_history: AddressHistory,
     /// The names of the cluster's members, including this node.
     #[serde(default)]
     pub nodes: BTreeSet<String>,
@@ -294,7 +297,7 @@ pub struct LocalState {
     /// The node's parts in the floating addresses. The next agent keeps a claim only if the kernel still has the address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub address_parts: BTreeMap<IpAddr, AddressPart>,
-    /// On a manager, the nodes that have a zone in the Swarm or are drained there.
+    /// On a manager, that node itself, and the nodes that have a zone in the Swarm or are drained there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placements: Vec<Placement>,
     /// On a manager, the services of the Swarm that it does not declare.
@@ -338,6 +341,7 @@ impl Default for LocalState {
             removals: BTreeMap::new(),
             tasks: BTreeMap::new(),
             slices: BTreeMap::new(),
+            address_history: AddressHistory::default(),
             nodes: BTreeSet::new(),
             addresses: BTreeMap::new(),
             missing: BTreeMap::new(),

@@ -49,6 +49,7 @@ pub use crate::{
         docker_balancers::{ipvs_tables, is_docker_balancer},
         docker_overlays::DockerLinks,
         docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
+        ipvs_weights::IpvsWeights,
         node_address::outside_addresses,
         node_network::NodeNetwork,
     },

@@ -26,6 +26,7 @@ pub mod matrix;
 pub mod one_replica;
 mod plane;
 mod podman;
+pub mod reboot;
 pub mod replay;
 mod shared;
 pub mod stream;

@@ -1,10 +1,6 @@
-//! The differences that do not fail a run: intended ones, and known bugs.
+//! The differences that are intended, and do not fail a run.
 //!
 //! A pattern matches the line `SUBJECT: QUESTION: CHANGE` of a report, and `*` stands for any text.
-
-use anyhow::{Result, ensure};
-
-use crate::settings;
 
 /// A difference that users want. `docs/swarm.md` prints the table.
 #[derive(Debug)]
@@ -65,67 +61,10 @@ const INTENDED: &[Intended] = &[
     },
 ];
 
-/// A bug that is not fixed yet. Its switch is on unless `PARITY_STRICT` names it.
-#[derive(Debug)]
-pub(crate) struct Known {
-    switch: &'static str,
-    patterns: &'static [&'static str],
-}
-
-const KNOWN: &[Known] = &[Known {
-    switch: "stopping-task",
-    patterns: &[
-        "changes: rolling update: abrupt through *",
-        "changes: scale-down: abrupt through *",
-        "changes: drain: abrupt through *",
-    ],
-}];
-
-/// How a run treats a difference.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Verdict {
-    Intended {
-        difference: &'static str,
-        reason: &'static str,
-    },
-    Known(&'static str),
-    /// The run fails. The difference may be a known one whose switch is off.
-    Worse(Option<&'static str>),
-}
-
-/// The switches that are off.
-#[derive(Debug)]
-pub(crate) struct Exceptions {
-    strict: Vec<String>,
-}
-
-impl Exceptions {
-    /// Reads `PARITY_STRICT`: the names of switches, or `all`.
-    pub(crate) fn from_environment() -> Result<Self> {
-        let strict = settings::list("PARITY_STRICT");
-        let switches: Vec<&str> = KNOWN.iter().map(|known| known.switch).collect();
-        for name in &strict {
-            let exists = name == "all" || switches.contains(&name.as_str());
-            ensure!(exists, "unknown switch {name}: use all, {}", switches.join(", "));
-        }
-        Ok(Self { strict })
-    }
-
-    pub(crate) fn verdict(&self, line: &str) -> Verdict {
-        let covers = |patterns: &[&str]| patterns.iter().any(|pattern| matches(pattern, line));
-        if let Some(intended) = INTENDED.iter().find(|intended| covers(intended.patterns)) {
-            return Verdict::Intended { difference: intended.difference, reason: intended.reason };
-        }
-
-        let Some(known) = KNOWN.iter().find(|known| covers(known.patterns)) else {
-            return Verdict::Worse(None);
-        };
-        if self.strict.iter().any(|name| name == "all" || name == known.switch) {
-            Verdict::Worse(Some(known.switch))
-        } else {
-            Verdict::Known(known.switch)
-        }
-    }
+/// Returns the intended difference that covers a line of the report, with its reason.
+pub(crate) fn intended(line: &str) -> Option<(&'static str, &'static str)> {
+    let covers = |row: &&Intended| row.patterns.iter().any(|pattern| matches(pattern, line));
+    INTENDED.iter().find(covers).map(|row| (row.difference, row.reason))
 }
 
 fn matches(pattern: &str, text: &str) -> bool {
@@ -144,23 +83,6 @@ mod tests {
         let table = format!("| difference | reason |\n|---|---|\n{}\n", rows.collect::<String>());
         let manual = include_str!("../../../docs/swarm.md");
         assert!(manual.contains(&table), "docs/swarm.md needs this table:\n{table}");
-    }
-
-    #[test]
-    fn the_readme_names_every_switch() {
-        for known in KNOWN {
-            let row = format!("| `{}` |", known.switch);
-            assert!(include_str!("../README.md").contains(&row), "README.md lacks {row}");
-        }
-    }
-
-    #[test]
-    fn a_switch_can_be_turned_off() {
-        let line = "changes: drain: abrupt through n1: loses 8 of 322";
-        let verdict = |name: &str| Exceptions { strict: vec![name.to_owned()] }.verdict(line);
-        assert_eq!(verdict("other"), Verdict::Known("stopping-task"));
-        assert_eq!(verdict("stopping-task"), Verdict::Worse(Some("stopping-task")));
-        assert_eq!(verdict("all"), Verdict::Worse(Some("stopping-task")));
     }
 
     #[test]

@@ -8,20 +8,18 @@ use anyhow::{Result, ensure};
 
 use crate::{
     answers::{self, Answers, Difference},
-    exceptions::{Exceptions, Verdict},
+    exceptions,
     settings::Subject,
 };
 
 pub(crate) struct Report {
     start: Instant,
-    exceptions: Exceptions,
     failures: Vec<String>,
 }
 
 impl Report {
-    pub(crate) fn new() -> Result<Self> {
-        let exceptions = Exceptions::from_environment()?;
-        Ok(Self { start: Instant::now(), exceptions, failures: Vec::new() })
+    pub(crate) fn new() -> Self {
+        Self { start: Instant::now(), failures: Vec::new() }
     }
 
     pub(crate) fn progress(&self, text: &str) {
@@ -57,36 +55,31 @@ impl Report {
         }
     }
 
-    pub(crate) fn verdict(&self, subject: Subject, difference: &Difference) -> Verdict {
-        self.exceptions.verdict(&line(subject, difference))
+    pub(crate) fn is_worse(subject: Subject, difference: &Difference) -> bool {
+        exceptions::intended(&line(subject, difference)).is_none()
     }
 
-    /// Prints the differences under their verdicts, and keeps those that fail the run.
+    /// Prints the differences with their reasons, and keeps those that fail the run.
     pub(crate) fn differences(
         &mut self,
         title: &str,
         subject: Subject,
         differences: &[Difference],
     ) {
-        let mut groups: BTreeMap<Verdict, Vec<String>> = BTreeMap::new();
+        let mut groups: BTreeMap<Option<(&str, &str)>, Vec<String>> = BTreeMap::new();
         for difference in differences {
             let text = format!("{} (Docker: {})", line(subject, difference), difference.docker);
-            groups.entry(self.verdict(subject, difference)).or_default().push(text);
+            groups.entry(exceptions::intended(&line(subject, difference))).or_default().push(text);
         }
 
-        for (verdict, lines) in groups {
-            let heading = match verdict {
-                Verdict::Intended { difference, reason } => {
-                    format!("intended: {difference}. {reason}")
-                }
-                Verdict::Known(switch) => format!("known: {switch}"),
-                Verdict::Worse(Some(switch)) => format!("WORSE: {switch}"),
-                Verdict::Worse(None) => "WORSE".to_owned(),
-            };
-            println!("    {heading}");
+        for (intended, lines) in groups {
+            match intended {
+                Some((difference, reason)) => println!("    intended: {difference}. {reason}"),
+                None => println!("    WORSE"),
+            }
             for line in lines {
                 println!("        {line}");
-                if matches!(verdict, Verdict::Worse(_)) {
+                if intended.is_none() {
                     self.failures.push(format!("{title}, {line}"));
                 }
             }

@@ -18,7 +18,7 @@ use crate::{
 pub fn compare_with_swarm() -> Result<()> {
     ensure!(Path::new("/proc/net/ip_vs").exists(), "IPVS is not loaded: run `make test-parity`");
     let subjects = Subject::selected()?;
-    let mut report = Report::new()?;
+    let mut report = Report::new();
 
     compare_steady_state(&mut report, &subjects, Reference::Observed)?;
     // A drain or a restart would disturb the other subjects' containers, so the changes get their own Swarm.
@@ -32,7 +32,7 @@ pub fn compare_with_swarm() -> Result<()> {
 pub fn compare_with_stored_answers() -> Result<()> {
     let subjects = Subject::selected()?;
     ensure!(subjects != [Subject::Changes], "the changes need IPVS: run `make test-parity`");
-    let mut report = Report::new()?;
+    let mut report = Report::new();
 
     compare_steady_state(&mut report, &subjects, Reference::Stored)?;
     report.finish()

@@ -9,7 +9,6 @@ use anyhow::Result;
 
 use crate::{
     answers::{self, Answers, Difference, Selection, WORKS},
-    exceptions::Verdict,
     inside, matrix,
     report::Report,
     servers::{self, Catalogue},
@@ -193,10 +192,9 @@ impl Scenario {
         let subject = self.subject();
         let portolan = self.observe_until_settled(world, |answers| {
             let mut differences = self.judge(docker, answers)?;
-            // Asking again cannot close a path, and would only wait for a known bug.
+            // Asking again cannot close a path, or change an intended difference.
             differences.retain(|difference| {
-                !difference.change.starts_with("opens")
-                    && matches!(report.verdict(subject, difference), Verdict::Worse(_))
+                !difference.change.starts_with("opens") && Report::is_worse(subject, difference)
             });
             Ok(differences.into_iter().map(|difference| difference.question).collect())
         })?;

@@ -75,9 +75,10 @@ impl Scene<'_> {
     /// Returns true if the step has changed a route, or has given the product a reason to get it wrong.
     fn touches(&self, route: Route) -> bool {
         let is_about_service = match *self.change.step {
-            Step::Set(name, _) | Step::Unset(name, _) | Step::Update(name) => {
-                route.service() == Some(name)
-            }
+            Step::Set(name, _)
+            | Step::Unset(name, _)
+            | Step::Update(name)
+            | Step::RollingUpdate(name) => route.service() == Some(name),
             Step::Exempt(group, _) => route.group() == Some(group),
             Step::Firewall(node, ..) => route.may_enter(node),
             Step::Rest | Step::Resume => true,

@@ -107,6 +107,7 @@ const CONDITIONAL: &[(u32, Candidate)] = &[
     (4, |draw| Step::Upgrade(draw.node())),
     (8, |draw| Step::Encrypt(draw.chance(0.9))),
     (16, |_| Step::Resume),
+    (8, |draw| Step::RollingUpdate(draw.pick(&Name::ALL))),
 ];
 
 /// The parts of a setup that depend on the machine, not on the seed.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, anyhow};
+use portolan_e2e::reboot::saved_ruleset_loads;
 
 use crate::{
     check::{
@@ -201,6 +202,16 @@ impl<'a> Run<'a> {
         alerts::check(scene, node)?;
         names::check(scene, self.turn, thorough)?;
         reports::check(scene, &self.flows, node, self.turn, thorough)?;
+        if thorough && !after.nodes[node].is_previous {
+            let loaded = saved_ruleset_loads(self.world.cluster.node(node));
+            self.judge.require(
+                change,
+                Check::SavedRuleset,
+                Subject::Cluster,
+                loaded.is_ok(),
+                || format!("{loaded:?}"),
+            )?;
+        }
         self.history.check_event(scene, effect, node, since)?;
         self.history.check_restorations(scene, node, is_last || self.turn.is_multiple_of(10))?;
         self.history.check_outages(scene, &watch, prober, since)?;
@@ -233,7 +244,10 @@ impl<'a> Run<'a> {
         })?;
         let keeps_places = change.step.task().is_none()
             && change.step.restarted_node().is_none()
-            && !matches!(change.step, Step::Update(_) | Step::Rerun(_) | Step::MoveNetwork(_))
+            && !matches!(
+                change.step,
+                Step::Update(_) | Step::RollingUpdate(_) | Step::Rerun(_) | Step::MoveNetwork(_)
+            )
             && change.before.routes() == change.after.routes();
         if !keeps_places {
             self.places = self.world.wait("all tasks and services have addresses", || {
@@ -247,12 +261,6 @@ impl<'a> Run<'a> {
     fn finish(mut self) -> Result<()> {
         if self.state.away.as_ref().is_some_and(|away| away.absence != Absence::Killed) {
             self.step(&Step::Resume, false, &mut Coverage::default())?;
-        }
-        let is_blind = self.wire.as_ref().is_some_and(|wire| !wire.has_seen_request);
-        if is_blind {
-            println!(
-                "No request has passed between two nodes before encryption was on, so the search for clear text has had no control."
-            );
         }
         self.flows = Flows::default();
         self.idle = Idle::default();

@@ -81,6 +81,8 @@ checks! {
     Restorations,
     /// The metrics behind the critical alerts agree with the clients.
     Alerts,
+    /// Portolan's tables load from a saved ruleset after a boot.
+    SavedRuleset,
     /// With encryption, no request passes between two nodes in clear text.
     NoClearText,
     /// After a removal, each node is as it was before.

@@ -80,8 +80,9 @@ pub(super) async fn explain(
             explanation.parts = parts;
         }
         Subject::Client(ip) => {
-            explanation.client =
-                Some(facts.entrances().client(ip, shared.components.clients.bans_of(ip)));
+            let mut client = facts.entrances().client(ip, shared.components.clients.bans_of(ip));
+            client.not_enforced.extend(facts.unfiltered_nodes_for(ip, !client.bans.is_empty()));
+            explanation.client = Some(client);
         }
         Subject::Services(ids, port) => {
             for id in ids {
@@ -135,6 +136,7 @@ async fn service(
     for node in &mut explained.nodes {
         facts.add_host_ports(id, port, node);
     }
+    explained.nodes.extend(facts.unfiltered_nodes_of(id));
     Some(explained)
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use portolan_docker::{Control, is_of_swarm};
 use portolan_gossip::View;
 use portolan_model::{RecordKey, Snapshot, TaskState};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::shared::Shared;
 
@@ -16,6 +16,9 @@ use crate::shared::Shared;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the tasks. The service's `stop_grace_period` is 30 s.
 const TASKS_END_TIMEOUT: Duration = Duration::from_secs(22);
+/// The same for held clients, counted from the stop signal.
+const HOLDS_END_TIMEOUT: Duration = Duration::from_secs(25);
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns true if the node is drained, or its engine takes no more requests.
 pub(super) async fn is_last_agent(shared: &Shared) -> bool {
@@ -61,5 +64,24 @@ pub(super) async fn tasks_end(shared: &Shared) {
         _ = views.wait_for(|view| have_ended(view)) => {}
         () = engine_answers(shared), if !is_drained(&snapshot) => {}
         () = sleep(TASKS_END_TIMEOUT) => tracing::info!("some tasks have not ended in time"),
+    }
+}
+
+/// Waits until no client waits for a task that moves to another node. Swarm's mesh would refuse them.
+pub(super) async fn holds_end(shared: &Shared, stopped_at: Instant) {
+    let has_waiting_clients = async || {
+        let stats = shared.components.forwarding.plane.stats().await;
+        let mut frontends = stats.planes.iter().flat_map(|(_, plane)| &plane.frontends);
+        frontends.any(|frontend| frontend.held.waiting + frontend.held.unconfirmed > 0)
+    };
+    let served = async {
+        // The first client of a new hold may not have come yet.
+        sleep(HOLD_POLL_INTERVAL).await;
+        while has_waiting_clients().await {
+            sleep(HOLD_POLL_INTERVAL).await;
+        }
+    };
+    if timeout_at(stopped_at + HOLDS_END_TIMEOUT, served).await.is_err() {
+        tracing::info!("some held clients have not got a task in time");
     }
 }

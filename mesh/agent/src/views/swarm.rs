@@ -28,6 +28,10 @@ const JOIN_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct SwarmReport {
     /// The nodes without an agent, each with its name and address.
     pub(super) without_agent: Vec<String>,
+    /// The drained nodes that are not members, in the same form.
+    pub(super) unfiltered: Vec<String>,
+    /// The ports that Swarm's mesh serves on those nodes, such as `80/tcp`.
+    pub(super) mesh_ports: BTreeMap<ServiceId, Vec<String>>,
     services: BTreeMap<ServiceId, ServiceReport>,
     /// The errors of the agents' tasks that do not run, by the address of their node.
     start_errors: BTreeMap<IpAddr, String>,
@@ -79,7 +83,33 @@ impl Facts {
         let nodes = self.nodes_without_agent().into_iter();
         let overdue = nodes.filter(|node| self.uptime >= JOIN_PERIOD && !self.is_expected(node));
         let without_agent = overdue.map(|node| titled(&node)).collect();
-        SwarmReport { without_agent, services, start_errors: BTreeMap::new() }
+
+        let unfiltered: Vec<String> = self.unfiltered_nodes().iter().map(titled).collect();
+        let on_unfiltered = known.observed.services.iter().filter(|_| !unfiltered.is_empty());
+        let mesh_ports = on_unfiltered
+            .filter_map(|service| Some((service.id.parse().ok()?, service.mesh_ports().collect())))
+            .collect();
+        SwarmReport {
+            without_agent,
+            unfiltered,
+            mesh_ports,
+            services,
+            start_errors: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the drained nodes of which the cluster has no record.
+    fn unfiltered_nodes(&self) -> Vec<SwarmNode> {
+        let snapshot = &self.cx.snapshot;
+        let is_known = |node: &SwarmNode| {
+            snapshot.all_nodes().any(|(_, member)| node.is(&member.name, member.underlay))
+                || self.others().any(|member| runs_on(member, node))
+        };
+        let mut nodes = self.other_swarm_nodes();
+        nodes.retain(|node| {
+            snapshot.synced && node.ready && node.availability == "drain" && !is_known(node)
+        });
+        nodes
     }
 
     /// Returns true if the Swarm is known to stop a service's only replica before it starts the next one.

@@ -65,6 +65,7 @@ impl Clients {
             let list = block_in_place(|| self.update_planes(&mut compiler, &ledger, &held));
             let counts = Counts::of(&ledger);
             let worker = self.worker_status(&ledger, &held);
+            self.publish_chains(&counts);
             let filtered = self.filter(&mut filter, Banned::ByBans(list));
             let is_starting = filtered.is_none()
                 || planes.borrow_and_update().as_ref().is_none_or(|it| it.fast.loading);
@@ -178,6 +179,13 @@ impl Clients {
         });
         let bans = ledger.bans().filter(|(ban, _)| ban.node == node.name).count();
         Some(WorkerStatus { bans, banned_address })
+    }
+
+    fn publish_chains(&self, counts: &Counts) {
+        let scope = if counts.bans_anybody() { self.scope() } else { Some(Scope::default()) };
+        if let Some(scope) = scope {
+            base::publish(&self.chains, Some(scope.definition()));
+        }
     }
 
     /// Updates a table. Returns `None` until the node's links and ports are known, and the table of an earlier agent stays.

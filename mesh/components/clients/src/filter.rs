@@ -13,7 +13,7 @@ use portolan_plane::{BanList, Clients as Addresses};
 
 use crate::ledger::NEVER;
 
-const BANS_TABLE: &str = "inet portolan_bans";
+pub(crate) const BANS_TABLE: &str = "inet portolan_bans";
 /// The sets, each with its IP version and whether it has single addresses. Those are in hash tables, which are cheap to
 /// change. Several versions of `nft` and Linux mishandle the deletion of a range, so a changed range replaces the table.
 const SETS: [(&str, &str, bool); 4] = [
@@ -76,8 +76,10 @@ impl Filter {
                 self.applied.take().and_then(|known| self.change(&known, &wanted, monotonic_ms()));
             let name = self.name;
             let contents = Arc::clone(&wanted);
-            let desired =
-                Desired::replacing(move || Self::definition(name, &contents, monotonic_ms()));
+            let desired = Desired::replacing(move || {
+                let (banned, scope) = &*contents;
+                Self::definition(name, banned, &scope.definition(), monotonic_ms())
+            });
             self.table.write(desired, patch.map(Patch::Script)).map_err(|error| {
                 format!("cannot apply the bans to the ports that Docker serves: {error}")
             })?;
@@ -86,8 +88,9 @@ impl Filter {
         self.table.failure().map_or(Ok(()), Err)
     }
 
-    fn definition(table: &str, (banned, scope): &(Banned, Scope), now: u64) -> String {
-        if banned.is_empty() || scope.is_empty() {
+    /// Returns the script that creates a table, or an empty one if none is needed. `chains` is from [`Scope::definition`].
+    pub(crate) fn definition(table: &str, banned: &Banned, chains: &str, now: u64) -> String {
+        if banned.is_empty() || chains.is_empty() {
             return String::new();
         }
         let all = banned.elements();
@@ -101,8 +104,7 @@ impl Filter {
             let _ = writeln!(sets, "set {name} {{ typeof {ip} saddr; flags {flags};{elements} }}");
         }
         format!(
-            "table {table} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}\n{}}}\n",
-            scope.chains()
+            "table {table} {{\n{sets}chain refuse {{\nct state established meta l4proto tcp reject with tcp reset\ndrop\n}}\n{chains}}}\n"
         )
     }
 
@@ -166,6 +168,11 @@ impl Banned {
 impl Scope {
     fn is_empty(&self) -> bool {
         self.bridges.is_empty() && self.ports.is_empty()
+    }
+
+    /// Returns [`Self::chains`], or an empty text if the node needs no table.
+    pub(crate) fn definition(&self) -> String {
+        if self.is_empty() { String::new() } else { self.chains() }
     }
 
     /// Returns the definitions of the chains that depend on the scope. Without a proxy the hook `input` is left out, because it costs every packet.

@@ -70,6 +70,7 @@ pub struct Clients {
     in_planes: watch::Sender<InPlanes>,
     status: watch::Sender<Status>,
     digest: watch::Sender<Digest>,
+    chains: watch::Sender<Option<String>>,
     witnesses: Arc<Mutex<Witnesses>>,
     has_caught_up: watch::Sender<bool>,
     started: Instant,
@@ -93,6 +94,7 @@ impl Clients {
             forwarding: forwarding.clone(),
             entrances: entrances.clone(),
             digest: watch::Sender::new(ledger.digest()),
+            chains: watch::Sender::new(None),
             ledger: watch::Sender::new(ledger.clone()),
             contents: watch::Sender::new(contents.clone()),
             in_planes: watch::Sender::new(InPlanes { list, ..InPlanes::default() }),
@@ -120,6 +122,12 @@ impl Clients {
     /// Returns the value that the node has to publish under [`DIGEST_KEY`].
     pub fn digest(&self) -> watch::Receiver<Digest> {
         self.digest.subscribe()
+    }
+
+    /// Returns the chains that apply bans to this node's containers, for [`SavedBans::tables`]. They are `None` until the node's
+    /// links and ports are known, and empty if no table is needed.
+    pub fn chains(&self) -> watch::Receiver<Option<String>> {
+        self.chains.subscribe()
     }
 
     /// Returns the component's state.

@@ -10,12 +10,18 @@ use std::{
 
 use portolan_gossip::{Member, View};
 use portolan_model::NodeId;
+use portolan_netfilter::BLOCK_LISTS_TABLE;
 use portolan_plane::BanList;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    Clients, DIGEST_KEY, Digest, enforce::Compiler, exempt::Spared, ledger::Ledger,
-    lists::Contents, store,
+    Clients, DIGEST_KEY, Digest,
+    enforce::Compiler,
+    exempt::Spared,
+    filter::{BANS_TABLE, Banned, Filter},
+    ledger::Ledger,
+    lists::Contents,
+    store,
 };
 
 /// The time after which a node serves without the cluster's bans. It then reports the members whose bans differ.
@@ -52,6 +58,22 @@ impl SavedBans {
         let list =
             compiler.compile(&ledger, &contents, Spared::stored(&ledger)).unwrap_or_default();
         Self { boot, ledger, contents, lost, compiler, list: Arc::new(list) }
+    }
+
+    /// Returns the reason why some bans could not be read.
+    pub fn failure(&self) -> Option<&str> {
+        self.lost.as_deref()
+    }
+
+    /// Returns the names and the scripts of the tables for bans and block lists. Each ban has the time that it has left now.
+    pub fn tables(&self, chains: &str) -> [(&'static str, String); 2] {
+        [
+            (BANS_TABLE, Banned::ByBans(Arc::clone(&self.list))),
+            (BLOCK_LISTS_TABLE, Banned::ByLists(Arc::clone(self.list.listed()))),
+        ]
+        .map(|(table, banned)| {
+            (table, Filter::definition(table, &banned, chains, base::monotonic_ms()))
+        })
     }
 }
 

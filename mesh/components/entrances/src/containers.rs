@@ -29,6 +29,9 @@ pub(crate) struct ContainerPorts {
     /// The last known addresses of Swarm's balancer on `docker_gwbridge`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     balancer: BTreeSet<IpAddr>,
+    /// True once the kernel has had IPVS. After a boot, Docker loads it just before it opens the mesh's first port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_had_ipvs: bool,
 }
 
 /// The published ports of one container.

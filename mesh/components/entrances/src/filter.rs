@@ -15,7 +15,8 @@ use portolan_netfilter::{Table, list};
 
 use crate::list::{Carrier, Entrance, Role};
 
-const TABLE: &str = "inet portolan_docker";
+/// The name of the table.
+pub const TABLE: &str = "inet portolan_docker";
 /// The node's own processes, and tasks that call a virtual address or the DNS server, are no clients of published ports.
 const EXEMPT: &str = "iif lo accept\niifname \"ptbr*\" accept\niifname ptvx accept";
 /// A priority behind the gate's chains, which take the packets that they screen out of `input`.

@@ -33,7 +33,7 @@ use filter::{Filter, FilterState, Rules};
 use list::{Carrier, Entrance};
 use owner::Owner;
 
-pub use filter::PortMatch;
+pub use filter::{PortMatch, TABLE};
 pub use report::Report;
 pub use verdict::BanStatus;
 
@@ -62,6 +62,8 @@ pub struct Status {
     /// The subnets within which containers call each other without restrictions.
     bridge_subnets: BTreeSet<IpNetwork>,
     filter: FilterState,
+    /// The definition of the packet filter, or `None` until the node knows the cluster's services.
+    script: Option<String>,
     /// True if the list is empty only because the agent has not made one yet.
     is_pending: bool,
 }
@@ -70,6 +72,11 @@ impl Status {
     /// Returns the state before the first list.
     pub fn pending() -> Self {
         Self { is_pending: true, ..Self::default() }
+    }
+
+    /// Returns the definition of [`TABLE`] once it is complete. It is empty if nothing is restricted.
+    pub fn script(&self) -> Option<&str> {
+        self.script.as_deref()
     }
 
     /// Returns the allow list of each entrance.
@@ -166,6 +173,7 @@ impl Follower {
             (list, rules, planes.is_synced)
         };
         publish(&self.file, self.containers.clone());
+        let script = is_synced.then(|| rules.script());
         self.filter.apply(rules, is_synced);
         if awaits_engine && self.containers.is_empty() && self.status.borrow().is_none() {
             return;
@@ -177,6 +185,7 @@ impl Follower {
             unknown_ports: self.containers.unknown(),
             bridge_subnets: containers::bridge_subnets(&inventory),
             filter: self.filter.state.clone(),
+            script,
             is_pending: false,
         };
         publish(&self.status, Some(Arc::new(status)));

@@ -69,9 +69,12 @@ pub(crate) fn entrances(
     inventory: &Inventory,
     containers: &mut ContainerPorts,
 ) -> Vec<Entrance> {
+    containers.has_had_ipvs |= planes.has_ipvs;
+    let may_have_mesh = containers.has_had_ipvs;
+
     let mut all = Vec::new();
     for status in planes.frontends.values().filter(|it| it.spec.frontend.is_published()) {
-        add_frontend(&mut all, status, planes, snapshot);
+        add_frontend(&mut all, status, may_have_mesh, snapshot);
     }
     let frontends: BTreeSet<_> = all.iter().map(|it| (it.protocol, it.port)).collect();
     for container in containers.iter() {
@@ -82,7 +85,7 @@ pub(crate) fn entrances(
     let views = snapshot.services.values().chain(snapshot.unserved_services.values());
     let with_ports = views.filter(|it| !it.service.docker_ports.is_empty());
     for view in with_ports.filter(|it| snapshot.declaration(&it.service.id) == Some(it)) {
-        add_docker_ports(&mut all, &view.service, planes, &frontends, &bound);
+        add_docker_ports(&mut all, &view.service, planes, may_have_mesh, &frontends, &bound);
     }
 
     let balancer = containers.update_balancer(find_balancer(&all, planes), inventory);
@@ -93,7 +96,7 @@ pub(crate) fn entrances(
 fn add_frontend(
     all: &mut Vec<Entrance>,
     status: &FrontendStatus,
-    planes: &PlanesStatus,
+    may_have_mesh: bool,
     snapshot: &Snapshot,
 ) {
     let spec = &status.spec;
@@ -139,7 +142,7 @@ fn add_frontend(
             continue;
         }
         add(relay, if status.problem.is_some() { Role::Failed } else { role_behind });
-        if has_mesh || planes.has_ipvs && spec.policy.is_swarms {
+        if has_mesh || may_have_mesh && spec.policy.is_swarms {
             add(Carrier::SwarmMesh, Role::Possible);
         }
     }
@@ -202,6 +205,7 @@ fn add_docker_ports(
     all: &mut Vec<Entrance>,
     service: &Service,
     planes: &PlanesStatus,
+    may_have_mesh: bool,
     frontends: &BTreeSet<(Protocol, u16)>,
     bound: &BTreeSet<(Protocol, u16)>,
 ) {
@@ -214,7 +218,7 @@ fn add_docker_ports(
                 let has_nat = planes.translated.contains(&(family, (protocol, port)));
                 let (carrier, role) = match published.mode {
                     PublishMode::Ingress if has_nat => (Carrier::SwarmMesh, Role::Main),
-                    PublishMode::Ingress if planes.has_ipvs => (Carrier::SwarmMesh, Role::Possible),
+                    PublishMode::Ingress if may_have_mesh => (Carrier::SwarmMesh, Role::Possible),
                     PublishMode::Ingress => continue,
                     PublishMode::Host if bound.contains(&(protocol, port)) => continue,
                     // A task may start here at any moment.

@@ -96,6 +96,7 @@ impl Node {
             status.behind = self.behind;
         }
         let status = Status {
+            script: None,
             is_pending: false,
             list: list::entrances(&planes, &self.cx.snapshot, &inventory, &mut self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),

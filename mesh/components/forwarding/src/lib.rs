@@ -17,6 +17,7 @@ mod overload;
 pub mod planes;
 mod report;
 mod stamps;
+mod stopping_tasks;
 mod task_sums;
 pub mod trace;
 
@@ -28,7 +29,7 @@ use std::{
 
 use base::{Inputs, Tasks};
 use portolan_api::TraceClient;
-use portolan_model::Snapshot;
+use portolan_model::{Snapshot, TaskId};
 use sandboxes::Sandboxes;
 use tokio::sync::watch;
 
@@ -49,6 +50,8 @@ pub struct Forwarding {
     pub overlay: OverlayHandle,
     /// The planes' thread.
     pub plane: PlaneHandle,
+    /// This node's tasks that Docker is about to stop.
+    pub stopping_tasks: watch::Receiver<BTreeSet<TaskId>>,
     docker_vips: watch::Receiver<VipsStatus>,
     udp_failure: watch::Receiver<Option<String>>,
     vip_limits: watch::Receiver<Vec<portolan_api::Problem>>,
@@ -70,7 +73,10 @@ impl Forwarding {
         let (sender, docker_vips) = watch::channel(VipsStatus::default());
         let (failures, udp_failure) = watch::channel(None);
         let (exceeded_limits, vip_limits) = watch::channel(Vec::new());
+        let (stopping, stopping_tasks) = watch::channel(BTreeSet::new());
         if inputs.docker.is_some() {
+            let task = stopping_tasks::follow(inputs.clone(), stopping, tasks.ends());
+            tasks.add("the weights of IPVS", task);
             tasks.add(
                 VIPS_TASK,
                 docker_vips::follow(
@@ -90,6 +96,7 @@ impl Forwarding {
         Self {
             overlay,
             plane,
+            stopping_tasks,
             docker_vips,
             udp_failure,
             vip_limits,

@@ -25,21 +25,61 @@ const IPV4: [u8; 2] = (libc::AF_INET as u16).to_ne_bytes();
 /// The addresses to which IPVS sends new connections, for each of its services.
 pub type IpvsTable = Vec<BTreeSet<Ipv4Addr>>;
 
-/// Reads the IPv4 services with a firewall mark, as Docker creates them, in the namespace of the calling thread.
-pub(crate) fn read_table() -> io::Result<IpvsTable> {
-    let (netlink, family) = Netlink::open_generic("IPVS").map_err(io::Error::other)?;
-    let mut requests = Vec::new();
-    exchange(&netlink.socket, (family, DUMP), &GET_SERVICES, |message| {
-        requests.extend(destinations_request(message));
-    })?;
-    let table = requests.iter().map(|request| {
-        let mut addresses = BTreeSet::new();
-        exchange(&netlink.socket, (family, DUMP), request, |message| {
-            addresses.extend(active_address(message));
+/// A socket for IPVS in one network namespace.
+#[derive(Debug)]
+pub(crate) struct Ipvs {
+    netlink: Netlink,
+    family: u16,
+}
+
+/// An IPv4 service with a firewall mark, as Docker creates them. This is the request for its destinations.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct IpvsService(Vec<u8>);
+
+/// A backend of a service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Destination {
+    pub(crate) address: Ipv4Addr,
+    /// False if its weight is 0. Docker sets that weight two seconds before it stops a task.
+    pub(crate) is_active: bool,
+}
+
+impl Ipvs {
+    /// Opens a socket in the namespace of the calling thread.
+    pub(crate) fn open() -> io::Result<Self> {
+        let (netlink, family) = Netlink::open_generic("IPVS").map_err(io::Error::other)?;
+        Ok(Self { netlink, family })
+    }
+
+    pub(crate) fn services(&self) -> io::Result<Vec<IpvsService>> {
+        let mut services = Vec::new();
+        exchange(&self.netlink.socket, (self.family, DUMP), &GET_SERVICES, |message| {
+            services.extend(destinations_request(message).map(IpvsService));
         })?;
-        Ok(addresses)
-    });
-    table.collect()
+        Ok(services)
+    }
+
+    /// Lists a service's backends. A service that has been removed has none.
+    pub(crate) fn destinations(&self, service: &IpvsService) -> io::Result<Vec<Destination>> {
+        let mut destinations = Vec::new();
+        exchange(&self.netlink.socket, (self.family, DUMP), &service.0, |message| {
+            destinations.extend(destination(message));
+        })?;
+        Ok(destinations)
+    }
+}
+
+/// Reads the table in the namespace of the calling thread.
+pub(crate) fn read_table() -> io::Result<IpvsTable> {
+    let ipvs = Ipvs::open()?;
+    let active = |service: &IpvsService| {
+        let destinations = ipvs.destinations(service)?.into_iter();
+        Ok(destinations
+            .filter(|backend| backend.is_active)
+            .map(|backend| backend.address)
+            .collect())
+    };
+    ipvs.services()?.iter().map(active).collect()
 }
 
 /// Returns the request for the destinations of the service in a message.
@@ -51,10 +91,9 @@ fn destinations_request(message: &[u8]) -> Option<Vec<u8>> {
     Some([&GET_DESTINATIONS[..], &key].concat())
 }
 
-/// Returns the address of the destination in a message, unless its weight is 0. Docker sets that weight two seconds before
-/// it stops a task.
-fn active_address(message: &[u8]) -> Option<Ipv4Addr> {
+fn destination(message: &[u8]) -> Option<Destination> {
     let destination = value(message.get(GET_DESTINATIONS.len()..)?, DESTINATION)?;
     let octets: [u8; 4] = *value(destination, DESTINATION_ADDRESS)?.first_chunk()?;
-    (value(destination, DESTINATION_WEIGHT)? != [0; 4]).then(|| octets.into())
+    let is_active = value(destination, DESTINATION_WEIGHT)? != [0; 4];
+    Some(Destination { address: octets.into(), is_active })
 }

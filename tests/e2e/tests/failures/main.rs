@@ -1,5 +1,6 @@
 //! Tasks, agents and nodes that fail, restart or lack a resource.
 
+mod boot;
 mod crashes;
 mod degraded_nodes;
 mod reloads;

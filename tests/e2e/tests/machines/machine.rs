@@ -16,7 +16,7 @@ use serde_json::Value;
 /// The limit of every wait. It only ends a test that hangs: emulated machines on a busy host keep no deadline.
 pub(super) const LIMIT: Duration = Duration::from_mins(10);
 /// The port of `tests/machines/units/shell.socket`.
-pub(super) const SHELL: u16 = 23;
+const SHELL: u16 = 23;
 
 pub(super) struct Machine<'a> {
     pub name: String,
@@ -77,6 +77,21 @@ impl<'a> Machine<'a> {
             Ok(Some(qemu.is_running().then(read).transpose()?))
         })?;
         id.with_context(|| format!("QEMU has ended: {}", qemu.log_tail()))
+    }
+
+    pub(super) fn begin_reboot(&self) -> Result<()> {
+        self.sh("systemd-run --on-active=1 --timer-property=AccuracySec=1ms systemctl reboot")
+            .map(drop)
+    }
+
+    /// Waits until the machine has booted again. `boot` is the result of [`Self::wait_booted`] from before.
+    pub(super) fn wait_rebooted(&self, boot: &str) -> Result<()> {
+        // A command could get no answer and no reset from a machine that is shutting down.
+        wait_until(LIMIT, "the machine is down", || {
+            Ok(connect(self.client, (self.address, SHELL).into()).is_err().then_some(()))
+        })?;
+        ensure!(self.wait_booted()? != boot, "{} has not rebooted", self.name);
+        Ok(())
     }
 
     /// Runs a shell script, which must succeed. Returns both its outputs.

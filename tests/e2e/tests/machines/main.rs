@@ -10,6 +10,7 @@
 )]
 
 mod machine;
+mod swarm_boot;
 
 use std::{
     env,
@@ -25,7 +26,7 @@ use portolan_e2e::wire::Wire;
 use portolan_testbed::{Lab, Load, LoadOptions, Node, Report, wait_until};
 use serde_json::{Value, json};
 
-use machine::{LIMIT, Machine, SHELL};
+use machine::{LIMIT, Machine};
 
 const FLOATING: &str = "10.77.0.200";
 /// The time after which a request counts as lost.
@@ -120,14 +121,10 @@ impl Fleet<'_> {
         let (load, mut open) = (self.load()?, self.connect_to_all()?);
         let holder = &self.machines[self.wait_holder(None)?];
         let boot = holder.wait_booted()?;
-        holder.sh("systemd-run --on-active=1 --timer-property=AccuracySec=1ms systemctl reboot")?;
+        holder.begin_reboot()?;
         self.wait_holder(Some(&holder.name))?;
         go_on(&mut open, Some(&holder.name))?;
-        // A command could get no answer and no reset from a machine that is shutting down.
-        wait_until(LIMIT, "the machine is down", || {
-            Ok(connect(self.client, (holder.address, SHELL).into()).is_err().then_some(()))
-        })?;
-        ensure!(holder.wait_booted()? != boot, "{} has not rebooted", holder.name);
+        holder.wait_rebooted(&boot)?;
         self.wait_whole()?;
         go_on(&mut open, Some(&holder.name))?;
         self.stop(load, "reboot")?.without_failures().map(drop)

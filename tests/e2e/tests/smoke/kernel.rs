@@ -14,7 +14,9 @@ use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, Plane,
     answers::{each, whoami_server},
-    kernel, replay,
+    kernel,
+    reboot::saved_ruleset_loads,
+    replay,
 };
 use portolan_testbed::Protocol;
 use promise::promised;
@@ -59,6 +61,8 @@ fn this_kernel_keeps_the_promise_of_the_readme() -> Result<()> {
             .replace("200ms", &format!("200ms, address: {:?}", floating.map(|ip| ip.to_string()))),
     )?;
     floating.iter().try_for_each(|ip| cluster.wait_holder(*ip).map(drop))?;
+
+    saved_ruleset_loads(cluster.node(0))?;
 
     cluster.kill_agent(0)?;
     if plane == Plane::Ebpf {

@@ -5,6 +5,7 @@
 mod cloud;
 mod history;
 mod install;
+mod maintenance;
 mod nested_engines;
 mod preview;
 mod repair;

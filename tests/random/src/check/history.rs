@@ -102,7 +102,10 @@ impl History {
         let lost = Name::ALL
             .into_iter()
             .filter(|name| before.has_serving_task(*name) && !after.has_serving_task(*name));
-        self.outages += usize::from(lost.clone().count() > 0 || matches!(step, Step::Update(_)));
+        self.outages += usize::from(
+            lost.clone().count() > 0
+                || matches!(step, Step::Update(_) | Step::RollingUpdate(_) | Step::Reboot(_)),
+        );
         if let Step::Update(name) = *step {
             let tcp =
                 admitted(scene, prober, name).filter(|probe| probe.route.protocol == Protocol::Tcp);

@@ -241,9 +241,13 @@ fn is_nearby(step: &Step, route: Route) -> bool {
         (Step::Tamper(node, ..) | Step::Drain(node, _) | Step::Rerun(node), _) => {
             route.may_enter(*node)
         }
-        (Step::Set(name, _) | Step::Unset(name, _) | Step::Update(name), _) => {
-            route.service() == Some(*name)
-        }
+        (
+            Step::Set(name, _)
+            | Step::Unset(name, _)
+            | Step::Update(name)
+            | Step::RollingUpdate(name),
+            _,
+        ) => route.service() == Some(*name),
         _ => step.restarted_node().is_some_and(|node| route.may_enter(node)),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use portolan_testbed::Lab;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -21,7 +21,7 @@ const BUFFER_BYTES: usize = 64 << 20;
 pub(crate) struct Wire {
     socket: Socket,
     /// True once a request was seen in clear text, which shows that the check can fail.
-    pub has_seen_request: bool,
+    has_seen_request: bool,
 }
 
 impl Wire {
@@ -57,6 +57,10 @@ impl Wire {
             .iter()
             .all(|state| state.is_encrypted && (state.away.is_none() || !state.is_swarm()))
         {
+            ensure!(
+                self.has_seen_request,
+                "the search has not found the requests from before the encryption"
+            );
             scene.require(Check::NoClearText, Subject::Cluster, clear.is_none(), || {
                 format!("the switch has seen {clear:02x?}")
             })?;

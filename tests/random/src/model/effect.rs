@@ -3,6 +3,7 @@
 use std::mem;
 
 use super::{
+    outcome::Server,
     setting::{Holding, Name, Service, Setting},
     state::{Absence, Away, Firewall, Group, NODES, Node, State, Task, TaskId},
     step::{Network, Step},
@@ -32,15 +33,19 @@ impl State {
             return Some((self.clone(), Effect::Refused));
         }
         after.follow_holds(self, step);
+        if let Some(away) = &mut after.away {
+            away.has_missed_tasks |= step.task().is_some();
+        }
         Some((after, Effect::Done))
     }
 
     /// Returns true if this world has the step, and the agents that it needs are running.
     fn can_carry_out(&self, step: &Step) -> bool {
         let is_of_world = match step {
-            Step::KillTask(_) | Step::Rerun(_) | Step::Halt(_, Absence::DockerStopped) => {
-                self.is_swarm()
-            }
+            Step::KillTask(_)
+            | Step::Rerun(_)
+            | Step::RollingUpdate(_)
+            | Step::Halt(_, Absence::DockerStopped | Absence::DockerDrained) => self.is_swarm(),
             Step::SetOnWorker(..)
             | Step::SetWithMistake(..)
             | Step::MoveNetwork(Network::App)
@@ -48,7 +53,6 @@ impl State {
             | Step::Attach(_)
             | Step::Signer(..)
             | Step::SwitchPlane(_)
-            | Step::Reboot(_)
             | Step::Reinstall(_)
             | Step::Halt(_, Absence::Killed | Absence::Left)
             | Step::Firewall(_, Firewall::DefaultDrop | Firewall::ForwardLimit, _) => {
@@ -58,8 +62,9 @@ impl State {
                 !self.is_swarm() || !setting.replaces_containers()
             }
 
-            Step::Halt(node, Absence::DockerDrained) => self.is_swarm() && *node != 0,
-            Step::Encrypt(_) => self.setup.has_modules,
+            Step::Encrypt(is_on) => {
+                self.setup.has_modules && (!is_on || self.has_requests_between_nodes())
+            }
             _ => true,
         };
         let has_agents = match *step {
@@ -143,6 +148,13 @@ impl State {
                 let [id] = own[..] else { return None };
                 require(self.is_steady(id) && self.services[&name].wanted == 1)
             }
+            Step::RollingUpdate(name) => {
+                let own = || self.tasks.keys().filter(|id| id.service() == name);
+                let is_whole = own().all(|id| self.is_steady(*id));
+                require(
+                    is_whole && own().count() > 1 && own().count() == self.services[&name].wanted,
+                )
+            }
             Step::Mute(id, on) => switch(&mut self.tasks.get_mut(&id)?.is_mute, on),
             Step::Sick(id, on) => {
                 let service = self.services.get(&id.service())?;
@@ -197,7 +209,12 @@ impl State {
             Step::Reinstall(node) => self.reinstall(node),
             Step::Halt(node, absence) => {
                 require(absence != Absence::Left || self.keeps_services_without(node))?;
-                self.away = Some(Away { node, absence, knew: Box::new(self.clone()) });
+                self.away = Some(Away {
+                    node,
+                    absence,
+                    knew: Box::new(self.clone()),
+                    has_missed_tasks: false,
+                });
                 Some(())
             }
             Step::Resume => self.away.take().map(drop),
@@ -282,6 +299,25 @@ impl State {
         })
     }
 
+    /// Returns true if a step starts an agent that does not know the holds of the last one.
+    fn forgets_holds(&self, step: &Step) -> bool {
+        match *step {
+            Step::Reload(node) => self.nodes[node].is_previous,
+            Step::Upgrade(_) => false,
+            _ => step.restarted_node().is_some(),
+        }
+    }
+
+    /// Returns true if some client's requests have to pass between two nodes. The search for clear text needs them as its control.
+    fn has_requests_between_nodes(&self) -> bool {
+        self.routes().into_iter().any(|route| {
+            let outcomes = self.outcomes(route);
+            let is_remote =
+                |server: &Server| matches!(server, Server::Task(id) if !route.may_enter(id.node()));
+            outcomes.is_open() && outcomes.served.keys().all(is_remote)
+        })
+    }
+
     /// Notes for each service without a task whether its clients wait (docs/limits.md#what-a-hold-does-not-cover).
     fn follow_holds(&mut self, before: &Self, step: &Step) {
         for name in Name::ALL {
@@ -308,8 +344,7 @@ impl State {
                 let is_long = !self.is_swarm() || self.has(name, Setting::Hold(true));
                 let is_certain = has_ended && is_long && self.tasks_behind(name).next().is_none();
                 if is_certain { Holding::Yes } else { Holding::Maybe }
-            } else if changes_service || earlier == Holding::Yes && step.restarted_node().is_some()
-            {
+            } else if changes_service || earlier == Holding::Yes && before.forgets_holds(step) {
                 Holding::Maybe
             } else {
                 earlier

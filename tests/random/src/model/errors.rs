@@ -224,7 +224,13 @@ impl Transition<'_> {
             Step::Reload(_) | Step::Upgrade(_) => {}
             Step::Tamper(..) | Step::TamperInTask(..) => causes.push(Cause::Tampering),
             Step::MoveNetwork(_) => causes.extend(Name::ALL.map(Cause::Outage)),
-            Step::Update(name) => causes.extend([name, Name::Web].map(Cause::Outage)),
+            Step::Update(name) | Step::RollingUpdate(name) => {
+                causes.extend([name, Name::Web].map(Cause::Outage));
+            }
+            Step::Reboot(_) if self.after.is_swarm() => {
+                causes.push(Cause::AgentAway);
+                causes.extend(Name::ALL.map(Cause::Outage));
+            }
             Step::LoseTask(id) | Step::KillTask(id) | Step::RemoveTask(id) => {
                 causes.extend([id.service(), Name::Web].map(Cause::Outage));
             }

@@ -50,6 +50,12 @@ impl State {
             if !either.bars.is_empty() {
                 return Outcomes::barred(either.bars);
             }
+            let is_current = is_unchanged && !away.has_missed_tasks;
+            if away.absence == Absence::DockerDrained
+                && self.serves_while_drained(route, &now, is_current)
+            {
+                either.unserved = None;
+            }
             let keeps_forwarding =
                 away.absence == Absence::Killed && is_unchanged && now == knew && now.is_fast();
             return if keeps_forwarding { now } else { either };
@@ -59,6 +65,26 @@ impl State {
         } else {
             either
         }
+    }
+
+    /// Returns true if a drained node has to serve a client, by promise 6 of `docs/limits.md`. `now` are the outcomes with an agent.
+    fn serves_while_drained(&self, route: Route, now: &Outcomes, is_current: bool) -> bool {
+        let Target::Port(name, Entry::Node(node)) = route.target else { return false };
+        let is_plain = route.group().is_some()
+            && route.ip == Ip::V4
+            && route.protocol == Protocol::Tcp
+            && !self.has(name, Setting::HostMode)
+            && !self.has(name, Setting::RequireAddress);
+        let are_sound =
+            self.tasks_behind(name).all(|id| self.is_active(id) && !self.tasks[&id].is_mute);
+        let is_served = if self.setup.has_modules {
+            // Swarm's mesh knows no canaries.
+            self.tasks_behind(name).any(|id| id.service() == name)
+        } else {
+            // Without a fallback, the fast path goes on with the tasks that it knows. The gate closes.
+            !self.needs_gate(route, node)
+        };
+        is_plain && is_current && are_sound && is_served && now.is_fast()
     }
 
     /// Returns the outcomes as if all nodes knew the present state.

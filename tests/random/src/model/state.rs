@@ -166,6 +166,8 @@ pub(crate) struct Away {
     pub absence: Absence,
     /// The state when the agent ended.
     pub knew: Box<State>,
+    /// True if a task has changed since, even if the state is the same again.
+    pub has_missed_tasks: bool,
 }
 
 /// The state of a cluster.

@@ -31,6 +31,8 @@ pub(crate) enum Step {
     KillTask(TaskId),
     /// Replaces the only task of a service in good order: the old one ends before the new one starts.
     Update(Name),
+    /// Replaces several tasks of a Swarm's service, one after the other.
+    RollingUpdate(Name),
     Mute(TaskId, bool),
     Sick(TaskId, bool),
     Attach(usize),
@@ -151,8 +153,19 @@ impl Step {
             | Self::SetOnWorker(name, _)
             | Self::SetWithMistake(name, _)
             | Self::Remove(name)
-            | Self::Update(name) => Some(name),
+            | Self::Update(name)
+            | Self::RollingUpdate(name) => Some(name),
             _ => self.task().map(TaskId::service),
+        }
+    }
+
+    /// Returns true if the step replaces a task's container.
+    pub(crate) fn replaces(&self, id: TaskId) -> bool {
+        match *self {
+            Self::Update(name) | Self::RollingUpdate(name) => id.service() == name,
+            Self::KillTask(killed) => id == killed,
+            Self::Reboot(node) => id.node() == node,
+            _ => false,
         }
     }
 

@@ -50,7 +50,9 @@ impl Transition<'_> {
             Step::Create(..)
             | Step::StartTask(..)
             | Step::Update(_)
+            | Step::RollingUpdate(_)
             | Step::KillTask(_)
+            | Step::Reboot(_)
             | Step::Resume
                 if self.after.is_swarm()
                     && self.after.is_dockers(route)
@@ -59,15 +61,18 @@ impl Transition<'_> {
                 Some(manual::RESTRICTION_GAPS)
             }
             // Docker starts a container before the agent can give it a filter.
-            Step::StartTask(..) | Step::Update(_) | Step::KillTask(_)
-                if self.after.is_swarm()
-                    && self.may_call_new_task(route)
-                    && self.after.outcomes(route).bars == [Bar::From].into() =>
+            _ if self.after.is_swarm()
+                && self.may_call_new_task(route)
+                && self.after.outcomes(route).bars == [Bar::From].into() =>
             {
                 Some(manual::RULE_GAPS)
             }
-            Step::Reboot(node) | Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
+            Step::Reinstall(node) if is_dockers && route.may_enter(node) => {
                 Some(manual::AFTER_BOOT)
+            }
+            // The last release has no boot unit.
+            Step::Reboot(node) if is_dockers && route.may_enter(node) => {
+                self.before.nodes[node].is_previous.then_some(manual::AFTER_BOOT)
             }
             // The planes need no table for their restrictions.
             Step::Tamper(node, ..)
@@ -100,13 +105,13 @@ impl Transition<'_> {
 
     /// Returns true if a call may go to the task that the step starts or replaces.
     fn may_call_new_task(&self, route: Route) -> bool {
+        let is_new = |id: TaskId| {
+            self.step.replaces(id)
+                || matches!(self.step, Step::StartTask(started, _) if *started == id)
+        };
         match route.target {
-            Target::Vip(called) => {
-                self.step.service().is_some_and(|name| self.after.is_side_of(name, called))
-            }
-            Target::Task(id) => {
-                self.step.task() == Some(id) || *self.step == Step::Update(id.service())
-            }
+            Target::Vip(called) => self.after.tasks_behind(called).any(is_new),
+            Target::Task(id) => is_new(id),
             _ => false,
         }
     }
@@ -133,6 +138,9 @@ impl Transition<'_> {
             Step::Update(name) => {
                 route.service().is_some_and(|called| self.update_harms(route, name, called))
             }
+            Step::RollingUpdate(name) => route.service().is_some_and(|called| {
+                self.before.is_side_of(name, called) && !self.outlasts_rolling_update(route, called)
+            }),
             // A move of the address interrupts its clients (docs/limits.md#floating-addresses).
             _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
                 self.may_move_address()
@@ -143,9 +151,11 @@ impl Transition<'_> {
             let flow =
                 Flow { route, server: *server, is_fast: *sight == Sight::Own && before.is_fast() };
             // A drain leaves a new client enough time, and an update has been judged above.
-            let is_gentle =
-                matches!(self.step, Step::DrainTask(_) | Step::Drain(..) | Step::Update(_));
-            let is_caller_gone = matches!((route.client, self.step), (Client::Task(id), Step::Update(name)) if id.service() == *name);
+            let is_gentle = matches!(
+                self.step,
+                Step::DrainTask(_) | Step::Drain(..) | Step::Update(_) | Step::RollingUpdate(_)
+            );
+            let is_caller_gone = matches!(route.client, Client::Task(id) if self.step.replaces(id));
             !is_caller_gone && (is_gentle || self.interruption(flow).is_none())
         };
         !is_harmed && before.served.iter().all(survives)
@@ -186,6 +196,17 @@ impl Transition<'_> {
         };
         // With another task, the clients go there meanwhile, on whatever way.
         !is_held || !self.before.holds(called) || self.before.tasks_behind(called).count() > 1
+    }
+
+    /// Returns true if a rolling update must not fail a client. Docker may stop the next task before its successor listens, so
+    /// that takes a hold. With a canary or on IPv6, the way to the tasks may change.
+    fn outlasts_rolling_update(&self, route: Route, called: Name) -> bool {
+        matches!(route.target, Target::Port(..))
+            && route.group().is_some()
+            && route.ip == Ip::V4
+            && self.before.holds(called)
+            && !self.before.has(called, Setting::HostMode)
+            && self.before.canary_share(Name::Web).is_none()
     }
 
     /// Returns true if the step drains a flow's task, which keeps the flow for [`Setting::LONG_DRAIN`].
@@ -412,7 +433,7 @@ impl Transition<'_> {
             Step::Sick(id, true) if self.after.has(id.service(), Setting::DockerHealth) => {
                 (task == Some(id) || caller == Some(id), manual::TASK_CHANGES)
             }
-            Step::Update(name) | Step::Remove(name) => (
+            Step::Update(name) | Step::RollingUpdate(name) | Step::Remove(name) => (
                 ends.map(TaskId::service).chain(route.service()).any(|other| other == name),
                 manual::TASK_CHANGES,
             ),

@@ -178,7 +178,7 @@ fn filled(ruleset: &Value, prefix: &str) -> BTreeSet<String> {
     let text = ruleset.to_string();
     let objects = rows(&ruleset["nftables"]).filter_map(|item| {
         let (object, name) = if let Some(rule) = item.get("rule") {
-            // Each link of a task has a chain, and the plane decides on `bridged`.
+            // An agent of 0.6 has a chain for each task's link, and the plane decides on `bridged`.
             (
                 rule,
                 rule["chain"]

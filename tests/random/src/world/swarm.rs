@@ -101,11 +101,18 @@ impl World {
                 self.signal(id.node(), &id.to_string(), "KILL")?;
                 self.wait_replaced(id.node(), &id.to_string(), old)?;
             }
-            Step::Update(name) => {
-                let id = *after.tasks.keys().find(|id| id.service() == name).context("no task")?;
-                let old = ended(id)?.context("no container")?;
+            Step::Update(name) | Step::RollingUpdate(name) => {
+                let own = after.tasks.keys().filter(|id| id.service() == name);
+                let old = own.map(|id| Ok((*id, ended(*id)?.context("no container")?)));
+                let old: Vec<(TaskId, u64)> = old.collect::<Result<_>>()?;
                 self.manage(&format!("service update -d --force {name}"))?;
-                self.wait_replaced(id.node(), &id.to_string(), old)?;
+                for (id, process) in old {
+                    self.wait_replaced(id.node(), &id.to_string(), process)?;
+                }
+            }
+            Step::Reboot(node) => {
+                self.cluster.reboot_swarm_node(node)?;
+                self.cluster.docker(node, "start plain")?;
             }
             Step::TamperInTask(id, damage) => {
                 host::tamper(
@@ -145,7 +152,7 @@ impl World {
             }
             _ => return Ok(()),
         }
-        if matches!(step, Step::StartTask(..) | Step::Resume) {
+        if matches!(step, Step::StartTask(..) | Step::Resume | Step::Reboot(_)) {
             after.services.keys().try_for_each(|name| self.renew_pending_tasks(after, *name))?;
         }
         self.wait_containers(after)

@@ -1,0 +1,216 @@
+//! Keeps Docker's ports restricted from a node's boot until its agent runs, which on a drained node may be days later.
+//!
+//! The agent stores its packet filter (`files.rs`), and the unit `portolan-boot.service` loads it before Docker starts
+//! (`load.rs`). The agent then inherits those tables. It warns if the unit is missing or has failed, and of a saved firewall
+//! that will not load (`saved_ruleset.rs`). This crate does not install the unit: the package and `portolan swarm install` do.
+
+mod files;
+mod load;
+mod saved_ruleset;
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use base::{Inputs, Tasks, cache, publish};
+use clients::Clients;
+use entrances::Entrances;
+use portolan_api::{Code, Problem};
+use portolan_config::swarm_service::{BOOT_UNIT, BOOT_UNIT_LINK};
+use portolan_model::Deployment;
+use tokio::{
+    sync::watch,
+    task::block_in_place,
+    time::{sleep, timeout},
+};
+
+use files::{Outcome, StoredFilter};
+use saved_ruleset::SavedRulesets;
+
+pub use load::load;
+
+/// The name of the component's tasks.
+pub const TASK: &str = "the filter for the next boot";
+/// The interval between two looks at the node's files while there is a problem, and otherwise.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// The directories in which systemd finds the unit.
+const UNIT_DIRECTORIES: [&str; 4] = [
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
+/// The handle to this component.
+#[derive(Debug, Clone)]
+pub struct Boot(watch::Receiver<Vec<Problem>>);
+
+impl Boot {
+    /// Adds the component's tasks. `boot` changes when the machine boots.
+    pub fn new(
+        inputs: &Inputs,
+        entrances: &Entrances,
+        clients: &Clients,
+        boot: Option<u32>,
+        tasks: &mut Tasks,
+    ) -> Self {
+        let (inherited, file, writer) = cache::open(StoredFilter::path(&inputs.config.state_dir));
+        let (problems, receiver) = watch::channel(Vec::new());
+        let checker = Checker {
+            inputs: inputs.clone(),
+            boot,
+            stored: file.subscribe(),
+            rulesets: SavedRulesets::default(),
+            problems,
+        };
+
+        tasks.add_endless(TASK, writer);
+        tasks.add_endless(TASK, store(entrances.status.clone(), clients.chains(), boot, file));
+        tasks.add_endless(TASK, checker.run(inherited));
+        Self(receiver)
+    }
+
+    /// Returns the reasons why the node's ports or its firewall may be open after a boot.
+    pub fn problems(&self) -> Vec<Problem> {
+        self.0.borrow().clone()
+    }
+}
+
+/// Removes the component's files. Call this after [`TASK`] has ended.
+pub fn clean(state_dir: &Path) -> Result<(), String> {
+    cache::remove(&StoredFilter::path(state_dir)).and(cache::remove(&Outcome::path(state_dir)))
+}
+
+/// Stores each part of the filter once it is complete. Until then, that of the last agent stays.
+async fn store(
+    mut entrances: watch::Receiver<Option<Arc<entrances::Status>>>,
+    mut ban_chains: watch::Receiver<Option<String>>,
+    boot: Option<u32>,
+    file: watch::Sender<StoredFilter>,
+) {
+    loop {
+        let mut stored = StoredFilter { boot, ..file.borrow().clone() };
+        if let Some(script) =
+            entrances.borrow_and_update().as_ref().and_then(|status| status.script())
+        {
+            script.clone_into(&mut stored.allow_lists);
+        }
+        if let Some(chains) = &*ban_chains.borrow_and_update() {
+            stored.ban_chains.clone_from(chains);
+        }
+        publish(&file, stored);
+
+        let changed = tokio::select! {
+            changed = entrances.changed() => changed,
+            changed = ban_chains.changed() => changed,
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+/// The task that looks for problems in the node's files.
+struct Checker {
+    inputs: Inputs,
+    boot: Option<u32>,
+    stored: watch::Receiver<StoredFilter>,
+    rulesets: SavedRulesets,
+    problems: watch::Sender<Vec<Problem>>,
+}
+
+impl Checker {
+    /// `inherited` is the filter that the last agent stored.
+    async fn run(mut self, inherited: StoredFilter) {
+        block_in_place(|| self.note_missed_run(&inherited));
+        loop {
+            let is_restricted = !self.stored.borrow_and_update().is_empty();
+            let problems = block_in_place(|| self.check(is_restricted));
+            let is_well = problems.is_empty();
+            publish(&self.problems, problems);
+
+            if is_well {
+                let changes = self.stored.wait_for(|stored| stored.is_empty() == is_restricted);
+                if timeout(CHECK_INTERVAL, changes).await.is_ok_and(|changed| changed.is_err()) {
+                    return;
+                }
+            } else {
+                sleep(RECHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Records a failure for a unit that should have run at this boot, and left no outcome. Only the first agent can tell.
+    fn note_missed_run(&self, inherited: &StoredFilter) {
+        let was_due = inherited.boot != self.boot && !inherited.is_empty() && has_unit();
+        if was_due && self.outcome().is_none() {
+            let outcome = Outcome { boot: self.boot, error: Some("it did not run".to_owned()) };
+            if let Err(error) =
+                cache::write(&Outcome::path(&self.inputs.config.state_dir), &outcome)
+            {
+                tracing::warn!(%error, "{BOOT_UNIT} did not run at this boot, and that cannot be recorded");
+            }
+        }
+    }
+
+    /// Returns the outcome of the unit at this boot. A damaged file counts as none.
+    fn outcome(&self) -> Option<Outcome> {
+        let outcome: Outcome = cache::read(&Outcome::path(&self.inputs.config.state_dir)).ok()?;
+        (outcome.boot.is_some() && outcome.boot == self.boot).then_some(outcome)
+    }
+
+    fn check(&mut self, is_restricted: bool) -> Vec<Problem> {
+        let root = match Deployment::current() {
+            Deployment::Service => "/host/proc/1/root",
+            Deployment::Process => "/",
+        };
+        let outdated = self.rulesets.outdated(Path::new(root)).into_iter().map(|file| {
+            let observed = format!(
+                "{} has chains for the links of Portolan's tasks, so it may fail to load and leave the node without a firewall after a boot",
+                file.display()
+            );
+            Problem::of_node(Code::SavedRulesetOutdated, observed)
+        });
+        outdated.chain(self.unit_problem(is_restricted)).collect()
+    }
+
+    fn unit_problem(&self, is_restricted: bool) -> Option<Problem> {
+        const EFFECT: &str =
+            "allow lists and bans do not apply at Docker's ports from a boot until the agent runs";
+        match self.outcome() {
+            Some(Outcome { error: Some(error), .. }) => {
+                let observed = format!("{BOOT_UNIT} failed at this boot, so {EFFECT}: {error}");
+                Some(Problem::of_node(Code::BootUnitFailed, observed))
+            }
+            None if is_restricted && self.inputs.docker.is_some() && !has_unit() => {
+                let remedy = match (has_systemd(), Deployment::current()) {
+                    (true, Deployment::Service) => {
+                        "run `portolan swarm install` on a manager, which installs the unit"
+                    }
+                    (true, Deployment::Process) => {
+                        "install deploy/portolan-boot.service, as the package does (docs/host.md)"
+                    }
+                    (false, _) => {
+                        "this node has no systemd, so let its init system run the unit's command before Docker (docs/host.md)"
+                    }
+                };
+                let observed = format!("{BOOT_UNIT} is not installed, so {EFFECT}");
+                Some(Problem::of_node(Code::BootUnitMissing, observed).remedy(remedy))
+            }
+            Some(_) | None => None,
+        }
+    }
+}
+
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+fn has_unit() -> bool {
+    has_systemd()
+        && match Deployment::current() {
+            Deployment::Service => Path::new("/host/root/usr").join(BOOT_UNIT_LINK).exists(),
+            Deployment::Process => UNIT_DIRECTORIES
+                .iter()
+                .any(|directory| Path::new(directory).join(BOOT_UNIT).exists()),
+        }
+}

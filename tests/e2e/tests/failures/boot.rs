@@ -1,0 +1,119 @@
+//! The restrictions from a node's boot until its agent runs, and the tables of a node without an agent.
+
+use std::{fs, net::SocketAddr};
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane,
+    answers::whoami_server,
+    links::{self, imitate_docker, on_bridge},
+};
+use portolan_testbed::{Namespace, Output, Process, http_get, wait_until};
+
+const PORT: u16 = 9090;
+
+/// Gives the first node a container with a port of `docker run -p`.
+fn start_container(cluster: &Cluster, label: &str) -> Result<(Process, Namespace)> {
+    let (node, container) = (cluster.node(0), cluster.lab.task(label)?);
+    imitate_docker(node)?;
+    on_bridge(node, &container, 9)?;
+    let rule = format!(
+        "iptables-nft -t nat -A PREROUTING -p tcp --dport {PORT} -j DNAT --to 172.18.0.9:80"
+    );
+    links::run(node, &[&rule])?;
+    Ok((whoami_server(&container, label, 80)?, container))
+}
+
+fn run_boot_unit(cluster: &Cluster) -> Result<Output> {
+    cluster.try_cli(0, &["boot", &cluster.file(0, "state").to_string_lossy()])
+}
+
+fn is_served(client: &Namespace, to: SocketAddr) -> Result<bool> {
+    Ok(client.output(["curl", "-sm1", &format!("http://{to}/")])?.status.success())
+}
+
+#[test]
+fn bans_and_block_lists_apply_from_the_boot_and_still_expire() -> Result<()> {
+    let mut cluster = Cluster::start("boot", Options::nodes(1))?;
+    let [banned, briefly, listed] = ["c2", "c3", "c4"].map(|name| cluster.lab.client(name));
+    let (banned, briefly, listed) = (banned?, briefly?, listed?);
+    let container = start_container(&cluster, "old")?;
+    let list = cluster.file(0, "list");
+    fs::write(&list, listed.ipv4().to_string())?;
+    cluster.cli(0, &["ban", "--force", "--list", "drop", "-f", &list.to_string_lossy()])?;
+    cluster.cli(0, &["ban", "--force", &banned.ipv4().to_string()])?;
+    wait_until(PATIENCE, "the filter is stored", || {
+        let stored = fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
+        Ok(stored.contains("docker_gwbridge").then_some(()))
+    })?;
+    cluster.cli(0, &["ban", "--force", "--for", "15s", &briefly.ipv4().to_string()])?;
+
+    drop(container);
+    cluster.replace_machine(0)?;
+    links::nft(cluster.node(0), "table ip portolan_gate {}\ntable ip own {}")?;
+    run_boot_unit(&cluster)?.success()?;
+    let _container = start_container(&cluster, "new")?;
+    let port = cluster.node(0).at(PORT);
+    for client in [&briefly, &banned, &listed] {
+        ensure!(!is_served(client, port)?, "{} gets in", client.label());
+    }
+    http_get(&cluster.client, &port.to_string())?;
+    let tables = cluster.node(0).run(["nft", "list tables"])?.stdout;
+    ensure!(tables.contains("ip own") && !tables.contains("portolan_gate"), "{tables}");
+
+    wait_until(PATIENCE, "the brief ban expires", || Ok(is_served(&briefly, port)?.then_some(())))?;
+    ensure!(!is_served(&banned, port)?);
+    Ok(())
+}
+
+#[test]
+fn the_agent_reports_a_failure_of_the_boot_unit_until_it_succeeds() -> Result<()> {
+    let mut cluster = Cluster::start("boot-fails", Options::nodes(1))?;
+    cluster.replace_machine(0)?;
+    fs::write(cluster.file(0, "state/boot-filter.json"), r#"{"allow_lists": "damaged"}"#)?;
+    let output = run_boot_unit(&cluster)?;
+    ensure!(
+        output.status.code() == Some(1) && output.stderr.contains("portolan_docker"),
+        "{output:?}"
+    );
+
+    cluster.start_agent(0)?;
+    let wait_warning = |is_expected: bool| {
+        wait_until(PATIENCE, format!("the warning is there: {is_expected}"), || {
+            let has_warning =
+                cluster.findings(0)?.iter().any(|line| line.starts_with("boot_unit_failed"));
+            Ok((has_warning == is_expected).then_some(()))
+        })
+    };
+    wait_warning(true)?;
+    cluster.wait_ready()?;
+    run_boot_unit(&cluster)?.success()?;
+    wait_warning(false)
+}
+
+#[test]
+fn a_port_of_a_node_without_an_agent_never_leads_to_another_service() -> Result<()> {
+    let mut cluster = Cluster::start("reuse", Options::nodes(2).plane(Plane::Ebpf))?;
+    cluster.apply(
+        1,
+        "services:
+  web: {ports: ['8080:80'], x-portolan: {drain: 1ms}}
+  admin: {ports: ['8081:80'], x-portolan: {allow: [192.0.2.1]}}",
+    )?;
+    let web = cluster.whoami("web", 1, "web")?;
+    let address = web.address("ingress")?.to_owned();
+    cluster.wait_served("web", 1)?;
+    cluster.kill_agent(0)?;
+    let port = cluster.node(0).at(8080);
+    ensure!(is_served(&cluster.client, port)?, "the fast path has ended with its agent");
+
+    cluster.cli(1, &["task", "rm", &web.id])?;
+    cluster.wait_for(1, "the task is gone", &["tasks"], |tasks| {
+        tasks.as_array().is_some_and(Vec::is_empty)
+    })?;
+    cluster.reload(1)?;
+    let admin = cluster.whoami("admin", 1, "admin")?;
+    cluster.wait_healthy(1, "admin", 1)?;
+    ensure!(admin.address("ingress")? != address && !is_served(&cluster.client, port)?);
+    Ok(())
+}
