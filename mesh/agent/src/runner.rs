@@ -23,7 +23,9 @@ use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
-use portolan_model::{Listeners, Record, ServiceId, Snapshot, TaskId, Verdicts, with_causes};
+use portolan_model::{
+    Listeners, NodeId, Record, ServiceId, Snapshot, TaskId, Verdicts, with_causes,
+};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
 use probes::{health::HealthChecks, listening::Closed, silence::Silence};
@@ -408,7 +410,12 @@ impl Runner {
     /// Returns true if the snapshot changes.
     fn take_silence(&mut self) -> bool {
         let silence = self.wires.silence.borrow_and_update();
-        self.gossip_records.apply_silence(&silence, self.node.catalog())
+        // A drained node still serves its ports. Its record keeps the addresses that it knows from being reused.
+        let snapshot = self.node.snapshot();
+        let has_tasks = |id: &NodeId| snapshot.tasks.values().any(|task| task.node == *id);
+        let away = snapshot.away.keys().copied();
+        let drained = away.filter(|id| snapshot.is_drained(id) && !has_tasks(id)).collect();
+        self.gossip_records.apply_silence(&silence, &drained, self.node.catalog())
     }
 
     /// Tells the node at which published ports clients cannot connect.

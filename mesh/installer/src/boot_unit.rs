@@ -5,7 +5,6 @@ use std::{
     fs, io,
     os::unix::fs::{PermissionsExt, symlink},
     path::Path,
-    process::Command,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -90,13 +89,10 @@ fn unit(state_dir: &str) -> Result<String> {
 
 /// Copies the image's `nft` with its libraries, for a node that has none or an old one. A script starts it through its own loader.
 fn copy_nft(directory: &Path) -> Result<()> {
-    // With this variable, the loader lists the libraries instead of running the program (ld.so(8)).
-    let listed = Command::new(NFT).env("LD_TRACE_LOADED_OBJECTS", "1").output()?;
-    let listed = String::from_utf8_lossy(&listed.stdout);
-    let libraries = listed.split_whitespace().filter(|word| word.starts_with('/'));
+    let libraries = portolan_netfilter::libraries_of_nft(NFT)?;
 
     let mut loader = None;
-    for path in libraries.chain([NFT]) {
+    for path in libraries.iter().map(String::as_str).chain([NFT]) {
         let name = path.rsplit('/').next().unwrap_or(path);
         replace_file(&directory.join("lib").join(name), &fs::read(path)?, 0o755)?;
         if name.starts_with("ld-") {

@@ -9,7 +9,7 @@ use portolan_config::{
     swarm_service::{CLEANUP_STEP, HELPER_LABEL, NODE_USR},
 };
 use portolan_docker::Control;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::{
     runtime::Runtime,
     time::{Instant, sleep},
@@ -75,17 +75,30 @@ pub(super) async fn remove_helpers(engine: &Control) -> Result<()> {
 /// Removes the clean-up containers that do not run, and then the one for the task `own`, which ends this process. Docker
 /// would restart it otherwise.
 pub(super) async fn remove_cleanup_containers(engine: &Control, own: &str) -> Result<()> {
-    let label = format!("{HELPER_LABEL}={CLEANUP_STEP}");
-    let all: Vec<Value> = engine.list("/containers/json?all=true", ("label", &label)).await?;
-    let (own, others): (Vec<&Value>, Vec<&Value>) =
-        all.iter().partition(|container| text(container, "/Command").ends_with(own));
+    let (own, others) = cleanup_containers(engine, own).await?;
     let ended = others.into_iter().filter(|container| text(container, "/State") == "exited");
 
     for container in ended.chain(own) {
         // The engine refuses this for a container that it is removing already.
-        drop(engine.remove(&format!("/containers/{}?force=1", text(container, "/Id"))).await);
+        drop(engine.remove(&format!("/containers/{}?force=1", text(&container, "/Id"))).await);
     }
     Ok(())
+}
+
+/// Keeps Docker from restarting the clean-up container for the task `own`.
+pub(super) async fn end_restarts(engine: &Control, own: &str) -> Result<()> {
+    for container in cleanup_containers(engine, own).await?.0 {
+        let path = format!("/containers/{}/update", text(&container, "/Id"));
+        let _: Value = engine.post(&path, &json!({"RestartPolicy": {"Name": "no"}})).await?;
+    }
+    Ok(())
+}
+
+/// Returns the clean-up container for the task `own`, and the others.
+async fn cleanup_containers(engine: &Control, own: &str) -> Result<(Vec<Value>, Vec<Value>)> {
+    let label = format!("{HELPER_LABEL}={CLEANUP_STEP}");
+    let all: Vec<Value> = engine.list("/containers/json?all=true", ("label", &label)).await?;
+    Ok(all.into_iter().partition(|container| text(container, "/Command").ends_with(own)))
 }
 
 /// Removes the stopped containers of earlier jobs. Docker 20.10 keeps them when a job is removed (moby/moby#42789).

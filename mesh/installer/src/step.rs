@@ -179,7 +179,9 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
             if runtime.block_on(clean::leaves_swarm(&engine, socket, &after))
                 && let Err(error) = clean::node(host, runtime, &engine, socket, &config)
             {
-                crate::lines::say(&format!("Cannot remove everything: {error:#}"));
+                // The container stays with its log, and Docker must not repeat the clean-up in another Swarm.
+                runtime.block_on(clean::end_restarts(&engine, &after))?;
+                return Err(error.context("cannot remove everything"));
             }
             runtime.block_on(clean::remove_cleanup_containers(&engine, &after))?;
             "true".to_owned()

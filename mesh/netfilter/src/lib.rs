@@ -23,7 +23,7 @@ pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
     fingerprint::fingerprint,
     netlink::{SetChange, comments, counters},
-    nft::{BLOCK_LISTS_TABLE, apply, check, has_nft_of_node, remove_own_tables},
+    nft::{BLOCK_LISTS_TABLE, apply, check, has_nft_of_node, libraries_of_nft, remove_own_tables},
     run::Error,
     syntax::{list, map, removal},
     table::{Desired, Patch, Table, keeper::Keeper},

@@ -59,6 +59,18 @@ pub fn has_nft_of_node() -> bool {
     of_node::command().is_some()
 }
 
+/// Returns the paths of the libraries and the loader that an `nft` needs.
+///
+/// # Errors
+/// The program cannot be started.
+pub fn libraries_of_nft(program: &str) -> Result<Vec<String>, Error> {
+    // With this variable, the loader lists the libraries instead of running the program (ld.so(8)).
+    let mut command = Command::new(program);
+    let listed =
+        run_command(PROGRAM, command.env("LD_TRACE_LOADED_OBJECTS", "1"), "", Limit::Usual)?;
+    Ok(listed.split_whitespace().filter(|word| word.starts_with('/')).map(Into::into).collect())
+}
+
 /// Removes Portolan's tables, except for some. This needs no `nft`.
 ///
 /// # Errors

@@ -299,7 +299,7 @@ impl Drawer {
 
     /// Sometimes takes a task away from a service whose clients get in, and would wait for the next task.
     fn holding_step(&mut self) -> Option<Step> {
-        let tasks = self.chance(0.68).then(|| fitting::tasks_with_holdable_clients(&self.state))?;
+        let tasks = self.chance(0.78).then(|| fitting::tasks_with_holdable_clients(&self.state))?;
         let id = *tasks.choose(&mut self.random)?;
         let is_alone = self.state.tasks_behind(id.service()).count() == 1;
         Some(if is_alone && self.chance(0.7) {

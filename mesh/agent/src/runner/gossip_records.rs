@@ -91,22 +91,28 @@ impl GossipRecords {
     }
 
     /// Passes the reach of all nodes to the catalog, and forgets those that have been silent for too long. Returns true
-    /// if the snapshot changes.
-    pub(crate) fn apply_silence(&mut self, silence: &Silence, catalog: &mut Catalog) -> bool {
+    /// if the snapshot changes. The nodes in `kept` stay however long they are silent.
+    pub(crate) fn apply_silence(
+        &mut self,
+        silence: &Silence,
+        kept: &BTreeSet<NodeId>,
+        catalog: &mut Catalog,
+    ) -> bool {
         let revision = catalog.revision();
         let reach = |id: &NodeId| silence.reach.get(id).copied().unwrap_or_default();
         for id in self.held.keys() {
             catalog.set_reach(*id, reach(id));
         }
-        let over = self.unlisted.iter().filter(|(id, since)| match reach(id) {
+        let over = self.unlisted.iter().filter(|(id, _)| !kept.contains(id));
+        let over = over.filter(|(id, since)| match reach(id) {
             Reach::Silent { counted_ms: Some(ms) } if ms > Service::MAX_NODE_TIMEOUT_MS => true,
             _ => since.elapsed() >= UNATTENDED_TTL,
         });
-        let kept = self
+        let signers = self
             .held
             .iter()
             .filter(|(id, owner)| self.unlisted.contains_key(id) && self.is_kept(**id, owner));
-        for id in over.map(|(id, _)| *id).chain(kept.map(|(id, _)| *id)).collect::<Vec<_>>() {
+        for id in over.map(|(id, _)| *id).chain(signers.map(|(id, _)| *id)).collect::<Vec<_>>() {
             self.retire(id, catalog);
         }
         catalog.revision() != revision
@@ -295,9 +301,15 @@ mod tests {
         assert_eq!(tasks(&mut catalog), [("t2".to_owned(), TaskState::Healthy)]);
 
         records.apply_to(&view([]), &mut catalog);
-        for (counted_ms, left) in [(None, 1), (Some(599_000), 1), (Some(601_000), 0)] {
+        for (counted_ms, kept, left) in [
+            (None, None, 1),
+            (Some(599_000), None, 1),
+            (Some(601_000), Some(n1), 1),
+            (Some(601_000), None, 0),
+        ] {
             let reach = [(n1, Reach::Silent { counted_ms })].into();
-            records.apply_silence(&Silence { reach, ..Silence::default() }, &mut catalog);
+            let kept = kept.into_iter().collect();
+            records.apply_silence(&Silence { reach, ..Silence::default() }, &kept, &mut catalog);
             assert_eq!(tasks(&mut catalog).len(), left, "{counted_ms:?}");
         }
         assert_eq!(records.take_changes(), [(n1, None)].into());
@@ -337,7 +349,7 @@ mod tests {
             catalog.set_roles(&admitted.roles, false);
             let mut services_after = |view: View| {
                 records.apply_to(&View { admitted: admitted.clone(), ..view }, &mut catalog);
-                records.apply_silence(&Silence::default(), &mut catalog);
+                records.apply_silence(&Silence::default(), &BTreeSet::new(), &mut catalog);
                 (catalog.snapshot(true).services.len(), tasks(&mut catalog).len())
             };
             assert_eq!(services_after(view([("m1", OrdMap::from_iter(all.clone()))])), (1, 1));

@@ -19,6 +19,8 @@ const TASKS_END_TIMEOUT: Duration = Duration::from_secs(22);
 /// The same for held clients, counted from the stop signal.
 const HOLDS_END_TIMEOUT: Duration = Duration::from_secs(25);
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The time that the last held clients have for their requests. The relay's connections end with the agent.
+const LAST_REQUEST_TIME: Duration = Duration::from_secs(2);
 
 /// Returns true if the node is drained, or its engine takes no more requests.
 pub(super) async fn is_last_agent(shared: &Shared) -> bool {
@@ -78,7 +80,10 @@ pub(super) async fn holds_end(shared: &Shared, stopped_at: Instant) {
         // The first client of a new hold may not have come yet.
         sleep(HOLD_POLL_INTERVAL).await;
         while has_waiting_clients().await {
-            sleep(HOLD_POLL_INTERVAL).await;
+            while has_waiting_clients().await {
+                sleep(HOLD_POLL_INTERVAL).await;
+            }
+            sleep(LAST_REQUEST_TIME).await;
         }
     };
     if timeout_at(stopped_at + HOLDS_END_TIMEOUT, served).await.is_err() {

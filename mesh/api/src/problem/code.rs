@@ -204,7 +204,7 @@ codes! {
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
     RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/limits.md)";
     BootUnitMissing = "boot_unit_missing", Warning, Subject, "install the unit (docs/host.md)";
-    BootUnitFailed = "boot_unit_failed", Warning, Subject, "`journalctl -b -u portolan-boot` tells more; remove the cause, and run `systemctl restart portolan-boot` to clear this warning";
+    BootUnitFailed = "boot_unit_failed", Warning, Subject, "`journalctl -b -u portolan-boot` tells more; remove the cause, and restart that unit to clear this warning";
     SavedRulesetOutdated = "saved_ruleset_outdated", Warning, Text, "save the ruleset again, or delete the table `netdev portolan_overlay` from the file";
     ClientAddressUnavailable = "client_address_unavailable", Error, Text, "remove that cause, use the PROXY protocol, or remove `client_address` (docs/clients.md)";
 

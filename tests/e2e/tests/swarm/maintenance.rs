@@ -74,7 +74,8 @@ fn metrics(cluster: &Cluster, node: usize) -> Result<String> {
     Ok(http_get(cluster.node(node), &format!("127.0.0.1:{HTTP_PORT}/metrics"))?.body)
 }
 
-/// Checks the conditions of the critical alerts in `deploy/prometheus/alerts.yml`, without their delays.
+/// Checks the conditions of the critical alerts in `deploy/prometheus/alerts.yml`, without their delays. The plain container of a
+/// rebooted node has no replica elsewhere, so it may count as down.
 fn pages_nobody(cluster: &Cluster, node: usize, drained: usize) -> Result<()> {
     let metrics = metrics(cluster, node)?;
     let is_set = |name: &str, label: &str| {
@@ -84,7 +85,7 @@ fn pages_nobody(cluster: &Cluster, node: usize, drained: usize) -> Result<()> {
     };
     let is_excused = is_set("portolan_cluster_drained_node", &format!("\"n{}\"", drained + 1));
     let pages = !is_set("portolan_node_ready", "")
-        || is_set("portolan_service_down", "")
+        || ["\"web\"", "\"admin\""].iter().any(|name| is_set("portolan_service_down", name))
         || is_set("portolan_plane_frontends", "failed")
         || is_set("portolan_node_findings", "member_down");
     ensure!(is_excused && !pages, "an alert would fire on n{}:\n{metrics}", node + 1);
@@ -180,7 +181,7 @@ fn a_drained_manager_is_reported_gives_its_ports_back_and_keeps_its_image() -> R
     drain(&cluster, 2)?;
     for options in ["--dry-run", ""] {
         let printed = sh(cluster.engine(0)?, &format!("{INSTALL} {options}"))?;
-        ensure!(printed.contains("open to all clients there: 8081/tcp of admin."), "{printed}");
+        ensure!(printed.contains("after a reboot: 8081/tcp of admin."), "{printed}");
     }
     for command in ["problems", "explain admin", &format!("explain {stranger}")] {
         wait_printed(&cluster, 1, command, &["Swarm node n3", "8081/tcp of admin", "DOCKER-USER"])?;
@@ -201,12 +202,10 @@ fn a_drained_manager_is_reported_gives_its_ports_back_and_keeps_its_image() -> R
     cluster.docker(2, &format!("rm -f {}", cluster.docker(2, "ps -aq")?))?;
     cluster.docker(2, &format!("rmi {IMAGE}"))?;
     manage(&cluster, 0, "node update --availability active n3")?;
-    wait_printed(&cluster, 0, "problems", &["error", "member n3", "Swarm cannot start its agent"])?;
-    ensure!(
-        !metrics(&cluster, 0)?.contains("\nportolan_cluster_drained_node"),
-        "n3 still counts as drained"
-    );
-    Ok(())
+    wait_printed(&cluster, 0, "problems", &["it has been down", "Swarm cannot start its agent"])?;
+    wait_until(PATIENCE, "n3 no longer counts as drained", || {
+        Ok((!metrics(&cluster, 0)?.contains("\nportolan_cluster_drained_node")).then_some(()))
+    })
 }
 
 /// Drains a node. A listener stands in for Swarm's mesh, because the fast path gives way to both at the same time.
