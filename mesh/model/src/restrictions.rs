@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-use crate::{ClientLimits, Protocol, Service};
+use crate::{ClientLimits, Protocol, PublishedPort, Service};
 
 /// The restrictions of a service's published ports. Agents store this form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +50,8 @@ pub struct DirectPort {
 pub struct PortBindings {
     /// The ports of the node.
     pub on_node: Vec<PortBinding>,
+    /// Those of them that the engine chooses anew at each start.
+    pub assigned: Vec<PublishedPort>,
     /// The same ports at the container's addresses, and those of networks without NAT.
     pub direct: Vec<DirectPort>,
     /// The container's ports that are published in a way that Portolan cannot filter, such as `5000/sctp`.
@@ -65,6 +67,7 @@ impl PortBindings {
     /// Adds the bindings of a container in the same network namespace.
     pub fn extend(&mut self, other: Self) {
         self.on_node.extend(other.on_node);
+        self.assigned.extend(other.assigned);
         self.direct.extend(other.direct);
         self.unknown.extend(other.unknown);
     }

@@ -145,6 +145,7 @@ impl Leases {
             (AddressMode::Routed, _) if let Some((link, _)) = self.on_subnet(ip).next() => {
                 return Err(Misfit::OnLink(link.name.clone()));
             }
+            (AddressMode::Arp, _) if self.is_routed_to_dead_link(ip) => None,
             (_, Some(name)) => {
                 self.links.iter().find(|link| link.name == *name).map(|link| link.index)
             }
@@ -156,7 +157,6 @@ impl Leases {
             (AddressMode::Command, None) => {
                 underlay_link(&self.links, &self.fixed, self.underlay).map(|link| link.index)
             }
-            (AddressMode::Arp, None) if self.is_routed_to_dead_link(ip) => None,
             (AddressMode::Arp, None) => near.or_else(|| self.routed_link(ip)),
         };
         let link = index.and_then(|index| self.link(index)).ok_or(Misfit::NoLink)?;

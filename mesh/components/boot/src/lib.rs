@@ -190,7 +190,7 @@ impl Checker {
                         "install deploy/portolan-boot.service, as the package does (docs/host.md)"
                     }
                     (false, _) => {
-                        "this node has no systemd, so let its init system run the unit's command before Docker (docs/host.md)"
+                        "this node has no systemd, so let its init system run `portolan boot STATE_DIRECTORY` before Docker (docs/host.md)"
                     }
                 };
                 let observed = format!("{BOOT_UNIT} is not installed, so {EFFECT}");

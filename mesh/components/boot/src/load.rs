@@ -1,6 +1,9 @@
 //! `portolan boot`, which the unit runs before Docker starts.
 
-use std::path::Path;
+use std::{
+    fs::{File, TryLockError},
+    path::Path,
+};
 
 use base::cache;
 use clients::SavedBans;
@@ -9,13 +12,23 @@ use portolan_overlay::VXLAN_LINK;
 
 use crate::files::{Outcome, StoredFilter};
 
+/// A file that every agent's state directory has.
+const AGENT_STATE: &str = "node.json";
+
 /// Loads the restrictions that the last agent stored, and leaves the result for the next agent. Returns a line for the journal.
 ///
 /// # Errors
 /// Returns what could not be loaded. The rest is in force.
 pub fn load(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String>> {
     if !StoredFilter::path(state_dir).exists() {
-        return Ok(format!("{} has no stored restrictions", state_dir.display()));
+        let path = state_dir.display();
+        return if state_dir.join(AGENT_STATE).exists() {
+            Ok(format!("{path} has no stored restrictions"))
+        } else {
+            Err(vec![format!(
+                "{path} is not an agent's state directory, because it has no {AGENT_STATE}; check the path, and that its disk is mounted"
+            )])
+        };
     }
 
     // This stays if systemd ends the command at its timeout.
@@ -23,8 +36,8 @@ pub fn load(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String>> 
     // A full disk must not keep the restrictions from loading. The second attempt reports it.
     drop(note(Some("it did not finish".to_owned())));
 
-    let mut loaded = if Path::new("/proc/sys/net/ipv4/conf").join(VXLAN_LINK).exists() {
-        Ok("An agent has run since the boot, so its restrictions stay as they are".to_owned())
+    let mut loaded = if has_agent(state_dir) {
+        Ok("An agent is running, so its restrictions stay as they are".to_owned())
     } else {
         load_tables(state_dir, boot)
     };
@@ -34,6 +47,11 @@ pub fn load(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String>> 
         loaded = Err(errors);
     }
     loaded
+}
+
+/// Returns true if an agent holds the lock of its state directory.
+fn has_agent(state_dir: &Path) -> bool {
+    File::open(state_dir).is_ok_and(|dir| matches!(dir.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
 fn load_tables(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String>> {
@@ -62,9 +80,13 @@ fn load_tables(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String
         replace(table, &script);
     }
     errors.extend(bans.failure().map(str::to_owned));
+    errors.extend(bans.unreadable_lists().map(|name| {
+        format!("cannot read the block list {name}; the agent fetches it again from another node")
+    }));
 
-    // A saved ruleset brings back tables that are outdated, or that work only with an agent.
-    if let Err(error) = remove_own_tables(&kept) {
+    // A saved ruleset brings back tables that are outdated, or that work only with an agent. An overlay still needs its own.
+    let has_overlay = Path::new("/proc/sys/net/ipv4/conf").join(VXLAN_LINK).exists();
+    if !has_overlay && let Err(error) = remove_own_tables(&kept) {
         errors.push(format!("cannot remove Portolan's tables of a saved ruleset: {error}"));
     }
 

@@ -65,6 +65,11 @@ impl SavedBans {
         self.lost.as_deref()
     }
 
+    /// Returns the names of the block lists whose files are missing or damaged.
+    pub fn unreadable_lists(&self) -> impl Iterator<Item = &str> {
+        self.ledger.lists().into_keys().filter(|name| !self.contents.held.contains_key(*name))
+    }
+
     /// Returns the names and the scripts of the tables for bans and block lists. Each ban has the time that it has left now.
     pub fn tables(&self, chains: &str) -> [(&'static str, String); 2] {
         [

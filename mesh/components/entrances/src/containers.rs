@@ -9,7 +9,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_model::{
-    DirectPort, PortBinding, Restrictions, Scope, Service, ServiceId, Snapshot, TaskId,
+    DirectPort, PortBinding, PublishedPort, Restrictions, Scope, Service, ServiceId, Snapshot,
+    TaskId,
 };
 use sandboxes::{Inventory, NetnsError, Sandbox};
 use serde::{Deserialize, Serialize};
@@ -41,6 +42,9 @@ pub(crate) struct Published {
     pub bindings: BTreeSet<PortBinding>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub direct: BTreeSet<DirectPort>,
+    /// The ports that the engine chooses anew at each start.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub assigned: BTreeSet<PublishedPort>,
     /// The ports that no filter covers, while the container runs.
     #[serde(skip, default)]
     pub unknown: Vec<String>,
@@ -59,6 +63,7 @@ impl ContainerPorts {
                     owner: self.owner(sandbox, snapshot),
                     bindings: sandbox.bindings.on_node.iter().copied().collect(),
                     direct: direct_ports(sandbox),
+                    assigned: sandbox.bindings.assigned.iter().copied().collect(),
                     unknown: sandbox.bindings.unknown.clone(),
                     ended: None,
                 };

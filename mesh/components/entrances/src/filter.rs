@@ -18,7 +18,7 @@ use crate::list::{Carrier, Entrance, Role};
 /// The name of the table.
 pub const TABLE: &str = "inet portolan_docker";
 /// The node's own processes, and tasks that call a virtual address or the DNS server, are no clients of published ports.
-const EXEMPT: &str = "iif lo accept\niifname \"ptbr*\" accept\niifname ptvx accept";
+pub(crate) const EXEMPT: &str = "iif lo accept\niifname \"ptbr*\" accept\niifname ptvx accept";
 /// A priority behind the gate's chains, which take the packets that they screen out of `input`.
 const END_OF_INPUT: i32 = i32::MAX - 90;
 
@@ -334,12 +334,16 @@ impl PortMatch {
 
     /// Returns the end of a rule that drops the clients outside some ranges.
     fn drop_others(&self, allow: &[IpNetwork]) -> String {
-        let family = self.destination.family;
-        let allowed = allow.iter().copied().collect::<Clients>().and(&family.clients());
-        match list(allowed.prefixes()) {
-            Some(allowed) => format!("{} saddr != {allowed} counter drop", header(family)),
-            None => "counter drop".to_owned(),
-        }
+        drop_others(self.destination.family, allow)
+    }
+}
+
+/// Returns the end of a rule that drops the clients of one IP version outside some ranges.
+pub(crate) fn drop_others(family: Family, allow: &[IpNetwork]) -> String {
+    let allowed = allow.iter().copied().collect::<Clients>().and(&family.clients());
+    match list(allowed.prefixes()) {
+        Some(allowed) => format!("{} saddr != {allowed} counter drop", header(family)),
+        None => "counter drop".to_owned(),
     }
 }
 
@@ -363,14 +367,14 @@ impl fmt::Display for Closure {
     }
 }
 
-const fn header(family: Family) -> &'static str {
+pub(crate) const fn header(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip",
         Family::V6 => "ip6",
     }
 }
 
-const fn nfproto(family: Family) -> &'static str {
+pub(crate) const fn nfproto(family: Family) -> &'static str {
     match family {
         Family::V4 => "ipv4",
         Family::V6 => "ipv6",

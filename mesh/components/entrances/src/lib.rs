@@ -10,6 +10,7 @@ mod containers;
 mod filter;
 mod list;
 mod owner;
+mod reassignment;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -62,7 +63,7 @@ pub struct Status {
     /// The subnets within which containers call each other without restrictions.
     bridge_subnets: BTreeSet<IpNetwork>,
     filter: FilterState,
-    /// The definition of the packet filter, or `None` until the node knows the cluster's services.
+    /// The packet filter for the next boot, or `None` until the node knows the cluster's services.
     script: Option<String>,
     /// True if the list is empty only because the agent has not made one yet.
     is_pending: bool,
@@ -74,7 +75,7 @@ impl Status {
         Self { is_pending: true, ..Self::default() }
     }
 
-    /// Returns the definition of [`TABLE`] once it is complete. It is empty if nothing is restricted.
+    /// Returns the definition of [`TABLE`] for the next boot, once it is complete. It is empty if nothing is restricted.
     pub fn script(&self) -> Option<&str> {
         self.script.as_deref()
     }
@@ -173,7 +174,10 @@ impl Follower {
             (list, rules, planes.is_synced)
         };
         publish(&self.file, self.containers.clone());
-        let script = is_synced.then(|| rules.script());
+        let bridge_subnets = containers::bridge_subnets(&inventory);
+        let script = is_synced.then(|| {
+            rules.script() + &reassignment::script(&list, &self.containers, &bridge_subnets)
+        });
         self.filter.apply(rules, is_synced);
         if awaits_engine && self.containers.is_empty() && self.status.borrow().is_none() {
             return;
@@ -183,7 +187,7 @@ impl Follower {
             list,
             on_host_network,
             unknown_ports: self.containers.unknown(),
-            bridge_subnets: containers::bridge_subnets(&inventory),
+            bridge_subnets,
             filter: self.filter.state.clone(),
             script,
             is_pending: false,

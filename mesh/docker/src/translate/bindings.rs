@@ -18,7 +18,8 @@ const MAX_SHOWN: usize = 32;
 /// Returns the bindings of a container. None that the engine lists is dropped.
 pub(super) fn of(container: &Container, networks: &[DockerNetwork]) -> PortBindings {
     let addresses = bridge_addresses(container, networks);
-    let mut all = PortBindings::default();
+    let mut all =
+        PortBindings { assigned: container.assigned_ports.clone(), ..PortBindings::default() };
     for binding in &container.bindings {
         match *binding {
             Binding::OnNode { binding, target } => {

@@ -8,7 +8,11 @@
 //! The filter exists before its link goes up. It drops IPv6, which the overlay does not carry, and everything that is
 //! neither IP nor ARP. The fast path's program runs before it, and checks the packets that it takes itself.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::{
+    collections::BTreeMap,
+    net::Ipv4Addr,
+    time::{Duration, Instant},
+};
 
 use portolan_model::with_causes;
 use portolan_netfilter::{Error, Table};
@@ -16,18 +20,22 @@ use rustix::io::Errno;
 
 use crate::{
     alias::Alias,
-    netlink::{Instruction, Link, Netlink, NetlinkError},
+    netlink::{Direction, Instruction, Link, Netlink, NetlinkError},
 };
 
 /// The table in which agents up to 0.6 check the source address.
 const OLD_TABLE: &str = "netdev portolan_overlay";
-/// The last priority, because the filter's verdict is final. Before Linux 6.6, the fast path's program is a filter too.
-const PRIORITY: u16 = u16::MAX;
+/// The priority after that of the fast path's program, which is a filter too before Linux 6.6. The verdict of another program's
+/// filter would be final.
+const PRIORITY: u16 = 2;
+/// The least time between two checks that the filters still exist. A check takes requests for each link.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The offsets of the source address in an Ethernet frame.
 const IPV4_SOURCE: u32 = 26;
 const ARP_SENDER: u32 = 28;
-const TC_ACT_OK: u32 = 0;
+/// Passes a packet to the next filter.
+const TC_ACT_UNSPEC: u32 = u32::MAX;
 /// Drops a packet, and counts it in the qdisc.
 const TC_ACT_SHOT: u32 = 2;
 /// Drops a packet without counting it.
@@ -41,6 +49,7 @@ pub(super) struct SenderFilter {
     /// The last reading of each filter's drop counter.
     drops: BTreeMap<u32, u32>,
     forged_packets: u64,
+    checked_at: Option<Instant>,
     has_replaced_old_table: bool,
     failure: Option<String>,
 }
@@ -93,6 +102,10 @@ impl SenderFilter {
     fn try_update(&mut self, netlink: &mut Netlink, links: &[Link]) -> Result<(), NetlinkError> {
         let with_qdisc = BTreeMap::from_iter(netlink.clsact_drops()?);
         self.allowed.retain(|link, _| with_qdisc.contains_key(link));
+        if self.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
+            self.allowed.retain(|link, _| has_filter(netlink, *link));
+            self.checked_at = Some(Instant::now());
+        }
 
         let mut result = Ok(());
         for link in links {
@@ -126,6 +139,11 @@ impl SenderFilter {
     }
 }
 
+fn has_filter(netlink: &mut Netlink, link: u32) -> bool {
+    let filters = netlink.filters(link).unwrap_or_default();
+    filters.iter().any(|filter| filter.direction == Direction::In && filter.priority == PRIORITY)
+}
+
 fn remove_old_table() -> Result<(), Error> {
     Table::new(&[OLD_TABLE]).remove()
 }
@@ -140,7 +158,7 @@ const fn program(address: Ipv4Addr) -> [Instruction; 10] {
         Instruction::compare(libc::ETH_P_ARP as u32, 0, 4),
         Instruction::load_word(ARP_SENDER),
         Instruction::compare(address.to_bits(), 0, 1),
-        Instruction::verdict(TC_ACT_OK),
+        Instruction::verdict(TC_ACT_UNSPEC),
         Instruction::verdict(TC_ACT_SHOT),
         Instruction::verdict(TC_ACT_STOLEN),
     ]

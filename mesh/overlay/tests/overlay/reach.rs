@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_model::{Endpoint, MacAddress, Task, TaskState, TaskView};
 use portolan_overlay::Overlay;
-use portolan_testbed::Namespace;
+use portolan_testbed::{Namespace, wait_until};
 use socket2::{Domain, Socket, Type};
 
 use crate::cluster::{Cluster, id, ip, pings};
@@ -152,6 +152,26 @@ fn a_forged_source_goes_nowhere() -> Result<()> {
     let dropped = cluster.overlays[0].run(Overlay::counters);
     ensure!(dropped.forged_source_packets == 1, "{dropped:?}");
     Ok(())
+}
+
+#[test]
+fn a_removed_source_filter_returns_and_precedes_other_filters() -> Result<()> {
+    let Colours { cluster, red, blue: _blue } = colours()?;
+    let node = &cluster.nodes[0];
+    let change = "for link in $(ip -br link show type veth | cut -d@ -f1 | grep ^ptv); do
+        tc filter delete dev $link ingress
+        tc filter add dev $link ingress pref 10 protocol all u32 match u32 0 0 classid 1:1
+    done";
+    node.run(["sh", "-ec", change])?;
+    red[0].run(["ip", "addr", "add", "10.224.2.17/32", "dev", "lo"])?;
+
+    wait_until(Duration::from_secs(20), "the filter drops a forged packet", || {
+        cluster.reconcile()?;
+        red[0].enter(|| Ok(UdpSocket::bind("10.224.2.17:0")?.send_to(b"x", "10.224.1.33:9")?))?;
+        let qdiscs = node.run(["tc", "-s", "qdisc", "show"])?.stdout;
+        let mut of_clsact = qdiscs.split("qdisc ").filter(|qdisc| qdisc.starts_with("clsact"));
+        Ok(of_clsact.any(|qdisc| !qdisc.contains("dropped 0,")).then_some(()))
+    })
 }
 
 #[test]

@@ -55,10 +55,10 @@ impl Machine {
 
 impl Cluster {
     /// Replaces the kernel's state of a machine without Docker by that of a new one, as a reboot does. The agent ends. Its
-    /// state directory and its program stay.
+    /// state directory, its key and its program stay.
     pub fn replace_machine(&mut self, node: usize) -> Result<()> {
         let disk = self.lab.switch().dir();
-        let kept = ["state", PROGRAM].map(|name| (self.file(node, name), disk.join(name)));
+        let kept = ["state", "key", PROGRAM].map(|name| (self.file(node, name), disk.join(name)));
         let label = self.node(node).label().to_owned();
         let Member { agent, plane, machine } = self.members.remove(node);
         drop(agent);

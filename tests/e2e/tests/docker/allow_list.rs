@@ -1,8 +1,8 @@
-//! A service's list of allowed clients, at a port that Swarm's own mesh serves.
+//! A service's list of allowed clients, at the ports that Docker serves.
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, on_both_planes, rows};
-use portolan_testbed::wait_until;
+use portolan_testbed::{http_get, wait_until};
 
 on_both_planes! {
     a_port_that_docker_serves_has_the_list_of_its_service,
@@ -71,4 +71,44 @@ fn a_port_that_docker_serves_has_the_list_of_its_service(plane: Plane) -> Result
         ensure!(served == [true; 3], "{served:?}");
         Ok(Some(()))
     })
+}
+
+#[test]
+fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() -> Result<()> {
+    let mut cluster = Cluster::start("dassign", Options::nodes(1).on(Machines::Swarm))?;
+    cluster.load_images()?;
+    let (friend, stranger) = (cluster.lab.client("c2")?, cluster.lab.client("c3")?);
+    let allow = format!("-l portolan.allow={}", friend.ipv4());
+    cluster.docker(0, "run -d --name first web:blue")?;
+    cluster.docker(0, "run -d -p 40000:80 web:blue")?;
+    cluster.docker(0, &format!("run -d --name guarded -p 80 {allow} web:green"))?;
+    wait_until(PATIENCE, "the filter is stored", || {
+        let stored = std::fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
+        Ok((stored.contains("reassigned_ports") && stored.contains("40000")).then_some(()))
+    })?;
+    let places = |cluster: &Cluster| -> Result<[String; 2]> {
+        let port = cluster.docker(0, "port guarded 80")?;
+        let port = port.rsplit(':').next().unwrap_or_default().trim().parse()?;
+        let format = "{{.NetworkSettings.Networks.bridge.IPAddress}}";
+        let address = cluster.docker(0, &format!("inspect -f {format} guarded"))?;
+        Ok([cluster.node(0).at(port).to_string(), address])
+    };
+    let before = places(&cluster)?;
+
+    cluster.kill_agent(0)?;
+    cluster.node(0).run(["nft", "delete table inet portolan_docker"])?;
+    cluster.cli(0, &["boot", &cluster.file(0, "state").to_string_lossy()])?;
+    cluster.docker(0, "rm -f first")?;
+    cluster.docker(0, "restart -t 0 guarded")?;
+    let [port, address] = places(&cluster)?;
+    ensure!(port != before[0] && address != before[1], "{before:?} have stayed");
+
+    wait_until(PATIENCE, "the friend gets in", || http_get(&friend, &port).map(Some))?;
+    http_get(&stranger, &cluster.node(0).at(40000).to_string())?;
+    stranger.run(["ip", "route", "add", &address, "via", &cluster.node(0).ipv4().to_string()])?;
+    for place in [port, address] {
+        let output = stranger.output(["curl", "-sm1", &format!("http://{place}/")])?;
+        ensure!(!output.status.success(), "the stranger gets in at {place}");
+    }
+    Ok(())
 }

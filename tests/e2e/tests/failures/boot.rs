@@ -67,6 +67,31 @@ fn bans_and_block_lists_apply_from_the_boot_and_still_expire() -> Result<()> {
 }
 
 #[test]
+fn a_wrong_directory_and_a_damaged_block_list_are_errors() -> Result<()> {
+    let mut cluster = Cluster::start("boot-list", Options::nodes(1))?;
+    let output = cluster.try_cli(0, &["boot", "/does/not/exist"])?;
+    ensure!(output.stderr.contains("not an agent's state directory"), "{output:?}");
+
+    imitate_docker(cluster.node(0))?;
+    let list = cluster.file(0, "list");
+    fs::write(&list, "192.0.2.1")?;
+    cluster.cli(0, &["ban", "--list", "drop", "-f", &list.to_string_lossy()])?;
+    let [stored, filter] =
+        ["lists/drop.json", "boot-filter.json"].map(|name| cluster.file(0, "state").join(name));
+    wait_until(PATIENCE, "the list is stored", || {
+        Ok((stored.exists() && filter.exists()).then_some(()))
+    })?;
+    cluster.kill_agent(0)?;
+    fs::write(stored, "damaged")?;
+    let output = run_boot_unit(&cluster)?;
+    ensure!(
+        output.status.code() == Some(1) && output.stderr.contains("block list drop"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
+#[test]
 fn the_agent_reports_a_failure_of_the_boot_unit_until_it_succeeds() -> Result<()> {
     let mut cluster = Cluster::start("boot-fails", Options::nodes(1))?;
     cluster.replace_machine(0)?;

@@ -89,7 +89,8 @@ fn install(machine: &Machine, friend: &Node, banned: &Node) -> Result<()> {
         "{}",
         machine.sh(&format!("[ -e /proc/net/ip_vs ]; {install} --no-encryption --timeout 9m"))?
     );
-    machine.sh(&format!("portolan ban --force {}", banned.ipv4()))?;
+    // A busy emulator may not confirm the ban in time.
+    wait_sh(machine, &format!("portolan ban --force {}", banned.ipv4()))?;
     wait_agent(machine)
 }
 

@@ -92,6 +92,7 @@ struct Config {
 struct HostConfig {
     network_mode: String,
     runtime: String,
+    port_bindings: BTreeMap<String, Vec<HostSide>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -162,6 +163,21 @@ fn published(ports: &BTreeMap<String, Vec<HostSide>>) -> Vec<PublishedPort> {
     bound.collect()
 }
 
+/// Returns the bindings whose port on the node the engine has chosen, because none or a range was `requested`.
+fn assigned(
+    ports: &BTreeMap<String, Vec<HostSide>>,
+    requested: &BTreeMap<String, Vec<HostSide>>,
+) -> Vec<PublishedPort> {
+    let all = ports.iter().flat_map(|(port, sides)| sides.iter().map(move |side| (port, side)));
+    let assigned = all.filter_map(|(port, side)| {
+        let is_fixed =
+            requested.get(port).into_iter().flatten().any(|it| it.host_port == side.host_port);
+        let (target, protocol) = target(port).filter(|_| !is_fixed)?;
+        Some(PublishedPort::new(side.host_port.parse().ok()?, target, protocol))
+    });
+    assigned.collect()
+}
+
 /// Returns all bindings. Docker lists one for each IP version, while Podman writes `0.0.0.0` for both.
 fn bindings(ports: &BTreeMap<String, Vec<HostSide>>, of_podman: bool) -> Vec<Binding> {
     let all = ports.iter().flat_map(|(port, sides)| {
@@ -216,6 +232,8 @@ impl From<Inspected> for Container {
                 target: port.target,
             }));
         }
+        let assigned_ports =
+            assigned(&container.network_settings.ports, &container.host_config.port_bindings);
         let state = container.state;
         let sandbox = container.network_settings.sandbox_key;
         Self {
@@ -249,6 +267,7 @@ impl From<Inspected> for Container {
             runtime: container.host_config.runtime,
             published,
             bindings,
+            assigned_ports,
             of_podman: container.of_podman,
             networks: container
                 .network_settings

@@ -334,14 +334,22 @@ fn a_removed_address_returns_before_its_next_renewal() -> Result<()> {
 
 #[test]
 fn a_second_nic_does_not_keep_the_address_while_the_route_uses_the_dead_one() -> Result<()> {
+    moves_from_a_second_nic(&[])?;
+    moves_from_a_second_nic(&["--link", "eth1"])
+}
+
+fn moves_from_a_second_nic(options: &[&str]) -> Result<()> {
     let stack = "services: {web: {ports: ['8080:80']}}";
     let (cluster, _task) = Cluster::with_web("two-nics", Options::nodes(2), stack, [1])?;
     let owner = cluster.node(0);
-    wire((owner, "eth1"), (cluster.lab.switch(), "second"))?;
-    sh(cluster.lab.switch(), "ip link set second master br0")?;
-    sh(owner, "ip address add 10.77.0.91/24 dev eth1")?;
-    add(&cluster, V4, &["--nodes", "n1"])?;
-    cluster.cli(0, &["address", "add", &V4.to_string()])?;
+    for node in 0..2 {
+        let port = format!("second{node}");
+        wire((cluster.node(node), "eth1"), (cluster.lab.switch(), &port))?;
+        sh(cluster.lab.switch(), &format!("ip link set {port} master br0"))?;
+        sh(cluster.node(node), &format!("ip address add 10.77.0.9{node}/24 dev eth1"))?;
+    }
+    add(&cluster, V4, &[&["--nodes", "n1"], options].concat())?;
+    cluster.cli(0, &[&["address", "add", &V4.to_string()], options].concat())?;
     let candidates = |row: &Value| rows(&row["candidates"]).count();
     cluster.wait_address(0, V4, |row| candidates(row) == 2)?;
 

@@ -1,0 +1,89 @@
+//! The additional rules for the time after a boot. Docker then gives its containers other addresses, and chooses other ports for those
+//! that name none. No agent is there to follow it, so an allow list covers every place that its container may have got.
+
+use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
+use portolan_firewall::Family;
+use portolan_model::{Protocol, PublishedPort};
+use portolan_netfilter::list;
+
+use crate::{
+    containers::{ContainerPorts, Published},
+    filter::{EXEMPT, TABLE, drop_others, header, nfproto},
+    list::Entrance,
+};
+
+/// The start of the kernel's default range of local ports, from which Docker chooses.
+const FIRST_EPHEMERAL: u16 = 32_768;
+
+/// Returns a script that adds the rules to the table. `subnets` are those of the node's bridges.
+pub(crate) fn script(
+    entrances: &[Entrance],
+    containers: &ContainerPorts,
+    subnets: &BTreeSet<IpNetwork>,
+) -> String {
+    let assigned = containers.iter().flat_map(|container| &container.assigned);
+    let assigned: BTreeSet<_> = assigned.map(|port| (port.protocol, port.published)).collect();
+    let on_node = entrances.iter().filter(|entrance| entrance.address.is_none());
+    let ports = on_node.map(|entrance| (entrance.protocol, entrance.port));
+    let fixed: BTreeSet<_> = ports.filter(|port| !assigned.contains(port)).collect();
+
+    let (mut at_ports, mut at_addresses) = (BTreeSet::new(), BTreeSet::new());
+    for container in containers.iter().filter(|it| !it.owner.restrictions.allow.is_empty()) {
+        for port in &container.assigned {
+            at_ports.extend(Family::BOTH.map(|family| port_rule(container, port, family, &fixed)));
+        }
+        at_addresses.extend(address_rules(container, subnets));
+    }
+
+    let chain = |name: &str, hook: &str, rules: BTreeSet<String>| {
+        if rules.is_empty() {
+            return String::new();
+        }
+        let rules = Vec::from_iter(rules).join("\n");
+        format!(
+            "table {TABLE} {{\nchain {name} {{\ntype filter hook {hook}\n{EXEMPT}\nct state established,related accept\n{rules}\n}}\n}}\n"
+        )
+    };
+    chain("reassigned_ports", "forward priority -10", at_ports)
+        + &chain("reassigned_addresses", "prerouting priority mangle", at_addresses)
+}
+
+/// Returns the rule for all ports of the node that Docker may lead to a container's port, except for the `fixed` ones.
+fn port_rule(
+    container: &Published,
+    port: &PublishedPort,
+    family: Family,
+    fixed: &BTreeSet<(Protocol, u16)>,
+) -> String {
+    let PublishedPort { protocol, published, target, .. } = *port;
+    // A lower port comes from a range of the operator.
+    let first = if published < FIRST_EPHEMERAL { 1 } else { FIRST_EPHEMERAL };
+    let spared = fixed.iter().filter(|(of, port)| *of == protocol && *port >= first);
+    let spared = list(spared.map(|(_, port)| port))
+        .map(|ports| format!("ct original proto-dst != {ports} "));
+
+    format!(
+        "meta nfproto {} meta l4proto {protocol} ct status dnat ct original proto-dst >= {first} {}{protocol} dport {target} {}",
+        nfproto(family),
+        spared.unwrap_or_default(),
+        drop_others(family, &container.owner.restrictions.allow)
+    )
+}
+
+/// Returns the rules for a container's ports at all addresses of its bridges. The containers on a bridge are no clients.
+fn address_rules(container: &Published, subnets: &BTreeSet<IpNetwork>) -> Vec<String> {
+    let rules = container.direct.iter().filter_map(|direct| {
+        let subnet = subnets.iter().find(|subnet| subnet.contains(direct.address))?;
+        let family = Family::of(direct.address);
+        Some(format!(
+            "{} daddr {subnet} {} dport {} fib daddr . iif oif missing {}",
+            header(family),
+            direct.protocol,
+            direct.port,
+            drop_others(family, &container.owner.restrictions.allow)
+        ))
+    });
+    rules.collect()
+}
