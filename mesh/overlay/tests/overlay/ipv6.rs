@@ -65,6 +65,11 @@ pub(crate) fn attach(cluster: &Cluster, task: &Namespace, ipv6: bool) -> Result<
     ] {
         cluster.nodes[0].run(command.split(' '))?;
     }
+    // This filter comes before the source filter, as the fast path's program does.
+    let pass = "for link in $(ip -br link show type veth | cut -d@ -f1 | grep ^ptv); do
+        tc filter add dev $link ingress pref 1 protocol ipv6 u32 match u32 0 0 classid 1:1
+    done";
+    cluster.nodes[0].run(["sh", "-ec", pass])?;
     Ok(())
 }
 
