@@ -342,7 +342,7 @@ pub struct Container {
     pub published: Vec<PublishedPort>,
     /// The ways in which the engine publishes the container's ports.
     pub bindings: Vec<Binding>,
-    /// The published ports that the engine chooses anew at each start.
+    /// The published ports that the engine reassigns at each start.
     pub assigned_ports: Vec<PublishedPort>,
     /// True if the engine is Podman.
     pub of_podman: bool,

@@ -42,7 +42,7 @@ pub(crate) struct Published {
     pub bindings: BTreeSet<PortBinding>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub direct: BTreeSet<DirectPort>,
-    /// The ports that the engine chooses anew at each start.
+    /// The ports that the engine reassigns at each start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub assigned: BTreeSet<PublishedPort>,
     /// The ports that no filter covers, while the container runs.
