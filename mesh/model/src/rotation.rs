@@ -85,6 +85,7 @@ impl Snapshot {
         match self.availability(view, any_port) {
             _ if self.is_scaled_to_zero(view) => ServiceState::ScaledToZero,
             Availability::Listening => self.listening_state(view),
+            _ if self.docker_serves_on_drained_node(view) => ServiceState::Serving,
             Availability::LastResort => ServiceState::OnLastResort,
             _ if self.expects_task(view) => ServiceState::NoTask,
             _ => ServiceState::Idle,
@@ -222,6 +223,16 @@ impl Snapshot {
             (false, false) if !may_serve_udp => ServiceState::NeverListened,
             (false, _) => ServiceState::Serving,
         }
+    }
+
+    /// A drain ends a node's agent, but not its plain containers. Docker's ports do not need the overlay, so it does not matter
+    /// whether the node answers there.
+    fn docker_serves_on_drained_node(&self, view: &ServiceView) -> bool {
+        let mut tasks = view.tasks.iter().filter_map(|id| self.tasks.get(id));
+
+        view.service.is_of_labels()
+            && !view.has_frontends()
+            && tasks.any(|task| task.is_healthy_itself() && self.is_drained(&task.node))
     }
 
     /// A stack file does not say how many tasks a service should have. A Swarm and the labels of a container do.

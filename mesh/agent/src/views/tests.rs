@@ -9,8 +9,8 @@ use portolan_docker::{
 use portolan_fixtures::{node, task, web};
 use portolan_gossip::Key;
 use portolan_model::{
-    Catalog, DockerAddress, MacAddress, NodeId, PlaneChoice, Record, Service, ServiceNetwork, Task,
-    TaskId, TaskState, claims,
+    Catalog, DockerAddress, MacAddress, NodeId, PlaneChoice, Record, Service, ServiceNetwork,
+    Standing, Task, TaskId, TaskState, claims,
 };
 use portolan_plane::{FrontendStatus, PlaneKind, Server};
 
@@ -502,6 +502,36 @@ fn a_node_that_gossip_has_forgotten_is_down_unless_it_is_drained() {
     let view = &mut Arc::make_mut(&mut facts.cx.snapshot).services[&web().id];
     Arc::make_mut(&mut view.service).allow = vec!["192.0.2.0/24".parse().unwrap()];
     assert_eq!(codes(&facts), ["restriction_not_enforced"]);
+}
+
+#[test]
+fn a_plain_container_at_dockers_port_is_not_down_while_its_node_is_drained() {
+    let is_down = |service: &Service, standing, is_drained| {
+        let mut facts = facts();
+        let n2 = NodeId::of_name("n2");
+        let snapshot = Arc::make_mut(&mut facts.cx.snapshot);
+        let placement = portolan_model::Placement { node: "n2".into(), zone: None, is_drained };
+        snapshot.placements.insert(n2, placement.into());
+
+        let view = &mut snapshot.services[&service.id];
+        view.service = service.clone().into();
+        view.ports.retain(|_| !service.ports.is_empty());
+        for id in &view.tasks {
+            let task = &mut snapshot.tasks[id];
+            (task.node, task.standing) = (n2, standing);
+            task.state = TaskState::Unhealthy;
+        }
+        facts.is_down(&facts.cx.snapshot.services[&service.id])
+    };
+    let published = Service { spec_version: 1, stack: None, ..web() };
+    let plain = Service { ports: Vec::new(), networks: Vec::new(), ..published.clone() };
+    assert!(plain.is_of_labels());
+
+    for standing in [Standing::Unattended, Standing::Silent, Standing::Lost] {
+        assert!(!is_down(&plain, standing, true), "{standing:?}");
+        assert!(is_down(&plain, standing, false), "{standing:?}");
+        assert!(is_down(&published, standing, true), "{standing:?}");
+    }
 }
 
 #[test]
