@@ -415,7 +415,12 @@ impl Runner {
         let has_tasks = |id: &NodeId| snapshot.tasks.values().any(|task| task.node == *id);
         let away = snapshot.away.keys().copied();
         let drained = away.filter(|id| snapshot.is_drained(id) && !has_tasks(id)).collect();
-        self.gossip_records.apply_silence(&silence, &drained, self.node.catalog())
+        self.gossip_records.apply_silence(
+            &silence,
+            &drained,
+            std::time::Instant::now(),
+            self.node.catalog(),
+        )
     }
 
     /// Tells the node at which published ports clients cannot connect.

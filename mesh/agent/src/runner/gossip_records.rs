@@ -22,6 +22,9 @@ use super::members::{Members, declarations, is_gone, is_lasting};
 /// The time for which a node stays after gossip has forgotten it, unless it is known to be dead.
 const UNATTENDED_TTL: Duration = Duration::from_hours(7 * 24);
 
+/// The time that a node has to start its agent once it is no longer drained.
+const ACTIVATION_DELAY: Duration = Duration::from_mins(10);
+
 /// The time that a signer has after its return to read its engine, before it replaces those that are gone.
 const RETURN_DELAY: Duration = Duration::from_secs(30);
 
@@ -33,6 +36,8 @@ pub(crate) struct GossipRecords {
     remembered: Members,
     /// The nodes that gossip does not know, with the time since which that is so.
     unlisted: BTreeMap<NodeId, Instant>,
+    /// The nodes that stay however long they are silent, each with the time since which that no longer applies.
+    kept: BTreeMap<NodeId, Option<Instant>>,
     /// The nodes whose records have changed since [`Self::take_changes`].
     changed: BTreeSet<NodeId>,
     roles: Arc<Roles>,
@@ -91,11 +96,12 @@ impl GossipRecords {
     }
 
     /// Passes the reach of all nodes to the catalog, and forgets those that have been silent for too long. Returns true
-    /// if the snapshot changes. The nodes in `kept` stay however long they are silent.
+    /// if the snapshot changes. The nodes in `kept` stay however long they are silent, and for [`ACTIVATION_DELAY`] afterwards.
     pub(crate) fn apply_silence(
         &mut self,
         silence: &Silence,
         kept: &BTreeSet<NodeId>,
+        now: Instant,
         catalog: &mut Catalog,
     ) -> bool {
         let revision = catalog.revision();
@@ -103,10 +109,13 @@ impl GossipRecords {
         for id in self.held.keys() {
             catalog.set_reach(*id, reach(id));
         }
-        let over = self.unlisted.iter().filter(|(id, _)| !kept.contains(id));
+        self.kept.retain(|_, since| now < *since.get_or_insert(now) + ACTIVATION_DELAY);
+        self.kept.extend(kept.iter().map(|id| (*id, None)));
+
+        let over = self.unlisted.iter().filter(|(id, _)| !self.kept.contains_key(id));
         let over = over.filter(|(id, since)| match reach(id) {
             Reach::Silent { counted_ms: Some(ms) } if ms > Service::MAX_NODE_TIMEOUT_MS => true,
-            _ => since.elapsed() >= UNATTENDED_TTL,
+            _ => now >= **since + UNATTENDED_TTL,
         });
         let signers = self
             .held
@@ -301,16 +310,24 @@ mod tests {
         assert_eq!(tasks(&mut catalog), [("t2".to_owned(), TaskState::Healthy)]);
 
         records.apply_to(&view([]), &mut catalog);
-        for (counted_ms, kept, left) in [
-            (None, None, 1),
-            (Some(599_000), None, 1),
-            (Some(601_000), Some(n1), 1),
-            (Some(601_000), None, 0),
+        for (counted_ms, kept, minute, left) in [
+            (None, None, 0, 1),
+            (Some(599_000), None, 10, 1),
+            (Some(601_000), Some(n1), 11, 1),
+            (Some(601_000), None, 60, 1),
+            (Some(601_000), None, 69, 1),
+            (Some(601_000), None, 71, 0),
         ] {
             let reach = [(n1, Reach::Silent { counted_ms })].into();
             let kept = kept.into_iter().collect();
-            records.apply_silence(&Silence { reach, ..Silence::default() }, &kept, &mut catalog);
-            assert_eq!(tasks(&mut catalog).len(), left, "{counted_ms:?}");
+            let now = Instant::now() + Duration::from_mins(minute);
+            records.apply_silence(
+                &Silence { reach, ..Silence::default() },
+                &kept,
+                now,
+                &mut catalog,
+            );
+            assert_eq!(tasks(&mut catalog).len(), left, "{counted_ms:?} in minute {minute}");
         }
         assert_eq!(records.take_changes(), [(n1, None)].into());
     }
@@ -349,7 +366,12 @@ mod tests {
             catalog.set_roles(&admitted.roles, false);
             let mut services_after = |view: View| {
                 records.apply_to(&View { admitted: admitted.clone(), ..view }, &mut catalog);
-                records.apply_silence(&Silence::default(), &BTreeSet::new(), &mut catalog);
+                records.apply_silence(
+                    &Silence::default(),
+                    &BTreeSet::new(),
+                    Instant::now(),
+                    &mut catalog,
+                );
                 (catalog.snapshot(true).services.len(), tasks(&mut catalog).len())
             };
             assert_eq!(services_after(view([("m1", OrdMap::from_iter(all.clone()))])), (1, 1));
