@@ -42,6 +42,9 @@ pub(crate) struct Published {
     pub bindings: BTreeSet<PortBinding>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub direct: BTreeSet<DirectPort>,
+    /// The subnets of the addresses in `direct`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub subnets: BTreeSet<IpNetwork>,
     /// The ports that the engine reassigns at each start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub assigned: BTreeSet<PublishedPort>,
@@ -63,6 +66,7 @@ impl ContainerPorts {
                     owner: self.owner(sandbox, snapshot),
                     bindings: sandbox.bindings.on_node.iter().copied().collect(),
                     direct: direct_ports(sandbox),
+                    subnets: bridge_addresses(sandbox).filter_map(subnet_of).collect(),
                     assigned: sandbox.bindings.assigned.iter().copied().collect(),
                     unknown: sandbox.bindings.unknown.clone(),
                     ended: None,
@@ -146,7 +150,7 @@ fn direct_ports(sandbox: &Sandbox) -> BTreeSet<DirectPort> {
         all.extend(sandbox.network.published.iter().map(|port| DirectPort {
             protocol: port.protocol,
             port: port.target,
-            address,
+            address: address.ip(),
             is_open: false,
         }));
     }
@@ -155,22 +159,30 @@ fn direct_ports(sandbox: &Sandbox) -> BTreeSet<DirectPort> {
 
 /// Returns a sandbox's addresses on `docker_gwbridge`. Docker connects the containers on its overlay networks to that bridge,
 /// and does not report it.
-fn gateway_addresses(sandbox: &Sandbox) -> impl Iterator<Item = IpAddr> {
+fn gateway_addresses(sandbox: &Sandbox) -> impl Iterator<Item = IpNetwork> {
     let subnets = &sandbox.network.subnets;
     let is_on_overlay = subnets.iter().any(|subnet| matches!(subnet.scope, Scope::Docker(_)));
     let all =
         sandbox.netns.iter().filter(move |_| is_on_overlay).flat_map(|netns| &netns.addresses);
-    let all = all.map(IpNetwork::ip);
-    all.filter(|ip| !subnets.iter().any(|subnet| subnet.address.contains(*ip)))
+    all.copied().filter(|own| !subnets.iter().any(|subnet| subnet.address.contains(own.ip())))
+}
+
+/// Returns a sandbox's addresses on all of the node's bridges.
+fn bridge_addresses(sandbox: &Sandbox) -> impl Iterator<Item = IpNetwork> {
+    let local = sandbox.network.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
+    local.map(|subnet| subnet.address).chain(gateway_addresses(sandbox))
+}
+
+fn subnet_of(address: IpNetwork) -> Option<IpNetwork> {
+    IpNetwork::new(address.network(), address.prefix()).ok()
 }
 
 /// Returns the sandbox that has each address on the node's bridges.
 fn address_holders(inventory: &Inventory) -> BTreeMap<IpAddr, &TaskId> {
-    let all = inventory.all.iter().flat_map(|sandbox| {
-        let local = sandbox.network.subnets.iter().filter(|subnet| subnet.scope == Scope::Node);
-        let local = local.map(|subnet| subnet.address.ip()).chain(gateway_addresses(sandbox));
-        local.map(|address| (address, &sandbox.id))
-    });
+    let all = inventory
+        .all
+        .iter()
+        .flat_map(|sandbox| bridge_addresses(sandbox).map(|address| (address.ip(), &sandbox.id)));
     all.collect()
 }
 
@@ -178,7 +190,7 @@ fn address_holders(inventory: &Inventory) -> BTreeMap<IpAddr, &TaskId> {
 pub(crate) fn bridge_subnets(inventory: &Inventory) -> BTreeSet<IpNetwork> {
     let all = inventory.all.iter().flat_map(|sandbox| &sandbox.network.subnets);
     let local = all.filter(|subnet| subnet.scope == Scope::Node).map(|subnet| subnet.address);
-    local.filter_map(|address| IpNetwork::new(address.network(), address.prefix()).ok()).collect()
+    local.filter_map(subnet_of).collect()
 }
 
 /// Returns the owners of the restricted containers that use the host's network.

@@ -71,6 +71,8 @@ pub(crate) struct Rules {
     closed: BTreeMap<(Protocol, u16), Clients>,
     /// The address of the agent's DNS server.
     resolver: Option<Ipv4Addr>,
+    /// The script with the additional rules for the time after a boot.
+    pub reassigned: String,
 }
 
 /// The state of the table in the kernel.
@@ -107,7 +109,7 @@ impl Filter {
         if self.applied.as_ref() == Some(&rules) && !self.needs_update() {
             return;
         }
-        let state = match self.table.replace(&rules.script()) {
+        let state = match self.table.replace(&(rules.script() + &rules.reassigned)) {
             Ok(()) => self.table.failure().map_or(FilterState::Current, FilterState::Failed),
             Err(error) => FilterState::Failed(format!(
                 "cannot apply the restrictions of services to the ports that Docker serves, so these may be open to all clients: {error}"

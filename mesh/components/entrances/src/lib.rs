@@ -102,6 +102,7 @@ impl Entrances {
             planes: forwarding.plane.status(),
             containers,
             filter: Filter::new(),
+            awaits_containers: reassignment::is_loaded(),
             file,
             status,
         };
@@ -143,6 +144,8 @@ struct Follower {
     planes: watch::Receiver<Option<PlanesStatus>>,
     containers: ContainerPorts,
     filter: Filter,
+    /// True after a boot, until the engine has listed its containers with their new addresses and ports.
+    awaits_containers: bool,
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
 }
@@ -165,7 +168,7 @@ impl Follower {
         let inventory = self.inventory.borrow_and_update().clone();
         self.containers.update(&inventory, &snapshot, Instant::now());
         let awaits_engine = !inventory.is_complete && self.is_engine_expected();
-        let (list, rules, is_synced) = {
+        let (list, mut rules, is_synced) = {
             // The planes' thread waits while this is borrowed, so `nft` runs afterwards.
             let planes = self.planes.borrow_and_update();
             let Some(planes) = planes.as_ref() else { return };
@@ -175,9 +178,12 @@ impl Follower {
         };
         publish(&self.file, self.containers.clone());
         let bridge_subnets = containers::bridge_subnets(&inventory);
-        let script = is_synced.then(|| {
-            rules.script() + &reassignment::script(&list, &self.containers, &bridge_subnets)
-        });
+        let reassigned = reassignment::script(&list, &self.containers);
+        let script = is_synced.then(|| rules.script() + &reassigned);
+        self.awaits_containers &= !(inventory.is_complete && inventory.is_current);
+        if self.awaits_containers {
+            rules.reassigned = reassigned;
+        }
         self.filter.apply(rules, is_synced);
         if awaits_engine && self.containers.is_empty() && self.status.borrow().is_none() {
             return;

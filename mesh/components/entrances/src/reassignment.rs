@@ -1,12 +1,11 @@
-//! The additional rules for the time after a boot. Docker then gives its containers other addresses, and chooses other ports for those
-//! that name none. No agent is there to follow it, so an allow list covers every place that its container may have got.
+//! The additional rules for the time after a boot. Docker then gives its containers new addresses, and new published ports unless
+//! they are fixed. Until Docker has listed them to an agent, an allow list covers every address and port that its container may have.
 
 use std::collections::BTreeSet;
 
-use ipnetwork::IpNetwork;
 use portolan_firewall::Family;
 use portolan_model::{Protocol, PublishedPort};
-use portolan_netfilter::list;
+use portolan_netfilter::{comments, list};
 
 use crate::{
     containers::{ContainerPorts, Published},
@@ -17,12 +16,17 @@ use crate::{
 /// The start of the kernel's default range of local ports, from which Docker chooses.
 const FIRST_EPHEMERAL: u16 = 32_768;
 
-/// Returns a script that adds the rules to the table. `subnets` are those of the node's bridges.
-pub(crate) fn script(
-    entrances: &[Entrance],
-    containers: &ContainerPorts,
-    subnets: &BTreeSet<IpNetwork>,
-) -> String {
+/// The comment by which an agent recognises these rules in the kernel.
+const COMMENT: &str = "until Docker lists its containers";
+
+/// Returns true if the table in the kernel has these rules.
+pub(crate) fn is_loaded() -> bool {
+    // A table that cannot be read cannot be written either, and the filter reports that.
+    comments(TABLE).is_ok_and(|comments| comments.iter().any(|comment| comment == COMMENT))
+}
+
+/// Returns a script that adds the rules to the table.
+pub(crate) fn script(entrances: &[Entrance], containers: &ContainerPorts) -> String {
     let assigned = containers.iter().flat_map(|container| &container.assigned);
     let assigned: BTreeSet<_> = assigned.map(|port| (port.protocol, port.published)).collect();
     let on_node = entrances.iter().filter(|entrance| entrance.address.is_none());
@@ -34,7 +38,7 @@ pub(crate) fn script(
         for port in &container.assigned {
             at_ports.extend(Family::BOTH.map(|family| port_rule(container, port, family, &fixed)));
         }
-        at_addresses.extend(address_rules(container, subnets));
+        at_addresses.extend(address_rules(container));
     }
 
     let chain = |name: &str, hook: &str, rules: BTreeSet<String>| {
@@ -43,14 +47,14 @@ pub(crate) fn script(
         }
         let rules = Vec::from_iter(rules).join("\n");
         format!(
-            "table {TABLE} {{\nchain {name} {{\ntype filter hook {hook}\n{EXEMPT}\nct state established,related accept\n{rules}\n}}\n}}\n"
+            "table {TABLE} {{\nchain {name} {{\ntype filter hook {hook}\n{EXEMPT}\nct state established,related accept comment \"{COMMENT}\"\n{rules}\n}}\n}}\n"
         )
     };
     chain("reassigned_ports", "forward priority -10", at_ports)
         + &chain("reassigned_addresses", "prerouting priority mangle", at_addresses)
 }
 
-/// Returns the rule for all ports of the node that Docker may lead to a container's port, except for the `fixed` ones.
+/// Returns the rule for all ports of the node that Docker may forward to a container's port, except for the `fixed` ones.
 fn port_rule(
     container: &Published,
     port: &PublishedPort,
@@ -58,7 +62,7 @@ fn port_rule(
     fixed: &BTreeSet<(Protocol, u16)>,
 ) -> String {
     let PublishedPort { protocol, published, target, .. } = *port;
-    // A lower port comes from a range of the operator.
+    // Docker chooses a lower port only from a range such as `-p 8000-8100:80`.
     let first = if published < FIRST_EPHEMERAL { 1 } else { FIRST_EPHEMERAL };
     let spared = fixed.iter().filter(|(of, port)| *of == protocol && *port >= first);
     let spared = list(spared.map(|(_, port)| port))
@@ -73,9 +77,9 @@ fn port_rule(
 }
 
 /// Returns the rules for a container's ports at all addresses of its bridges. The containers on a bridge are no clients.
-fn address_rules(container: &Published, subnets: &BTreeSet<IpNetwork>) -> Vec<String> {
+fn address_rules(container: &Published) -> Vec<String> {
     let rules = container.direct.iter().filter_map(|direct| {
-        let subnet = subnets.iter().find(|subnet| subnet.contains(direct.address))?;
+        let subnet = container.subnets.iter().find(|subnet| subnet.contains(direct.address))?;
         let family = Family::of(direct.address);
         Some(format!(
             "{} daddr {subnet} {} dport {} fib daddr . iif oif missing {}",

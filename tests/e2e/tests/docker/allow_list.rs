@@ -79,9 +79,12 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
     cluster.load_images()?;
     let (friend, stranger) = (cluster.lab.client("c2")?, cluster.lab.client("c3")?);
     let allow = format!("-l portolan.allow={}", friend.ipv4());
-    cluster.docker(0, "run -d --name first web:blue")?;
+    // In its default mode, Docker 28 itself blocks the route to a container.
+    let mode = "com.docker.network.bridge.gateway_mode_ipv4=nat-unprotected";
+    cluster.docker(0, &format!("network create -o {mode} open"))?;
+    cluster.docker(0, "run -d --name first --network open web:blue")?;
     cluster.docker(0, "run -d -p 40000:80 web:blue")?;
-    cluster.docker(0, &format!("run -d --name guarded -p 80 {allow} web:green"))?;
+    cluster.docker(0, &format!("run -d --name guarded --network open -p 80 {allow} web:green"))?;
     wait_until(PATIENCE, "the filter is stored", || {
         let stored = std::fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
         Ok((stored.contains("reassigned_ports") && stored.contains("40000")).then_some(()))
@@ -89,7 +92,7 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
     let places = |cluster: &Cluster| -> Result<[String; 2]> {
         let port = cluster.docker(0, "port guarded 80")?;
         let port = port.rsplit(':').next().unwrap_or_default().trim().parse()?;
-        let format = "{{.NetworkSettings.Networks.bridge.IPAddress}}";
+        let format = "{{.NetworkSettings.Networks.open.IPAddress}}";
         let address = cluster.docker(0, &format!("inspect -f {format} guarded"))?;
         Ok([cluster.node(0).at(port).to_string(), address])
     };
@@ -105,10 +108,31 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
 
     wait_until(PATIENCE, "the friend gets in", || http_get(&friend, &port).map(Some))?;
     http_get(&stranger, &cluster.node(0).at(40000).to_string())?;
-    stranger.run(["ip", "route", "add", &address, "via", &cluster.node(0).ipv4().to_string()])?;
+    for client in [&friend, &stranger] {
+        client.run(["ip", "route", "add", &address, "via", &cluster.node(0).ipv4().to_string()])?;
+    }
+    http_get(&friend, &format!("{address}:80"))?;
     for place in [port, address] {
         let output = stranger.output(["curl", "-sm1", &format!("http://{place}/")])?;
         ensure!(!output.status.success(), "the stranger gets in at {place}");
     }
-    Ok(())
+
+    // An agent that starts before Docker writes the table again, which resets its counters. The rules stay until Docker answers.
+    let table = |cluster: &Cluster| -> Result<String> {
+        Ok(cluster.node(0).run(["nft", "list table inet portolan_docker"])?.stdout)
+    };
+    let has_dropped = |table: &str| table.split("packets ").skip(1).any(|it| !it.starts_with('0'));
+    ensure!(has_dropped(&table(&cluster)?));
+    cluster.docker(0, "update --restart always guarded")?;
+    cluster.engine_mut(0)?.stop()?;
+    cluster.start_agent(0)?;
+    let written = wait_until(PATIENCE, "the agent writes the table", || {
+        Ok(Some(table(&cluster)?).filter(|table| !has_dropped(table)))
+    })?;
+    ensure!(written.contains("reassigned_ports"), "{written}");
+
+    cluster.engine_mut(0)?.start_again()?;
+    wait_until(PATIENCE, "the rules end", || {
+        Ok((!table(&cluster)?.contains("reassigned")).then_some(()))
+    })
 }
