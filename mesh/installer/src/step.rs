@@ -180,7 +180,11 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                 && let Err(error) = clean::node(host, runtime, &engine, socket, &config)
             {
                 // The container stays with its log, and Docker must not repeat the clean-up in another Swarm.
-                runtime.block_on(clean::end_restarts(&engine, &after))?;
+                if let Err(error) = runtime.block_on(clean::end_restarts(&engine, &after)) {
+                    crate::lines::say(&format!(
+                        "Warning: Docker may restart this container, so remove it by hand: {error:#}"
+                    ));
+                }
                 return Err(error.context("cannot remove everything"));
             }
             runtime.block_on(clean::remove_cleanup_containers(&engine, &after))?;

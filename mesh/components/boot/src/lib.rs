@@ -174,11 +174,11 @@ impl Checker {
     }
 
     fn unit_problem(&self, is_restricted: bool) -> Option<Problem> {
-        const EFFECT: &str =
-            "allow lists and bans do not apply at Docker's ports from a boot until the agent runs";
         match self.outcome() {
             Some(Outcome { error: Some(error), .. }) => {
-                let observed = format!("{BOOT_UNIT} failed at this boot, so {EFFECT}: {error}");
+                let observed = format!(
+                    "{BOOT_UNIT} failed at this boot, so some restrictions may not have applied at Docker's ports until the agent ran: {error}"
+                );
                 Some(Problem::of_node(Code::BootUnitFailed, observed))
             }
             None if is_restricted && self.inputs.docker.is_some() && !has_unit() => {
@@ -193,7 +193,9 @@ impl Checker {
                         "this node has no systemd, so let its init system run `portolan boot STATE_DIRECTORY` before Docker (docs/host.md)"
                     }
                 };
-                let observed = format!("{BOOT_UNIT} is not installed, so {EFFECT}");
+                let observed = format!(
+                    "{BOOT_UNIT} is not installed, so allow lists and bans do not apply at Docker's ports from a boot until the agent runs"
+                );
                 Some(Problem::of_node(Code::BootUnitMissing, observed).remedy(remedy))
             }
             Some(_) | None => None,

@@ -81,7 +81,9 @@ fn load_tables(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String
     }
     errors.extend(bans.failure().map(str::to_owned));
     errors.extend(bans.unreadable_lists().map(|name| {
-        format!("cannot read the block list {name}; the agent fetches it again from another node")
+        format!(
+            "cannot read the block list {name}; the agent fetches it again if another node has it"
+        )
     }));
 
     // A saved ruleset brings back tables that are outdated, or that work only with an agent. An overlay still needs its own.
