@@ -117,13 +117,18 @@ impl World {
             "bpf",
             &self.cluster.bpf_dir(node).to_string_lossy(),
         ])?;
+        let mut container_home = None;
         if self.setup.docker.contains(&node) {
             let home = Home::Namespace(self.cluster.lab.task(&format!("plain{}", node + 1))?);
             host::imitate_docker(machine, home.namespace())?;
+            container_home = Some(home);
+        }
+        // A machine loads its firewall before Docker starts a container.
+        self.prepare_host(state, node)?;
+        if let Some(home) = container_home {
             let container = self.serve_in(home, &Server::Container(node).to_string(), 80)?;
             self.bare.containers.insert(node, container);
         }
-        self.prepare_host(state, node)?;
         self.bare.pristine[node] = host::network_state(self.cluster.node(node))?;
         Ok(())
     }
