@@ -59,6 +59,15 @@ const INTENDED: &[Intended] = &[
             "matrix: process on n* -> shop-db at a foreign address*: opens *",
         ],
     },
+    Intended {
+        difference: "A node's own processes may reach a Swarm's port on that node through Swarm's mesh, and not through Portolan",
+        reason: "They get what Docker alone gives them. They have no outside address that a task could see",
+        patterns: &[
+            "matrix: process on n1 -> * at port of n1 on the LAN: comes from the fallback",
+            "matrix: process on n2 -> * at port of n2 on the LAN: comes from the fallback",
+            "sockets: a process on the node -> sockets-task: *: comes from the fallback",
+        ],
+    },
 ];
 
 /// Returns the intended difference that covers a line of the report, with its reason.
