@@ -23,6 +23,8 @@ pub struct NodeClients {
     /// The containers in `local` that are tasks, by their addresses there, and the networks of each
     /// task.
     pub tasks: BTreeMap<IpAddr, BTreeSet<NetworkName>>,
+    /// The projects and services of Compose that have a container on this node, running or not.
+    pub compose_services: BTreeSet<(String, String)>,
     /// True if [`Self::tasks`] is not complete yet. A container that is not in it may still turn
     /// out to be a task.
     pub incomplete: bool,

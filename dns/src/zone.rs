@@ -2,6 +2,7 @@
 
 mod build;
 mod lookup;
+mod projects;
 mod scope;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,7 @@ use std::{
 
 use hickory_server::proto::rr::{Name, Record};
 use ipnetwork::Ipv4Network;
-use portolan_model::{NetworkName, PublishedPort, Service};
+use portolan_model::{ComposeNames, NetworkName, PublishedPort, Service};
 
 pub(crate) use scope::{Door, Others, Scope};
 
@@ -40,6 +41,9 @@ pub(crate) struct Zones {
     own: BTreeSet<IpAddr>,
     /// The addresses of the containers that have only internal engine networks.
     internal_clients: BTreeSet<IpAddr>,
+    /// The Compose project of each container that may query this node, by its addresses.
+    projects: HashMap<IpAddr, String>,
+    compose_names: ComposeNames,
     ttls: Ttls,
 }
 

@@ -12,6 +12,8 @@ use hickory_server::proto::rr::{
 /// A question, and the data that all answers to it share.
 struct Asked<'a> {
     name: &'a Name,
+    /// The name under which the zones have the answer.
+    key: &'a Name,
     /// The address, if this is a reverse lookup.
     address: Option<IpAddr>,
     qtype: RecordType,
@@ -23,8 +25,10 @@ struct Asked<'a> {
 impl Scope<'_> {
     /// Looks up a name for the client.
     pub(crate) fn lookup(&self, name: &Name, qtype: RecordType, rotation: &Rotation) -> Found {
+        let own = self.in_own_project(name);
         let asked = Asked {
             name,
+            key: own.as_ref().unwrap_or(name),
             address: host_address(name),
             qtype,
             rotation,
@@ -131,8 +135,8 @@ impl Zone {
         if let Some(names) = asked.address.and_then(|ip| self.pointers.get(&ip)) {
             return Some(pointers(asked, names));
         }
-        let relative = self.relative(asked.name);
-        let spellings = || iter::once(asked.name).chain(&relative);
+        let relative = self.relative(asked.key);
+        let spellings = || iter::once(asked.key).chain(&relative);
         if let Some(entry) = spellings().find_map(|name| self.names.get(name)) {
             return Some(entry.records(asked));
         }
@@ -209,7 +213,7 @@ impl Zone {
     }
 
     /// Removes the network's own name from the end of a name.
-    fn relative(&self, name: &Name) -> Option<Name> {
+    pub(super) fn relative(&self, name: &Name) -> Option<Name> {
         let labels = name.iter().len().checked_sub(self.origin.iter().len())?;
         if labels == 0 || !self.origin.zone_of(name) {
             return None;

@@ -1,6 +1,6 @@
 //! Decides which names a client can look up, from its address and the address that it queried.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnetwork::IpNetwork;
 use portolan_model::{INGRESS_NETWORK, NetworkName};
@@ -36,6 +36,8 @@ pub(crate) struct Scope<'a> {
     pub(super) networks: Vec<&'a Zone>,
     /// True if the client may be on more networks that are not known yet.
     pub(super) incomplete: bool,
+    /// The client's Compose project, and the projects and services of this node's engine.
+    pub(super) project: Option<(&'a str, &'a BTreeSet<(String, String)>)>,
     /// The treatment of all other names.
     pub(crate) others: Others,
 }
@@ -104,6 +106,7 @@ impl Zones {
             zones: self,
             networks: [zone].into_iter().chain(further).collect(),
             incomplete: false,
+            project: None,
             others,
         }
     }
@@ -112,7 +115,7 @@ impl Zones {
     /// because any task may be on it.
     fn among<'a>(&'a self, mut networks: Vec<&'a Zone>, incomplete: bool) -> Scope<'a> {
         networks.sort_by_key(|zone| zone.name.as_str() == INGRESS_NETWORK);
-        Scope { zones: self, networks, incomplete, others: Others::Forward }
+        Scope { zones: self, networks, incomplete, project: None, others: Others::Forward }
     }
 }
 

@@ -45,6 +45,42 @@ fn nothing() -> Vec<String> {
 }
 
 #[test]
+fn a_short_name_of_compose_means_the_callers_own_project() {
+    let database = |project: &str, host| Service {
+        stack: Some(project.to_owned()),
+        ..service(&format!("{project}_db"), &[("prod", Some([10, 96, 0, host]), &["db"])])
+    };
+    let addresses = |project: &str, has_stopped_db: bool, name: &str| {
+        let client: IpAddr = "10.96.0.77".parse().unwrap();
+        let mut caller = portolan_model::Container::new("caller".parse().unwrap());
+        caller.project = Some(project.to_owned());
+        caller.add_task(None, [(&network_name("prod"), client)].into_iter());
+        let mut world = World::usual();
+        world.service(database("shop", 101)).service(database("test", 102)).container(caller);
+        world.service(Service { removed: true, ..database("old", 103) });
+
+        let zones = Zones::new(&world.snapshot(), Ttls { task: 5, vip: 60 });
+        let local =
+            has_stopped_db.then(|| (project.to_owned(), "db".to_owned())).into_iter().collect();
+        let scope =
+            zones.on(&network_name("prod"), client, &[]).unwrap().in_project_of(client, &local);
+        match scope.lookup(&Name::from_ascii(name).unwrap(), RecordType::A, &Rotation::default()) {
+            Found::Records { answers, .. } => {
+                answers.iter().map(|it| it.data.to_string()).collect()
+            }
+            _ => nothing(),
+        }
+    };
+
+    assert_eq!(addresses("shop", false, "db."), ["10.96.0.101"]);
+    assert_eq!(addresses("test", false, "DB.prod."), ["10.96.0.102"]);
+    assert_eq!(addresses("test", false, "shop_db."), ["10.96.0.101"]);
+    assert_eq!(addresses("old", false, "db."), nothing());
+    assert_eq!(addresses("tools", true, "db."), nothing());
+    assert!(addresses("tools", false, "db.").len() > 1);
+}
+
+#[test]
 fn a_service_and_its_aliases_give_the_vip_with_and_without_the_network() {
     let world = World::usual();
     for name in ["web.", "WEB.", "web.prod.", "Web.Prod.", "w.alias.", "w.alias.prod."] {

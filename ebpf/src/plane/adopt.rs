@@ -154,6 +154,7 @@ impl EbpfPlane {
                 allow,
                 plane: PlaneChoice::Auto,
                 is_swarms: false,
+                frees_port: false,
                 hold: match value.flags & (FRONTEND_ARMED | FRONTEND_HELD) {
                     0 => Hold::Off,
                     FRONTEND_ARMED => Hold::Armed,

@@ -97,6 +97,11 @@ fn clients(overlay: &OverlayStatus, arrivals: &Arrivals) -> NodeClients {
     let containers = &overlay.containers;
     let mut clients = NodeClients {
         local: containers.iter().copied().map(IpNetwork::V4).collect(),
+        compose_services: arrivals
+            .engine
+            .iter()
+            .flat_map(|it| it.observed.compose_services.clone())
+            .collect(),
         incomplete: true,
         ..NodeClients::default()
     };

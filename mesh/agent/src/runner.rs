@@ -8,45 +8,35 @@ mod gossip_records;
 mod members;
 mod saver;
 pub(super) mod state_dir;
+mod wires;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use base::Inputs;
 use bytes::Bytes;
-use encryption::DockerOverlays;
-use floating::Parts;
 use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
-use portolan_model::{
-    Listeners, NodeId, Record, ServiceId, Snapshot, TaskId, Verdicts, with_causes,
-};
+use portolan_model::{NodeId, Record, ServiceId, TaskId, with_causes};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
-use probes::{health::HealthChecks, listening::Closed, silence::Silence};
-use sandboxes::{Inventory, Sandboxes};
+use probes::health::HealthChecks;
 use tokio::{
-    sync::{mpsc, watch},
+    sync::watch,
     time::{Instant, sleep_until},
 };
 
-use crate::components::Components;
 use attachments::Attachments;
 use command::Refusal;
 use first_contact::FirstContact;
 use gossip_records::GossipRecords;
-use members::Members;
 use saver::Saver;
 use state_dir::StateDir;
 
 pub(super) use attachments::Arrivals;
 pub(super) use command::{Command, Reply};
 pub(super) use saver::Disk;
+pub(super) use wires::Wires;
 
 /// The name of the runner's task.
 pub(super) const TASK: &str = "the runner";
@@ -67,68 +57,6 @@ pub(super) struct Reasons {
     pub services: BTreeMap<ServiceId, Vec<Finding>>,
     /// All other problems.
     pub problems: Vec<Problem>,
-}
-
-/// The ends of the runner's channels.
-pub(super) struct Wires {
-    pub commands: mpsc::Receiver<Command>,
-    /// The observations of the Docker engine, or `None` if the agent does not follow one.
-    pub docker: Option<watch::Receiver<EngineView>>,
-    pub docker_overlays: watch::Receiver<DockerOverlays>,
-    pub silence: watch::Receiver<Silence>,
-    pub closed: watch::Receiver<Closed>,
-    /// The tasks of other nodes that the Swarm has seen end.
-    pub ended: watch::Receiver<Vec<TaskId>>,
-    /// This node's tasks that Docker is about to stop.
-    pub stopping: watch::Receiver<BTreeSet<TaskId>>,
-    pub inventory: watch::Receiver<Inventory>,
-    pub sandboxes: Sandboxes,
-    pub policy: policy::Policy,
-    pub bans: clients::CatchUp,
-    pub bans_digest: watch::Receiver<clients::Digest>,
-    pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
-    pub address_parts: watch::Receiver<Parts>,
-    pub held: watch::Sender<Members>,
-    pub verdicts: watch::Receiver<Verdicts>,
-    pub summaries: watch::Receiver<BTreeMap<Bytes, Bytes>>,
-    pub snapshots: watch::Sender<Arc<Snapshot>>,
-    pub reasons: watch::Sender<Reasons>,
-    pub arrivals: watch::Sender<Arrivals>,
-    pub beat: watch::Sender<()>,
-}
-
-impl Wires {
-    pub(super) fn new(
-        inputs: &Inputs,
-        components: &Components,
-        commands: mpsc::Receiver<Command>,
-        ended: watch::Receiver<Vec<TaskId>>,
-        snapshots: watch::Sender<Arc<Snapshot>>,
-    ) -> Self {
-        Self {
-            commands,
-            docker: inputs.docker.clone(),
-            docker_overlays: components.encryption.docker_overlays.clone(),
-            silence: components.probes.silence.clone(),
-            closed: components.probes.closed.clone(),
-            ended,
-            stopping: components.forwarding.stopping_tasks.clone(),
-            inventory: components.sandboxes.inventory.clone(),
-            sandboxes: components.sandboxes.clone(),
-            policy: components.policy.clone(),
-            bans: components.clients.catching_up(),
-            bans_digest: components.clients.digest(),
-            listeners: components.probes.listeners.clone(),
-            address_parts: components.floating.parts.clone(),
-            held: components.audit.held.clone(),
-            verdicts: components.audit.verdicts.subscribe(),
-            summaries: components.audit.summaries.subscribe(),
-            snapshots,
-            reasons: watch::Sender::default(),
-            arrivals: watch::Sender::default(),
-            beat: watch::Sender::default(),
-        }
-    }
 }
 
 pub(super) struct Runner {
@@ -254,6 +182,9 @@ impl Runner {
                 }
                 Ok(()) = self.wires.stopping.changed() => {
                     self.node.set_stopping(self.wires.stopping.borrow_and_update().clone());
+                }
+                Ok(()) = self.wires.stand_ins.changed() => {
+                    self.node.set_listening_stand_ins(self.wires.stand_ins.borrow_and_update().clone());
                 }
                 Ok(()) = self.wires.inventory.changed() => {
                     let inventory = self.wires.inventory.borrow_and_update();

@@ -18,6 +18,7 @@ mod engine;
 mod images;
 pub mod observed;
 mod signal;
+mod stopped;
 mod traefik;
 mod translate;
 mod watch;
@@ -41,6 +42,8 @@ const SWARM_PREFIX: &str = "com.docker.swarm.";
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 /// The prefix of the labels that Compose sets.
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
+/// The label that names the service of a container outside a Swarm.
+const NAME_LABEL: &str = "portolan.service";
 /// The label that Nomad sets on every container.
 const NOMAD_LABEL: &str = "com.hashicorp.nomad.alloc_id";
 

@@ -42,6 +42,8 @@ pub struct Observed {
     pub compose_services: BTreeSet<(String, String)>,
     /// The projects of Compose that had a container waiting to start when one of their containers last ended or started.
     pub starting_projects: BTreeSet<String>,
+    /// The services of the stopped containers that have a default name and publish a port at a loopback address.
+    pub stopped_loopback_services: BTreeSet<portolan_model::ServiceId>,
     /// The latest ends of containers.
     pub exits: Vec<Exit>,
     /// The objects that could not be parsed.
@@ -383,6 +385,12 @@ pub struct Pod {
     pub id: String,
     /// The name of the pod's first container with the same labels for Portolan. For labels of the pod itself, it is the pod's name.
     pub service: String,
+    /// The id of that container.
+    pub first: String,
+    /// The id of the container that holds the pod's network.
+    pub infra: Option<String>,
+    /// The start of that container in Unix milliseconds, once it has been looked up.
+    pub started_ms: Option<u64>,
 }
 
 /// The state of a container.

@@ -48,6 +48,8 @@ pub struct DesiredState {
     /// The names of Nomad's services without their namespaces, by the ids that they have here. The node uses such a name
     /// unless another namespace has it.
     pub short_names: BTreeMap<ServiceId, ServiceId>,
+    /// The services whose ports at loopback addresses lead only to this node's containers, whether these run or not.
+    pub loopback_services: BTreeSet<ServiceId>,
     /// The tasks of this node.
     pub tasks: Vec<DesiredTask>,
     /// All containers of this node that run, whether they are tasks or not.
@@ -238,6 +240,8 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     wanted.containers.sort_by(|one, other| one.record.id.cmp(&other.record.id));
     plain::merge_pods(&mut containers);
     wanted.short_names = plain::short_names(&containers);
+    wanted.loopback_services.clone_from(&observed.stopped_loopback_services);
+    wanted.loopback_services.extend(plain::loopback_services(&containers));
     let plain = plain::services(&containers, &networks, &mut wanted.diagnostics);
     services.extend(plain.into_iter().map(|s| (s.service.id.clone(), s)));
     wanted.tasks = task::tasks(&containers, &observed.tasks, &networks, &mut wanted.diagnostics);

@@ -24,6 +24,8 @@ pub use taken::Taken;
 
 /// The range of published ports that users did not choose (the same as Docker's).
 pub const PORT_RANGE: std::ops::RangeInclusive<u16> = 30000..=32767;
+/// Nomad chooses its dynamic ports up to this one, and does not know Portolan's.
+const LAST_PORT_OF_NOMAD: u16 = 32_000;
 
 /// The prefix length below which a route counts as wide. Few addresses of a wide route belong to a
 /// host.
@@ -241,8 +243,12 @@ pub fn published_port(
         !taken.has_port(service, *candidate)
             && !others.iter().any(|other| other.conflicts(candidate))
     };
-    probe(start, u32::from(last - first) + 1)
-        .filter_map(|i| u16::try_from(u32::from(first) + i).ok())
+    let from = |first: u16| {
+        let offsets = probe(start, u32::from(last - first) + 1);
+        offsets.filter_map(move |i| u16::try_from(u32::from(first) + i).ok())
+    };
+    from(LAST_PORT_OF_NOMAD + 1)
+        .chain(from(first))
         .filter(|p| u32::from(*p) + u32::from(port.count.max(1)) - 1 <= u32::from(last))
         .find(|published| free(&PublishedPort { published: *published, ..*port }))
         .ok_or(Exhausted::Ports)

@@ -25,6 +25,27 @@ pub struct Labelled {
     #[cbor(default, skip_if = "std::ops::Not::not")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_of_swarm: bool,
+    /// The clients that a starting or stopping container takes if its service has no healthy task.
+    #[n(5)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stand_in: Option<StandIn>,
+    /// The hash of the image's name without its registry and tag, unless a label names the service.
+    #[n(6)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<u32>,
+}
+
+/// The clients of a container before its first health check, or after its stop signal. The engine's own port would send it all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[cbor(index_only)]
+pub enum StandIn {
+    /// Only UDP clients. It would refuse TCP clients, so those are held.
+    #[n(0)]
+    Udp,
+    /// All clients, because it listens.
+    #[n(1)]
+    All,
 }
 
 /// The hashes of the parts of a declaration on which all containers of a service should agree.
@@ -69,6 +90,12 @@ impl Labelled {
 }
 
 impl Service {
+    /// Returns the project and the name in its Compose file, if the service is named after these.
+    pub fn compose_name(&self) -> Option<(&str, &str)> {
+        let project = self.stack.as_deref().filter(|_| self.is_of_labels())?;
+        Some((project, self.name.strip_prefix(project)?.strip_prefix('_')?))
+    }
+
     /// Returns a published port with the target that it has in one task.
     pub fn port_in(&self, task: Option<&Labelled>, port: &PublishedPort) -> PublishedPort {
         let task = task.filter(|labels| labels.is_of_swarm || self.is_of_labels());

@@ -13,6 +13,7 @@ mod cbor;
 pub mod claims;
 mod client_limits;
 mod closed_ports;
+mod compose_names;
 mod container;
 mod delivery;
 mod docker_encryption;
@@ -46,6 +47,7 @@ pub use catalog::Catalog;
 pub use causes::with_causes;
 pub use client_limits::{ClientLimits, ClientRate};
 pub use closed_ports::ClosedPorts;
+pub use compose_names::ComposeNames;
 pub use container::{Container, Scope};
 pub use delivery::Delivery;
 pub use docker_encryption::{
@@ -63,7 +65,7 @@ pub use ingress::{
     IngressCalls, IngressGrant, IngressPolicy, IngressVerdict, Isolation, OpenCalls,
 };
 pub use ipv6::{ipv6_of, ipv6_prefix};
-pub use labelled::{Exposure, Labelled};
+pub use labelled::{Exposure, Labelled, StandIn};
 pub use link::{Card, GateLinks, NetworkLink, SourceCheck, TaskLink};
 pub use listeners::Listeners;
 pub use placement::Placement;

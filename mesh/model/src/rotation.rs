@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    INGRESS_NETWORK, NodeId, NodeState, Protocol, PublishedPort, ServiceView, Snapshot, Standing,
-    TaskState, TaskView,
+    INGRESS_NETWORK, NodeId, NodeState, Protocol, PublishedPort, ServiceView, Snapshot, StandIn,
+    Standing, TaskState, TaskView,
 };
 
 /// The state of a service, together with its canaries.
@@ -58,6 +58,8 @@ pub enum Availability {
     Listening,
     /// The tasks behind a virtual address have stopped listening at their published ports, and may still serve others.
     OtherPorts,
+    /// Only containers that are starting or stopping take flows.
+    StandIn,
     /// Only tasks whose nodes are leaving or silent take flows.
     LastResort,
     /// The tasks are healthy, and have never listened at the port.
@@ -82,11 +84,19 @@ impl Snapshot {
             port: &|_| 0,
             is_local: false,
         };
+        let is_up_early =
+            |task: &TaskView| task.state == TaskState::Starting && task.stands_in(Protocol::Tcp);
         match self.availability(view, any_port) {
             _ if self.is_scaled_to_zero(view) => ServiceState::ScaledToZero,
             Availability::Listening => self.listening_state(view),
+            Availability::StandIn if self.tasks_behind(view).any(is_up_early) => {
+                ServiceState::Serving
+            }
             _ if self.docker_serves_on_drained_node(view) => ServiceState::Serving,
             Availability::LastResort => ServiceState::OnLastResort,
+            Availability::StandIn if self.tasks_behind(view).any(TaskView::is_last_resort) => {
+                ServiceState::OnLastResort
+            }
             _ if self.expects_task(view) => ServiceState::NoTask,
             _ => ServiceState::Idle,
         }
@@ -110,9 +120,12 @@ impl Snapshot {
             |task: &TaskView| task.task.closed_at(port(task)).is_some_and(|ports| ports.were_open);
         let mut healthy = tasks.clone().filter(|task| task.is_in_rotation());
         let first = healthy.clone().next();
-        let stand_ins = tasks.clone().filter(|task| task.is_last_resort() && task.task.weight > 0);
-        let last_resort = stand_ins.map(|task| task.standing).min().filter(|_| first.is_none());
+        let has_stand_in = first.is_none() && tasks.clone().any(|task| task.stands_in(protocol));
+        let resorts = tasks.clone().filter(|task| task.is_last_resort() && task.task.weight > 0);
+        let last_resort =
+            resorts.map(|task| task.standing).min().filter(|_| first.is_none() && !has_stand_in);
         let availability = match first {
+            None if has_stand_in => Availability::StandIn,
             None if last_resort.is_some() => Availability::LastResort,
             None => Availability::Lost,
             Some(_) if !healthy.clone().all(is_closed) => Availability::Listening,
@@ -121,6 +134,9 @@ impl Snapshot {
             Some(_) => Availability::NeverOpened,
         };
         let state = |task: &TaskView| match task.state {
+            _ if has_stand_in && task.stands_in(protocol) => TaskState::Healthy,
+            // It keeps the connections that it has got meanwhile.
+            TaskState::Starting if task.stands_in(Protocol::Udp) => TaskState::Unhealthy,
             _ if Some(task.standing) == last_resort && task.is_last_resort() => TaskState::Healthy,
             // The last tasks stay, so that the first client after their return is served.
             TaskState::Healthy if availability == Availability::Listening && is_closed(task) => {
@@ -130,7 +146,7 @@ impl Snapshot {
                 if task.may_serve_other_ports()
                     && (protocol == Protocol::Udp || port(task) == 0) =>
             {
-                let has_others = first.is_some() || last_resort.is_some();
+                let has_others = first.is_some() || has_stand_in || last_resort.is_some();
                 if has_others { TaskState::Unhealthy } else { TaskState::Healthy }
             }
             state => state,
@@ -261,9 +277,10 @@ impl ServiceView {
 impl TaskView {
     /// The tests for the tasks to which a name may lead. The first test that some task passes counts. Names have more last
     /// resorts than ports, because their callers cannot be held.
-    pub const NAME_PREFERENCE: [fn(&Self) -> bool; 5] = [
+    pub const NAME_PREFERENCE: [fn(&Self) -> bool; 6] = [
         |view| view.state == TaskState::Healthy && !view.task.has_stopped_listening(),
         |view| view.state == TaskState::Healthy,
+        |view| view.stands_in(Protocol::Tcp),
         |view| view.state == TaskState::Draining,
         Self::is_last_resort,
         Self::may_serve_other_ports,
@@ -282,6 +299,15 @@ impl TaskView {
     /// Returns true if the task only waits for a published TCP port to open. It is the very last resort for all other ports.
     pub fn may_serve_other_ports(&self) -> bool {
         self.task.awaits_port && self.standing == Standing::Normal
+    }
+
+    /// Returns true for a starting or stopping container that takes the clients of a protocol if no task is healthy.
+    pub fn stands_in(&self, protocol: Protocol) -> bool {
+        let takes = |clients| clients == StandIn::All || protocol == Protocol::Udp;
+
+        self.standing == Standing::Normal
+            && self.task.weight > 0
+            && self.task.labels.as_ref().and_then(|labels| labels.stand_in).is_some_and(takes)
     }
 
     /// Returns true if only its node keeps the task from new flows, so that it is better than no task.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use portolan_api::TaskLocator;
 use portolan_docker::{DesiredState, DesiredTask, NetnsLocation, Origin, is_of_swarm};
-use portolan_model::{NetworkName, Protocol, Service, TaskId, TaskState};
+use portolan_model::{NetworkName, Protocol, Service, StandIn, TaskId, TaskState};
 
 use super::{
     AttachState, Finding, Node,
@@ -18,6 +18,22 @@ impl Node {
     /// Drains the tasks that Docker is about to stop.
     pub fn set_stopping(&mut self, tasks: BTreeSet<TaskId>) {
         self.stopping = tasks;
+    }
+
+    /// Sets the starting and stopping containers that accept TCP connections.
+    pub fn set_listening_stand_ins(&mut self, tasks: BTreeSet<TaskId>) {
+        self.listening_stand_ins = tasks;
+    }
+
+    /// Returns the clients that a starting or stopping container takes if its service has no healthy task.
+    pub(crate) fn stand_in(&self, task: &LocalTask) -> Option<StandIn> {
+        task.docker.as_ref()?.labels.as_ref()?.stand_in?;
+        let is_fit = self.is_attached(&task.id)
+            && task.drain_until_ms.is_none()
+            && self.state.draining_since_ms.is_none()
+            && (self.health_check(task).is_none() || task.healthy == Some(true));
+        let listens = self.listening_stand_ins.contains(&task.id);
+        is_fit.then_some(if listens { StandIn::All } else { StandIn::Udp })
     }
 
     /// Turns this node's containers into tasks.
@@ -97,7 +113,7 @@ impl Node {
         let slot = self.slot_of(task);
         if let Some(present) = self.state.tasks.get_mut(&task.id) {
             let before = present.docker.as_ref().map(|docker| docker.started_ms);
-            let again = present.place != place || before != Some(task.started_ms);
+            let again = present.place != place || before < Some(task.started_ms);
             if again {
                 present.healthy = None;
                 // A UDP socket of the earlier run must not make this one ready.

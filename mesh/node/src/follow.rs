@@ -133,8 +133,14 @@ impl Node {
             })
         };
         let (removals, catalog) = (&self.state.removals, &self.catalog);
+        // The removal of a stopped service tells the DNS servers that its project still has this name.
+        let stopped = self.docker.as_ref().map(|engine| &engine.observed.compose_services);
+        let is_stopped = |(project, name): (&str, &str)| {
+            stopped.is_none_or(|all| all.contains(&(project.to_owned(), name.to_owned())))
+        };
         self.state.services.retain(|id, service| {
             !service.removed
+                || service.compose_name().is_some_and(is_stopped)
                 || !over(removals.get(&format!("service {id}")))
                 || catalog.repeats_older_service(me, service)
         });

@@ -44,6 +44,7 @@ impl Node {
         // The clock may have been set back.
         let waited_ms = now_ms.abs_diff(succession.since_ms);
         succession.wait_ms = match (is_announced, is_extended) {
+            _ if service.hold_ms.is_some() => regular_ms,
             // The engine may report the successor a moment after it has stopped announcing it.
             (false, _) => succession.wait_ms.min(waited_ms + SUCCESSOR_GRACE_MS),
             (true, false) => succession.wait_ms.max(regular_ms),

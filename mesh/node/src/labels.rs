@@ -2,11 +2,14 @@
 
 use std::{
     borrow::Cow,
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
 };
 
 use portolan_docker::{DesiredState, Origin};
-use portolan_model::{Exposure, ServiceId, ServiceView, Standing, TaskState, TaskView};
+use portolan_model::{
+    ComposeNames, Exposure, ServiceId, ServiceView, Standing, TaskState, TaskView,
+};
 
 use super::{Finding, Node};
 
@@ -90,8 +93,15 @@ impl Node {
         let services: BTreeSet<&ServiceId> =
             labelled.filter_map(|it| it.service.as_ref()).collect();
         let views = services.into_iter().filter_map(|id| self.snapshot.services.get(id));
+        let names = OnceCell::new();
         let findings = views.flat_map(|view| {
-            let texts = [self.disagreement(view), self.shared_slot(view)];
+            let names = names.get_or_init(|| ComposeNames::of(&self.snapshot));
+            let texts = [
+                self.disagreement(view),
+                self.shared_slot(view),
+                self.different_images(view),
+                names.ambiguity_for(&view.service),
+            ];
             let service = Some(view.service.id.clone());
             texts.into_iter().flatten().map(move |text| Finding {
                 service: service.clone(),
@@ -144,6 +154,19 @@ impl Node {
                 )
             })
         })
+    }
+
+    /// Reports containers on two nodes that have probably become one service by accident.
+    fn different_images(&self, view: &ServiceView) -> Option<String> {
+        let all =
+            || self.staying(view).filter_map(|it| Some((it, it.task.labels.as_ref()?.image?)));
+        let (first, image) = all().next()?;
+        let (other, _) = all().find(|(task, other)| *other != image && task.node != first.node)?;
+        Some(format!(
+            "{} and {} run different images, but share their clients because they have the same name; rename one, or set portolan.service on both",
+            self.described(first),
+            self.described(other)
+        ))
     }
 
     fn described(&self, task: &TaskView) -> String {

@@ -117,6 +117,8 @@ pub struct Node {
     ended: BTreeSet<TaskId>,
     /// The tasks of this node that Docker has taken out of its own balancer, and will stop.
     stopping: BTreeSet<TaskId>,
+    /// The starting and stopping containers that accept TCP connections.
+    listening_stand_ins: BTreeSet<TaskId>,
     /// The time of the first gossip exchange, in Unix milliseconds.
     synced_ms: Option<u64>,
     /// The nodes that have left the cluster, according to gossip.
@@ -185,6 +187,7 @@ impl Node {
             boot: None,
             ended: BTreeSet::new(),
             stopping: BTreeSet::new(),
+            listening_stand_ins: BTreeSet::new(),
             synced_ms: None,
             departed: BTreeSet::new(),
             settled: false,
@@ -494,6 +497,7 @@ impl Node {
 
     fn task_record(&self, task: &LocalTask) -> Task {
         let labels = task.docker.as_ref().and_then(|docker| docker.labels.clone());
+        let labels = labels.map(|labels| Labelled { stand_in: self.stand_in(task), ..labels });
         let mut record = Task {
             id: task.id.clone(),
             service: task.service.clone(),

@@ -128,6 +128,28 @@ impl Node {
         Ok(())
     }
 
+    /// Returns the task that an earlier `task add` has created for the same service and place, and gives it the weight. A
+    /// scheduler repeats the command when it restarts a job.
+    pub fn repeat_task(
+        &mut self,
+        service: &str,
+        place: &TaskLocator,
+        slot: Option<u32>,
+        weight: Option<u16>,
+    ) -> Option<TaskId> {
+        let service = &self.snapshot.find_service(service)?.service.id;
+        let task = self.state.tasks.values_mut().find(|task| {
+            let is_added = task.file.is_none() && task.docker.is_none();
+            is_added
+                && task.place == *place
+                && task.service.as_ref() == Some(service)
+                && task.drain_until_ms.is_none()
+                && slot.is_none_or(|slot| slot == task.slot)
+        })?;
+        task.weight = weight.unwrap_or(task.weight);
+        Some(task.id.clone())
+    }
+
     /// Connects a namespace to a network without making it a task of a service.
     pub fn attach(
         &mut self,

@@ -51,6 +51,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             canary_callers: Vec::new(),
             plane: PlaneChoice::Auto,
             is_swarms: false,
+            frees_port: false,
             requires_client_address: false,
             limits: portolan_model::ClientLimits::default(),
         },

@@ -48,6 +48,16 @@ pub enum OpError {
         /// The port and protocol: `8080/tcp`.
         port: String,
     },
+    /// The node's engine publishes the port itself.
+    #[error(
+        "port {port} belongs to {owner} on this node, which keeps it for a minute after it stops; give one of them another port"
+    )]
+    PortOfEngine {
+        /// The port and protocol: `8080/tcp`.
+        port: String,
+        /// The container or its service: `container web`.
+        owner: String,
+    },
     /// The plane serves as many ports as it can.
     #[error(
         "this node serves {most} ports, the most that its limit of open files allows; {remedy}, or publish fewer ports", remedy = Remedy::RaiseFileLimit

@@ -5,8 +5,8 @@ use std::{cell::OnceCell, net::IpAddr, sync::Arc};
 use portolan_firewall::Clients;
 use portolan_model::{
     Availability, Balancing, ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports,
-    Protocol, PublishMode, Service, ServiceView, Side, Snapshot, TaskRoute, UdpTimeout, Workload,
-    claims,
+    Protocol, PublishMode, Service, ServiceView, Side, Snapshot, TaskRoute, TaskState, UdpTimeout,
+    Workload, claims,
 };
 
 use crate::{
@@ -24,18 +24,20 @@ pub fn frontends(snapshot: &Snapshot) -> Frontends {
     snapshot
         .services
         .values()
-        .flat_map(|view| of_service(snapshot, view, &directory, HoldSettings::default()))
+        .flat_map(|view| of_service(snapshot, view, &directory, HoldSettings::default(), false))
         .map(|spec| (spec.frontend.clone(), Arc::new(spec)))
         .collect()
 }
 
 /// Returns the frontends of one service. They depend only on the service, its canaries, their tasks and the
-/// networks, unless it [`has_callers`]. The first such service fills `directory`.
+/// networks, unless it [`has_callers`]. The first such service fills `directory`. With `is_local`, its ports at loopback addresses
+/// lead only to this node's tasks.
 pub(crate) fn of_service<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
     directory: &'a OnceCell<Directory>,
     holds: HoldSettings,
+    is_local: bool,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     let vips = vips(snapshot, view, holds).map(move |mut spec| {
         let FrontendAddress::Vip(network, _) = &spec.frontend.address else { return spec };
@@ -64,7 +66,7 @@ pub(crate) fn of_service<'a>(
         }
         spec
     });
-    published(snapshot, view, holds).chain(vips)
+    published(snapshot, view, holds, is_local).chain(vips)
 }
 
 /// Returns true if only some tasks may connect to a service's virtual addresses, or to a canary behind them.
@@ -105,9 +107,13 @@ fn published<'a>(
     snapshot: &'a Snapshot,
     view: &'a ServiceView,
     holds: HoldSettings,
+    is_local: bool,
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     view.ports.iter().flat_map(move |port| {
         let only_here = port.mode == PublishMode::Host;
+        let is_private = is_local
+            && view.service.is_of_labels()
+            && port.address.is_some_and(|ip| ip.is_loopback());
         let address = port.address.map_or(FrontendAddress::Node, FrontendAddress::Ip);
         port.pairs()
             .map(move |(published, _)| {
@@ -117,12 +123,28 @@ fn published<'a>(
                     network: Some(INGRESS_NETWORK),
                     protocol: port.protocol,
                     port: &|task| view.target_in(task, port, published),
-                    is_local: only_here,
+                    is_local: only_here || is_private,
                 };
-                spec(snapshot, view, frontend, route, holds)
+                let mut spec = spec(snapshot, view, frontend, route, holds);
+                // A port in host mode closes with the node's last task.
+                if only_here {
+                    spec.policy.hold = Hold::Off;
+                }
+                spec.policy.frees_port = frees_port(snapshot, view, route);
+                spec
             })
             .filter(move |spec| !only_here || !spec.backends.is_empty())
     })
+}
+
+/// Returns true if the containers behind a port have ended. For TCP it is enough that they are stopping, because the relay can
+/// serve their clients without binding the port.
+fn frees_port(snapshot: &Snapshot, view: &ServiceView, route: TaskRoute<'_>) -> bool {
+    let mut tasks =
+        snapshot.tasks_behind(view).filter(|task| !route.is_local || task.node == snapshot.me);
+
+    view.service.is_of_labels()
+        && tasks.all(|task| route.protocol == Protocol::Tcp && task.state == TaskState::Draining)
 }
 
 fn vips<'a>(
@@ -172,10 +194,12 @@ fn spec(
     } else {
         service.hold_ms.unwrap_or(holds.default_ms)
     };
-    // A port in host mode closes with the node's last task.
-    let is_held = hold_ms > 0 && frontend.protocol == Protocol::Tcp && !route.is_local;
+    let is_held = hold_ms > 0 && frontend.protocol == Protocol::Tcp;
     let hold = match availability {
-        Availability::Listening | Availability::OtherPorts | Availability::LastResort
+        Availability::Listening
+        | Availability::OtherPorts
+        | Availability::StandIn
+        | Availability::LastResort
             if is_held =>
         {
             Hold::Armed
@@ -216,6 +240,7 @@ fn spec(
             limits: if east_west { ClientLimits::default() } else { service.limits },
             requires_client_address: !east_west && service.requires_client_address,
             is_swarms,
+            frees_port: false,
             hold,
             ipv6: Ipv6Clients::ByBackends,
         },

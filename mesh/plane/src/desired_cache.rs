@@ -27,6 +27,8 @@ pub(crate) struct DesiredCache {
     /// The services whose clients have to wait.
     waits: BTreeMap<ServiceId, Waits>,
     holds: HoldSettings,
+    /// See [`crate::EnginePorts::local_services`].
+    local_services: BTreeSet<ServiceId>,
     /// The frontends of the last agent, until a synced snapshot has been applied.
     inherited: Frontends,
     firewall: Arc<Firewall>,
@@ -48,6 +50,11 @@ impl DesiredCache {
 
     pub(crate) fn set_holds(&mut self, holds: HoldSettings) {
         self.holds = holds;
+        self.last = None;
+    }
+
+    pub(crate) fn set_local_services(&mut self, services: BTreeSet<ServiceId>) {
+        self.local_services = services;
         self.last = None;
     }
 
@@ -149,7 +156,9 @@ impl DesiredCache {
         let Some(view) = snapshot.services.get(service) else { return Vec::new() };
         let moment = Moment { snapshot, view, earlier, now_ms: (self.holds.now_ms)() };
         let mut waits = Waits::default();
-        let specs = desired::of_service(snapshot, view, directory, self.holds).map(|mut spec| {
+        let is_local = self.local_services.contains(service);
+        let specs = desired::of_service(snapshot, view, directory, self.holds, is_local);
+        let specs = specs.map(|mut spec| {
             if let Some(verdict) = verdict(&self.firewall, &spec.frontend) {
                 let more = self.is_via_docker_user(&spec.frontend) && verdict.relay_can_ask;
                 let clients = if more {

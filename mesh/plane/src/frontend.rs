@@ -141,6 +141,10 @@ pub struct Policy {
     /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.
     #[serde(default)]
     pub is_swarms: bool,
+    /// True while the last container of a service is ending. Its successor may publish the port with the engine, so no plane
+    /// must bind it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub frees_port: bool,
     /// The limits for each client.
     #[serde(default)]
     pub limits: ClientLimits,

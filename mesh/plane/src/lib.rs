@@ -13,6 +13,7 @@ pub mod contract;
 mod data_plane;
 mod desired;
 mod desired_cache;
+mod engine_ports;
 mod fake;
 mod frontend;
 mod frontend_status;
@@ -31,6 +32,7 @@ pub use data_plane::{
     PlaneKind, PlaneStats, Unavailable,
 };
 pub use desired::{frontends, lists_callers};
+pub use engine_ports::EnginePorts;
 pub use fake::{FakePlane, FaultyPlane};
 pub use frontend::{
     Backend, BackendState, CanaryCallers, Frontend, FrontendAddress, FrontendSpec, Frontends,

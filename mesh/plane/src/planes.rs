@@ -7,7 +7,7 @@ use std::{
 };
 
 use portolan_firewall::Firewall;
-use portolan_model::{PlaneChoice, Protocol, Snapshot};
+use portolan_model::{PlaneChoice, Protocol, ServiceId, Snapshot};
 
 use crate::{
     DataPlane, Frontend, FrontendSpec, Frontends, HoldSettings, PlaneStatus, Reconciler, Remainder,
@@ -132,6 +132,11 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
     /// Returns the frontends that another program of the node serves too.
     pub const fn shared(&self) -> &BTreeSet<Frontend> {
         &self.shared
+    }
+
+    /// Sets [`crate::EnginePorts::local_services`]. Call [`Self::update`] afterwards.
+    pub fn set_local_services(&mut self, services: BTreeSet<ServiceId>) {
+        self.cache.set_local_services(services);
     }
 
     /// Sets the frontends whose clients can reach the fast path through the gate, for their status.

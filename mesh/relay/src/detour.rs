@@ -55,6 +55,12 @@ pub(crate) fn open(frontend: &Frontend) -> Result<Vec<Socket>, OpError> {
     Ok(sockets)
 }
 
+/// Returns true for a socket of [`open`].
+pub(crate) fn is_transparent(socket: &Socket) -> bool {
+    // The option is the same for both IP versions.
+    socket.ip_transparent_v4().unwrap_or(false)
+}
+
 fn bind(ip: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     let socket = listener::bind(SocketAddr::new(ip, 0), protocol)?;
     if ip.is_ipv4() {

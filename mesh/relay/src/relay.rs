@@ -1,5 +1,6 @@
 //! The relay as a plane: it applies plans to sockets and rules.
 
+mod ports;
 mod succession;
 
 use std::{
@@ -12,8 +13,8 @@ use std::{
 
 use portolan_model::{Protocol, ServiceId};
 use portolan_plane::{
-    BanList, ClientStats, DataPlane, Failure, FlowView, Frontend, FrontendSpec, Frontends, Op,
-    OpError, Plan, PlaneKind, PlaneStats, Remainders,
+    BanList, ClientStats, DataPlane, EnginePorts, Failure, FlowView, Frontend, FrontendSpec,
+    Frontends, Op, OpError, Plan, PlaneKind, PlaneStats, Remainders,
 };
 use socket2::Socket;
 use tokio::{runtime::Handle, time::timeout};
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     RelayConfig,
-    detour::{self, Detours, Held},
+    detour::{self, Held},
     engine::Engine,
     handover::Handover,
     listener::{self, Listener},
@@ -49,7 +50,11 @@ pub struct Relay {
     /// The number of frontends in the table that have their own sockets.
     ports: usize,
     vips: Vips,
-    detours: Detours,
+    /// The addresses of the listeners to which a packet filter has to lead the clients.
+    transparent: BTreeMap<Frontend, Vec<SocketAddr>>,
+    /// The frontends whose ports are bound, each with the token that closes these listeners.
+    bound: BTreeMap<Frontend, CancellationToken>,
+    engine_ports: EnginePorts,
     /// The ports that Docker holds for Swarm's own mesh.
     dockers: BTreeSet<(Protocol, u16)>,
     ended: CancellationToken,
@@ -72,19 +77,6 @@ impl Relay {
     /// [`REPLY_MARK`]: crate::REPLY_MARK
     pub fn transparent_port(&self) -> u16 {
         self.vips.port
-    }
-
-    /// Returns the sockets that expect the packets for the ports of a Swarm's services. Their datagrams have the mark
-    /// [`DETOUR_MARK`], and need the published port as their source.
-    ///
-    /// [`DETOUR_MARK`]: crate::DETOUR_MARK
-    pub const fn detours(&self) -> &Detours {
-        &self.detours
-    }
-
-    /// Sets the ports that Docker holds for Swarm's own mesh. The relay serves no other port that a process holds.
-    pub fn set_dockers_ports(&mut self, ports: BTreeSet<(Protocol, u16)>) {
-        self.dockers = ports;
     }
 
     /// Returns the nodes whose tasks have not answered since the last call.
@@ -120,11 +112,15 @@ impl Relay {
             self.remove(frontend);
             *held = Held::default();
         }
+        if let Some(owner) = self.engine_ports.owner(frontend).filter(|_| !is_swarms) {
+            let port = format!("{}/{}", frontend.port, frontend.protocol);
+            return Err(OpError::PortOfEngine { port, owner: owner.to_owned() });
+        }
         let present = read(&self.table).get(&spec.frontend).cloned();
         if let Some(served) = present {
             served.update(spec);
             self.specs.insert(spec.frontend.clone(), Arc::clone(spec));
-            return Ok(());
+            return self.follow_port(&served);
         }
         if vips::address(&spec.frontend).is_some_and(|ip| ip.is_ipv6()) {
             return Err(OpError::Unsupported(format!(
@@ -143,15 +139,21 @@ impl Relay {
             return Err(listener::in_use(frontend));
         }
         let sockets = if is_swarms { detour::open(frontend)? } else { listener::open(frontend)? };
-        let listening =
-            sockets.into_iter().try_for_each(|socket| self.listen(&served, socket).map(drop));
-        if let Err(source) = listening {
+        if let Err(error) = self.listen_on_all(&served, sockets) {
             // A frontend gets all of its sockets or none.
             self.end(&served);
-            return Err(OpError::Kernel { operation: format!("watch {}", spec.frontend), source });
+            return Err(error);
         }
-        self.insert(served);
-        Ok(())
+        self.insert(Arc::clone(&served));
+        self.follow_port(&served)
+    }
+
+    fn listen_on_all(&mut self, served: &Arc<Served>, sockets: Vec<Socket>) -> Result<(), OpError> {
+        let all = sockets.into_iter().try_for_each(|socket| self.listen(served, socket).map(drop));
+        all.map_err(|source| OpError::Kernel {
+            operation: format!("watch {}", served.frontend),
+            source,
+        })
     }
 
     fn insert(&mut self, served: Arc<Served>) {
@@ -162,14 +164,16 @@ impl Relay {
     }
 
     fn listen(&mut self, served: &Arc<Served>, socket: Socket) -> io::Result<Listener> {
-        if served.route().spec.policy.is_swarms {
-            let port = (served.frontend.protocol, served.frontend.port);
-            self.detours.entry(port).or_default().extend(socket.local_addr()?.as_socket());
-        }
+        let frontend = served.frontend.clone();
+        let closing = if detour::is_transparent(&socket) {
+            self.transparent.entry(frontend).or_default().extend(socket.local_addr()?.as_socket());
+            served.closing.clone()
+        } else {
+            self.bound.entry(frontend).or_insert_with(|| served.closing.child_token()).clone()
+        };
         let (socket, serves) =
             ((socket, served.frontend.protocol), Serves::One(Arc::clone(served)));
-        let listener =
-            Listener::start(&self.engine, socket, serves, (&served.closing, &served.tasks))?;
+        let listener = Listener::start(&self.engine, socket, serves, (&closing, &served.tasks))?;
         self.listeners.entry(served.frontend.clone()).or_default().push(listener.clone());
         Ok(listener)
     }
@@ -185,9 +189,8 @@ impl Relay {
 
     /// Ends a frontend's listeners and flows. Its port is free when this returns.
     fn end(&mut self, served: &Served) {
-        if served.route().spec.policy.is_swarms {
-            self.detours.remove(&(served.frontend.protocol, served.frontend.port));
-        }
+        self.transparent.remove(&served.frontend);
+        self.bound.remove(&served.frontend);
         served.ended.cancel();
         served.tasks.close();
         self.listeners.remove(&served.frontend);

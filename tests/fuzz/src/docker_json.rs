@@ -35,6 +35,7 @@ pub(crate) fn run(data: &[u8]) {
         awaits_containers: false,
         compose_services: [].into(),
         starting_projects: [].into(),
+        stopped_loopback_services: [].into(),
         exits: Vec::new(),
         unreadable: bad,
     };

@@ -32,7 +32,7 @@ fn clients(networks: &[&str]) -> NodeClients {
         own: ["192.0.2.1".parse().unwrap()].into(),
         local: ["172.17.0.0/16".parse().unwrap()].into(),
         tasks: [(TASK.parse().unwrap(), networks)].into(),
-        incomplete: false,
+        ..NodeClients::default()
     }
 }
 

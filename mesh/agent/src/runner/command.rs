@@ -195,6 +195,9 @@ impl Runner {
     fn add_task(&mut self, add: AddTask, reply: Reply<TaskId>) {
         let AddTask { service, place, slot, weight } = add;
         let result = self.change(|r| {
+            if let Some(id) = r.node.repeat_task(&service, &place, slot, weight) {
+                return Ok(id);
+            }
             let (id, started) = (new_task_id().map_err(|e| vec![e])?, pid_started(&place));
             let id = r.node.recovered_at(&place, portolan_overlay::processes()).unwrap_or(id);
             r.node.add_task(id.clone(), &service, place, slot, weight, None).map_err(one)?;

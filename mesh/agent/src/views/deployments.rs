@@ -64,8 +64,7 @@ impl Facts {
         let snapshot = &self.cx.snapshot;
         // A canary takes the clients meanwhile.
         let view = snapshot.services.get(id).filter(|view| view.links.canaries.is_empty())?;
-        let is_of_compose = view.service.is_of_labels() && view.service.stack.is_some();
-        let has_gap = self.stops_only_replica(id) || is_of_compose && view.tasks.len() == 1;
+        let has_gap = self.stops_only_replica(id);
         let check = snapshot.tasks_of(id).find_map(|task| {
             snapshot.containers.get(&(task.task.id.clone(), task.node))?.first_check
         })?;

@@ -9,14 +9,15 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_model::{
-    DirectPort, PortBinding, PublishedPort, Restrictions, Scope, Service, ServiceId, Snapshot,
-    TaskId,
+    DirectPort, PortBinding, PublishedPort, Restrictions, Scope, Service, ServiceId, ServiceView,
+    Snapshot, TaskId,
 };
+use portolan_plane::EnginePorts;
 use sandboxes::{Inventory, NetnsError, Sandbox};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::owner::Owner;
+use crate::{local_services::LocalServices, owner::Owner};
 
 /// The time for which the ports of a container that has ended stay restricted. The engine reports its successor only after
 /// that has opened them.
@@ -30,6 +31,9 @@ pub(crate) struct ContainerPorts {
     /// The last known addresses of Swarm's balancer on `docker_gwbridge`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     balancer: BTreeSet<IpAddr>,
+    /// The services whose ports at loopback addresses lead only to this node's containers.
+    #[serde(default, skip_serializing_if = "LocalServices::is_empty")]
+    pub local_services: LocalServices,
     /// True once the kernel has had IPVS. After a boot, Docker loads it just before it opens the mesh's first port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_had_ipvs: bool,
@@ -48,6 +52,9 @@ pub(crate) struct Published {
     /// The ports that the engine reassigns at each start.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub assigned: BTreeSet<PublishedPort>,
+    /// The services that ran on this node and published one of its ports with a label. They are not its successors.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub rivals: BTreeSet<ServiceId>,
     /// The ports that no filter covers, while the container runs.
     #[serde(skip, default)]
     pub unknown: Vec<String>,
@@ -59,6 +66,17 @@ pub(crate) struct Published {
 impl ContainerPorts {
     /// Follows the engine and the declarations. Nothing is forgotten while the engine does not answer.
     pub(crate) fn update(&mut self, inventory: &Inventory, snapshot: &Snapshot, now: Instant) {
+        let own = own_services(inventory, snapshot);
+        let publishers = |binding: &PortBinding| {
+            let PortBinding { protocol, port, .. } = *binding;
+            let has_port = move |it: &PublishedPort| {
+                it.protocol == protocol && it.pairs().any(|(number, _)| number == port)
+            };
+            own.iter()
+                .filter(move |view| view.ports.iter().any(has_port))
+                .map(|view| &view.service.id)
+        };
+
         let publishing = inventory.all.iter().filter(|it| !it.bindings.is_empty());
         let running: BTreeMap<TaskId, Published> = publishing
             .map(|sandbox| {
@@ -68,6 +86,7 @@ impl ContainerPorts {
                     direct: direct_ports(sandbox),
                     subnets: bridge_addresses(sandbox).filter_map(subnet_of).collect(),
                     assigned: sandbox.bindings.assigned.iter().copied().collect(),
+                    rivals: sandbox.bindings.on_node.iter().flat_map(publishers).cloned().collect(),
                     unknown: sandbox.bindings.unknown.clone(),
                     ended: None,
                 };
@@ -91,6 +110,7 @@ impl ContainerPorts {
             let is_over = is_gone && *it.ended.get_or_insert(now) + LINGER_PERIOD <= now;
             if is_gone {
                 it.unknown.clear();
+                it.bindings.retain(|binding| publishers(binding).all(|id| it.rivals.contains(id)));
             }
             let is_empty = it.bindings.is_empty() && it.direct.is_empty() && it.unknown.is_empty();
             !is_empty && !is_over
@@ -115,6 +135,14 @@ impl ContainerPorts {
         &self.balancer
     }
 
+    /// Returns the ports that the planes have to leave to this node's containers.
+    pub(crate) fn engine_ports(&self) -> EnginePorts {
+        let taken = self.iter().flat_map(|container| {
+            container.bindings.iter().map(|binding| (*binding, container.owner.name.clone()))
+        });
+        EnginePorts { taken: taken.collect(), local_services: self.local_services.ids() }
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {
         self.containers.values()
     }
@@ -131,7 +159,7 @@ impl ContainerPorts {
 
     /// Returns true if a container has ended, so that a later [`Self::update`] forgets it.
     pub(crate) fn has_ended(&self) -> bool {
-        self.iter().any(|it| it.ended.is_some())
+        self.iter().any(|it| it.ended.is_some()) || self.local_services.has_ended()
     }
 
     /// Returns the restrictions of a sandbox. A Swarm's service keeps its last ones when its declaration disappears.
@@ -141,6 +169,13 @@ impl ContainerPorts {
         let last = known.find(|it| owner.is_unknown && it.service == owner.service);
         last.cloned().unwrap_or(owner)
     }
+}
+
+/// Returns the services of this node's containers.
+fn own_services<'a>(inventory: &Inventory, snapshot: &'a Snapshot) -> Vec<&'a ServiceView> {
+    let ids = inventory.all.iter().flat_map(|sandbox| sandbox.sharers.iter().chain([&sandbox.id]));
+    let services = ids.filter_map(|id| snapshot.tasks.get(id)?.task.service.as_ref());
+    services.filter_map(|id| snapshot.services.get(id)).collect()
 }
 
 /// Returns the published ports at all of a sandbox's addresses on the node's bridges.

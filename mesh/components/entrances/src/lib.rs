@@ -9,6 +9,7 @@
 mod containers;
 mod filter;
 mod list;
+mod local_services;
 mod owner;
 mod reassignment;
 mod report;
@@ -19,9 +20,13 @@ mod verdict;
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use base::{Inputs, Tasks, cache, publish};
-use forwarding::{Forwarding, planes::PlanesStatus};
+use forwarding::{
+    Forwarding,
+    planes::{PlaneHandle, PlanesStatus},
+};
 use ipnetwork::IpNetwork;
-use portolan_docker::EngineLink;
+use portolan_docker::{EngineLink, EngineView};
+use portolan_plane::EnginePorts;
 use sandboxes::{Inventory, Sandboxes};
 use tokio::{
     sync::watch,
@@ -96,16 +101,21 @@ impl Entrances {
     ) -> Self {
         let (status, receiver) = watch::channel(None);
         let (containers, file, writer) = cache::open(inputs.config.state_dir.join(FILE));
-        let follower = Follower {
+        let mut follower = Follower {
             inputs: inputs.clone(),
             inventory: sandboxes.inventory.clone(),
             planes: forwarding.plane.status(),
+            plane: forwarding.plane.clone(),
+            engine: inputs.docker.clone(),
+            engine_ports: EnginePorts::default(),
             containers,
             filter: Filter::new(),
             awaits_containers: reassignment::is_loaded(),
             file,
             status,
         };
+        // After a boot, the planes must not bind a port before the engine has started its container.
+        follower.leave_engine_ports();
         tasks.add_endless(TASK, writer);
         tasks.add_endless(TASK, follower.run());
         Self { status: receiver }
@@ -142,6 +152,10 @@ struct Follower {
     inputs: Inputs,
     inventory: watch::Receiver<Inventory>,
     planes: watch::Receiver<Option<PlanesStatus>>,
+    plane: PlaneHandle,
+    engine: Option<watch::Receiver<EngineView>>,
+    /// The ports that the planes were last told to leave to the engine.
+    engine_ports: EnginePorts,
     containers: ContainerPorts,
     filter: Filter,
     /// True after a boot, until the engine has listed its containers with their new addresses and ports.
@@ -167,6 +181,13 @@ impl Follower {
         let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
         let inventory = self.inventory.borrow_and_update().clone();
         self.containers.update(&inventory, &snapshot, Instant::now());
+        let known =
+            self.engine.as_mut().and_then(|engine| engine.borrow_and_update().known.clone());
+        let present = known.map(|it| it.wanted.loopback_services.clone()).unwrap_or_default();
+        let is_current = inventory.is_complete && inventory.is_current;
+        self.containers.local_services.update(&present, is_current, Instant::now());
+        self.leave_engine_ports();
+
         let awaits_engine = !inventory.is_complete && self.is_engine_expected();
         let (list, mut rules, is_synced) = {
             // The planes' thread waits while this is borrowed, so `nft` runs afterwards.
@@ -180,7 +201,7 @@ impl Follower {
         let bridge_subnets = containers::bridge_subnets(&inventory);
         let reassigned = reassignment::script(&list, &self.containers);
         let script = is_synced.then(|| rules.script() + &reassigned);
-        self.awaits_containers &= !(inventory.is_complete && inventory.is_current);
+        self.awaits_containers &= !is_current;
         if self.awaits_containers {
             rules.reassigned = reassigned;
         }
@@ -201,6 +222,14 @@ impl Follower {
         publish(&self.status, Some(Arc::new(status)));
     }
 
+    fn leave_engine_ports(&mut self) {
+        let ports = self.containers.engine_ports();
+        if ports != self.engine_ports {
+            self.plane.set_engine_ports(ports.clone());
+            self.engine_ports = ports;
+        }
+    }
+
     /// Returns true if the engine is about to list its containers.
     fn is_engine_expected(&self) -> bool {
         let link = self.inputs.docker.as_ref().map(|engine| engine.borrow().link.clone());
@@ -215,6 +244,7 @@ impl Follower {
                 changed = self.inputs.snapshots.changed() => return changed,
                 changed = self.inventory.changed() => return changed,
                 changed = self.planes.changed() => return changed,
+                Some(()) = async { self.engine.as_mut()?.changed().await.ok() } => return Ok(()),
                 () = sleep(CHECK_INTERVAL), if has_timers => {}
             }
             if is_starting || self.filter.needs_update() || self.containers.has_ended() {

@@ -19,7 +19,7 @@ use portolan_model::Protocol;
 use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
-use portolan_relay::Detours;
+use portolan_relay::Relay;
 
 use crate::ipvs::has_ipvs;
 
@@ -118,8 +118,10 @@ impl Watcher {
         frontends.filter(|one| desired.get(one).is_some_and(|spec| spec.policy.is_swarms)).collect()
     }
 
-    /// Leads clients to the relay's sockets for the ports of a Swarm's services.
-    pub(crate) fn lead_to(&mut self, detours: &Detours, node_network: Option<&NodeNetwork>) {
+    /// Leads clients to the relay's sockets for the ports that it does not bind. Returns false if that fails.
+    pub(crate) fn lead_to(&mut self, relay: &Relay, node_network: Option<&NodeNetwork>) -> bool {
+        let detours = &relay.detours();
+        self.detours.by_address = relay.detours_by_address();
         let resolvers = node_network.into_iter().flat_map(|node| {
             node.networks.values().map(|network| network.gateway).chain(node.resolver)
         });
@@ -128,6 +130,7 @@ impl Watcher {
         self.detours.has_dead_mesh |= dead_ends.any(|port| detours.contains_key(&port));
         self.detours.has_dead_mesh &= !has_ipvs();
         self.detours.program(detours, &served, &resolvers.collect());
+        self.detours.problem.is_none()
     }
 
     /// Sends packets through the rules that only the kernel can apply. Returns the relay's ports whose packets pass `DOCKER-USER`.

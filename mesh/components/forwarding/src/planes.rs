@@ -20,8 +20,8 @@ use portolan_model::{Protocol, Snapshot};
 use portolan_netfilter::Watch;
 use portolan_overlay::Looks;
 use portolan_plane::{
-    BanList, ClientStats, FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats, PlaneStatus,
-    Server, port_test::Passages,
+    BanList, ClientStats, EnginePorts, FlowView, Frontend, FrontendStatus, PlaneKind, PlaneStats,
+    PlaneStatus, Server, port_test::Passages,
 };
 use portolan_relay::Relay;
 use serde::Serialize;
@@ -45,6 +45,7 @@ struct Desired {
     snapshot: Option<Arc<Snapshot>>,
     configure: bool,
     bans: Option<Arc<BanList>>,
+    engine_ports: Option<EnginePorts>,
 }
 
 #[derive(Debug)]
@@ -190,6 +191,11 @@ impl PlaneHandle {
     pub async fn stats(&self) -> PlanesStats {
         let answer = self.mailbox.ask(Request::Stats).await;
         answer.unwrap_or_default()
+    }
+
+    /// Replaces the ports that belong to this node's containers.
+    pub fn set_engine_ports(&self, ports: EnginePorts) {
+        self.mailbox.update(|desired| desired.engine_ports = Some(ports));
     }
 
     /// Replaces the bans of both planes.

@@ -23,6 +23,7 @@ const MAX_NODES: usize = 3;
 pub(crate) struct Outages(BTreeMap<ServiceId, Outage>);
 
 #[derive(Debug, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent facts")]
 struct Outage {
     /// The event of its beginning.
     began: Event,
@@ -40,6 +41,9 @@ struct Outage {
     /// True if it began before the agent's start, at an unknown time.
     #[serde(default)]
     is_adopted: bool,
+    /// True if it has ended because the service's ports were closed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unpublished: bool,
 }
 
 /// The numbers of held, failed, unanswered and abandoned clients, by plane and port, and then by task. `None` stands for those that reached no task.
@@ -66,8 +70,10 @@ impl Outages {
         for (id, outage) in self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none()) {
             let text = match published_state(after, id) {
                 Some(ServiceState::Serving) => "has a healthy task again",
-                None | Some(ServiceState::ScaledToZero) => {
-                    "is scaled to 0 or no longer published, which ends its outage"
+                Some(ServiceState::ScaledToZero) => "is scaled to 0, which ends its outage",
+                None => {
+                    outage.is_unpublished = true;
+                    "is no longer published, so further clients are refused and not counted"
                 }
                 Some(_) => continue,
             };
@@ -212,6 +218,7 @@ impl Outage {
             has_gap: false,
             is_tentative: false,
             is_adopted: false,
+            is_unpublished: false,
         }
     }
 
@@ -222,6 +229,8 @@ impl Outage {
     fn toll(&self) -> Option<Event> {
         let text = if self.is_tentative {
             "clients while it had no healthy task after the agent's start"
+        } else if self.is_unpublished {
+            "clients until its ports were closed, without those refused since"
         } else if self.ended_ms.is_some() {
             "clients during that outage"
         } else {
@@ -253,8 +262,9 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
     });
     let ports = event::ports(dead).join(", ");
     let earlier = before.services.get(&view.service.id).into_iter();
-    let tasks =
-        earlier.flat_map(|view| before.tasks_behind(view)).filter(|task| task.is_in_rotation());
+    let tasks = earlier
+        .flat_map(|view| before.tasks_behind(view))
+        .filter(|task| task.is_in_rotation() || task.stands_in(Protocol::Tcp));
     let ids: BTreeSet<NodeId> = tasks.map(|task| task.node).collect();
     let nodes: Vec<String> = ids.iter().take(MAX_NODES).map(|id| after.describe_node(id)).collect();
     let detail = match after.service_state(view) {

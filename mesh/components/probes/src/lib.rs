@@ -18,8 +18,9 @@ mod ports;
 pub mod reach;
 mod report;
 pub mod silence;
+mod stand_ins;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Inputs, Tasks};
 use forwarding::Forwarding;
@@ -50,6 +51,8 @@ pub struct Probes {
     pub closed: watch::Receiver<Closed>,
     /// The IP versions with which this node's tasks listen.
     pub listeners: watch::Receiver<BTreeMap<TaskId, Listeners>>,
+    /// This node's starting and stopping containers that accept TCP connections.
+    pub stand_ins: watch::Receiver<BTreeSet<TaskId>>,
     /// The latest flows and failures.
     pub history: watch::Receiver<History>,
     clients: watch::Receiver<Clients>,
@@ -96,6 +99,9 @@ impl Probes {
         let task =
             ip_versions::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
         tasks.add_endless("the IP versions of tasks", task);
+        let (sender, stand_ins) = watch::channel(BTreeSet::new());
+        let task = stand_ins::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
+        tasks.add_endless("the sockets of starting and stopping containers", task);
         let (sender, other_ports) = watch::channel(BTreeMap::new());
         let task =
             other_ports::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
@@ -112,6 +118,7 @@ impl Probes {
             silence,
             closed,
             listeners,
+            stand_ins,
             history,
             clients,
             other_ports,

@@ -71,10 +71,19 @@ impl Client {
         Ok(container)
     }
 
-    /// Lists the containers of Compose, with the stopped ones.
+    /// Lists the containers of Compose and those with `portolan.publish`, with the stopped ones. A container may appear twice.
     pub(crate) async fn compose_containers(&self) -> Result<Value, EngineError> {
-        let filters = json!({ "label": [crate::compose::PROJECT_LABEL] }).to_string();
-        self.get(&format!("/containers/json?all=true&filters={}", http::escape(&filters))).await
+        let mut all = Vec::new();
+        // The engine would require both labels in one filter.
+        for label in [crate::compose::PROJECT_LABEL, "portolan.publish"] {
+            let filters = json!({ "label": [label] }).to_string();
+            let path = format!("/containers/json?all=true&filters={}", http::escape(&filters));
+            match self.get(&path).await? {
+                Value::Array(list) => all.extend(list),
+                other => return Ok(other),
+            }
+        }
+        Ok(Value::Array(all))
     }
 
     /// Returns true if the engine created the container for its Swarm. The engine stores this fact

@@ -7,18 +7,18 @@ use portolan_provider::{LABEL_PREFIX, Labels, check_alias};
 
 use super::{DesiredService, Finding, Origin, network::Networks, version};
 use crate::{
-    NOMAD_LABEL,
+    NAME_LABEL, NOMAD_LABEL,
     compose::{NUMBER_LABEL, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL},
     observed::{Container, ContainerState},
     signal,
 };
 
-const NAME_LABEL: &str = "portolan.service";
-
 /// The parsed labels of a container, and the service that they describe.
 pub(super) struct Plain {
     pub(super) service: Service,
     pub(super) labels: Labels,
+    /// True if no label names the service.
+    pub(super) has_default_name: bool,
     /// The container's number in Compose.
     pub(super) number: Option<u32>,
     /// True for a container of `docker compose run`, which has the labels of a service but is none of its tasks.
@@ -44,7 +44,8 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
     let default = default_name(container);
     let source = format!("container {}", container.name);
     let given = label(NAME_LABEL).and_then(|name| name.parse::<ServiceId>().ok());
-    let is_named_by_job = given.is_none() && of_nomad.as_ref() == Some(&default);
+    let has_default_name = given.is_none();
+    let is_named_by_job = has_default_name && of_nomad.as_ref() == Some(&default);
     let id = given.map_or_else(|| default.parse(), Ok)?;
     let namespace = container.nomad_namespace.clone().filter(|_| is_named_by_job);
     let nomad = namespace.map(|namespace| (namespace, id.clone()));
@@ -67,7 +68,7 @@ pub(super) fn read(container: &Container) -> Result<Plain, NameError> {
     }
     let number = label(NUMBER_LABEL).and_then(|text| text.parse().ok());
     let is_one_off = label(ONE_OFF_LABEL).is_some_and(|text| text.eq_ignore_ascii_case("true"));
-    Ok(Plain { service, labels, number, is_one_off, nomad })
+    Ok(Plain { service, labels, has_default_name, number, is_one_off, nomad })
 }
 
 /// Returns the name of a container's service if no label sets one.
@@ -79,6 +80,23 @@ pub(super) fn default_name(container: &Container) -> String {
     name.unwrap_or_else(|| {
         container.pod.as_ref().map_or(&container.name, |pod| &pod.service).clone()
     })
+}
+
+/// Returns the value of [`portolan_model::Labelled::image`], or `None` if the container was started by its image's id.
+pub(super) fn image_hash(container: &Container) -> Option<u32> {
+    let path = container.image.split('@').next()?;
+    let name = path.rsplit('/').next()?.split(':').next()?;
+    let is_id = name == "sha256" || container.image_id.contains(name);
+    (!is_id).then(|| (claims::hash(&[name]) >> 32) as u32)
+}
+
+/// Returns the services of the running containers that have a default name and publish a port at a loopback address.
+pub(super) fn loopback_services(containers: &[Container]) -> impl Iterator<Item = ServiceId> {
+    let labelled = containers.iter().filter(|it| !it.of_swarm && is_labelled(it));
+    let all = labelled.filter_map(|it| read(it).ok());
+    let all =
+        all.filter(|it| it.has_default_name && crate::stopped::has_loopback_port(&it.service));
+    all.flat_map(|it| it.nomad.map(|(_, short)| short).into_iter().chain([it.service.id]))
 }
 
 /// Returns a name that no other namespace of Nomad has.
@@ -101,7 +119,7 @@ pub(super) fn short_names(containers: &[Container]) -> BTreeMap<ServiceId, Servi
 }
 
 /// Keeps only the first of a pod's containers with the same labels. They share an address, and `podman kube play` gives the
-/// pod's labels to all of them.
+/// pod's labels to all of them. The remaining one stands for the pod, so the task stays the same while its first container restarts.
 pub(super) fn merge_pods(containers: &mut Vec<Container>) {
     containers.sort_by(|a, b| (a.created_ms, &a.name).cmp(&(b.created_ms, &b.name)));
     let mut seen = BTreeSet::new();
@@ -109,6 +127,16 @@ pub(super) fn merge_pods(containers: &mut Vec<Container>) {
         let pod = container.pod.as_ref().filter(|_| container.state != ContainerState::Ended);
         pod.is_none_or(|pod| seen.insert((pod.id.clone(), pod.service.clone())))
     });
+
+    let by_id = containers.iter().map(|it| (it.id.clone(), (it.pid, it.started_ms)));
+    let by_id: BTreeMap<String, (u32, u64)> = by_id.collect();
+    for container in containers.iter_mut().filter(|it| it.state != ContainerState::Ended) {
+        let Some(pod) = &mut container.pod else { continue };
+        if let Some(&(pid, started_ms)) = pod.infra.as_ref().and_then(|id| by_id.get(id)) {
+            container.id.clone_from(&pod.first);
+            (container.pid, pod.started_ms) = (pid, Some(started_ms));
+        }
+    }
 }
 
 /// Returns the services that the containers here describe. If containers of one service differ, the

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use portolan_model::{
-    Endpoint, Exposure, HealthCheck, Labelled, NetworkName, Service, ServiceId, TaskId, TaskState,
+    Endpoint, Exposure, HealthCheck, Labelled, NetworkName, Service, ServiceId, StandIn, TaskId,
+    TaskState,
 };
 use portolan_provider::Labels;
 
@@ -83,7 +84,11 @@ pub(super) fn tasks(
             joins: member.joins,
             weight: member.weight,
             place,
-            started_ms: container.started_ms,
+            started_ms: container
+                .pod
+                .as_ref()
+                .and_then(|pod| pod.started_ms)
+                .unwrap_or(container.started_ms),
             endpoints,
             docker: networks.on_overlays(addresses),
             mesh_address: on_ingress.map(|(_, address)| address),
@@ -136,6 +141,16 @@ fn state(container: &Container) -> Option<(TaskState, Option<String>)> {
         }
         Some(Health::Healthy) | None => Some((TaskState::Healthy, None)),
     }
+}
+
+/// Returns true if only its first health check or its stop signal keeps a container out of rotation.
+fn may_stand_in(container: &Container) -> bool {
+    container.state == ContainerState::Running
+        && match container.health {
+            Some(Health::Starting) => true,
+            Some(Health::Unhealthy(_)) => false,
+            Some(Health::Healthy) | None => container.stopping,
+        }
 }
 
 /// Returns true if a container runs without the Swarm's knowledge. The Swarm starts each container
@@ -203,6 +218,8 @@ fn member_by_labels(container: &Container, on_ours: bool) -> Option<Membership> 
             exposure: declares.then(|| Exposure::of(&plain.service)),
             ports: plain.service.ports,
             is_of_swarm: false,
+            stand_in: may_stand_in(container).then_some(StandIn::Udp),
+            image: plain::image_hash(container).filter(|_| plain.has_default_name),
         }),
         health: plain.service.health,
         service: Some(plain.service.id),

@@ -36,6 +36,8 @@ pub(super) struct Memory {
     /// See [`Observed::compose_services`].
     compose_services: Option<BTreeSet<(String, String)>>,
     starting_projects: BTreeSet<String>,
+    /// See [`Observed::stopped_loopback_services`].
+    loopback_services: BTreeSet<portolan_model::ServiceId>,
     exits: exits::Exits,
     /// True if the list of containers is known. `unseen` has the containers that were not inspected
     /// yet.
@@ -162,13 +164,14 @@ impl Memory {
             }
             Change::Died { container, code } => {
                 self.exits.add(container, *code);
-                let is_of_compose =
-                    self.containers.get(container).is_some_and(|it| it.compose_service().is_some());
+                let is_listed = self.containers.get(container).is_some_and(|it| {
+                    it.compose_service().is_some() || it.labels.contains_key("portolan.publish")
+                });
                 self.end(container);
-                Vec::from_iter(
-                    (is_of_compose || !self.starting_projects.is_empty())
-                        .then_some(Question::Projects),
-                )
+                let may_change = is_listed
+                    || !self.starting_projects.is_empty()
+                    || !self.loopback_services.is_empty();
+                Vec::from_iter(may_change.then_some(Question::Projects))
             }
             Change::Started { container } => {
                 self.exits.start(container);
@@ -291,6 +294,7 @@ impl Memory {
             Question::Projects => {
                 if let Some(list) = json.as_array() {
                     self.compose_services = Some(crate::compose::services(list));
+                    self.loopback_services = crate::stopped::loopback_services(list);
                     self.starting_projects =
                         crate::compose::starting_projects(list, |id| self.exits.is_still_dead(id));
                 }
@@ -511,6 +515,7 @@ impl Memory {
             awaits_containers: !self.awaited.is_empty() || self.compose_services.is_none(),
             compose_services: self.compose_services.clone().unwrap_or_default(),
             starting_projects: self.starting_projects.clone(),
+            stopped_loopback_services: self.loopback_services.clone(),
             exits: self.exits.latest(),
             unreadable: self.unreadable.values().cloned().collect(),
         })

@@ -16,7 +16,7 @@ pub(super) enum Question {
     Tasks,
     /// The Swarm's nodes.
     Nodes,
-    /// The containers of Compose, with the stopped ones.
+    /// The containers of Compose and those with `portolan.publish`, with the stopped ones.
     Projects,
     /// The list of running containers.
     Containers,

@@ -15,10 +15,9 @@ fn container(service: &str, started_ms: u64, ports: (u16, u16)) -> (DesiredServi
     declared.service.ports = vec![PublishedPort::new(ports.0, ports.1, Protocol::Tcp)];
     let labels = Labelled {
         started_ms,
-        namespace: None,
         exposure: Some(Exposure::of(&declared.service)),
         ports: declared.service.ports.clone(),
-        is_of_swarm: false,
+        ..Labelled::default()
     };
     let task = task(&format!("t{started_ms}"), service);
     let labels = Some(labels);

@@ -194,9 +194,10 @@ pub(crate) fn clean_up(alias: &Alias) -> Result<(), OverlayError> {
     let Some((netns, mut inside, link)) = enter(alias) else {
         return Ok(());
     };
-    let Some(end) = alias.end.as_ref().filter(|_| alias.network.as_str() == INGRESS_NETWORK) else {
-        return Ok(());
-    };
+    let Some(end) = &alias.end else { return Ok(()) };
+    if alias.network.as_str() != INGRESS_NETWORK {
+        return routes::remove_rule(&mut inside, end.address);
+    }
     // The link goes in any case, so nothing can be tried again later.
     let mut first = set_rules(&mut inside, link.index, end.address, &[]);
     if end.answers != Answers::Straight {

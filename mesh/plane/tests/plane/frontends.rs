@@ -233,6 +233,37 @@ fn a_task_without_an_address_on_the_network_is_no_backend_there() {
 }
 
 #[test]
+fn a_starting_or_stopping_container_takes_clients_only_as_the_last_one_that_listens() {
+    use portolan_model::{Labelled, StandIn};
+
+    for state in [TaskState::Starting, TaskState::Draining] {
+        let active = |stand_in, has_healthy: bool| {
+            let mut only = task("only", "web", state, &[("ingress", [10, 208, 1, 2])]);
+            only.labels = Some(Labelled { stand_in, ..Labelled::default() });
+            let other = if has_healthy { TaskState::Healthy } else { TaskState::Unhealthy };
+            let other = task("other", "web", other, &[("ingress", [10, 208, 1, 3])]);
+            let world = World::of(&["n1"])
+                .with("n1", Record::Service(service("web", &[tcp(8080)])))
+                .with("n1", Record::Task(only))
+                .with("n1", Record::Task(other));
+
+            let all = served(&world);
+            let backends = backends(all.values().next().unwrap());
+            assert!(stand_in.is_none() || backends.len() == 2, "it loses its connections");
+            backends
+                .iter()
+                .filter(|it| it.2 == BackendState::Active)
+                .map(|it| it.0)
+                .collect::<String>()
+        };
+        assert_eq!(active(Some(StandIn::All), false), "only");
+        assert_eq!(active(Some(StandIn::All), true), "other");
+        assert_eq!(active(Some(StandIn::Udp), false), "");
+        assert_eq!(active(None, false), "");
+    }
+}
+
+#[test]
 fn a_name_avoids_a_task_with_a_closed_port_and_uses_it_as_the_last_resort() {
     let mut web = service("web", &[tcp(8080)]);
     web.networks = vec![place("back", Some([10, 9, 255, 1]))];

@@ -8,13 +8,13 @@ use std::{
 };
 
 use portolan_model::Protocol;
-use portolan_plane::{BanList, Frontends};
+use portolan_plane::{BanList, EnginePorts, Frontends};
 use tokio::{runtime::Handle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Relay, read};
 use crate::{
-    Detours, RelayConfig,
+    RelayConfig,
     engine::Engine,
     handover::{Handover, Parked, ParkedFrontend},
     listener::Listener,
@@ -86,7 +86,9 @@ impl Relay {
             listeners: BTreeMap::new(),
             ports: 0,
             vips: Vips::new(),
-            detours: Detours::new(),
+            transparent: BTreeMap::new(),
+            bound: BTreeMap::new(),
+            engine_ports: EnginePorts::default(),
             dockers: BTreeSet::new(),
             ended: CancellationToken::new(),
         };

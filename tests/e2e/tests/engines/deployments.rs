@@ -1,6 +1,6 @@
 //! docs/deployments.md with Compose, and with a single Traefik.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
@@ -38,8 +38,11 @@ fn compose_replaces_its_only_container_and_loses_no_client() -> Result<()> {
     }
     loads.into_iter().try_for_each(|load| only_open_connections_failed(&load.stop()?))?;
     compose(&cluster, 0, &file("blue"), "down -t 0")?;
-    refused(&cluster.client, cluster.node(1).at(80))?;
-    is_empty(&cluster)
+    // The label holds clients for its whole time.
+    let begun = Instant::now();
+    is_empty(&cluster)?;
+    ensure!(begun.elapsed() > Duration::from_secs(15), "the hold has ended early");
+    refused(&cluster.client, cluster.node(1).at(80))
 }
 
 #[test]

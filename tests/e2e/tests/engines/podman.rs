@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, Plane, Podman, rows};
-use portolan_testbed::{Protocol, http_get};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Podman, rows};
+use portolan_testbed::{Protocol, http_get, wait_until};
 
 use crate::{Clients, example, is_empty, serves};
 
@@ -57,6 +57,22 @@ fn containers_and_pods_are_tasks() -> Result<()> {
         .replace("image: SIDECAR", "image: localhost/web, command: [/bin/busybox, sleep, '600']");
     fs::write(dirs[1].join("pod.yml"), pod)?;
     second.run("kube play pod.yml")?;
+    serves(&cluster, 8082, &["web"])?;
+    let pod_task = || -> Result<Vec<String>> {
+        let tasks = cluster.json(1, &["tasks"])?;
+        Ok(rows(&tasks)
+            .filter(|task| task["name"] == "blog-app.1")
+            .map(|task| task["id"].to_string())
+            .collect())
+    };
+    let before = pod_task()?;
+    ensure!(before.len() == 1, "{before:?}");
+    second.run("stop -t 0 blog-app")?;
+    wait_until(PATIENCE, "the port is closed", || {
+        ensure!(pod_task()? == before, "another container has become the pod's task");
+        Ok(cluster.json(1, &["status"])?.to_string().contains("port_closed").then_some(()))
+    })?;
+    second.run("start blog-app")?;
     serves(&cluster, 8082, &["web"])?;
     let services = cluster.json(0, &["services"])?;
     let names: Vec<_> = rows(&services).filter_map(|service| service["name"].as_str()).collect();

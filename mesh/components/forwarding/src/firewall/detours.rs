@@ -1,11 +1,11 @@
-//! Leads clients to the relay at the ports of a Swarm's services, which the relay leaves free for Docker. The rules come after
-//! Docker's translation, and have no effect without the relay's sockets. So Docker serves whatever it would serve anyway.
+//! Leads clients to the relay at the ports that it leaves free for the engine: those of a Swarm's services, and those of a service
+//! whose last container is ending. The rules come after Docker's translation, and have no effect without the relay's sockets. So Docker serves whatever it would serve anyway.
 //! Only if its translation leads to a mesh that lacks IPVS do the rules come first.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
 
@@ -31,6 +31,8 @@ pub(super) struct Tables {
     /// True if Docker opens the ports of its mesh although the kernel has no IPVS, as from 29.8 on. After the first such port this
     /// counts for all, so that Docker's next rule costs no client.
     pub(super) has_dead_mesh: bool,
+    /// The sockets for the TCP ports that are published at a single address.
+    pub(super) by_address: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl Tables {
@@ -40,6 +42,7 @@ impl Tables {
             problem: None,
             bound_by_docker: BTreeSet::new(),
             has_dead_mesh: false,
+            by_address: BTreeMap::new(),
         }
     }
 
@@ -54,7 +57,7 @@ impl Tables {
         let rules = self.next_rules(detours, dockers, resolvers);
         let done = self.table.replace(&rules);
         self.problem = done.err().map(|error| {
-            format!("cannot lead clients to the relay at the ports of Swarm's services: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
+            format!("cannot lead clients to the relay at the ports that it leaves free for the engine: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
         });
     }
 
@@ -74,8 +77,19 @@ impl Tables {
         let v4 = table(Ipv4Addr::LOCALHOST.into(), &for_ipv4, &dead, resolvers);
         let v6 =
             table(Ipv6Addr::LOCALHOST.into(), detours, &(&self.bound_by_docker | &dead), resolvers);
-        v4.into_iter().chain(v6).chain(without_translation(&dead)).collect()
+        let single = self.by_address.iter().map(|(port, socket)| at_address(*port, *socket));
+        v4.into_iter().chain(v6).chain(single).chain(without_translation(&dead)).collect()
     }
+}
+
+/// Returns the rules that lead the TCP clients of one address to a socket, unless another socket is there for them.
+fn at_address(port: SocketAddr, socket: SocketAddr) -> String {
+    let (name, ip) = if port.is_ipv4() { (TABLES[0], "ip") } else { (TABLES[1], "ip6") };
+    let at = format!("{ip} daddr {} tcp dport {} fib daddr type local", port.ip(), port.port());
+    format!(
+        "table {name} {{\nchain addresses {{\ntype filter hook prerouting priority -90\n\
+         {at} socket transparent 0 accept\n{at} tproxy to {socket}\n}}\n}}\n"
+    )
 }
 
 /// Returns the chains that keep Docker from translating the IPv4 packets to some ports. The kernel applies only the first

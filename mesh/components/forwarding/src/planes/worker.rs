@@ -129,13 +129,18 @@ impl Worker {
 
     pub(super) fn run(mut self, mut inbox: Inbox<Desired, Request>) -> Relay {
         while inbox.wait(self.time_until_due()) {
-            let (Desired { snapshot, configure, bans }, requests) = inbox.take();
+            let (Desired { snapshot, configure, bans, engine_ports }, requests) = inbox.take();
             self.bans = bans.or(self.bans);
             let mut pass = Pass { configures: configure, ..Pass::default() };
             for request in requests {
                 self.answer(request, &mut pass);
             }
             let has_snapshot = snapshot.is_some() || self.status.borrow().is_some();
+            if let Some(ports) = engine_ports {
+                self.planes.set_local_services(ports.local_services.clone());
+                self.planes.relay_mut().set_engine_ports(ports);
+                pass.work = if has_snapshot { Work::Update } else { pass.work };
+            }
             if let Some(snapshot) = snapshot {
                 if let Some(losses) = snapshot.losses_by_reboot(&self.snapshot) {
                     self.planes.update(&Arc::new(losses));
@@ -283,7 +288,8 @@ impl Worker {
             retry_after = self.planes.update(&self.snapshot);
         }
         self.cut_off_relayed();
-        self.firewall.lead_to(self.planes.relay().detours(), self.node_network().as_ref());
+        let has_filter = self.firewall.lead_to(self.planes.relay(), self.node_network().as_ref());
+        self.planes.relay_mut().free_ports(has_filter);
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
     }
 

@@ -43,6 +43,7 @@ pub(in crate::observed) struct Inspected {
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 struct PodMember {
+    id: String,
     names: Vec<String>,
     created: String,
     labels: BTreeMap<String, String>,
@@ -305,7 +306,13 @@ fn pod(labels: &BTreeMap<String, String>, members: &[PodMember]) -> Option<Pod> 
         .filter(|it| it.labels.iter().filter(is_ours).eq(labels.iter().filter(is_ours)));
     let first = alike.min_by_key(|it| (!it.is_infra, unix_ms(&it.created), &it.names))?;
     let service = if first.is_infra { &first.pod_name } else { first.names.first()? };
-    Some(Pod { id: first.pod.clone(), service: service.clone() })
+    Some(Pod {
+        id: first.pod.clone(),
+        service: service.clone(),
+        first: first.id.clone(),
+        infra: members.iter().find(|it| it.is_infra).map(|it| it.id.clone()),
+        started_ms: None,
+    })
 }
 
 fn health(health: &HealthState) -> Option<Health> {
