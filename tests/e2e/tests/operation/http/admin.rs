@@ -95,7 +95,7 @@ fn a_service_and_its_task_come_and_go() -> Result<()> {
     let id = text(&task, "id");
     ensure!(text(&task, "state") == "healthy" && text(&task, "reason").is_empty(), "{task}");
     ensure!(task["endpoints"][0][1] == own["address"], "{task}");
-    add(&agent, "web", &own)?.refused(409)?;
+    ensure!(add(&agent, "web", &own)?.ok()? == task, "a repeated request has changed the task");
     ensure!(list(&agent, "/v1/tasks")? == std::slice::from_ref(&task));
     let service = list(&agent, "/v1/services")?.remove(0);
     ensure!(service["healthy"] == 1 && service["ports"] == json!(["8080:80/tcp"]), "{service}");

@@ -37,17 +37,6 @@ fn a_stack_with_a_task_that_cannot_be_leaves_nothing_behind() -> Result<()> {
 }
 
 #[test]
-fn adding_a_task_again_returns_the_same_task() -> Result<()> {
-    let agent = Agent::start()?;
-    apply(&agent, STACK)?.ok()?;
-    let place = json!({ "service": "web", "place": { "address": agent.cluster.node(0).ipv4() } });
-    let first = agent.ask("POST", "/v1/tasks", &place)?.ok()?;
-    let second = agent.ask("POST", "/v1/tasks", &place)?.ok()?;
-    ensure!(first["id"].is_string() && first["id"] == second["id"], "{first} and {second}");
-    agent.leave()
-}
-
-#[test]
 fn a_drain_that_is_over_before_its_answer_succeeds() -> Result<()> {
     let agent = Agent::start()?;
     apply(&agent, &format!("{STACK}    x-portolan: {{drain: 0s}}\n"))?.ok()?;
