@@ -123,9 +123,10 @@ impl World {
             host::imitate_docker(machine, home.namespace())?;
             container_home = Some(home);
         }
-        // A machine loads its firewall before Docker starts a container.
+        // A machine loads its firewall before Docker publishes a port.
         self.prepare_host(state, node)?;
         if let Some(home) = container_home {
+            host::publish_docker_port(self.cluster.node(node))?;
             let container = self.serve_in(home, &Server::Container(node).to_string(), 80)?;
             self.bare.containers.insert(node, container);
         }

@@ -35,10 +35,14 @@ pub(super) fn route_to_client(node: &Node, client: &Node) -> Result<()> {
         .try_for_each(|via| node.run(["ip", "route", "add", "default", "via", via]).map(drop))
 }
 
-/// Gives a node Docker's chains and bridge, and publishes the port of a container as Docker does.
+/// Gives a node Docker's chains and bridge, with a container on it.
 pub(super) fn imitate_docker(node: &Node, container: &Namespace) -> Result<()> {
     links::imitate_docker(node)?;
-    links::on_bridge(node, container, 9)?;
+    links::on_bridge(node, container, 9)
+}
+
+/// Leads Docker's port to the container of [`imitate_docker`].
+pub(super) fn publish_docker_port(node: &Node) -> Result<()> {
     for (program, to) in [("iptables-nft", "172.18.0.9:80"), ("ip6tables-nft", "[fd18::9]:80")] {
         for protocol in ["tcp", "udp"] {
             let rule = format!(
