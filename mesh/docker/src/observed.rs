@@ -42,7 +42,7 @@ pub struct Observed {
     pub compose_services: BTreeSet<(String, String)>,
     /// The projects of Compose that had a container waiting to start when one of their containers last ended or started.
     pub starting_projects: BTreeSet<String>,
-    /// The services of the stopped containers that have a default name and publish a port at a loopback address.
+    /// The services that have a default name and a port at a loopback address, by the last list that included stopped containers.
     pub stopped_loopback_services: BTreeSet<portolan_model::ServiceId>,
     /// The latest ends of containers.
     pub exits: Vec<Exit>,

@@ -173,8 +173,7 @@ impl ContainerPorts {
 
 /// Returns the services of this node's containers.
 fn own_services<'a>(inventory: &Inventory, snapshot: &'a Snapshot) -> Vec<&'a ServiceView> {
-    let ids = inventory.all.iter().flat_map(|sandbox| sandbox.sharers.iter().chain([&sandbox.id]));
-    let services = ids.filter_map(|id| snapshot.tasks.get(id)?.task.service.as_ref());
+    let services = inventory.ids().filter_map(|id| snapshot.tasks.get(id)?.task.service.as_ref());
     services.filter_map(|id| snapshot.services.get(id)).collect()
 }
 

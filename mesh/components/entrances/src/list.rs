@@ -77,8 +77,8 @@ pub(crate) fn entrances(
         add_frontend(&mut all, status, may_have_mesh, snapshot);
     }
     let frontends: BTreeSet<_> = all.iter().map(|it| (it.protocol, it.port)).collect();
-    let served = all.iter().filter(|it| it.role != Role::Failed);
-    let served: BTreeSet<_> = served.map(|it| (it.protocol, it.port)).collect();
+    let working = all.iter().filter(|entrance| entrance.role != Role::Failed);
+    let served: BTreeSet<_> = working.map(|entrance| (entrance.protocol, entrance.port)).collect();
     for container in containers.iter() {
         add_container(&mut all, container, planes, &served);
     }

@@ -10,7 +10,7 @@ use portolan_model::ServiceId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// The time for which a service stays after its container has been removed.
+/// How long a service is remembered after its container has been removed.
 const LINGER_PERIOD: Duration = Duration::from_mins(1);
 
 /// The services. Later versions read its JSON.

@@ -21,9 +21,10 @@ pub(crate) async fn follow(
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let inventory = inventories.borrow_and_update().clone();
-        let own = inventory.all.iter().flat_map(|it| it.sharers.iter().chain([&it.id]));
-        let own = own.filter_map(|id| snapshot.tasks.get(id));
-        let candidates: Vec<&TaskView> = own.filter(|it| it.stands_in(Protocol::Udp)).collect();
+        let own_tasks = inventory.ids().filter_map(|id| snapshot.tasks.get(id));
+        // Every stand-in takes UDP clients.
+        let candidates: Vec<&TaskView> =
+            own_tasks.filter(|task| task.stands_in(Protocol::Udp)).collect();
 
         let listening = candidates.iter().filter(|task| listens(task, &snapshot, &inventory));
         let now =

@@ -44,6 +44,11 @@ impl Inventory {
         self.all.iter().find(|sandbox| sandbox.id == *id || sandbox.sharers.contains(id))
     }
 
+    /// Returns the ids of all tasks and containers, including those that share a sandbox.
+    pub fn ids(&self) -> impl Iterator<Item = &TaskId> {
+        self.all.iter().flat_map(|sandbox| sandbox.sharers.iter().chain([&sandbox.id]))
+    }
+
     /// Returns the containers that share another one's namespace, each with the record of that sandbox.
     pub fn sharers(&self) -> impl Iterator<Item = (&TaskId, &Container)> {
         self.all.iter().flat_map(|sandbox| {

@@ -86,7 +86,8 @@ pub(super) fn default_name(container: &Container) -> String {
 pub(super) fn image_hash(container: &Container) -> Option<u32> {
     let path = container.image.split('@').next()?;
     let name = path.rsplit('/').next()?.split(':').next()?;
-    let is_id = name == "sha256" || container.image_id.contains(name);
+    let digits = container.image_id.trim_start_matches("sha256:");
+    let is_id = name == "sha256" || digits.starts_with(&container.image);
     (!is_id).then(|| (claims::hash(&[name]) >> 32) as u32)
 }
 

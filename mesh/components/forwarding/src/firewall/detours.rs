@@ -1,5 +1,6 @@
 //! Leads clients to the relay at the ports that it leaves free for the engine: those of a Swarm's services, and those of a service
-//! whose last container is ending. The rules come after Docker's translation, and have no effect without the relay's sockets. So Docker serves whatever it would serve anyway.
+//! whose last container is ending. The rules come after Docker's translation, and have no effect without the relay's sockets.
+//! So Docker serves whatever it would serve anyway.
 //! Only if its translation leads to a mesh that lacks IPVS do the rules come first.
 
 use std::{
