@@ -32,12 +32,13 @@ mod views;
 use std::process::ExitCode;
 
 use forwarding::installation;
-use portolan_command::Host;
+use portolan_command::{Host, connection::runtime};
 
 /// Runs the command of the command line. Blocks until it is done.
 pub fn main() -> ExitCode {
     let host = Host {
         clean: clean::node,
+        dns_warning: |config| runtime().ok()?.block_on(clean::dns_warning(config)),
         has_last_signer: admission::has_last_signer,
         closed_ports: installation::closed_ports,
         release_ports: installation::release_ports,

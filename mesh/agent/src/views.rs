@@ -158,6 +158,7 @@ impl Facts {
             key: self.key.map(|key| key.to_string()),
             cluster: config.cluster.clone(),
             data_path_port: config.data_path_port,
+            wireguard_port: Some(config.wireguard_port),
             swarm: self.is_in_swarm(),
             identities: self.components.identity.stage.is_some(),
         }

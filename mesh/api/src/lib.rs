@@ -490,6 +490,14 @@ pub struct Leave {
     pub clean: bool,
 }
 
+/// The answer to [`Leave`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Left {
+    /// What no longer works on the node, with the remedies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
 /// The facts that another node needs to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
@@ -503,6 +511,9 @@ pub struct Joining {
     pub cluster: String,
     /// The UDP port of the overlay.
     pub data_path_port: u16,
+    /// The UDP port of the encrypted overlay. An agent of 0.6 does not report it.
+    #[serde(default)]
+    pub wireguard_port: Option<u16>,
     /// True if this node belongs to a Swarm. The agents of a Swarm's nodes find each other.
     pub swarm: bool,
     /// True if the node has an identity. Then the next node needs a token instead of the key.

@@ -60,8 +60,8 @@ pub(super) async fn run(client: &Client, args: JoinTokenArgs) -> Result<(), Fail
     let terms = NewToken { expires_in_ms: expires.unwrap_or(TOKEN_TTL).as_millis() as u64, signer };
     let issued: IssuedToken = client.post("/v1/identity/tokens", &terms).await?;
     let answer = WithToken { joining, issued };
-    show(format, &answer, |WithToken { issued, .. }| {
-        if quiet { format!("{}\n", issued.token) } else { token_commands(issued) }
+    show(format, &answer, |WithToken { joining, issued }| {
+        if quiet { format!("{}\n", issued.token) } else { token_commands(issued) + &ports(joining) }
     })
 }
 
@@ -81,6 +81,15 @@ fn token_commands(IssuedToken { token, expires_in_ms }: &IssuedToken) -> String 
          portolan agent --join-token {token}\n\n\
          The token admits one node, within {}, while this agent runs.\n{ADVERTISE}",
         table::duration(expires_in_ms / 1000)
+    )
+}
+
+/// Names the cluster's ports, which depend on whether its first node had Docker.
+fn ports(joining: &Joining) -> String {
+    let (gossip, overlay) = (joining.join.port(), joining.data_path_port);
+    let wireguard = joining.wireguard_port.map(|port| format!(", {port}/udp")).unwrap_or_default();
+    format!(
+        "Open these ports between the nodes: {gossip}/tcp, {gossip}/udp, {overlay}/udp{wireguard}\n"
     )
 }
 
@@ -139,7 +148,7 @@ fn text(joining: &Joining, key: Option<&str>) -> String {
     if joining.cluster != DEFAULT_CLUSTER {
         let _ = write!(text, " --cluster {}", joining.cluster);
     }
-    let _ = write!(text, "\n\n{ADVERTISE}");
+    let _ = write!(text, "\n\n{ADVERTISE}{}", ports(joining));
     if joining.swarm {
         text.push_str(
             "On a node of this Swarm you can omit --join, --data-path-port and --advertise: the Docker engine knows them.\n",
@@ -159,6 +168,7 @@ mod tests {
             key: None,
             cluster: "portolan".into(),
             data_path_port: 4799,
+            wireguard_port: Some(7949),
             swarm: false,
             identities: false,
         }
@@ -180,6 +190,7 @@ mod tests {
             lines[7],
             "  portolan agent --key-file /etc/portolan/key --join 10.77.0.11:7948 --data-path-port 4799"
         );
+        assert!(shown.contains("nodes: 7948/tcp, 7948/udp, 4799/udp, 7949/udp\n"));
         assert!(!shown.contains("Swarm"));
         let other = Joining { cluster: "blue".into(), swarm: true, ..joining() };
         let shown = text(&other, None);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portolan_api::{IdentityList, Leave};
+use portolan_api::{IdentityList, Leave, Left};
 use portolan_command::{
     Host,
     client::ClientError,
@@ -29,10 +29,13 @@ pub(crate) fn leave(host: &Host, socket: Option<String>, args: LeaveArgs) -> Res
         if args.clean && client.get("/v1/identity").await.is_ok_and(|list| is_last_signer(&list)) {
             complain(&[LAST_SIGNER.to_owned()]);
         }
-        client.post::<serde_json::Value>("/v1/leave", &body).await
+        client.post::<Left>("/v1/leave", &body).await
     });
     match left {
-        Ok(_) => print("left\n"),
+        Ok(Left { warnings }) => {
+            complain(&warnings);
+            print("left\n")
+        }
         Err(ClientError::Unreachable { source, .. })
             if args.clean && source.kind() != std::io::ErrorKind::PermissionDenied =>
         {
@@ -55,6 +58,7 @@ pub(crate) fn leave(host: &Host, socket: Option<String>, args: LeaveArgs) -> Res
             if (host.has_last_signer)(&config) {
                 complain(&[LAST_SIGNER.to_owned()]);
             }
+            complain((host.dns_warning)(&config).as_slice());
             (host.clean)(&config).map_err(Failure::Failed)?;
             print("no agent was running; removed what an earlier agent had left behind\n")
         }

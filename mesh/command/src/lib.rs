@@ -27,6 +27,8 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct Host {
     /// Removes all that an agent has left. Returns what could not be removed.
     pub clean: fn(&Config) -> Result<(), Vec<String>>,
+    /// Returns a warning if containers depend on the agent's DNS server.
+    pub dns_warning: fn(&Config) -> Option<String>,
     /// Returns true if the state directory has the key of the cluster's only signer.
     pub has_last_signer: fn(&Config) -> bool,
     /// Evaluates the node's firewall for the packets of agents at these addresses.

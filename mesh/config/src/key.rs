@@ -16,7 +16,7 @@ pub const DEFAULT_FLOWS: u32 = 262_144;
 
 /// The default address of the DNS server for containers. It is link-local (RFC 3927), and no common
 /// software uses it, unlike 169.254.169.254.
-pub(super) const DEFAULT_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
+pub const DEFAULT_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
 /// The type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

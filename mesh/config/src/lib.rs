@@ -28,7 +28,9 @@ use portolan_model::{IngressCalls, PlaneChoice};
 
 pub use flags::Flags;
 pub use identity::{ClusterSettings, IDENTITY_COPY, IDENTITY_FILE};
-pub use key::{ConfigKey, DEFAULT_BPF_DIR, DEFAULT_DOCKER, DEFAULT_FLOWS, DEFAULT_SOCKET};
+pub use key::{
+    ConfigKey, DEFAULT_BPF_DIR, DEFAULT_DNS_ADDRESS, DEFAULT_DOCKER, DEFAULT_FLOWS, DEFAULT_SOCKET,
+};
 pub use layer::{Layer, parse_env};
 pub use machine::{Machine, reason, remedy};
 pub use resolve::resolve;

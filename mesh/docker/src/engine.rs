@@ -2,6 +2,7 @@
 
 mod container;
 mod control;
+mod dns_clients;
 mod event;
 mod http;
 mod nodes;
@@ -21,6 +22,7 @@ use serde_json::Value;
 use crate::observed::{Engine, Swarm, read};
 
 pub use control::Control;
+pub use dns_clients::dns_clients;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
 pub use running::running_containers;

@@ -24,8 +24,8 @@ mod translate;
 mod watch;
 
 pub use engine::{
-    Control, EngineError, ListedNode, NodeLookup, SwarmTask, own_swarm, running_containers,
-    swarm_tasks, task_errors,
+    Control, EngineError, ListedNode, NodeLookup, SwarmTask, dns_clients, own_swarm,
+    running_containers, swarm_tasks, task_errors,
 };
 pub use images::KnownImages;
 pub use observed::Observed;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use portolan_command::table::count;
+use portolan_config::DEFAULT_DNS_ADDRESS;
 use serde_json::Value;
 
 use crate::{
@@ -52,6 +53,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         restrictions::name_changes(&manager, changes).await?;
     }
     warn_of_missing_ipvs(&checked);
+    warn_of_dns_clients(&manager, &spec).await?;
     let (mut able, mut unable) = (Vec::new(), Vec::new());
     for (node, outcome) in checked {
         match outcome {
@@ -165,6 +167,26 @@ fn warn_of_missing_ipvs(checked: &[(&Node, Outcome<Checked>)]) {
             "Warning: IPVS is not loaded on {lacking}. Swarm's own mesh needs it, so published ports and virtual addresses will not answer there; run `modprobe ip_vs` and restart Docker, or install Portolan again."
         ));
     }
+}
+
+async fn warn_of_dns_clients(manager: &Manager, spec: &Spec) -> Result<()> {
+    let default = DEFAULT_DNS_ADDRESS.to_string();
+    let server = spec.variable("DNS_ADDRESS").unwrap_or(&default);
+    let uses_server = |service: &&Value| {
+        let servers = items(service, "/Spec/TaskTemplate/ContainerSpec/DNSConfig/Nameservers");
+        servers.iter().any(|address| address == server)
+    };
+
+    let services: Vec<Value> = manager.engine.get("/services").await?;
+    let clients: Vec<&str> =
+        services.iter().filter(uses_server).map(|service| text(service, "/Spec/Name")).collect();
+    if !clients.is_empty() {
+        say(&format!(
+            "Warning: these services use Portolan's DNS server, and cannot resolve outside names without it: {}. Run `docker service update --dns-rm {server}` for each.",
+            clients.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the image for the jobs. The nodes certainly have that of the running agents.

@@ -8,8 +8,8 @@ use axum::{
     http::StatusCode,
 };
 use portolan_api::{
-    AddTask, Applied, Apply, Attach, GossipKey, Keys, Leave, Move, NetworkRow, NodeRow, Remove,
-    Removed, SetCordon, TaskLocator, TaskRow,
+    AddTask, Applied, Apply, Attach, GossipKey, Keys, Leave, Left, Move, NetworkRow, NodeRow,
+    Remove, Removed, SetCordon, TaskLocator, TaskRow,
 };
 use portolan_gossip::{KeyEntry, KeyId};
 use portolan_model::{NodeState, Snapshot, TaskId, TaskState};
@@ -18,6 +18,7 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::refusal::{Answer, Body, Refusal, ask};
 use crate::{
+    clean::dns_warning,
     cordon,
     runner::Command,
     shared::{LeaveRequest, Shared},
@@ -184,16 +185,20 @@ async fn set_draining(shared: &Shared, draining: bool) -> Answer<NodeRow> {
     Ok(Json(Facts::gather(shared).await.own_node()))
 }
 
-/// Answers when the node has left. Returns what could not be removed.
+/// Answers when the node has left. Fails with what could not be removed.
 pub(super) async fn leave(
     State(shared): State<Shared>,
     Body(Leave { clean }): Body<Leave>,
-) -> Answer<serde_json::Value> {
+) -> Answer<Left> {
+    let warnings: Vec<String> = dns_warning(&shared.inputs.config).await.into_iter().collect();
+
     let (done, left) = oneshot::channel();
     shared.leave.send(LeaveRequest { clean, done }).await.map_err(|_| Refusal::ending())?;
     match left.await {
-        Ok(failed) if failed.is_empty() => Ok(Json(serde_json::json!({}))),
-        Ok(errors) => Err(Refusal::all(StatusCode::INTERNAL_SERVER_ERROR, errors)),
+        Ok(failed) if failed.is_empty() => Ok(Json(Left { warnings })),
+        Ok(errors) => {
+            Err(Refusal::all(StatusCode::INTERNAL_SERVER_ERROR, [errors, warnings].concat()))
+        }
         Err(_) => Err(Refusal::ending()),
     }
 }
