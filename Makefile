@@ -90,6 +90,7 @@ demo: build ## Three nodes on this machine, until Ctrl-C; ARGS=--once checks the
 # The targets beside `make test`: the fuzzers, and one for each other tier of tests/tiers.
 TIERS := test-fuzz $(shell awk '/^[a-z]/ && $$1 != "unit" && $$1 != "smoke" { print "test-" $$1 }' tests/tiers)
 CRATES = --workspace
+ENGINES_PATH = tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines
 # In the recipe of test-NAME, this runs all tests of the tier NAME.
 RUN_TIER = $(MAKE) --no-print-directory nextest \
     TESTS='$(CRATES) $(addprefix --test ,$(shell sed -n 's/^$(@:test-%=%)  *//p' tests/tiers)) --run-ignored all $(TIER_OPTIONS)'
@@ -142,7 +143,7 @@ test-nft: root ## Test the image beside the nft of each release of Debian, and b
 .PHONY: test-engines
 test-engines: root ## Test the pages for Compose, Podman 5, Nomad and Traefik; missing programs come from conda-forge
 	@.ci/deps build demo test engines
-	@PATH=$$(tests/fetch-engines $(or $(CARGO_TARGET_DIR),target)/engines) || exit; $(RUN_TIER)
+	@PATH=$$($(ENGINES_PATH)) || exit; $(RUN_TIER)
 
 .PHONY: test-browser
 test-browser: root ## Test the status page in Chromium, on a cluster with 50 services
@@ -164,9 +165,15 @@ test-parity: root ## Compare Portolan with Docker alone on a Swarm with IPVS, in
 
 .PHONY: test-parity-quick
 test-parity-quick: TIER_OPTIONS = --no-capture
-test-parity-quick: root ## Compare Portolan with Docker's stored answers, in network namespaces
-	@.ci/deps build demo test parity-quick
-	@NEXTEST_RETRIES=0 $(RUN_TIER)
+test-parity-quick: root ## Compare Portolan with Docker's stored answers and with Compose's ports, in network namespaces
+	@.ci/deps build demo test engines parity-quick
+	@PATH=$$($(ENGINES_PATH)) || exit; NEXTEST_RETRIES=0 $(RUN_TIER)
+
+.PHONY: test-parity-engines
+test-parity-engines: TIER_OPTIONS = --no-capture
+test-parity-engines: root ## Compare portolan.publish with Podman's and Nomad's own ports
+	@.ci/deps build demo test engines
+	@PATH=$$($(ENGINES_PATH)) || exit; NEXTEST_RETRIES=0 $(RUN_TIER)
 
 .PHONY: demo-arm64
 demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulated machine

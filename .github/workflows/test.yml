@@ -55,6 +55,7 @@ jobs:
           - test-model MODEL_TRACE=tests/random/traces
           - test-second-day TEST_DOCKER=newest
           - test-parity-quick TEST_DOCKER=newest
+          - test-parity-engines TEST_DOCKER=newest
           - test-parity PARITY_SUBJECTS=matrix,inside,sockets
           - test-load
           - test-packages

@@ -23,6 +23,7 @@ mod kernel;
 pub mod links;
 pub mod manual;
 pub mod matrix;
+mod nomad;
 pub mod one_replica;
 mod plane;
 mod podman;
@@ -34,6 +35,7 @@ pub mod wire;
 
 pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task, rows};
 pub use kernel::{Bpf, kernel};
+pub use nomad::Nomad;
 pub use plane::Plane;
 pub use podman::Podman;
 pub use shared::Shared;

@@ -69,10 +69,6 @@ impl Podman {
         fs::create_dir_all(dir.join("image/bin"))?;
         fs::set_permissions(dir, fs::Permissions::from_mode(0o755))?;
         fs::write(dir.join("containers.conf"), CONFIG)?;
-        let mut pack = Command::new("sh");
-        let script =
-            format!("cp {WEB} $(command -v busybox) image/bin && tar -C image -cf image.tar .");
-        output_within(pack.current_dir(dir).args(["-c", &script]), PATIENCE)?.success()?;
         podman.env("CONTAINERS_CONF", dir.join("containers.conf")).arg("--runroot").arg(run);
         for (flag, name) in
             [("--root", "root"), ("--tmpdir", "tmp"), ("--network-config-dir", "networks")]
@@ -93,8 +89,21 @@ impl Podman {
             ensure!(Self::socket(dir).exists(), "{}", podman.service.log_tail());
             Ok(Some(()))
         })?;
-        podman.run(r#"import -q -c CMD=["/bin/web"] image.tar web"#)?;
+        podman.import(Path::new(WEB), "web")?;
         Ok(podman)
+    }
+
+    /// Creates an image with a static program and busybox, both in `/bin`.
+    pub fn import(&self, program: &Path, name: &str) -> Result<()> {
+        let script = format!(
+            "cp {} $(command -v busybox) image/bin && tar -C image -cf image.tar .",
+            program.display()
+        );
+        let mut pack = Command::new("sh");
+        output_within(pack.current_dir(&self.dir).args(["-c", &script]), PATIENCE)?.success()?;
+
+        let command = program.file_name().context("no file name")?.display();
+        self.run(&format!(r#"import -q -c CMD=["/bin/{command}"] image.tar {name}"#)).map(drop)
     }
 
     /// Returns the socket of the Podman that has its files in a directory.

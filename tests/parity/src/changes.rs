@@ -1,8 +1,9 @@
 //! The requests that a change loses. Portolan may lose no more than Docker, with a tolerance from two runs of Docker.
 
-mod load;
-
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+};
 
 use anyhow::{Context, Result, ensure};
 use portolan_testbed::wait_until;
@@ -11,8 +12,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::{
     answers::{Answer, Answers, Difference, reference},
     carrier::Carrier,
+    load::{self, Request},
     workload::{Kind, PUBLIC_PORT, Workload},
-    world::{CHANGE_TIMEOUT, NODES, Phase, World},
+    world::{CHANGE_TIMEOUT, NODES, Phase, World, ask_peer},
 };
 
 /// The node that is drained or restarted, and whose tasks crash.
@@ -121,6 +123,15 @@ impl Change {
     }
 }
 
+/// A request of half a second. Its reply is the peer address that the server saw.
+impl Request for SocketAddr {
+    type Reply = IpAddr;
+
+    fn send(&self) -> Result<IpAddr> {
+        ask_peer(*self, "slow")
+    }
+}
+
 /// Returns a service that exits at SIGTERM, and one that first finishes its requests.
 pub(crate) fn workloads() -> Vec<Workload> {
     vec![
@@ -153,7 +164,7 @@ pub(crate) fn observe(world: &mut World, change: Change, with_portolan: bool) ->
         let carriers = peers.iter().flatten().map(carrier).collect();
         Answer { value: format!("{lost} of {}", peers.len()), carriers }
     };
-    Ok(questions.into_values().zip(requests.into_values().map(answer)).collect())
+    Ok(questions.into_values().zip(requests.into_iter().map(answer)).collect())
 }
 
 /// Returns the changes that lose more requests with Portolan than two runs of Docker explain.

@@ -7,8 +7,10 @@ mod answers;
 mod carrier;
 mod changes;
 mod container;
+mod engines;
 mod exceptions;
 mod inside;
+mod load;
 mod matrix;
 mod netns;
 mod networks;
@@ -21,4 +23,5 @@ mod sockets;
 mod workload;
 mod world;
 
+pub use engines::{compare_with_compose, compare_with_nomad, compare_with_podman};
 pub use run::{compare_with_stored_answers, compare_with_swarm};

@@ -86,6 +86,12 @@ impl Report {
         }
     }
 
+    /// Prints a finding that fails the run.
+    pub(crate) fn fail(&mut self, finding: String) {
+        println!("    WORSE: {finding}");
+        self.failures.push(finding);
+    }
+
     pub(crate) fn finish(self) -> Result<()> {
         let count = self.failures.len();
         self.progress(&format!("{count} answers are worse than Docker's"));

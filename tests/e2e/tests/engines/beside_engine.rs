@@ -202,5 +202,8 @@ fn a_short_name_stays_in_its_project_and_a_sidecar_takes_no_route() -> Result<()
     })?;
     let pages = calls("prod-api-1")?;
     ensure!(pages.is_empty(), "production reaches staging: {pages}");
+
+    let warning = cluster.try_cli(1, &["leave", "--clean"])?.success()?.stderr;
+    ensure!(warning.contains("without it: prod-api-1, staging-api-1; "), "{warning}");
     Ok(())
 }
