@@ -87,9 +87,12 @@ fn token_commands(IssuedToken { token, expires_in_ms }: &IssuedToken) -> String 
 /// Names the cluster's ports, which depend on whether its first node had Docker.
 fn ports(joining: &Joining) -> String {
     let (gossip, overlay) = (joining.join.port(), joining.data_path_port);
-    let wireguard = joining.wireguard_port.map(|port| format!(", {port}/udp")).unwrap_or_default();
+    let wireguard = joining.wireguard_port.map_or_else(
+        || "and wireguard_port (by default 7949/udp)".to_owned(),
+        |port| format!("{port}/udp"),
+    );
     format!(
-        "Open these ports between the nodes: {gossip}/tcp, {gossip}/udp, {overlay}/udp{wireguard}\n"
+        "Open these ports between the nodes: {gossip}/tcp, {gossip}/udp, {overlay}/udp, {wireguard}\n"
     )
 }
 

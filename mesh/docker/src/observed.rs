@@ -80,6 +80,8 @@ pub struct Engine {
     pub name: String,
     /// The engine's version, such as `20.10.24`.
     pub version: String,
+    /// True if the engine runs as an ordinary user.
+    pub is_rootless: bool,
     /// The engine's role in a Swarm. `None` if it is in no Swarm.
     pub swarm: Option<Swarm>,
 }
@@ -334,6 +336,8 @@ pub struct Container {
     pub sandbox: Option<PathBuf>,
     /// True if the container uses the node's network.
     pub on_host_network: bool,
+    /// True if it was disconnected from the last of the engine's networks.
+    pub is_disconnected: bool,
     /// The configured stop signal, as a name or a number. If it is empty, the signal is SIGTERM.
     pub stop_signal: String,
     /// The configured time from the stop signal to SIGKILL, in seconds. `None` also if it is unlimited.

@@ -2,6 +2,7 @@
 
 mod bindings;
 mod containers;
+mod exposure;
 mod labels;
 mod network;
 mod plain;
@@ -242,6 +243,7 @@ pub fn translate(observed: &Observed, policy: &LabelPolicy) -> DesiredState {
     wanted.short_names = plain::short_names(&containers);
     wanted.loopback_services.clone_from(&observed.stopped_loopback_services);
     wanted.loopback_services.extend(plain::loopback_services(&containers));
+    wanted.diagnostics.extend(exposure::findings(&containers, &observed.engine));
     let plain = plain::services(&containers, &networks, &mut wanted.diagnostics);
     services.extend(plain.into_iter().map(|s| (s.service.id.clone(), s)));
     wanted.tasks = task::tasks(&containers, &observed.tasks, &networks, &mut wanted.diagnostics);

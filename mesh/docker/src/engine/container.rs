@@ -47,7 +47,15 @@ impl Client {
     /// One of the requests failed. The container must not be judged without its answer.
     pub(crate) async fn container(&self, id: &str) -> Result<Value, EngineError> {
         let path = format!("/containers/{id}/json");
-        let mut container = self.get(&path).await?;
+        let mut container = match self.get(&path).await {
+            // Podman answers with 500 for a container that it removes at this moment.
+            Err(EngineError::Refused { path, status: 500, message })
+                if self.is_podman && self.is_gone(id).await =>
+            {
+                return Err(EngineError::Refused { path, status: 404, message });
+            }
+            answer => answer?,
+        };
         let labels = container.pointer("/Config/Labels");
         let claims_task = labels.is_some_and(|labels| labels.get(crate::TASK_LABEL).is_some());
         let of_swarm = claims_task && self.is_of_swarm(id).await?;
@@ -84,6 +92,13 @@ impl Client {
             }
         }
         Ok(Value::Array(all))
+    }
+
+    /// Returns true if the engine confirms that a container does not run.
+    async fn is_gone(&self, id: &str) -> bool {
+        let filters = json!({ "id": [id] }).to_string();
+        let found = self.get(&format!("/containers/json?filters={}", http::escape(&filters))).await;
+        found.is_ok_and(|found| found.as_array().is_some_and(Vec::is_empty))
     }
 
     /// Returns true if the engine created the container for its Swarm. The engine stores this fact

@@ -18,6 +18,7 @@ pub(super) use swarm::{Node, Service, Task};
 pub(super) struct Info {
     name: String,
     server_version: String,
+    security_options: Vec<String>,
     swarm: SwarmInfo,
 }
 
@@ -46,6 +47,7 @@ impl From<Info> for Engine {
         Self {
             name: info.name,
             version: info.server_version,
+            is_rootless: info.security_options.iter().any(|option| option == "name=rootless"),
             swarm: within.then(|| Swarm {
                 address: address(&swarm.node_addr),
                 manager: swarm.control_available,

@@ -172,3 +172,23 @@ fn a_namespace_of_nomad_fits_into_every_name() {
     assert_eq!(wanted.short_names[long].as_str(), format!("{job}-g-t"));
     assert!(diagnostics(&wanted).concat().contains("'SIGNONE' is not a known signal"));
 }
+
+#[test]
+fn a_port_that_reaches_further_than_the_engines_is_reported() {
+    let reports = |engine: &serde_json::Value, words: &str| {
+        diagnostics(&wanted(engine)).iter().any(|line| line.contains(words))
+    };
+
+    let mut engine = worker();
+    assert!(!reports(&engine, "disconnected"));
+    container(&mut engine, "plain")["NetworkSettings"]["Networks"] = json!({});
+    assert!(reports(&engine, "disconnected"));
+    container(&mut engine, "plain")["HostConfig"]["NetworkMode"] = json!("none");
+    assert!(!reports(&engine, "disconnected"));
+
+    engine["info"]["SecurityOptions"] = json!(["name=rootless"]);
+    assert!(!reports(&engine, "rootless"));
+    container(&mut engine, "plain")["Config"]["Labels"]["portolan.publish"] =
+        json!("127.0.0.1:6379:6379");
+    assert!(reports(&engine, "rootless"));
+}

@@ -58,6 +58,7 @@ fn health_is_that_of_the_healthcheck() {
         let mut engine = manager();
         let health = &mut container(&mut engine, "checked")["State"]["Health"];
         health["Status"] = json!(status);
+        health["FailingStreak"] = json!(3);
         health["Log"] = json!([{"Output": "wget: can't connect to remote host (127.0.0.1): Connection refused\nx"}]);
         let wanted = wanted(&engine);
         let checked = task(&wanted, "checked");
@@ -67,6 +68,21 @@ fn health_is_that_of_the_healthcheck() {
     let mut engine = manager();
     container(&mut engine, "checked")["State"]["Health"]["Status"] = json!("none");
     assert!(!task(&wanted(&engine), "checked").checked);
+}
+
+#[test]
+fn a_pause_is_no_failed_check() {
+    let after_pause = json!({"Status": "unhealthy", "FailingStreak": 0, "Log": [{"ExitCode": 0}]});
+    let mut engine = worker();
+    container(&mut engine, "plain")["State"]["Health"] = after_pause.clone();
+    let wanted_there = wanted(&engine);
+    let plain = task(&wanted_there, "plain");
+    assert_eq!(plain.state, TaskState::Starting);
+    assert!(plain.labels.as_ref().unwrap().stand_in.is_some());
+
+    let mut engine = manager();
+    container(&mut engine, "checked")["State"]["Health"] = after_pause;
+    assert_eq!(task(&wanted(&engine), "checked").state, TaskState::Healthy);
 }
 
 #[test]

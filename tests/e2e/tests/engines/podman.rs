@@ -70,7 +70,12 @@ fn containers_and_pods_are_tasks() -> Result<()> {
     second.run("stop -t 0 blog-app")?;
     wait_until(PATIENCE, "the port is closed", || {
         ensure!(pod_task()? == before, "another container has become the pod's task");
-        Ok(cluster.json(1, &["status"])?.to_string().contains("port_closed").then_some(()))
+        let findings = cluster.findings(1)?;
+        // The agent may not have looked at the port while it was open.
+        let is_closed =
+            |line: &String| line.contains("port_closed") || line.contains("port_never_opened");
+        ensure!(findings.iter().any(is_closed), "{findings:?}");
+        Ok(Some(()))
     })?;
     second.run("start blog-app")?;
     serves(&cluster, 8082, &["web"])?;

@@ -67,12 +67,14 @@ struct State {
 #[serde(default, rename_all = "PascalCase")]
 struct HealthState {
     status: String,
+    failing_streak: Option<i64>,
     log: Vec<Probe>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(default, rename_all = "PascalCase")]
 struct Probe {
+    exit_code: Option<i64>,
     output: String,
 }
 
@@ -235,6 +237,8 @@ impl From<Inspected> for Container {
         }
         let assigned_ports =
             assigned(&container.network_settings.ports, &container.host_config.port_bindings);
+        let is_disconnected = container.network_settings.networks.is_empty()
+            && names_network(&container.host_config.network_mode, container.of_podman);
         let state = container.state;
         let sandbox = container.network_settings.sandbox_key;
         Self {
@@ -258,11 +262,12 @@ impl From<Inspected> for Container {
                 "restarting" => ContainerState::Restarting,
                 _ => ContainerState::Ended,
             },
-            health: state.health.as_ref().and_then(health),
+            health: state.health.as_ref().and_then(|state| health(state, container.of_swarm)),
             // The engine has already merged the image's settings.
             check_times: container.config.healthcheck.times(&HealthConfig::default()),
             sandbox: Some(sandbox).filter(|path| path.is_absolute()),
             on_host_network: container.host_config.network_mode == "host",
+            is_disconnected,
             stop_signal: container.config.stop_signal,
             stop_timeout_s: container.config.stop_timeout,
             runtime: container.host_config.runtime,
@@ -285,6 +290,14 @@ impl From<Inspected> for Container {
             stopping: false,
         }
     }
+}
+
+/// Returns true if a container with this network mode was started on one of the engine's networks.
+fn names_network(mode: &str, of_podman: bool) -> bool {
+    if of_podman {
+        return mode == "bridge";
+    }
+    !matches!(mode, "" | "none" | "host") && !mode.starts_with("container:")
 }
 
 /// Returns the name that Nomad gives to a service of the task with these environment variables, if the service has no
@@ -315,8 +328,14 @@ fn pod(labels: &BTreeMap<String, String>, members: &[PodMember]) -> Option<Pod> 
     })
 }
 
-fn health(health: &HealthState) -> Option<Health> {
+fn health(health: &HealthState, of_swarm: bool) -> Option<Health> {
     match health.status.as_str() {
+        // Docker calls a container unhealthy from a pause until its next check, and `docker commit` pauses. No event follows if
+        // that check fails, so a plain container only stands in. A Swarm keeps such a task in its own rotation.
+        "unhealthy" if health.failing_streak == Some(0) => {
+            let has_passed = health.log.last().is_some_and(|probe| probe.exit_code == Some(0));
+            Some(if of_swarm && has_passed { Health::Healthy } else { Health::Starting })
+        }
         "starting" => Some(Health::Starting),
         "healthy" => Some(Health::Healthy),
         "unhealthy" => {
