@@ -207,7 +207,10 @@ static __always_inline __u32 exceeded_mtu(struct __sk_buff *skb, const struct pa
 {
 	__u32 id = f->network;
 	struct network *network = f->node ? bpf_map_lookup_elem(&networks, &id) : 0;
-	return network && is_too_big(skb, p, mtu_of(network, p)) ? mtu_of(network, p) : 0;
+	if (!network)
+		return 0;
+	__u32 limit = size_limit(skb, network, p);
+	return is_too_big(skb, p, limit) ? limit : 0;
 }
 
 /* Leaves a new flow to the relay, or to Swarm's mesh. A socket shows the relay's connections, and nothing shows the

@@ -115,9 +115,10 @@ __noinline int reply(struct __sk_buff *skb)
 	int is_repeated = is_unanswered(p, f);
 	if (__builtin_expect(is_repeated, 0))
 		node = node_for_repetition(f, network);
-	if (node && is_too_big(skb, p, mtu_of(network, p))) {
+	__u32 limit = node ? size_limit(skb, network, p) : 0;
+	if (node && is_too_big(skb, p, limit)) {
 		struct address gateway = {{network->prefix[0], network->prefix[1], network->prefix[2], network->gateway}};
-		return send_too_big(skb, p, mtu_of(network, p), &gateway, 0);
+		return send_too_big(skb, p, limit, &gateway, 0);
 	}
 	int after_silence = track(f, p, TASK);
 	int is_usual = node && node == f->node;

@@ -318,7 +318,7 @@ struct network {
 	__u32 vni;
 	__be32 subnet, mask;
 	__u32 underlay; /* this node's underlay address, host order */
-	__u32 mtu;	/* the largest packet that fits the tunnel */
+	__u32 mtu; /* the largest packet that fits the tunnel without fragments */
 	__be32 gateway;
 	__be32 prefix[3]; /* the start of its IPv6 addresses, which end in the IPv4 address */
 };

@@ -52,10 +52,24 @@ static __always_inline int is_on(const struct network *network, const struct add
 	return bpf_map_lookup_elem(&ranges, &key) != 0;
 }
 
-/* Returns the size of the largest packet that a network's tunnel carries. The kernel fragments it where necessary. */
+/* Returns the MTU of a network's tunnel. The kernel fragments IPv6 packets of the minimum size where necessary. */
 static __always_inline __u32 mtu_of(const struct network *network, const struct packet *p)
 {
 	return p->v6 && network->mtu < IPV6_MIN_MTU ? IPV6_MIN_MTU : network->mtu;
+}
+
+/* The MTU of Docker's overlay networks. mesh/overlay/src/packet_sizes.rs has the same number. */
+#define DOCKER_MTU 1450
+
+/* Returns the size of the largest packet that a network's tunnel accepts. With encryption, that includes every IPv4
+ * packet that Docker's overlay carries: the VXLAN packet is fragmented inside WireGuard, where no firewall sees it. */
+static __always_inline __u32 size_limit(const struct __sk_buff *skb, const struct network *network,
+					const struct packet *p)
+{
+	__u32 mtu = mtu_of(network, p);
+	if (__builtin_expect(skb->len <= mtu + ETH_HLEN, 1) || p->v6 || mtu >= DOCKER_MTU)
+		return mtu;
+	return way_bits() & WAYS_SEND_ENCRYPTED ? DOCKER_MTU : mtu;
 }
 
 /* Returns true if an address is this node's IPv4 address on the network. It may be outside the subnet. */

@@ -9,10 +9,10 @@ use portolan_model::{GateLinks, INGRESS_VNI, MacAddress, claims, ipv6_of};
 use crate::{
     OverlayError,
     error::Doing,
-    mtu::IPV6_MIN_MTU,
     names::{GATE, GATE_FAR_END, GATE_METRIC},
     netlink::{Hop, Kind, Link, MAIN_TABLE, Netlink, NewLink, Peer, Route, ignore_gone},
     networks::links::by_name,
+    packet_sizes::{IPV6_MIN_MTU, Mtus},
     sysctl,
 };
 
@@ -24,19 +24,20 @@ const FAR_MAC: MacAddress = MacAddress([2, 0x67, 0, 0, 0, 2]);
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     /// The index and the MTU of the link when the routes were set, and their destinations.
-    routed: Option<(u32, u32, BTreeSet<IpNetwork>)>,
+    routed: Option<(u32, Mtus, BTreeSet<IpNetwork>)>,
 }
 
 impl Gate {
     /// Creates or repairs the gate. `subnet` is that of the ingress network, and `elsewhere` are the ranges to which the
-    /// node's own routes lead. With the overlay's `mtu`, the kernel itself answers packets that do not fit the tunnel.
+    /// node's own routes lead. With the overlay's `mtus`, the kernel itself answers packets that do not fit the tunnel.
     pub(crate) fn ensure(
         &mut self,
         netlink: &mut Netlink,
         present: &[Link],
         (subnet, elsewhere): (Ipv4Network, &[Ipv4Network]),
-        mtu: u32,
+        mtus: Mtus,
     ) -> Result<GateLinks, OverlayError> {
+        let mtu = mtus.clients;
         if find(present).is_none() {
             let peer = Some(Peer { name: GATE_FAR_END, mac: FAR_MAC, netns: None });
             let kind = Kind::Veth;
@@ -51,9 +52,9 @@ impl Gate {
         if near.kind != Kind::Veth {
             return Err(OverlayError::NameTaken { name: GATE.to_owned(), expected: "veth link" });
         }
-        let has_ipv6 = mtu >= IPV6_MIN_MTU && sysctl::no_ipv6().is_none();
+        let has_ipv6 = mtus.link >= IPV6_MIN_MTU && sysctl::no_ipv6().is_none();
         let ranges = ranges(subnet, elsewhere, has_ipv6);
-        let wanted = (near.index, mtu, ranges.clone());
+        let wanted = (near.index, mtus, ranges.clone());
         let is_whole = [&near, &far].iter().all(|link| link.up && link.mtu == mtu);
         if !is_whole || self.routed.as_ref() != Some(&wanted) {
             for link in [&far, &near] {
@@ -70,6 +71,10 @@ impl Gate {
                 let up = netlink.set_up_without_neighbours(link.index);
                 up.doing("bring up", || format!("link {}", link.name))?;
             }
+            // The kernel resets this value when the link comes up.
+            if has_ipv6 {
+                sysctl::set_ipv6_mtu(GATE, mtus.link)?;
+            }
             let before = self.routed.iter().flat_map(|(_, _, ranges)| ranges);
             for old in before.filter(|old| !ranges.contains(old)) {
                 ignore_gone(netlink.remove_route(MAIN_TABLE, *old, GATE_METRIC))
@@ -85,7 +90,7 @@ impl Gate {
         Ok(GateLinks {
             near_end: near.name,
             far_end: far.name,
-            mtu,
+            mtu: mtus.link,
             ranges,
             // The caller knows the node's policies of IPsec, and corrects this.
             has_ipsec_clients: true,

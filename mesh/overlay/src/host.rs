@@ -10,3 +10,4 @@ pub(crate) mod node_address;
 pub(crate) mod node_network;
 pub(crate) mod ranges;
 pub(crate) mod underlay;
+pub(crate) mod vpn;

@@ -34,6 +34,7 @@ mod netns;
 mod networks;
 mod overlay;
 mod packet_filter;
+mod packet_sizes;
 mod probe;
 mod repair;
 mod sysctl;
@@ -52,6 +53,7 @@ pub use crate::{
         ipvs_weights::IpvsWeights,
         node_address::outside_addresses,
         node_network::NodeNetwork,
+        vpn::{has_wireguard, is_on_vpn},
     },
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::{

@@ -96,6 +96,11 @@ pub(crate) fn enable_ipv6(link: &str) -> Result<(), OverlayError> {
     Ok(())
 }
 
+/// Gives a link's IPv6 packets an MTU of their own, at most that of the link.
+pub(crate) fn set_ipv6_mtu(link: &str, mtu: u32) -> Result<(), OverlayError> {
+    set(path(6, link, "mtu"), &mtu.to_string())
+}
+
 /// Disables IPv6 on a link. The link loses its IPv6 addresses, routes and neighbours.
 pub(crate) fn disable_ipv6(link: &str) -> Result<(), OverlayError> {
     set(ipv6_switch(link), "1")

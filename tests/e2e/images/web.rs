@@ -2,7 +2,8 @@
 //! image.
 //!
 //! The server answers HTTP requests on port 80 with its host name, the client's address, and a page from its
-//! environment. At `/page` the page comes first. Datagrams to port 80 get only the host name and the client's address.
+//! environment. At `/page` the page comes first. Datagrams to port 80 get only the host name and the client's address,
+//! but those that begin with `echo` come back unchanged.
 //! `/hits` increments a counter in the redis server `redis`, and `/hits/NAME` in the redis server `NAME`. `/ask/NAME`
 //! sends a datagram to another container that runs this program, always from the same connected socket, and returns the
 //! answer. After SIGTERM the program continues to answer for two seconds, like a program that shuts down gracefully.
@@ -75,8 +76,11 @@ fn serve() {
     }
     thread::spawn(move || {
         let mut question = [0; 2048];
-        while let Ok((_, client)) = udp.recv_from(&mut question) {
-            udp.send_to(who(client).as_bytes(), client).ok();
+        while let Ok((length, client)) = udp.recv_from(&mut question) {
+            match question[..length].starts_with(b"echo") {
+                true => udp.send_to(&question[..length], client).ok(),
+                false => udp.send_to(who(client).as_bytes(), client).ok(),
+            };
         }
     });
     for stream in tcp.incoming().flatten() {

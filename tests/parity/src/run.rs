@@ -82,6 +82,14 @@ fn compare_steady_state(
     for (scenario, docker) in scenarios.iter().zip(&references) {
         scenario.compare(report, "new containers", &world, docker)?;
     }
+
+    // Encryption lowers the MTU. Only the virtual machine's kernel is certain to have WireGuard.
+    let sockets =
+        scenarios.iter().zip(&references).find(|(it, _)| it.subject() == Subject::Sockets);
+    if let Some((scenario, docker)) = sockets.filter(|_| reference == Reference::Observed) {
+        world.sh(0, "$PORTOLAN encryption on")?;
+        scenario.compare(report, "with encryption", &world, docker)?;
+    }
     Ok(())
 }
 

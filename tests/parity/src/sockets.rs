@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Result, anyhow, bail, ensure};
 use portolan_testbed::{Protocol, wait_until};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::SockRef;
 
 use crate::{
@@ -26,11 +27,14 @@ const DEAF_PORT: u16 = 81;
 /// A trial gets the address of the probe's published port.
 type Trial = fn(SocketAddr) -> Result<()>;
 
-const TRIALS: [(&str, Trial); 9] = [
+const TRIALS: [(&str, Trial); 11] = [
     ("the answer follows a half-close", half_close),
     ("the server's reset arrives", server_reset),
     ("the client's reset arrives", client_reset),
     ("a write fails after the server's close", write_after_close),
+    // These are the least size that exceeds the encrypted overlay's MTU, and the most that fits Docker's.
+    ("1363 bytes in the first datagram, with DF", |server| echo_unfragmented(server, 1363)),
+    ("1422 bytes in the first datagram, with DF", |server| echo_unfragmented(server, 1422)),
     ("1400 bytes in a datagram", |server| echo(server, 1400)),
     ("1472 bytes in a datagram", |server| echo(server, 1472)),
     ("9000 bytes in a datagram", |server| echo(server, 9000)),
@@ -159,6 +163,17 @@ fn echo(server: SocketAddr, bytes: usize) -> Result<()> {
         }
     }
     bail!("no echo")
+}
+
+/// Sends as QUIC does: without fragments, and whatever ICMP has said about the path.
+fn echo_unfragmented(server: SocketAddr, bytes: usize) -> Result<()> {
+    let socket = datagram_socket(server)?;
+    set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
+    socket.send(&vec![7; bytes])?;
+
+    let length = socket.recv(&mut vec![0; bytes + 1]).map_err(|_| anyhow!("no echo"))?;
+    ensure!(length == bytes, "the echo differs");
+    Ok(())
 }
 
 fn port_unreachable(mut server: SocketAddr) -> Result<()> {

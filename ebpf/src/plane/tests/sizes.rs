@@ -71,6 +71,32 @@ fn a_client_whose_packet_does_not_fit_is_told_the_size_that_does() {
 }
 
 #[test]
+fn the_encrypted_tunnel_takes_every_ipv4_packet_that_dockers_overlay_does() {
+    on_rig(|rig| {
+        rig.configure(|config| config.networks.get_mut(&ingress()).unwrap().mtu = 1390);
+        rig.serve(Protocol::Udp, &[REMOTE]);
+        rig.redirected(FROM_OUTSIDE, &udp(CLIENT, FRONTEND, b"?"));
+        let data = [7; 1500];
+        let payload = |size: u16| &data[..usize::from(size) - by_family(28, 48)];
+
+        for (is_encrypted, limit) in [(false, 1390), (true, by_family(MTU, 1390))] {
+            rig.configure(|config| {
+                let (own, other) = ([198, 19, 0, 1].into(), [198, 19, 0, 2].into());
+                config.ways.to = [([10, 77, 0, 12].into(), (own, other))].into();
+                config.ways.sends_only_encrypted = is_encrypted;
+            });
+            let [fits, over] = [limit, limit + 1].map(|size| udp(CLIENT, FRONTEND, payload(size)));
+            assert_eq!(task_of(&cut(rig, FROM_OUTSIDE, &fits, 0)), REMOTE);
+            tells(&cut(rig, FROM_OUTSIDE, &over, 0), &over, FRONTEND.0, limit);
+
+            let [fits, over] = [limit, limit + 1].map(|size| udp(REMOTE, CLIENT, payload(size)));
+            assert_eq!(label(&cut(rig, FROM_TASK, &fits, 0)), Some(TO_CLIENT));
+            tells(&cut(rig, FROM_TASK, &over, 0), &over, [10, 208, 0, 1], limit);
+        }
+    });
+}
+
+#[test]
 fn a_task_of_this_node_gets_packets_of_every_size() {
     on_rig(|rig| {
         rig.serve(Protocol::Udp, &[LOCAL]);

@@ -13,6 +13,7 @@ use crate::{
     host::{ipsec, node_address, underlay::Underlay},
     mtu,
     netlink::{self, Address, Link},
+    packet_sizes::Mtus,
     repair,
 };
 
@@ -30,7 +31,8 @@ impl Overlay {
     pub fn node_network(&mut self) -> Result<NodeNetwork, OverlayError> {
         let (mut links, addresses) = self.dump()?;
         let seen = self.observe(&links, &addresses);
-        let (followed, errors) = mtu::follow(&mut self.netlink, &links, self.mtu);
+        let mtus = self.mtus();
+        let (followed, errors) = mtu::follow(&mut self.netlink, &links, mtus);
         self.follow_errors = errors;
         self.filter.follow_gate(&links, &addresses);
         let spared = self.filter.follow().and_then(|()| self.filter.spare(&seen.addresses));
@@ -143,13 +145,17 @@ impl Overlay {
         seen
     }
 
+    pub(super) fn mtus(&self) -> Mtus {
+        Mtus::new(self.mtu, self.tunnel.setting.stage.encrypts())
+    }
+
     /// Creates the gate if the fast path can use it, and repairs it. It stays, because flows may pass it.
     fn follow_gate(&mut self, links: &[Link], forwards: bool) -> Option<GateLinks> {
         let is_wanted = gate::find(links).is_some() || (forwards && self.filter.has_fast_path);
         let is_clean = self.subnets.as_ref().is_some_and(BTreeSet::is_empty);
         let subnet = self.known.get(&INGRESS_VNI).filter(|_| is_wanted && !is_clean)?.subnet;
-        let gate =
-            self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), self.mtu);
+        let mtus = self.mtus();
+        let gate = self.gate.ensure(&mut self.netlink, links, (subnet, self.ranges.get()), mtus);
         gate.map_err(|error| self.follow_errors.push(format!("the gate: {error}"))).ok()
     }
 }

@@ -28,9 +28,10 @@ impl Overlay {
     /// After an error, no veth pair remains that this call created.
     pub fn attach(&mut self, request: &Attachment) -> Result<(), OverlayError> {
         let failures = self.prepare(&request.endpoints)?;
+        let mtus = self.mtus();
         let Self { netlink, filter, known, deliveries, .. } = self;
         let mut kept = deliveries.take(&request.id);
-        let attached = attach::attach(netlink, filter, self.mtu, request, known, &mut kept);
+        let attached = attach::attach(netlink, filter, mtus, request, known, &mut kept);
         deliveries.put(request, kept, attached.is_ok());
         // If the bridge could not be created, that error says more than the missing bridge.
         let attached =

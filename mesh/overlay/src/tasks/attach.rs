@@ -29,6 +29,7 @@ use crate::{
     netns::{Netns, NetnsRef, if_present},
     networks::{desired::DesiredNetwork, links},
     packet_filter::PacketFilter,
+    packet_sizes::Mtus,
 };
 
 /// A request to attach a network namespace to networks.
@@ -113,7 +114,7 @@ pub(crate) struct Attached {
 pub(crate) fn attach(
     netlink: &mut Netlink,
     filter: &mut PacketFilter,
-    mtu: u32,
+    mtus: Mtus,
     request: &Attachment,
     known: &BTreeMap<u32, DesiredNetwork>,
     kept: &mut Option<Delivery>,
@@ -128,12 +129,13 @@ pub(crate) fn attach(
         id: &request.id,
         netns: &netns,
         known,
+        mtus,
         inside: netns.netlink().map_err(OverlayError::Open)?,
         kept,
         delivery: Outcome::Overlay,
         made: Vec::new(),
     };
-    let addresses = match attach_all(netlink, filter, mtu, request, &mut task) {
+    let addresses = match attach_all(netlink, filter, request, &mut task) {
         Ok(addresses) => addresses,
         Err(error) => {
             // Return the first error. The next call repairs or removes the remains.
@@ -184,12 +186,11 @@ fn undo(
 fn attach_all(
     netlink: &mut Netlink,
     filter: &mut PacketFilter,
-    mtu: u32,
     request: &Attachment,
     task: &mut Task<'_>,
 ) -> Result<BTreeSet<Ipv4Addr>, OverlayError> {
     for endpoint in &request.endpoints {
-        join(netlink, filter, mtu, task, endpoint)?;
+        join(netlink, filter, task, endpoint)?;
     }
     let links = netlink.links().doing("list", || "links".into())?;
     let turned = links.iter().filter_map(Alias::of).any(|alias| {
@@ -275,19 +276,22 @@ struct Task<'a> {
     inside: Netlink,
     kept: &'a mut Option<Delivery>,
     delivery: Outcome,
+    mtus: Mtus,
     /// The node's ends of the pairs that this attachment has created.
     made: Vec<String>,
 }
 
 impl Task<'_> {
     /// Configures the task's end of a pair. Returns true if it hides its address.
-    fn configure(&mut self, mtu: u32, endpoint: &AttachEndpoint) -> Result<bool, OverlayError> {
+    fn configure(&mut self, endpoint: &AttachEndpoint) -> Result<bool, OverlayError> {
         let known = self.known.get(&endpoint.vni);
-        let link = configure::bring_up(self.netns, &mut self.inside, mtu, endpoint)?;
+        let link = configure::bring_up(self.netns, &mut self.inside, self.mtus.link, endpoint)?;
         if endpoint.network.as_str() == INGRESS_NETWORK {
             let ranges =
                 known.map_or_else(|| [endpoint.subnet].into(), DesiredNetwork::used_ranges);
-            let end = IngressEnd { netns: self.netns, link: &link, endpoint, mtu, ranges: &ranges };
+            let mtus = self.mtus;
+            let end =
+                IngressEnd { netns: self.netns, link: &link, endpoint, mtus, ranges: &ranges };
             self.delivery = delivery::ensure(&mut self.inside, &end, self.kept)?;
             if self.delivery == Outcome::Engine {
                 return Ok(true);
@@ -300,10 +304,10 @@ impl Task<'_> {
 fn join(
     netlink: &mut Netlink,
     filter: &mut PacketFilter,
-    mtu: u32,
     task: &mut Task<'_>,
     endpoint: &AttachEndpoint,
 ) -> Result<(), OverlayError> {
+    let (mtu, host_mtu) = (task.mtus.link, task.mtus.host_end(&endpoint.network));
     let name = names::host_end(task.id, &endpoint.network);
     let name = name.as_str();
     let present = netlink.links().doing("list", || "links".into())?;
@@ -344,8 +348,12 @@ fn join(
             links::by_name(netlink, name)?
         }
     };
-    configure_host_end(netlink, filter, mtu, &host_end, bridge, task.id, endpoint)?;
-    let is_hidden = task.configure(mtu, endpoint)?;
+    configure_host_end(netlink, filter, host_mtu, &host_end, bridge, task.id, endpoint)?;
+    if host_mtu != mtu {
+        // The bridge may have taken the MTU of its only port.
+        netlink.set_mtu(bridge, mtu).doing("set", || format!("MTU of the bridge of {name}"))?;
+    }
+    let is_hidden = task.configure(endpoint)?;
     // The bridge has a carrier as soon as its first port has one.
     for link in [host_end.index, bridge] {
         netlink.settle(link).doing("settle", || format!("link {name}"))?;

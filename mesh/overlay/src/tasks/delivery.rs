@@ -29,6 +29,7 @@ use crate::{
     host::changes::Changes,
     netlink::{Address, Link, Netlink, NetlinkError, conntrack::forget_udp_flows},
     netns::Netns,
+    packet_sizes::Mtus,
 };
 use engine_link::EngineLink;
 pub(crate) use routing::hidden_addresses;
@@ -55,7 +56,7 @@ pub(crate) struct IngressEnd<'a> {
     pub(crate) netns: &'a Netns,
     pub(crate) link: &'a Link,
     pub(crate) endpoint: &'a AttachEndpoint,
-    pub(crate) mtu: u32,
+    pub(crate) mtus: Mtus,
     /// The parts of `ingress` that nodes use.
     pub(crate) ranges: &'a BTreeSet<Ipv4Network>,
 }
@@ -119,16 +120,15 @@ impl Delivery {
             let links = inside.links().doing("list", || "links".into())?;
             return Ok(links.iter().any(|link| Some(link.index) == last_link));
         };
-        let mtu = end.mtu.min(engine.mtu);
 
-        let script = translation::script(end.endpoint, &engine, mtu);
+        let script = translation::script(end.endpoint, &engine, end.mtus.link.min(engine.mtu));
         if script != self.script {
             let text = script.clone();
             let written = self.table.write(Desired::in_place(move || text.clone()), None);
             written.map_err(OverlayError::Translation)?;
             self.script = script;
         }
-        routing::set(inside, end, &engine, mtu)?;
+        routing::set(inside, end, &engine)?;
         redirects::set(inside, end, &engine)?;
 
         // A UDP flow would keep its old translation for as long as its client sends.

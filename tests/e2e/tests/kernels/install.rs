@@ -2,15 +2,17 @@
 
 use std::{
     env,
+    net::UdpSocket,
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, Options,
+    Cluster, Machines, Options, PATIENCE,
     installation::{self, DOCKER_RUN, IMAGE, sh},
 };
-use portolan_testbed::{Engine, Load, LoadOptions, http_get};
+use portolan_testbed::{Engine, Load, LoadOptions, http_get, wait_until};
+use serde_json::Value;
 
 use crate::swarm::{load_ipvs, served};
 
@@ -66,8 +68,8 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
         .run(["nft", "add table inet f2b; add set inet f2b bans { type ipv4_addr; }"])?;
     // The agent reaches the second container only through its process, which the profile has to allow.
     cluster.docker(0, "run -d --name first web:green sleep 3600")?;
-    cluster
-        .docker(0, "run -d --network container:first --label portolan.publish=8070:80 web:green")?;
+    let label = "--label portolan.publish=8070:80,8070:80/udp";
+    cluster.docker(0, &format!("run -d --network container:first {label} web:green"))?;
     let loads = (0..cluster.len()).map(|node| {
         let page = format!("{}/page", cluster.node(node).at(8080));
         Load::start(&cluster.client, &page, LoadOptions::per_second(5))
@@ -83,6 +85,7 @@ fn one_command_takes_the_ports_over_and_one_gives_them_back_without_a_lost_reque
     }
     is_confined(manager)?;
     is_encrypted(&cluster)?;
+    large_datagrams_pass(&cluster)?;
     // The way back has to undo this before the first node is cleaned.
     let report = sh(manager, "/usr/local/bin/portolan encryption on --docker")?;
     ensure!(report.contains("on, with Docker's networks"), "{report}");
@@ -126,4 +129,39 @@ fn is_encrypted(cluster: &Cluster) -> Result<()> {
         ensure!(listed.contains("packets 0 ") == is_zero, "{listed}");
     }
     Ok(())
+}
+
+/// Checks that the largest datagram that Docker's overlay carries passes in both directions, for a client that drops
+/// fragments and ICMP. Through the third node, a rate limit sends it through the gate.
+fn large_datagrams_pass(cluster: &Cluster) -> Result<()> {
+    let strict = "add table ip strict; add chain ip strict in { type filter hook prerouting priority -500; }; \
+        add rule ip strict in ip frag-off & 0x3fff != 0 drop; add rule ip strict in ip protocol icmp drop";
+    cluster.client.run(["nft", strict])?;
+    let limit = "add table inet rate; add chain inet rate on { type filter hook forward priority 0; }; \
+        add rule inet rate on udp dport 8070 limit rate over 1000/second drop";
+    cluster.node(2).run(["nft", limit])?;
+
+    let echo = |node: usize| {
+        let socket = cluster.client.enter(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        let datagram = format!("{:1422}", "echo");
+        socket.send_to(datagram.as_bytes(), cluster.node(node).at(8070))?;
+        let length =
+            socket.recv(&mut [0; 2000]).with_context(|| format!("through n{}", node + 1))?;
+        ensure!(length == datagram.len(), "the echo has {length} bytes");
+        Ok(())
+    };
+    let gated_bytes = || -> Result<u64> {
+        let listed = cluster.node(2).run(["ip", "-s", "-j", "link", "show", "ptg0"])?.stdout;
+        let links: Value = serde_json::from_str(&listed)?;
+        links[0]["stats64"]["rx"]["bytes"].as_u64().context(listed)
+    };
+
+    echo(1)?;
+    wait_until(PATIENCE, "an echo returns through the gate", || {
+        let before = gated_bytes()?;
+        echo(2)?;
+        Ok((gated_bytes()? >= before + 1422).then_some(()))
+    })?;
+    cluster.node(2).run(["nft", "delete table inet rate"]).map(drop)
 }

@@ -46,17 +46,22 @@ pub(super) fn set(
     inside: &mut Netlink,
     end: &IngressEnd<'_>,
     engine: &EngineLink,
-    mtu: u32,
 ) -> Result<(), OverlayError> {
     let address = end.endpoint.address;
     let [table, mesh_table] = names::delivery_tables(address);
-    let hop =
-        Hop::OnLink { link: engine.index, gateway: end.endpoint.gateway, source: address, mtu };
+    let hop = |mtu: u32| Hop::OnLink {
+        link: engine.index,
+        gateway: end.endpoint.gateway,
+        source: address,
+        mtu: mtu.min(engine.mtu),
+    };
+    // The kernel carries the packets to the relay and to other tasks, and enforces the links' MTU.
+    let (to_clients, to_overlay) = (hop(end.mtus.clients), hop(end.mtus.link));
     let route = |table, destination, hop| Route { table, destination, metric: 0, hop };
 
     // The other routes name the address as their source, so it has to be local first.
-    let mut routes = vec![local_route(address), route(table, ANYWHERE, hop)];
-    routes.extend(end.ranges.iter().map(|range| route(table, (*range).into(), hop)));
+    let mut routes = vec![local_route(address), route(table, ANYWHERE, to_clients)];
+    routes.extend(end.ranges.iter().map(|range| route(table, (*range).into(), to_overlay)));
     let mut selectors = vec![
         (Selector::Mark(names::reply_mark(address)), table),
         (Selector::Source(address.into()), table),
@@ -64,7 +69,7 @@ pub(super) fn set(
     ];
     if let Some(subnet) = engine.mesh_subnet {
         routes.push(route(mesh_table, subnet.into(), Hop::Throw));
-        routes.push(route(mesh_table, ANYWHERE, hop));
+        routes.push(route(mesh_table, ANYWHERE, to_clients));
         selectors.push((Selector::Source(engine.address.into()), mesh_table));
     }
     set_routes(inside, address, &routes)?;
