@@ -60,11 +60,13 @@ struct Rig {
 
 pub(crate) fn measure() -> Result<()> {
     let (small, large) = (Rig::new(1, BATCH)?, Rig::new(SERVICES as u32, TABLE / 2)?);
-    let mut rows: [[Vec<f64>; 2]; 4] = Default::default();
+    // The same programs with maps of their own. What they lose on two CPUs is due to the machine.
+    let twin = Rig::new(1, BATCH)?;
+    let mut rows: [[Vec<f64>; 2]; 5] = Default::default();
     for turn in 0..TURNS {
         for (column, kind) in [Segment::Syn, Segment::Ack].into_iter().enumerate() {
             // A new flow needs a client that the node has not seen.
-            let new = |batch: u32| TABLE + (4 * turn + batch) * BATCH;
+            let new = |batch: u32| TABLE + (6 * turn + batch) * BATCH;
             let flows = |batch: u32, known: &dyn Fn(u32) -> u32| -> Vec<u32> {
                 let flow = |at| if kind == Segment::Syn { new(batch) + at } else { known(at) };
                 (0..BATCH).map(flow).collect()
@@ -75,14 +77,18 @@ pub(crate) fn measure() -> Result<()> {
             let hot = large.time(0, kind, (&hot, are_busy), &alone)?;
             let anywhere = |at| large.flows - 1 - (turn * BATCH + at) * 7919 % (large.flows / 2);
             let spread = large.time(0, kind, (&flows(1, &anywhere), false), &alone)?;
-            thread::sleep(CALM);
-            let both = Barrier::new(2);
-            let halves = [0, 1].map(|cpu| flows(2 + cpu, &|at| at % (BATCH / 2) * 2 + cpu));
-            let (first, second) = thread::scope(|scope| {
-                let second = scope.spawn(|| small.time(1, kind, (&halves[1], are_busy), &both));
-                (small.time(0, kind, (&halves[0], are_busy), &both), second.join().unwrap())
-            });
-            let figures = [base, hot / base, spread / base, base / first? + base / second?];
+            let on_two_cpus = |other: &Rig, batch: u32| -> Result<f64> {
+                thread::sleep(CALM);
+                let both = Barrier::new(2);
+                let halves = [0, 1].map(|cpu| flows(batch + cpu, &|at| at % (BATCH / 2) * 2 + cpu));
+                let (first, second) = thread::scope(|scope| {
+                    let second = scope.spawn(|| other.time(1, kind, (&halves[1], are_busy), &both));
+                    (small.time(0, kind, (&halves[0], are_busy), &both), second.join().unwrap())
+                });
+                Ok(base / first? + base / second?)
+            };
+            let figures =
+                [base, hot / base, spread / base, on_two_cpus(&small, 2)?, on_two_cpus(&twin, 4)?];
             rows.iter_mut().zip(figures).for_each(|(row, figure)| row[column].push(figure));
             thread::sleep(CALM);
         }
@@ -94,6 +100,7 @@ pub(crate) fn measure() -> Result<()> {
         "10,000 services and a full table, 1,000 busy flows: time, divided by the first row's",
         "the same, and all flows take turns",
         "one service on two CPUs: rate, divided by that of one",
+        "the control: two fast paths that share no memory, one on each CPU",
     ];
     for (name, [new, established]) in names.into_iter().zip(rest) {
         println!("| {name} | {new:.2} | {established:.2} |");
