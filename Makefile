@@ -54,12 +54,8 @@ release: ## Build the program for use, target/release/portolan
 	@cp $(STATIC_DIR)/portolan $(STATIC_DIR)/../../release/portolan
 
 .PHONY: image
-image: release ## Build the program, and the image portolan:VERSION for `portolan swarm install`; DOCKER_HOST names the engine
-	@.ci/deps image
-	@deploy/image $(STATIC_DIR)/portolan portolan:$(VERSION) $(STATIC_DIR)/portolan-image.tar
-	docker load -i $(STATIC_DIR)/portolan-image.tar
-	@echo 'If this is a manager, install or upgrade Portolan on all nodes of its Swarm (docs/swarm.md):'
-	@echo '    $(or $(CARGO_TARGET_DIR),target)/release/portolan swarm install --ssh'
+image: ## Build the program, and the image portolan:VERSION for `portolan swarm install`; without Rust, it builds with Docker
+	@CARGO='$(CARGO)' deploy/make-image $(or $(CARGO_TARGET_DIR),target) $(VERSION)
 
 .PHONY: packages
 packages: ## Build a .deb, an .rpm, a tar file, the image, their installer and their sums, in target/packages
@@ -139,6 +135,21 @@ export PORTOLAN_TEST_NFT = $(NFT_DIR)
 test-nft: root ## Test the image beside the nft of each release of Debian, and beside fail2ban
 	@.ci/deps build demo test && $(FETCH_NFT)
 	@$(RUN_TIER)
+
+FIREWALLD_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/firewalld
+
+.PHONY: test-hosts
+test-hosts: root ## Test `swarm install` beside firewalld, on public addresses and over a VPN
+	@.ci/deps build demo test debian machines && tests/fetch-debian $(FIREWALLD_DIR) trixie firewalld,dbus,iptables
+	@export PORTOLAN_TEST_FIREWALLD=$(FIREWALLD_DIR); $(RUN_TIER)
+
+BASE_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/base-image
+
+.PHONY: test-dockerfile
+test-dockerfile: root ## Run the README's installation on a manager without Rust, with a stand-in for the base image
+	@.ci/deps build demo test debian machines && $(CARGO) fetch --locked
+	@tests/fetch-debian $(BASE_DIR) bookworm gcc,libc6-dev,make,clang,nftables,iptables,jq
+	@export PORTOLAN_TEST_BASE=$(BASE_DIR); $(RUN_TIER)
 
 .PHONY: test-engines
 test-engines: root ## Test the pages for Compose, Podman 5, Nomad and Traefik; missing programs come from conda-forge
@@ -269,14 +280,14 @@ lint-workflow: ## Check the workflows with actionlint; if it is missing, it come
 .PHONY: lint
 lint: ## Check format, clippy, docs and scripts
 	@.ci/deps build lint
-	shellcheck -x deploy/image deploy/install.sh deploy/licences deploy/packages deploy/package/* tests/machines/disk \
-	    tests/machines/init tests/machines/run tests/arm64/*
+	shellcheck -x deploy/image deploy/image-files deploy/install.sh deploy/licences deploy/make-image deploy/packages \
+	    deploy/package/* tests/machines/disk tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
-	    tests/docker-path tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	    tests/docker-path tests/fetch-debian tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	shellcheck -x -P SCRIPTDIR tests/parity/run tests/parity/servers/*/start tests/parity/servers/*/ask
 	.ci/format-c
 	$(CARGO) fmt --all --check
-	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs tests/random/images/server.rs tests/parity/images/probe.rs
+	rustfmt --check --edition 2024 tests/fuzz/libfuzzer/main.rs tests/random/images/server.rs tests/parity/images/*.rs
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --locked --workspace --no-deps --quiet
 	@$(CARGO) tree --locked --quiet --depth 0 --manifest-path tests/fuzz/libfuzzer/Cargo.toml >/dev/null \

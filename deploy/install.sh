@@ -64,6 +64,11 @@ x86_64) deb=amd64 ;;
 aarch64) deb=arm64 ;;
 *) fail "there are no packages for $machine; build Portolan from its source" ;;
 esac
+# An upgrade goes on. So does a machine without nft, whose agent then reports the lock.
+if [ ! -d /var/lib/portolan ] && nft -t list table inet firewalld 2>/dev/null | grep -q '^.flags .*owner'; then
+    fail "firewalld has locked its table, so Portolan cannot let its tasks' packets through. Run this, and try again:
+    sed -i -e '/^NftablesTableOwner=/d' -e '1i NftablesTableOwner=no' /etc/firewalld/firewalld.conf && systemctl restart firewalld"
+fi
 
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT

@@ -40,6 +40,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
+      # A Swarm needs this module, and a hosted runner does not load it.
+      - run: apt-get update -qq && apt-get install -y -qq kmod && modprobe br_netfilter
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
       - uses: taiki-e/install-action@v2

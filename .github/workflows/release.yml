@@ -31,8 +31,28 @@ jobs:
           path: |
             target/packages
             !target/packages/SHA256SUMS
+  # Installs the very files that the release publishes.
+  install:
+    needs: packages
+    strategy:
+      matrix:
+        machine: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.machine }}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.machine }}
+          path: packages
+      - name: Install the package, and publish a port from the image
+        run: |
+          sudo sh packages/install.sh
+          docker load -i "packages/portolan-image_$(uname -m).tar"
+          docker run -d --label portolan.publish=8080:80 "portolan:${GITHUB_REF_NAME#v}" whoami --http 80
+          curl --fail --retry 30 --retry-all-errors --retry-delay 1 http://127.0.0.1:8080/
+          sudo portolan status
+          sudo apt-get purge -y portolan
   release:
-    needs: [test, audit, packages]
+    needs: [test, audit, packages, install]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

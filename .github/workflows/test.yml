@@ -46,6 +46,8 @@ jobs:
           - test-docker
           - test-docker TEST_DOCKER=newest
           - test-swarm TEST_DOCKER=newest
+          - test-hosts
+          - test-dockerfile
           - test-engines TEST_DOCKER=newest
           - test-nft TEST_DOCKER=newest
           - test-browser
@@ -61,7 +63,12 @@ jobs:
           - test-packages
           - test-kernels KERNELS=install
           - test-kernels KERNELS=between
-          - test-kernels KERNELS='package 5.10 6.1'
+          - test-kernels KERNELS='package 6.1'
+          - test-kernels KERNELS=5.10
+        # These two need Debian releases that are in testing or out of support, so no release waits for them.
+        exclude:
+          - make: ${{ github.ref_type == 'tag' && 'test-nft TEST_DOCKER=newest' || '' }}
+          - make: ${{ github.ref_type == 'tag' && 'test-kernels KERNELS=5.10' || '' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The tests are written for Debian 12. They create namespaces and cgroups, and start Docker engines.
@@ -78,6 +85,8 @@ jobs:
         with:
           # The tests of upgrades build earlier commits.
           fetch-depth: 0
+      # A Swarm needs this module, and a hosted runner does not load it.
+      - run: apt-get update -qq && apt-get install -y -qq kmod && modprobe br_netfilter
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
       - uses: taiki-e/install-action@v2
@@ -92,3 +101,5 @@ jobs:
       - run: .ci/list-flaky make ${{ matrix.make }}
         env:
           BOOT_SECONDS: 4200
+          # For a release, the newest Docker is that of Debian's stable release.
+          DOCKER_SUITE: ${{ github.ref_type == 'tag' && 'trixie' || 'forky' }}

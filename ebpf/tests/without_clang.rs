@@ -7,7 +7,7 @@ use std::{
     env, fs,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, Output},
 };
 
 const MANIFEST: &str =
@@ -51,11 +51,11 @@ impl Stub {
         self.dir.path().join("bin")
     }
 
-    /// Builds the crate with that directory as PATH, and returns what its program prints.
-    fn says(&self, clang: Option<&str>) -> (usize, String) {
+    /// Builds and runs the crate with that directory as PATH.
+    fn run(&self, profile: &str, clang: Option<&str>) -> Output {
         let mut cargo = Command::new(env!("CARGO"));
         cargo
-            .args(["run", "--quiet", "--offline"])
+            .args(["run", "--quiet", "--offline", "--profile", profile])
             .current_dir(self.dir.path())
             .env("PATH", self.bin())
             .env("CARGO_TARGET_DIR", self.dir.path().join("target"))
@@ -63,7 +63,12 @@ impl Stub {
         if let Some(clang) = clang {
             cargo.env("CLANG", clang);
         }
-        let output = cargo.output().unwrap();
+        cargo.output().unwrap()
+    }
+
+    /// Returns what the program of a debug build prints.
+    fn says(&self, clang: Option<&str>) -> (usize, String) {
+        let output = self.run("dev", clang);
         let complaints = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{complaints}");
         let said = String::from_utf8(output.stdout).unwrap();
@@ -99,4 +104,16 @@ fn a_build_without_clang_says_so_and_the_first_one_with_it_has_the_programs() {
     let (length, reason) = stub.says(Some("/none/clang"));
     assert_eq!(length, 0);
     assert!(reason.starts_with("/none/clang: "), "{reason}");
+}
+
+#[test]
+fn an_optimised_build_lacks_the_fast_path_only_by_choice() {
+    let stub = Stub::new();
+    for clang in [None, Some("false")] {
+        let refused = stub.run("release", clang);
+        let complaints = String::from_utf8_lossy(&refused.stderr);
+        assert!(!refused.status.success() && complaints.contains("CLANG=none"), "{complaints}");
+    }
+    let chosen = stub.run("release", Some("none"));
+    assert_eq!(String::from_utf8_lossy(&chosen.stdout), "0\nit was built with CLANG=none\n");
 }

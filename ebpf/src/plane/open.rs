@@ -81,6 +81,20 @@ impl EbpfPlane {
         )
     }
 
+    /// Has the kernel verify the programs, with small maps that are pinned in `dir`. Attaches nothing. The caller removes `dir`.
+    ///
+    /// # Errors
+    /// The programs cannot be loaded.
+    pub fn verify_programs(dir: &Path) -> Result<(), EbpfError> {
+        const ENTRIES: u32 = 1024;
+        let names = SIZES.iter().map(|(name, _)| *name).chain(["flows", "clients"]);
+        let sizes: Vec<(&str, u32)> = names.map(|name| (name, ENTRIES)).collect();
+
+        let [object, _] = maps::objects();
+        let loaded = maps::load(object, dir, &sizes);
+        loaded.map(drop).map_err(|error| error.explained(Path::new("/sys/kernel")))
+    }
+
     /// Opens the fast path with the given sizes of some maps.
     pub(super) fn open_with(pins: &Path, sizes: &[(&'static str, u32)]) -> Result<Self, EbpfError> {
         let pins = pins.join(ABI);

@@ -1,14 +1,10 @@
 //! Removes what an agent has left on a node.
 
-use portolan_command::table::shorten;
 use portolan_config::Config;
-use portolan_docker::dns_clients;
 use portolan_model::with_causes;
 use portolan_netfilter::Watch;
 
 use crate::{components, runner::state_dir::StateDir, start::overlay_config};
-
-const LISTED_CONTAINERS: usize = 20;
 
 /// Removes everything of Portolan from the kernel and the disk. An error does not stop the removal of
 /// the rest.
@@ -32,23 +28,4 @@ pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
         errors.push(with_causes(&error));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
-}
-
-/// Returns a warning if containers lose their DNS server with the agent, or if the engine cannot say so.
-pub(crate) async fn dns_warning(config: &Config) -> Option<String> {
-    let server = config.dns_address?;
-    let socket = config.docker.socket().filter(|socket| socket.exists())?;
-    let remedy = format!("remove {server} from their DNS settings, and recreate them");
-
-    match dns_clients(socket, server).await {
-        Ok(names) if names.is_empty() => None,
-        Ok(names) => Some(format!(
-            "warning: these containers use Portolan's DNS server, and cannot resolve names without it: {}; {remedy}",
-            shorten(&names, LISTED_CONTAINERS)
-        )),
-        Err(error) => Some(format!(
-            "warning: cannot check whether containers use Portolan's DNS server ({}); if any do, {remedy}",
-            with_causes(&error)
-        )),
-    }
 }

@@ -11,6 +11,7 @@ mod clean;
 mod components;
 mod cordon;
 mod dns_clients;
+mod dns_warning;
 mod helper_containers;
 mod http;
 mod launch;
@@ -38,11 +39,14 @@ use portolan_command::{Host, connection::runtime};
 pub fn main() -> ExitCode {
     let host = Host {
         clean: clean::node,
-        dns_warning: |config| runtime().ok()?.block_on(clean::dns_warning(config)),
+        dns_warning: |config| runtime().ok()?.block_on(dns_warning::dns_warning(config)),
         has_last_signer: admission::has_last_signer,
         closed_ports: installation::closed_ports,
         release_ports: installation::release_ports,
         has_ipvs: installation::has_ipvs,
+        probe_fast_path: installation::probe_fast_path,
+        lacks_wireguard: || portolan_overlay::has_wireguard().is_ok_and(|has| !has),
+        is_on_vpn: |ip| portolan_overlay::is_on_vpn(ip).is_ok_and(|is| is),
         remove_rules: policy::clean_engine,
         load_restrictions: |state_dir| boot::load(state_dir, sources::machine::boot()),
     };

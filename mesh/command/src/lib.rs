@@ -37,6 +37,12 @@ pub struct Host {
     pub release_ports: fn(&Config) -> Result<(), String>,
     /// Returns true if IPVS is loaded.
     pub has_ipvs: fn() -> bool,
+    /// Loads the fast path's programs and removes them again. Returns why an agent would have no fast path.
+    pub probe_fast_path: fn(&Config) -> Result<(), String>,
+    /// Returns true if the kernel says that it has no WireGuard.
+    pub lacks_wireguard: fn() -> bool,
+    /// Returns true if an address of this node is certainly on a VPN's interface.
+    pub is_on_vpn: fn(IpAddr) -> bool,
     /// Removes the rules from all containers of the engine at a socket.
     pub remove_rules: fn(&Path) -> Result<(), String>,
     /// Loads the restrictions in a state directory into the kernel. Returns a summary, or what could not be loaded.

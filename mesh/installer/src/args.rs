@@ -2,7 +2,7 @@
 
 use std::{env, net::IpAddr, path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use portolan_command::{failure::Failure, options::duration};
 
 /// The socket of Docker's engine, unless it is configured.
@@ -15,7 +15,7 @@ pub enum SwarmCommand {
     #[command(
         after_help = "Checks every node first, and changes nothing if one lacks the image or closes Portolan's ports. \
                       Running it again is harmless.\n\n\
-                      Examples: portolan swarm install --ssh\n          \
+                      Examples: portolan swarm install --ssh --encryption auto\n          \
                       docker run --rm -v /var/run/docker.sock:/var/run/docker.sock IMAGE swarm install"
     )]
     Install(InstallArgs),
@@ -44,9 +44,12 @@ pub struct InstallArgs {
     /// Install even if a node's firewall seems to close Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
-    /// Leave the overlay of a new installation in clear text
-    #[arg(long)]
-    pub(super) no_encryption: bool,
+    /// Whether to encrypt the overlay. In a new installation, auto encrypts if a node has a public address or a Docker network is encrypted; later it only advises. To decrypt a running cluster, use `portolan encryption off` [default: as installed, or on]
+    #[arg(long, value_name = "WHEN")]
+    encryption: Option<Mode>,
+    /// Leave the overlay of a new installation in clear text, like --encryption off
+    #[arg(long, conflicts_with = "encryption")]
+    no_encryption: bool,
     /// In a new installation, let all nodes share one key instead of giving each its own
     #[arg(long)]
     pub(super) shared_key: bool,
@@ -56,6 +59,14 @@ pub struct InstallArgs {
     /// A program on each node that assigns a floating address to that node, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
     #[arg(long, value_name = "FILE", value_parser = program)]
     pub(super) address_command: Option<String>,
+}
+
+/// The values of `--encryption`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Mode {
+    Auto,
+    On,
+    Off,
 }
 
 #[derive(Debug, Args)]
@@ -141,6 +152,12 @@ pub enum Step {
     Release,
     /// Remove everything that the agent and the installation left on the node
     Clean,
+}
+
+impl InstallArgs {
+    pub(super) fn encryption(&self) -> Option<Mode> {
+        self.encryption.or(self.no_encryption.then_some(Mode::Off))
+    }
 }
 
 impl Target {

@@ -9,9 +9,10 @@ use portolan_gossip::Key;
 use serde_json::{Value, json};
 
 use crate::{
-    args::InstallArgs,
+    args::{InstallArgs, Mode},
     drained_nodes,
-    encryption::{self, Attempt},
+    encryption::{self, Attempt, State},
+    encryption_choice::{Choice, Reason},
     identities,
     image::Image,
     json::text,
@@ -57,13 +58,21 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         given_back.push(format!("IPVS is not loaded on {lacking}, so the ports that are left to Swarm's mesh do not answer there"));
     }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
+    let checked = |node: &Node| outcomes.iter().find(|(it, _)| it.id == node.id)?.1.as_ref().ok();
+    let reason = Reason::find(&manager, &nodes, checked).await?;
+    let choice = Choice { mode: args.encryption(), reason };
     if args.target.dry_run {
         let restrictions = restrictions::closures(&swarm.0, &swarm.1)
             .into_iter()
             .map(|line| format!("This restriction would hold: {line}"))
             .collect();
-        let spec =
-            &wanted_spec(old.as_ref(), args, &image, plan.as_ref().unwrap_or(&Plan::default()))?;
+        let spec = &wanted_spec(
+            old.as_ref(),
+            args,
+            &choice,
+            &image,
+            plan.as_ref().unwrap_or(&Plan::default()),
+        )?;
         let (installed, nodes, running, outcomes, swarm) =
             (old.as_ref(), &nodes, &running, &outcomes, &swarm);
         let verdict = plan.and_then(|plan| {
@@ -76,6 +85,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         });
         return Preview {
             args,
+            choice: &choice,
             installed,
             spec,
             nodes,
@@ -106,20 +116,34 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         restrictions::confirm_closures(&swarm.0, &swarm.1).await?;
     }
 
-    let service = deploy(&manager, args, &image, &plan).await?;
+    if let Some(decision) = choice.decision().filter(|_| old.is_none()) {
+        say(&decision);
+    }
+    let service = deploy(&manager, args, &choice, &image, &plan).await?;
     let fit: Vec<&Node> = plan.fit.iter().map(|(node, _)| *node).collect();
     let (fit, mut reports) = start_and_repair(&manager, &service, fit, args.target.timeout).await?;
     let is_whole = reports.len() == fit.len() && reports.values().all(|it| it.members >= fit.len());
     let deployed = Spec(service.spec.clone());
     let is_unfinished = installed.is_none() || identities_are_due(&deployed, &reports);
-    let states = reports.values().map(|report| report.encryption);
+    let states: Vec<Option<State>> = reports.values().map(|report| report.encryption).collect();
+    let is_due = match choice.mode {
+        Some(Mode::On) => states.iter().any(|state| *state != Some(State::On)),
+        _ => encryption::is_due(deployed.wants_encryption(), is_unfinished, states.iter().copied()),
+    };
     let mut attempt = None;
     if is_whole
-        && !args.no_encryption
-        && encryption::is_due(deployed.wants_encryption(), is_unfinished, states)
+        && is_due
         && let Some(node) = fit.iter().find(|node| node.is_manager)
     {
         attempt = Some(encryption::turn_on(&manager, &spec, node, args.target.timeout).await?);
+    }
+    if old.is_some()
+        && !is_due
+        && states.iter().any(Option::is_some)
+        && let Some(advice) = choice.advice(states.contains(&Some(State::On)))
+    {
+        say("");
+        say(&advice);
     }
     if attempt == Some(Attempt::Encrypted) {
         for report in reports.values_mut() {
@@ -178,7 +202,11 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let runs = format!("Portolan runs on {} of {}", reports.len(), count(nodes.len(), "node"));
     ensure!(
         attempt != Some(Attempt::Unfinished),
-        "{runs}, but the switch to encryption has not finished; run the command again, or with --no-encryption to stay in clear text"
+        "{runs}, but the switch to encryption has not finished; run the command again, or with --encryption off to stay in clear text"
+    );
+    ensure!(
+        choice.mode != Some(Mode::On) || !is_due || attempt == Some(Attempt::Encrypted),
+        "{runs}, but the overlay is not encrypted; remove any causes above, and run `portolan encryption on` on a manager"
     );
     if let Some(line) = selection::describe(deployed.selection()) {
         say(&line);
@@ -225,6 +253,7 @@ fn identities_are_due(spec: &Spec, reports: &BTreeMap<String, Report>) -> bool {
 fn wanted_spec(
     installed: Option<&Spec>,
     args: &InstallArgs,
+    choice: &Choice,
     image: &Image,
     plan: &Plan<'_>,
 ) -> Result<Spec> {
@@ -237,8 +266,8 @@ fn wanted_spec(
     if let Some((_, checked)) = plan.fit.first() {
         spec.set_version(&checked.version);
     }
-    if installed.is_none() || (args.no_encryption && spec.wants_encryption() == Some(true)) {
-        spec.set_wants_encryption(!args.no_encryption);
+    if let Some(wants) = choice.setting(installed.is_none(), spec.wants_encryption()) {
+        spec.set_wants_encryption(wants);
     }
     if installed.is_none() {
         spec.set_wants_identities(!args.shared_key);
@@ -251,6 +280,7 @@ fn wanted_spec(
 async fn deploy(
     manager: &Manager,
     args: &InstallArgs,
+    choice: &Choice,
     image: &Image,
     plan: &Plan<'_>,
 ) -> Result<Service> {
@@ -259,6 +289,7 @@ async fn deploy(
     let mut spec = wanted_spec(
         installed.as_ref().map(|it| Spec(it.spec.clone())).as_ref(),
         args,
+        choice,
         image,
         plan,
     )?;

@@ -10,6 +10,7 @@ mod clean;
 mod credentials;
 mod drained_nodes;
 mod encryption;
+mod encryption_choice;
 mod identities;
 mod image;
 mod install;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, bail, ensure};
+use portolan_netfilter::UNLOCK_FIREWALLD;
 
 use crate::{
     args::InstallArgs,
@@ -283,13 +284,20 @@ fn sort<'a>(
     Ok(plan)
 }
 
-/// Fails if a new agent could not talk to the others. It would take over ports, and not reach their tasks.
+/// Fails if a firewall would keep a new agent from the others or from its tasks. It would take over ports, and not serve them.
 fn refuse_closed_ports(plan: &Plan<'_>, running: &BTreeMap<String, Task>) -> Result<()> {
     if plan.fit.iter().all(|(node, _)| running.contains_key(&node.id)) {
         return Ok(());
     }
-    let closed = plan.fit.iter().filter(|(_, checked)| !checked.firewall.commands.is_empty());
+    let is_blocked =
+        |checked: &Checked| checked.is_firewalld_locked || !checked.firewall.commands.is_empty();
+    let closed = plan.fit.iter().filter(|(_, checked)| is_blocked(checked));
     for (node, checked) in closed.clone() {
+        if checked.is_firewalld_locked {
+            let heading =
+                "firewalld has locked its table, so Portolan cannot let its tasks' packets through";
+            say_commands(node, heading, &[UNLOCK_FIREWALLD.to_owned()]);
+        }
         say_commands(node, "its firewall closes Portolan's ports", &checked.firewall.commands);
     }
     let closed = names(closed.map(|(node, _)| *node));

@@ -8,8 +8,9 @@ use portolan_docker::{DesiredState, Observed};
 use portolan_model::{PlaneChoice, Ports, Protocol, PublishedPort, Service};
 
 use crate::{
-    args::InstallArgs,
+    args::{InstallArgs, Mode},
     drained_nodes,
+    encryption_choice::Choice,
     job::{NoAnswer, Outcome},
     lines::{printable, say},
     manager::{Node, Obstacle, Task, names},
@@ -24,6 +25,7 @@ const IN_HOST_MODE: [&str; 2] = ["Docker (host mode)", "the same as now"];
 /// What is known before an installation.
 pub(super) struct Preview<'a> {
     pub(super) args: &'a InstallArgs,
+    pub(super) choice: &'a Choice,
     pub(super) installed: Option<&'a Spec>,
     /// The service as it would be deployed.
     pub(super) spec: &'a Spec,
@@ -202,6 +204,43 @@ impl Preview<'_> {
         [servers.join("; "), groups.keys().map(|[_, seen]| *seen).collect::<Vec<_>>().join("; ")]
     }
 
+    fn encryption_notes(&self) -> Vec<String> {
+        let is_wanted = self.spec.wants_encryption() == Some(true);
+        let is_new = self.installed.is_none();
+        let outcome = match (is_new, is_wanted) {
+            (false, true) if self.choice.mode == Some(Mode::On) => {
+                "The encryption would be turned on, if it is off."
+            }
+            (false, true) => {
+                "The encryption would stay as it is, or be turned on if no earlier run has managed that."
+            }
+            (false, false) => "The encryption would stay as it is.",
+            (true, false) => "Traffic between the nodes would stay in clear text.",
+            (true, true) => {
+                "Traffic between the nodes would be encrypted. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --encryption off avoids that."
+            }
+        };
+        let mut notes = Vec::from_iter(self.choice.decision().filter(|_| is_new));
+
+        let lacks_wireguard =
+            |node: &&Node| self.checked(node).is_some_and(|it| it.lacks_wireguard);
+        let lacking = names(self.nodes.iter().filter(lacks_wireguard));
+        if !is_new || !is_wanted || lacking.is_empty() {
+            notes.push(outcome.to_owned());
+        }
+        if is_wanted && !lacking.is_empty() {
+            let effect = if is_new {
+                "traffic between the nodes would stay in clear text"
+            } else {
+                "it is cut off while encryption is on"
+            };
+            notes.push(format!(
+                "The kernel of {lacking} has no WireGuard, so {effect}. Check `modprobe wireguard` there."
+            ));
+        }
+        notes
+    }
+
     fn notes(&self) -> Vec<String> {
         let (_, wanted) = self.swarm;
         let mut notes = Vec::from_iter(selection::describe(self.spec.selection()));
@@ -222,12 +261,7 @@ impl Preview<'_> {
         notes.extend(dns_warning(wanted));
         notes.extend(self.restrictions.iter().cloned());
         notes.extend(self.slow_updates.iter().map(|warning| format!("Note: {warning}.")));
-        notes.push(match self.installed {
-            Some(old) if old.wants_encryption() != Some(true) || self.args.no_encryption => "The encryption would stay as it is.",
-            Some(_) => "The encryption would stay as it is, or be turned on if no earlier run has managed that.",
-            None if self.args.no_encryption => "Traffic between the nodes would stay in clear text.",
-            None => "Traffic between the nodes would be encrypted if all kernels have WireGuard. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --no-encryption avoids that.",
-        }.to_owned());
+        notes.extend(self.encryption_notes());
         notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
         notes.extend(drained_nodes::warning(self.nodes, self.swarm));
         notes.push("Nodes with systemd would get the unit portolan-boot.service below /usr/local, which applies allow lists and bans before Docker starts.".to_owned());
@@ -265,7 +299,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::image::Image;
+    use crate::{encryption_choice::Reason, image::Image};
 
     #[test]
     fn only_a_service_with_a_dns_port_gets_the_warning() {
@@ -292,6 +326,7 @@ mod tests {
         let nodes = Node::parse_all(&[json!({"ID": "a", "Status": {"State": "ready"}})]);
         let preview = Preview {
             args: &InstallArgs::from_arg_matches(&matches).unwrap(),
+            choice: &Choice { mode: None, reason: Reason::PrivateAddresses },
             installed: None,
             spec: &Spec::new(None, &Image::default()).unwrap(),
             nodes: &nodes,

@@ -48,6 +48,7 @@ const DEGRADED_STEADY_WINDOW: Duration = Duration::from_secs(8);
 /// The answer of the step `check`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(super) struct Checked {
     /// The version of the program in the image.
     pub(super) version: String,
@@ -62,8 +63,14 @@ pub(super) struct Checked {
     pub(super) encrypts_docker: bool,
     /// True if IPVS is not loaded, which Swarm's own mesh needs.
     pub(super) lacks_ipvs: bool,
-    /// The reason why the node's kernel will run no fast path.
+    /// The reason why the node's kernel will run no fast path. Only a dry run finds out.
     pub(super) no_fast_path: Option<String>,
+    /// True if the kernel has no WireGuard. Only a dry run finds out, because asking loads the module.
+    pub(super) lacks_wireguard: bool,
+    /// True if the node's address in the Swarm is on a VPN's interface.
+    pub(super) is_on_vpn: bool,
+    /// True if firewalld has locked its table, so that an agent could not add its exceptions.
+    pub(super) is_firewalld_locked: bool,
     /// The ports that will open or close without the agent. A removal asks for them.
     pub(super) changes: restrictions::NodeChanges,
 }
@@ -94,18 +101,6 @@ pub(super) struct Report {
     pub(super) clear_text_problems: Vec<String>,
 }
 
-/// Returns what the kernel lacks for a fast path. Only an agent finds out for certain, by loading its programs.
-fn kernel_lack() -> Option<String> {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
-    let numbers: Vec<u32> =
-        release.split(['.', '-']).take(2).map_while(|it| it.trim().parse().ok()).collect();
-    if numbers < vec![5, 15] {
-        return Some(format!("Linux {} is older than 5.15", release.trim()));
-    }
-    (!Path::new("/sys/kernel/btf/vmlinux").exists())
-        .then(|| "its kernel has no type information for eBPF (/sys/kernel/btf/vmlinux)".to_owned())
-}
-
 /// Does a step on this node.
 pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
     let config = config()?;
@@ -116,31 +111,7 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
     let engine = runtime.block_on(Control::connect(socket))?;
     let answer = match step {
         Step::Check { image, peers } => {
-            let (checked, own) = runtime.block_on(check(&engine, &config, image))?;
-            let client = Client::new(&config.socket);
-            // Only an installation names peers, and a removal must go on.
-            if !peers.is_empty() && !checked.has_other_agent {
-                runtime.block_on(version::refuse_unsupported(&engine, &client))?;
-            }
-            let changes = if peers.is_empty() {
-                runtime.block_on(restrictions::changes_on_node(&client, (host.has_ipvs)()))
-            } else {
-                restrictions::NodeChanges::default()
-            };
-            let peers: Vec<IpAddr> = peers.into_iter().filter(|ip| ip.to_string() != own).collect();
-            let nft_error = portolan_netfilter::check().err().map(|error| error.to_string());
-            let firewall = (host.closed_ports)(&config, &peers);
-            let encrypts_docker = runtime.block_on(encryption::covers_docker(&client));
-            let lacks_ipvs = !(host.has_ipvs)();
-            serde_json::to_string(&Checked {
-                firewall,
-                nft_error,
-                encrypts_docker,
-                lacks_ipvs,
-                no_fast_path: kernel_lack(),
-                changes,
-                ..checked
-            })?
+            serde_json::to_string(&runtime.block_on(check(host, &engine, &config, image, peers))?)?
         }
         Step::Report { outdated, peers } => {
             let report = report(&engine, &config, &outdated, &peers);
@@ -219,12 +190,14 @@ fn config() -> Result<Config> {
         .map_err(|failure| anyhow!(failure.lines().join("; ")))
 }
 
-/// Returns the answer without the firewall, and the node's address in the Swarm.
+/// Checks the node. Only an installation names `peers`.
 async fn check(
+    host: &Host,
     engine: &Control,
     config: &Config,
     image: Option<String>,
-) -> Result<(Checked, String)> {
+    mut peers: Vec<IpAddr>,
+) -> Result<Checked> {
     let build = match image {
         Some(name) => Some(image::build(&engine.get(&format!("/images/{name}/json")).await?)),
         None => None,
@@ -233,9 +206,33 @@ async fn check(
     let has_other_agent =
         agents(engine).await?.is_empty() && is_answered(config) && agents(engine).await?.is_empty();
     let info: Value = engine.get("/info").await?;
-    let version = portolan_command::VERSION.to_owned();
-    let checked = Checked { version, build, has_other_agent, ..Checked::default() };
-    Ok((checked, text(&info, "/Swarm/NodeAddr").to_owned()))
+    let own: Option<IpAddr> = text(&info, "/Swarm/NodeAddr").parse().ok();
+
+    let client = Client::new(&config.socket);
+    let is_removal = peers.is_empty();
+    let mut changes = restrictions::NodeChanges::default();
+    if is_removal {
+        changes = restrictions::changes_on_node(&client, (host.has_ipvs)()).await;
+    } else if !has_other_agent {
+        version::refuse_unsupported(engine, &client).await?;
+    }
+
+    let is_preview = !is_removal && std::env::var_os(LINGER).is_some();
+    peers.retain(|ip| Some(*ip) != own);
+    Ok(Checked {
+        version: portolan_command::VERSION.to_owned(),
+        build,
+        has_other_agent,
+        nft_error: portolan_netfilter::check().err().map(|error| error.to_string()),
+        firewall: (host.closed_ports)(config, &peers),
+        is_firewalld_locked: portolan_netfilter::is_firewalld_locked(),
+        encrypts_docker: encryption::covers_docker(&client).await,
+        lacks_ipvs: !(host.has_ipvs)(),
+        no_fast_path: is_preview.then(|| (host.probe_fast_path)(config).err()).flatten(),
+        lacks_wireguard: is_preview && (host.lacks_wireguard)(),
+        is_on_vpn: own.is_some_and(host.is_on_vpn),
+        changes,
+    })
 }
 
 async fn report(

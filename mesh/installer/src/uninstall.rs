@@ -53,7 +53,11 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         restrictions::name_changes(&manager, changes).await?;
     }
     warn_of_missing_ipvs(&checked);
-    warn_of_dns_clients(&manager, &spec).await?;
+    if let Err(error) = warn_of_dns_clients(&manager, &spec).await {
+        say(&format!(
+            "Warning: cannot check whether services use Portolan's DNS server: {error:#}"
+        ));
+    }
     let (mut able, mut unable) = (Vec::new(), Vec::new());
     for (node, outcome) in checked {
         match outcome {

@@ -11,6 +11,7 @@
 
 mod chains;
 mod fingerprint;
+mod firewalld;
 mod legacy_tables;
 mod netlink;
 mod nft;
@@ -22,6 +23,7 @@ mod watch;
 pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
     fingerprint::fingerprint,
+    firewalld::{FIREWALLD_TABLE, UNLOCK_FIREWALLD, is_firewalld_locked},
     netlink::{SetChange, comments, counters},
     nft::{BLOCK_LISTS_TABLE, apply, check, has_nft_of_node, libraries_of_nft, remove_own_tables},
     run::Error,

@@ -26,6 +26,9 @@ const GET_OBJECT: u16 = SUBSYSTEM << 8 | 0x13;
 
 /// The attribute of tables, rules and sets that has the table's name.
 const TABLE_NAME: u16 = 1;
+const TABLE_FLAGS: u16 = 2;
+/// `NFT_TABLE_F_OWNER`: only the process that created the table may change it.
+const TABLE_IS_OWNED: u32 = 2;
 const RULE_USER_DATA: u16 = 7;
 const SET_USER_DATA: u16 = 13;
 const GENERATION: u16 = 1;
@@ -195,6 +198,16 @@ pub(crate) fn delete(table: &str) -> io::Result<()> {
 pub(crate) fn tables() -> io::Result<Vec<String>> {
     let tables = exchange(&open()?, &message(GET_TABLE, NLM_F_DUMP, None)?, usize::MAX)?;
     Ok(tables.iter().filter_map(|table| table_name(table)).collect())
+}
+
+/// Returns true if a table such as `inet firewalld` exists, and only its owner may change it.
+pub(crate) fn is_owned(table: &str) -> io::Result<bool> {
+    let answers = match exchange(&open()?, &message(GET_TABLE, 0, Some(table))?, 1) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        answers => answers?,
+    };
+    let flags = answers.first().and_then(|table| attribute(table, TABLE_FLAGS)?.try_into().ok());
+    Ok(flags.is_some_and(|flags| u32::from_be_bytes(flags) & TABLE_IS_OWNED != 0))
 }
 
 /// Returns the name of the table in a message about a table or a set.

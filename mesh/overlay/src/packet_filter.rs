@@ -21,7 +21,10 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_firewall::{GATE, Link, Traffic};
 use portolan_model::{Ports, TaskId};
-use portolan_netfilter::{Desired, Error, Exceptions, Patch, Table, Watch, removal};
+use portolan_netfilter::{
+    Desired, Error, Exceptions, FIREWALLD_TABLE, Patch, Table, UNLOCK_FIREWALLD, Watch,
+    is_firewalld_locked, removal,
+};
 
 use crate::{
     OverlayError,
@@ -301,9 +304,17 @@ impl PacketFilter {
 
     /// Returns problems of this filter and of other programs' filters, worded for the user.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        let blocking_chains = self.exceptions.refusals().iter().map(|(chain, error)| {
+        let is_locked = |chain: &str| chain.starts_with(FIREWALLD_TABLE) && is_firewalld_locked();
+        let (locked, others): (Vec<_>, Vec<_>) =
+            self.exceptions.refusals().iter().partition(|(chain, _)| is_locked(chain));
+        let lock = (!locked.is_empty()).then(|| {
             format!(
-                "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx, with firewalld by `firewall-cmd --permanent --zone=trusted --add-interface=ptbr+ --add-interface=ptvx+` and `firewall-cmd --reload`"
+                "firewalld drops the packets of tasks, and has locked its table against Portolan's exceptions: run `{UNLOCK_FIREWALLD}`"
+            )
+        });
+        let blocking_chains = others.into_iter().map(|(chain, error)| {
+            format!(
+                "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx"
             )
         });
         let no_tproxy = self.no_tproxy.iter().map(|error| {
@@ -311,6 +322,6 @@ impl PacketFilter {
                 "virtual addresses do not work where the relay serves them, because the kernel refuses TPROXY: {error}; install the kernel module nft_tproxy, and restart the agent"
             )
         });
-        blocking_chains.chain(no_tproxy).chain(self.sender_filter.problem())
+        lock.into_iter().chain(blocking_chains).chain(no_tproxy).chain(self.sender_filter.problem())
     }
 }

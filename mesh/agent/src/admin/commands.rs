@@ -18,8 +18,8 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::refusal::{Answer, Body, Refusal, ask};
 use crate::{
-    clean::dns_warning,
     cordon,
+    dns_warning::dns_warning,
     runner::Command,
     shared::{LeaveRequest, Shared},
     views::Facts,

@@ -1,7 +1,7 @@
 //! The agent's fast path: loading it, configuring it, and repairing it.
 
 mod node_config;
-mod pins;
+pub(crate) mod pins;
 mod proof;
 mod status;
 

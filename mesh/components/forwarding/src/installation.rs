@@ -8,7 +8,7 @@ use portolan_model::{Protocol, with_causes};
 use portolan_netfilter::Watch;
 
 pub use crate::ipvs::has_ipvs;
-use crate::{firewall::Watcher, gate};
+use crate::{fast_path::pins, firewall::Watcher, gate};
 
 /// The port of Swarm's own gossip, which the nodes of a working Swarm let through.
 const SWARM_GOSSIP: u16 = 7946;
@@ -46,6 +46,14 @@ pub fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
         }
     }
     closed
+}
+
+/// Loads the fast path's programs and removes them again.
+///
+/// # Errors
+/// Returns why an agent would have no fast path.
+pub fn probe_fast_path(config: &Config) -> Result<(), String> {
+    pins::probe(&config.bpf_dir)
 }
 
 /// Leaves new flows to Swarm's mesh. The fast path keeps its open flows. Call this only if no agent runs.

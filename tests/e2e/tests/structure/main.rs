@@ -348,6 +348,8 @@ fn the_agents_messages_fit_every_deployment() -> Result<()> {
         "demo",
         "installer",
         "model/src/remedy.rs",
+        // It restarts firewalld, whose unit is on the host in any deployment.
+        "netfilter/src/firewalld.rs",
         "plugin",
         "provider",
     ];

@@ -101,7 +101,7 @@ fn the_workflow_publishes_only_after_the_tests_and_the_audit() -> Result<()> {
         job("test").contains("uses: ./.github/workflows/test.yml")
             && job("audit").contains("- run: make audit")
     );
-    ensure!(job("release").contains("needs: [test, audit, packages]"));
+    ensure!(job("release").contains("needs: [test, audit, packages, install]"));
     let may_publish = |text: &str| text.matches(": write").count();
     ensure!(may_publish(&workflow) == may_publish(&job("release")), "another job may publish");
     Ok(())

@@ -1,10 +1,37 @@
 //! Opens and removes the pinned objects of the fast path.
 
-use std::path::Path;
+use std::{fs, io, path::Path};
 
 use base::bpf_fs;
 use portolan_ebpf::{EbpfError, EbpfPlane, OpenOptions, Stamps, pins};
 use portolan_model::with_causes;
+
+/// The directory of [`probe`], beside those of the layouts.
+const PROBE: &str = "probe";
+
+/// Loads the programs and removes them again. Leaves a running fast path alone.
+///
+/// # Errors
+/// Returns why an agent would have no fast path.
+pub(crate) fn probe(dir: &Path) -> Result<(), String> {
+    bpf_fs::prepare(dir).map_err(|e| format!("{e:#}"))?;
+    remove_probe(dir)?;
+    let loaded = EbpfPlane::verify_programs(&dir.join(PROBE)).map_err(|e| with_causes(&e));
+    remove_probe(dir)?;
+    // This fails if an agent has pins there.
+    drop(fs::remove_dir(dir));
+    loaded
+}
+
+fn remove_probe(dir: &Path) -> Result<(), String> {
+    let dir = dir.join(PROBE);
+    match fs::remove_dir_all(&dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("cannot remove {}: {error}", dir.display()))
+        }
+        _ => Ok(()),
+    }
+}
 
 /// Removes all pins below a directory, and the file system if an agent mounted it for them.
 ///
@@ -12,6 +39,7 @@ use portolan_model::with_causes;
 /// Returns what could not be removed.
 pub(crate) fn clean(dir: &Path) -> Result<(), String> {
     remove_all(dir)?;
+    remove_probe(dir)?;
     Stamps::clean(dir).map_err(|e| with_causes(&e))?;
     bpf_fs::release(dir).map_err(|e| format!("{e:#}"))
 }

@@ -1,0 +1,20 @@
+# Builds Portolan's image with nothing but Docker: docker build -t portolan:VERSION .
+# `make image` does this on a machine that cannot build it natively.
+
+# Keep this version equal to that in rust-toolchain.toml.
+FROM rust:1.95.0-bookworm AS build
+WORKDIR /src
+# This layer outlasts changes of the source.
+COPY .ci/deps .ci/deps
+RUN .ci/deps build image
+COPY . .
+# CLANG=none leaves the fast path out.
+ARG CLANG
+RUN make release && deploy/image-files target/release/portolan /image && rm -rf target
+
+# deploy/image reads the last three instructions.
+FROM scratch
+COPY --from=build /image/ /
+ENV PATH=/bin
+ENTRYPOINT ["portolan"]
+CMD ["agent"]
