@@ -128,10 +128,16 @@ impl Rig {
         let tasks = addresses.iter().enumerate().map(task).collect::<Result<_>>()?;
         let places: Vec<(usize, &str)> = addresses.iter().map(|it| (1, it.as_str())).collect();
         let upsert = |at| Op::Upsert(Arc::new(spec(1, 10_000 + at as u16, Protocol::Tcp, &places)));
-        let plan = Plan { ops: (0..services).map(upsert).collect() };
+        let mut plan = Plan { ops: (0..services).map(upsert).collect() };
         let names = cluster.threads[0].run(move |inside| {
-            let failures = inside.plane().apply(&plan);
-            assert!(failures.is_empty(), "{:?}", failures.first());
+            // The kernel refills its reserve of per-CPU memory in the background, so a write may fail. The agent repeats it too.
+            for attempt in 1.. {
+                let failures = inside.plane().apply(&plan);
+                let Some(first) = failures.first() else { break };
+                assert!(attempt < 10, "{first:?}");
+                plan.ops.retain(|op| failures.iter().any(|it| it.frontend == *op.frontend()));
+                thread::sleep(CALM);
+            }
             inside.node_config.tasks.clone()
         });
         let index = |link: &str| -> Result<u32> {
